@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import accumulate
+from operator import mul
 from typing import Literal
 
 import numpy as np
@@ -98,6 +100,15 @@ def is_torn(shape: Sequence[int], found: Sequence[int]) -> bool:
     """Whether reshaping would separate neighbouring numbers: the new shape has the same axes in another order."""
     long, others = ([length for length in its if length > 1] for its in (shape, found))
     return long != others and sorted(long) == sorted(others)
+
+
+def is_joined(given: tuple[int, ...], shape: tuple[int, ...]) -> bool:
+    """Whether samples have that shape, except that neighbouring dims are joined, or of length 1.
+
+    Their numbers are then in the same order; this does not hold for channels after the pixels instead of before them.
+    """
+    one, other = ({1, *accumulate(lengths, mul)} for lengths in (given, shape))
+    return math.prod(given) == math.prod(shape) and (one <= other or other <= one)
 
 
 def per(moments: Moments, normalize_per: NormalizePer) -> Moments:

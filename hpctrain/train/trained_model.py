@@ -8,9 +8,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import accumulate
 from math import prod
-from operator import mul
 from pathlib import Path
 from typing import Any
 
@@ -22,15 +20,17 @@ from hpctrain.checkpoint.best import best_name
 from hpctrain.checkpoint.reader import Checkpoint, newest, read
 from hpctrain.checkpoint.weights import EMA, describe_weights, weight_arrays
 from hpctrain.comm.solo import Solo
-from hpctrain.data.dataset import Preparation
+from hpctrain.data.decoding import Decoding
 from hpctrain.data.fingerprint import is_preparation_of
 from hpctrain.data.first_release import as_first_release, check_class_order
 from hpctrain.data.open import open_data
-from hpctrain.data.preparation_file import from_arrays, from_state, read_arrays
+from hpctrain.data.preparation_file import from_state, read_arrays
 from hpctrain.data.sources.categories import one_hot
 from hpctrain.data.sources.channels import channels_first
 from hpctrain.data.sources.csv_cells import as_numbers
+from hpctrain.data.sources.images import decode_image, is_image_shape
 from hpctrain.data.sources.names import shown
+from hpctrain.data.transform import is_joined
 from hpctrain.errors import DataError, InputError
 from hpctrain.job.record import JobRecord, read_record
 from hpctrain.job.settings import Model
@@ -61,26 +61,22 @@ class TrainedModel:
     module: Any
     step: int
     features: tuple[str, ...]
-    _prepare: Preparation
+    _decoding: Decoding
     _compute: Callable[[np.ndarray], np.ndarray]
-    _reconstructs: bool
-    _sample_shape: tuple[int, ...]
-    _target_shape: tuple[int, ...]
-    _channels_last: bool
     _draw: Callable[[np.ndarray, int], np.ndarray] | None
-    _is_binary: bool = False
+    _reads_text: bool
 
     @property
     def classes(self) -> np.ndarray:
         """The class labels, in the order of the scores; empty for a regression."""
-        labels = self._prepare.targets.classes
+        labels = self._decoding.prepare.targets.classes
         return np.empty(0, np.str_) if labels is None else labels
 
     def outputs(self, samples: Any) -> np.ndarray:
         """The outputs of the model for samples as in `predict`: class scores without softmax, or numbers."""
         if self._draw:
             raise InputError("a gan does not predict: use draw() to generate samples")
-        transform, raw = self._prepare.transform, self._raw(samples)
+        transform, raw = self._decoding.prepare.transform, self._raw(samples)
         is_whole = np.isfinite(raw).all(axis=tuple(range(1, raw.ndim)))
         if transform.fill is not None and np.isnan(transform.fill).any() and not is_whole.all():
             raise InputError(
@@ -95,25 +91,21 @@ class TrainedModel:
 
         Args:
             samples: (n, ...) numbers; if the data was a table, also any object with named columns in any order: a data
-                frame of pandas or polars, a table of Arrow, a structured array, a dict, a list of dicts.
+                frame of pandas or polars, a table of Arrow, a structured array, a dict, a list of dicts. For
+                images also a list of paths or of images of Pillow; for text a list of texts of up to `context` bytes.
 
         Returns:
-            For classification the labels, (n,); for text the next byte at each position, (n, context); for regression
-            values in the units of the data, (n, ...); for an autoencoder the reconstructed samples; with binary
-            cross-entropy the probability of each label.
+            For classification the labels, (n,); for text the next byte at each position, (n, context), and -1 after
+            the end of a text; for regression values in the units of the data, (n, ...); for an autoencoder the
+            reconstructed samples; with binary cross-entropy the probability of each label.
 
         Raises InputError if samples have another shape, lack a column, or contain something that did not occur in the
         training data: an unknown word, or a missing value.
         """
-        outputs = self.outputs(samples)
-        if self._is_binary:
-            outputs = np.exp(-np.logaddexp(0, -outputs))
-        if not self._reconstructs:
-            answers = self._prepare.targets.decode(outputs)
-            if len(self.classes):
-                return answers
-            return self._as_stored(answers.reshape(len(answers), *self._target_shape))
-        return self._samples(outputs)
+        predictions = self._decoding.predictions(self.outputs(samples))
+        for row, text in enumerate(self._texts(samples)):
+            predictions[row, len(text) :] = -1
+        return predictions
 
     def draw(self, labels: Any, seed: int = 0) -> np.ndarray:
         """Generate samples of these classes with a gan, (n, ...) in the format of the data; the same for the same seed.
@@ -125,33 +117,36 @@ class TrainedModel:
             raise InputError('only a model with model.kind="gan" can draw samples')
         if unknown := sorted({*wanted.tolist()} - {*self.classes.tolist()}, key=str):
             raise InputError(f"unknown class {unknown[0]!r}; available: {', '.join(map(str, self.classes))}")
-        classes = np.eye(len(self.classes), dtype=self._prepare.transform.dtype)[self._prepare.targets.encode(wanted)]
-        return self._samples(self._draw(classes, seed))
+        prepare = self._decoding.prepare
+        classes = np.eye(len(self.classes), dtype=prepare.transform.dtype)[prepare.targets.encode(wanted)]
+        return self._decoding.samples(self._draw(classes, seed))
 
     def _raw(self, samples: Any) -> np.ndarray:
         """Samples in the shape that the model takes, before their preparation. Raises InputError if they do not fit."""
-        shape = self._sample_shape
+        shape = self._decoding.sample_shape
+        if texts := self._texts(samples):
+            return np.array([[*text.ljust(shape[0], b"\0")] for text in texts])
+        model_shape = self._decoding.prepare.transform.shape
+        if is_image_shape(model_shape) and (images := _listed(samples, _is_image)):
+            return np.stack([decode_image(image, model_shape) for image in images])
         table = _named_columns(samples) if self.features else None
         what = 'samples without names of columns, as in {"column": [...]}' if self.features else "samples"
         raw = as_numbers(what, samples if table is None else self._columns(table))
-        if not raw.ndim or not _is_joined(raw.shape[1:], shape):
+        if not raw.ndim or not is_joined(raw.shape[1:], shape):
             names = f": {shown(self.features)}" if self.features else ""
             raise InputError(
                 f"the samples have shape {raw.shape}, but the model needs (n, {', '.join(map(str, shape))}){names}"
             )
-        return channels_first(raw.reshape(len(raw), *shape)) if self._channels_last else raw
+        return channels_first(raw.reshape(len(raw), *shape)) if self._decoding.channels_last else raw
 
-    def _samples(self, inputs: np.ndarray) -> np.ndarray:
-        """Convert inputs of the model back to the format of the data."""
-        transform = self._prepare.transform
-        assert transform.shift is not None
-        assert transform.divisor is not None
-        return self._as_stored(inputs.reshape(len(inputs), *transform.shape) * transform.divisor + transform.shift)
-
-    def _as_stored(self, images: np.ndarray) -> np.ndarray:
-        """With channels last, if the data has this format."""
-        is_turned = self._channels_last and images.shape[2:] == self._prepare.transform.shape[1:]
-        return np.moveaxis(images, 1, -1) if is_turned else images
+    def _texts(self, samples: Any) -> list[bytes]:
+        """The bytes of samples that are texts; none for other samples. Raises InputError if one is too long."""
+        given = _listed(samples, lambda sample: isinstance(sample, str | bytes)) if self._reads_text else []
+        texts = [text.encode() if isinstance(text, str) else text for text in given]
+        context = self._decoding.sample_shape[0]
+        if (longest := max(map(len, texts), default=0)) > context:
+            raise InputError(f"a text has {longest:,} bytes, but the model reads {context:,} (data.context): cut it")
+        return texts
 
     def _columns(self, table: Mapping[str, Any]) -> np.ndarray:
         """(n, features) of 0 and 1 for features that are words of a column."""
@@ -215,11 +210,8 @@ def load_model(
         raise InputError(f"{run_dir.path} is not the run of a task: omit task=...")
     job, arrays = record.job(), _preparation(run_dir, record, checkpoint)
     weights = {name: partial(checkpoint.read, array) for name, array in weight_arrays(checkpoint, ema=ema).items()}
-    prepare, features = from_arrays(arrays), tuple(arrays["features"].tolist())
-    target_shape = tuple(arrays["target_shape"].tolist())
-    has_shape = "sample_shape" in arrays  # missing in older runs
-    sample_shape = tuple(arrays["sample_shape"].tolist()) if has_shape else prepare.transform.shape
-    channels_last = "channels_last" in arrays and bool(arrays["channels_last"])  # missing in older runs
+    decoding = Decoding(arrays, job.loss, job.reconstructs)
+    prepare, features = decoding.prepare, tuple(arrays["features"].tolist())
     shape, outputs = prepare.transform.shape, prepare.targets.outputs
     sizes = {
         "input_shape": (prod(shape) + outputs,) if job.draws else shape,
@@ -230,9 +222,7 @@ def load_model(
     load = _load_torch if job.model.engine == "torch" else _load_nn
     module, compute = load(job.model.model_copy(update={"noise": 0.0}), weights, sizes)
     draw = _generator(module, job.model.engine) if job.draws else None
-    shapes = sample_shape, target_shape, channels_last
-    kinds = draw, job.loss == "binary_cross_entropy"
-    return TrainedModel(module, checkpoint.step, features, prepare, compute, job.reconstructs, *shapes, *kinds)
+    return TrainedModel(module, checkpoint.step, features, decoding, compute, draw, job.reads_text)
 
 
 def _find_checkpoint(
@@ -335,6 +325,18 @@ def _named_columns(samples: Any) -> dict[str, Any] | None:
     return {name: np.asarray(samples[name]) for name in names} if names else None
 
 
+def _listed(samples: Any, is_sample: Callable[[Any], bool]) -> list[Any]:
+    """One sample or a sequence of them as a list; empty if they are of another kind."""
+    if is_sample(samples):
+        return [samples]
+    is_sequence = isinstance(samples, list | tuple) or getattr(samples, "ndim", 0) == 1
+    return [*samples] if is_sequence and all(map(is_sample, samples)) else []
+
+
+def _is_image(sample: Any) -> bool:
+    return isinstance(sample, str | Path) or hasattr(sample, "getpixel")
+
+
 def _numbers_of_lists(column: str, lists: Any, features: Sequence[str]) -> dict[str, np.ndarray]:
     """The features "column[0]", "column[1]", ... of a column of lists, which may be nested."""
 
@@ -347,15 +349,6 @@ def _numbers_of_lists(column: str, lists: Any, features: Sequence[str]) -> dict[
     if others := {*map(len, rows)} - {len(names)}:
         raise InputError(f'column "{column}" has a list of {min(others):,} values, but the model needs {len(names):,}')
     return dict(zip(names, as_numbers(f'column "{column}"', rows).reshape(len(rows), len(names)).T, strict=True))
-
-
-def _is_joined(given: tuple[int, ...], shape: tuple[int, ...]) -> bool:
-    """Whether samples have that shape, except that neighbouring dims are joined, or of length 1.
-
-    Their numbers are then in the same order; this does not hold for channels after the pixels instead of before them.
-    """
-    one, other = ({1, *accumulate(its, mul)} for its in (given, shape))
-    return prod(given) == prod(shape) and (one <= other or other <= one)
 
 
 def _generator(module: Any, engine: str) -> Callable[[np.ndarray, int], np.ndarray]:

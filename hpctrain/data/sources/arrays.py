@@ -6,7 +6,8 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
-from typing import Literal, Protocol
+from functools import cache
+from typing import Any, Literal, Protocol
 
 import numpy as np
 
@@ -15,7 +16,7 @@ from hpctrain.data.order import Indices
 from hpctrain.data.sources.files import Place, mapped, reading, release_pages
 from hpctrain.data.sources.names import Names, Selection, choose_columns, choose_target, shown, usual_target
 from hpctrain.data.sources.remote import RemotePath
-from hpctrain.data.sources.source import Role, Source, SourceOptions, no_targets
+from hpctrain.data.sources.source import Role, Source, SourceOptions, import_for, no_targets
 from hpctrain.errors import DataError
 
 _VALIDATION = ("_val", "_valid", "_validation", "_dev")
@@ -99,6 +100,8 @@ class ArraySource(Source):
     Targets: (n,) integers or words are classes; (n,) or (n, outputs) reals are the values of a regression.
     """
 
+    load: Callable[[str], RowArray]  # opens one of `names`
+
     def __init__(
         self,
         where: Place,
@@ -172,6 +175,19 @@ class ArraySource(Source):
         if self._are_values and targets.dtype.kind in "bui" and math.prod(targets.shape[1:]) > 1:
             return targets.astype(np.float64)
         return targets.reshape(len(rows)) if targets.ndim == 2 and targets.shape[1] == 1 else targets
+
+    def read_columns(self, rows: Indices, names: Sequence[str]) -> dict[str, Any]:
+        """Arrays with one number or word for each sample."""
+        columns = {}
+        for name in names:
+            array = self.load(name)
+            if array.shape != (len(self),):
+                raise DataError(f'{self.name}: "{name}" has the shape {[*array.shape]}, not one value for each sample')
+            with reading(f'{self.name}: array "{name}"'):
+                values = _take(array, rows)
+                native = values.astype(values.dtype.newbyteorder("="))
+                columns[name] = import_for("npy", "pyarrow", "pyarrow").array(native)
+        return columns
 
     def position_name(self, position: int) -> str:
         """The name of the array, and the position in it."""
@@ -262,11 +278,17 @@ def array_source(
     used = [*features, chosen.target] if chosen.target else features
     has_test = options.role == "train" and all(name_for("test", name, names.places) != name for name in used)
     all_notes = tuple(f"{names.where}: {note}" for note in (*notes, *chosen.notes))
-    return ArraySource(names.where, features, target, all_notes, has_test_data=has_test, are_values=options.are_values)
+    source = ArraySource(
+        names.where, features, target, all_notes, has_test_data=has_test, are_values=options.are_values
+    )
+    source.arrays = chosen.features, chosen.target
+    source.names = [*names.places]
+    source.load = cache(load)
+    return source
 
 
 def name_for(role: Role, name: str, names: Collection[str]) -> str:
     """The array that a name refers to: `x` may stand for `x_train`, and on test data `x_train` for `x_test`."""
     stem = name.removesuffix("_train") if role == "test" else name
-    preferred = [name, f"{name}_{role}"] if stem == name else [f"{stem}_test", name]
+    preferred = [name, f"{name}_{role}"] if stem == name else [f"{stem}_test", name, stem]
     return next((candidate for candidate in preferred if candidate in names), name)

@@ -10,12 +10,14 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
+from typing import Any
 
 import numpy as np
 
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices
 from hpctrain.data.sources.catalog import Catalog, PackedList
+from hpctrain.data.sources.csv_arrow import parse_plain
 from hpctrain.data.sources.csv_cells import is_missing, is_word
 from hpctrain.data.sources.csv_content import read_content
 from hpctrain.data.sources.csv_head import count_titles, find_delimiter, has_names, is_second_header, usual_width
@@ -33,7 +35,8 @@ from hpctrain.data.sources.files import (
     visible_files,
 )
 from hpctrain.data.sources.names import Names, choose_columns, choose_target, index_names, left_out, shown
-from hpctrain.data.sources.source import Source, SourceOptions, bounds_of, by_piece, no_targets
+from hpctrain.data.sources.parquet_columns import as_words
+from hpctrain.data.sources.source import Source, SourceOptions, bounds_of, by_piece, import_for, no_targets
 from hpctrain.data.targets import is_number
 from hpctrain.errors import DataError
 
@@ -69,7 +72,10 @@ class Csv(Source):
     def __init__(self, options: SourceOptions, path: Place) -> None:
         self.name = str(path)
         csv.field_size_limit(sys.maxsize)  # long texts are allowed
-        content = read_content(path, options.encoding, options.catalog)
+        content = read_content(path, options.encoding, options.catalog, options.is_streamed)
+        self._options = options
+        self._latest: tuple[Indices, dict[int, str], Any] = np.empty(0, np.int64), {}, None
+        self._text_places: set[int] = set()
         text, self.encoding = without_lines(content.text, options.skip_lines), content.encoding
         lines = text[:_HEAD_BYTES].tobytes().decode(self.encoding, "replace").replace("\r", "").split("\n")
         excels = _EXCELS_DELIMITER.fullmatch(lines[0])
@@ -104,6 +110,8 @@ class Csv(Source):
 
         Raises DataError with the line for a wrong number of values or a word among numbers.
         """
+        if self._target is None and self._features and (columns := self._by_arrow(rows, self._features, "float64")):
+            return np.stack([column.to_numpy(zero_copy_only=False) for column in columns]).T, no_targets(rows)
         inputs, targets = np.empty((len(rows), *self.input_shape)), [np.empty(0, np.str_)]
         for places, records in self._chunks(rows):
             inputs[places] = self._numbers(rows[places], records)
@@ -114,9 +122,21 @@ class Csv(Source):
     def read_words(self, rows: Indices, names: Sequence[str]) -> np.ndarray:
         """(n, names) cells of these columns at these ascending rows, empty for missing values."""
         places = [self._places[name] for name in names]
+        if columns := self._by_arrow(rows, places, "string"):
+            return np.stack([as_words(column, lambda cell: _target(cell)[:_LONG_WORD]) for column in columns], axis=1)
         records = (cells for _, chunk in self._chunks(rows) for cells in chunk)
         words = [_target(cells[place]) for cells in records for place in places]
         return self._word_array(rows, words).reshape(len(rows), len(names))
+
+    def read_columns(self, rows: Indices, names: Sequence[str]) -> dict[str, Any]:
+        """The cells as text."""
+        places = [self._places[name] for name in names]
+        columns = self._by_arrow(rows, places, "string")
+        if not columns:
+            records = [[cells[place] for place in places] for _, chunk in self._chunks(rows) for cells in chunk]
+            array = import_for("csv", "pyarrow", "pyarrow").array
+            columns = [array([cells[column] for cells in records], "string") for column in range(len(names))]
+        return dict(zip(names, columns, strict=True))
 
     def where(self, row: int, position: int | None = None) -> str:
         """The line of the file, and the column."""
@@ -227,6 +247,25 @@ class Csv(Source):
             )
         return found
 
+    def _by_arrow(self, rows: Indices, places: Sequence[int], kind: str) -> list[Any]:
+        """These columns of a streamed file as arrays of this type; none if Python must parse the rows.
+
+        Text columns that were read before are parsed along, because they will be asked for next.
+        """
+        if not self._options.is_streamed or not len(rows):
+            return []
+        if kind == "string":
+            self._text_places.update(places)
+        parsed_rows, types, table = self._latest
+        if not np.array_equal(rows, parsed_rows) or any(types.get(place) != kind for place in places):
+            types = dict.fromkeys(self._text_places, "string") | dict.fromkeys(places, kind)
+            text = self._index.text(rows + self._first)
+            table = parse_plain(text, self._width, types, self._delimiter, self.number_format.decimal, self.encoding)
+            self._latest = rows, types, table
+        if table is None or len(table) != len(rows):
+            return []
+        return [table[str(place)].combine_chunks() for place in places]
+
     def _whole(self, numbers: np.ndarray) -> list[list[str]]:
         """Those of some records that have the right number of cells."""
         return [cells for cells in self._records(numbers) if len(cells) == self._width]
@@ -323,7 +362,7 @@ class Csv(Source):
             head = self._whole(self._index.head(self._first, _HEAD_RECORDS))
             if cell.strip() == self.columns[0][position]:
                 problem = "is the name of the column: remove repeated headers, or keep the files apart in a folder"
-            elif _share_of_numbers(head, self._features[position]) >= 0.5:
+            elif self._options.trained_shape or _share_of_numbers(head, self._features[position]) >= 0.5:
                 problem = "is not a number; correct it, or leave it empty and set data.missing"
             else:
                 problem = "is not a number; list only other columns in data.features, or add it to data.categories"
@@ -350,7 +389,10 @@ class CsvFolder(Source):
         pattern = self._pattern = opened(options, longest)  # shows best whether files have a header
         features, target = self.columns = pattern.columns
         self.words, self.number_format, self.input_shape = pattern.words, pattern.number_format, pattern.input_shape
-        same = replace(options, features=features, target=target or options.target, header=pattern.has_header)
+        self.names = pattern.names
+        same = replace(
+            options, features=(*features, *self.words), target=target or options.target, header=pattern.has_header
+        )
         same = replace(same, number_format=pattern.number_format)
         # A rank opens only the files that it reads, and in their order.
         self._file = lru_cache(1)(lambda number: pattern if number == longest else opened(same, number))
@@ -386,6 +428,12 @@ class CsvFolder(Source):
         """(n, names) cells of these columns at these ascending rows, empty for missing values."""
         words = [self._file(file).read_words(local, names) for file, _, local in by_piece(rows, self._bounds)]
         return np.concatenate([np.empty((0, len(names)), np.str_), *words])
+
+    def read_columns(self, rows: Indices, names: Sequence[str]) -> dict[str, Any]:
+        """The cells as text."""
+        parts = [self._file(file).read_columns(local, names) for file, _, local in by_piece(rows, self._bounds)]
+        chunked = import_for("csv", "pyarrow", "pyarrow").chunked_array
+        return {name: chunked([part[name] for part in parts], "string").combine_chunks() for name in names}
 
     def where(self, row: int, position: int | None = None) -> str:
         """The file, the line in it, and the column."""

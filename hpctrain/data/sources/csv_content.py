@@ -12,7 +12,7 @@ from hpctrain.base.text import TextError, check_windows_1252, decode, marked_enc
 from hpctrain.data.sources.catalog import Catalog, note_progress
 from hpctrain.data.sources.csv_index import line_of
 from hpctrain.data.sources.encrypted import EncryptedPath
-from hpctrain.data.sources.files import Place, check_format, mapped, num_bytes, release_pages, unpacked
+from hpctrain.data.sources.files import Place, check_format, mapped, mapped_copy, num_bytes, release_pages, unpacked
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.errors import DataError
 
@@ -35,16 +35,17 @@ class Content:
     notes: tuple[str, ...] = ()
 
 
-def read_content(path: Place, asked: str, catalog: Catalog) -> Content:
+def read_content(path: Place, asked: str, catalog: Catalog, is_streamed: bool = False) -> Content:
     """The text of a file in the `asked` encoding; empty: detected. A byte order mark takes precedence.
 
     Raises DataError for another format, a damaged archive, and text that is not in the encoding that it claims.
     """
     if not num_bytes(path):
         return Content(np.empty(0, np.uint8))
-    text, is_compressed = unpacked(path, mapped(path))
+    on_disk = is_streamed and not isinstance(path, EncryptedPath)  # decrypted bytes must stay in memory
+    text, is_compressed = unpacked(path, mapped_copy(path) if on_disk else mapped(path))
     where = "encrypted" if isinstance(path, EncryptedPath) else "at a URL"
-    how = [where] * isinstance(path, RemotePath) + ["compressed"] * is_compressed
+    how = [where] * (isinstance(path, RemotePath) and not on_disk) + ["compressed"] * is_compressed
     marked = marked_encoding(text[:4].tobytes())
     if marked == "utf-8-sig":
         text, marked = text[3:], "utf-8"

@@ -40,11 +40,17 @@ class CsvIndex:
 
     def text(self, records: Indices) -> bytes:
         """The records with these ascending numbers, joined."""
+        if not len(records):
+            return b""
         starts, stops = self._spans(records)
-        if len(records) and (starts[1:] == stops[:-1]).all():
-            return self._content[starts[0] : stops[-1]].tobytes()
-        bounds = zip(starts.tolist(), stops.tolist(), strict=True)
-        return b"".join(self._content[start:stop].tobytes() for start, stop in bounds)
+        span = self._content[starts[0] : stops[-1]]
+        if (starts[1:] == stops[:-1]).all():
+            text = span.tobytes()
+        else:
+            bounds = zip(starts.tolist(), stops.tolist(), strict=True)
+            text = b"".join(self._content[start:stop].tobytes() for start, stop in bounds)
+        release_pages(span)
+        return text
 
     def head(self, first: int, most: int) -> np.ndarray:
         """The numbers of up to `most` records from number `first` on; fewer if they are very long."""

@@ -8,6 +8,7 @@ import io
 import mmap
 import os
 import struct
+import tempfile
 import tokenize
 import zipfile
 import zlib
@@ -231,6 +232,23 @@ def unpacked(path: Place, content: np.ndarray) -> tuple[np.ndarray, bool]:
     """The content of a file with these bytes, (n,) uint8, and whether gzip had compressed it."""
     is_compressed = content[:2].tobytes() == _GZIP
     return decompressed(str(path), content) if is_compressed else content, is_compressed
+
+
+def mapped_copy(path: Place) -> np.ndarray:
+    """The bytes of a file, mapped. One that is remote or compressed by gzip is first copied to a temporary file."""
+    with reading(str(path)), path.open("rb") as stored:
+        is_compressed = stored.peek(2)[:2] == _GZIP
+        if isinstance(path, Path) and not is_compressed:
+            return mapped(path)
+        content = gzip.GzipFile(fileobj=stored) if is_compressed else stored
+        with reading(f"{path}, which is copied to {tempfile.gettempdir()} (TMPDIR),"), tempfile.TemporaryFile() as copy:
+            while part := content.read(_PIECE_BYTES):
+                note_progress()
+                copy.write(part)
+            copy.flush()
+            if not copy.tell():
+                return np.empty(0, np.uint8)
+            return np.asarray(FileMapping(copy.fileno(), copy.tell(), mmap.MAP_SHARED, read_only=True))
 
 
 def check_format(path: Place, content: np.ndarray, source: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any
@@ -18,6 +19,7 @@ from hpctrain.errors import DataError
 
 _ENDINGS = (".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".webp")
 _GREY_MODES = ("1", "L", "LA")
+_TRAINED = "each training image"
 _PARTS = {"train", "training", "test", "testing", "val", "valid", "validation", "dev"}
 
 
@@ -31,20 +33,23 @@ class Images(Source):
 
     decoded_when_read = True
 
-    def __init__(self, files: FileList, classes: Mapping[str, int], notes: tuple[str, ...]) -> None:
+    def __init__(
+        self, files: FileList, classes: Mapping[str, int], notes: tuple[str, ...], trained_shape: tuple[int, ...] = ()
+    ) -> None:
         """`classes`: the number of files of each, in their order; empty if there are none."""
-        self._pillow = import_for("images", "PIL.Image", "Pillow")
-        self._operations = import_for("images", "PIL.ImageOps", "Pillow")
         self.notes = notes
         self.name = str(files.root)
         self._files = files
         self._classes = np.array([*classes]) if classes else None
         self._ends = np.cumsum([*classes.values()])
         self.labels = None if self._classes is None else np.unique(self._classes)
-        with self._opened(files[0]) as image:
-            self._size, self._mode = image.size, "L" if image.mode in _GREY_MODES else "RGB"
-        width, height = self._size
-        self.input_shape = (1 if self._mode == "L" else 3, height, width)
+        if is_image_shape(trained_shape):
+            self.input_shape = trained_shape
+            self._pattern = _TRAINED
+        else:
+            with _opened(files[0]) as image:
+                self.input_shape = (1 if image.mode in _GREY_MODES else 3, image.height, image.width)
+            self._pattern = f"the first image, {files[0]},"
 
     def __len__(self) -> int:
         return len(self._files)
@@ -53,7 +58,7 @@ class Images(Source):
         """Samples at these rows. Raises DataError for an image that differs from the first, or cannot be decoded."""
         inputs = np.empty((len(rows), *self.input_shape), np.uint8)
         for place, row in enumerate(rows):
-            inputs[place] = self._decode(self._files[row])
+            inputs[place] = decode_image(self._files[row], self.input_shape, self._pattern)
         return inputs, self.read_targets(rows)
 
     def read_targets(self, rows: Indices) -> np.ndarray:
@@ -66,42 +71,60 @@ class Images(Source):
         """The path of the file."""
         return str(self._files[row])
 
-    def _decode(self, file: Place) -> np.ndarray:
-        """One image as (channels, height, width)."""
-        with self._opened(file) as image:
-            if image.size != self._size:
-                raise DataError(
-                    f"{file} is {_pixels(image.size)}, but the first image, {self._files[0]}, is "
-                    f"{_pixels(self._size)}: all images must have the same size"
-                )
-            if self._mode == "L" and image.mode not in _GREY_MODES:
-                raise DataError(
-                    f"{file} is in colour ({image.mode}), but the first image, {self._files[0]}, is greyscale"
-                )
-            with reading(str(file)):
-                pixels = np.asarray(image.convert(self._mode))
-        return pixels[None] if self._mode == "L" else np.moveaxis(pixels, -1, 0)
+    def file_names(self, rows: Indices) -> np.ndarray:
+        """The paths of these images below the folder; bytes that are not UTF-8 are escaped."""
+        names = (self._files.entries[row][0] or self._files.root.name for row in rows)
+        return np.array([os.fsencode(name).decode(errors="backslashreplace") for name in names], np.str_)
 
-    def _opened(self, file: Place) -> Any:
-        with reading(str(file), self._pillow.DecompressionBombError):
-            image = self._pillow.open(io.BytesIO(file.read().data) if isinstance(file, RemotePath) else file)
-            stored = str(image.tile[0][3]) if image.tile else ""  # Pillow silently truncates 16-bit colours
-            if image.mode[0] in "IF" or ";16" in stored:
-                image.close()
-                raise DataError(f"{file} has more than 8 bits per colour (mode {image.mode}), which is not supported")
-            self._operations.exif_transpose(image, in_place=True)
-        return image
+
+def is_image_shape(shape: tuple[int, ...]) -> bool:
+    """Whether decoded images can have this shape."""
+    return len(shape) == 3 and shape[0] in (1, 3)
+
+
+def decode_image(file: Any, shape: tuple[int, ...], pattern: str = _TRAINED) -> np.ndarray:
+    """A file or an image of Pillow as (channels, height, width). Raises DataError if it is unlike `pattern`."""
+    channels, height, width = shape
+    with _opened(file) as image:
+        if image.size != (width, height):
+            raise DataError(
+                f"{file} is {_pixels(image.size)}, but {pattern} is {_pixels((width, height))}: all images must have "
+                "the same size"
+            )
+        if channels == 1 and image.mode not in _GREY_MODES:
+            raise DataError(f"{file} is in colour ({image.mode}), but {pattern} is greyscale")
+        with reading(str(file)):
+            pixels = np.asarray(image.convert("L" if channels == 1 else "RGB"))
+    return pixels[None] if channels == 1 else np.moveaxis(pixels, -1, 0)
+
+
+def _opened(file: Any) -> Any:
+    pillow = import_for("images", "PIL.Image", "Pillow")
+    with reading(str(file), pillow.DecompressionBombError):
+        if isinstance(file, pillow.Image):
+            image = file.copy()
+        else:
+            image = pillow.open(io.BytesIO(file.read().data) if isinstance(file, RemotePath) else file)
+        stored = str(image.tile[0][3]) if getattr(image, "tile", ()) else ""  # Pillow silently truncates 16-bit colours
+        if image.mode[0] in "IF" or ";16" in stored:
+            image.close()
+            raise DataError(f"{file} has more than 8 bits per colour (mode {image.mode}), which is not supported")
+        import_for("images", "PIL.ImageOps", "Pillow").exif_transpose(image, in_place=True)
+    return image
 
 
 def open_source(options: SourceOptions) -> Images:
     """A folder that holds one folder of images for each class; for a model without targets, any images."""
     without_names(options, "images")
     root = existing(options.path, "a folder that holds one folder of images for each class")
-    entries, classes, notes = options.catalog.get("files", lambda: _list_images(root, options.targets == "read"))
-    return Images(FileList(root, entries), classes, notes)
+    entries, classes, notes = options.catalog.get("files", lambda: _list_images(root, options))
+    return Images(FileList(root, entries), classes, notes, options.trained_shape)
 
 
-def _list_images(root: Place, has_classes: bool) -> tuple[PackedList, Mapping[str, int], tuple[str, ...]]:
+def _list_images(root: Place, options: SourceOptions) -> tuple[PackedList, Mapping[str, int], tuple[str, ...]]:
+    has_classes = options.targets == "read"
+    if options.is_streamed and root.is_file():
+        return FileList.entries_of(root, [root]), {}, ()
     files = visible_files(root) if root.is_dir() else []
     images = [file for file in files if file.suffix.lower() in _ENDINGS and len(parts_below(root, file)) > has_classes]
     if not images and not has_classes:
@@ -109,7 +132,7 @@ def _list_images(root: Place, has_classes: bool) -> tuple[PackedList, Mapping[st
     if not images:
         raise DataError(f"{root} contains no folders with images: expected {root}/<class>/*.png or *.jpg")
     classes = Counter(parts_below(root, file)[0] for file in images)
-    if {name.lower() for name in classes} <= _PARTS:
+    if {name.lower() for name in classes} <= _PARTS and not options.is_streamed:
         first, *_ = sorted(classes, key=lambda name: "train" not in name.lower())
         raise DataError(
             f"{root} contains the parts of a data set ({', '.join(sorted(classes))}), each with a folder for "

@@ -113,6 +113,7 @@ def _open_archive(options: SourceOptions, path: Place) -> ArraySource:
         def for_large_reads() -> zipfile.ZipFile:
             """Opened once, as that takes time in proportion to the number of arrays."""
             whole = path.open(ahead_bytes=_PIECE_BYTES) if isinstance(path, RemotePath) else path
+            stack.callback(for_large_reads.cache_clear)  # `read_columns` may load an array later
             return stack.enter_context(zipfile.ZipFile(whole))
 
         @cache

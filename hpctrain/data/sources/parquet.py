@@ -6,7 +6,7 @@ The units are row groups: a rank reads only those that contain its samples.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 from urllib.parse import unquote
@@ -24,9 +24,10 @@ from hpctrain.data.sources.files import (
     left_out_files,
     opened,
     parts_below,
+    reading,
     visible_files,
 )
-from hpctrain.data.sources.names import Names, choose_columns, choose_target, index_names, left_out, usual_target
+from hpctrain.data.sources.names import Names, choose_columns, choose_target, index_names, left_out, shown, usual_target
 from hpctrain.data.sources.parquet_columns import (
     common_kind,
     empty_target,
@@ -35,8 +36,10 @@ from hpctrain.data.sources.parquet_columns import (
     list_numbers,
     numpy_dtype,
     pandas_index,
+    take_rows,
     target_values,
 )
+from hpctrain.data.sources.parquet_cursor import GroupCursor
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.data.sources.source import Source, SourceOptions, bounds_of, by_piece, import_for, no_targets
 from hpctrain.data.targets import as_labels, is_number
@@ -44,6 +47,9 @@ from hpctrain.errors import DataError
 
 _ENDINGS = (".parquet", ".parq", ".pq")
 _TABLE_LOGS = {"_delta_log": "Delta", ".hoodie": "Hudi"}
+_BUFFER_BYTES = 2**16  # for each column of a streamed file
+_VALUES_AT_ONCE = 2**19
+_HEAD_ROWS = 256
 _SPARK_NULL = "__HIVE_DEFAULT_PARTITION__"
 
 
@@ -73,6 +79,10 @@ class Parquet(Source):
         self._parquet = import_for("parquet", "pyarrow.parquet", "pyarrow")
         root = existing(options.path, "a Parquet file or a folder of them")
         self.name = str(root)
+        self._is_streamed = options.is_streamed
+        self._cursors: dict[tuple[str, ...], GroupCursor] = {}
+        self._batch_rows = max(_VALUES_AT_ONCE // math.prod(options.trained_shape), 1)
+        self._column_types: dict[str, Any] = {}
         # The footer of a remote file is not requested again. For local files reading it again is cheaper than
         # keeping it.
         self._remote_footers: dict[str, Any] = {}
@@ -85,6 +95,7 @@ class Parquet(Source):
         ]
         # A column that only some files have is refused below, whichever of them comes first.
         names = Names((name for file in self._files for name in (*file.schema.names, *file.partition)), "column", root)
+        self.names = [*names.places]
         index = [*index_names(names.places), *(name for file in self._files for name in pandas_index(file.schema))]
         target = choose_target(options, names, self._usual_target(options, names))
         chosen = choose_columns(options, names, target, index)
@@ -122,21 +133,19 @@ class Parquet(Source):
 
     def read(self, rows: Indices) -> tuple[np.ndarray, np.ndarray]:
         """Samples at these ascending rows, from their row groups."""
-        inputs = np.empty((len(rows), self._starts[-1]), self._dtype)
+        inputs = np.empty((len(rows), self._starts[-1]), self._dtype, "F" if self._is_streamed else "C")
         targets = []
-        for piece, places, chosen in by_piece(rows, self._bounds):
-            file, group = self._groups[piece]
-            table = self._read_group(file, group, self._used)
+        for file, places, table in self._tables(rows, self._used):
             for name, start, stop in zip(self._features, self._starts, self._starts[1:], strict=False):
                 if name in file.partition:
                     inputs[places, start] = _partition_number(file, name)
                 else:
-                    inputs[places, start:stop] = self._numbers(piece, table, name)[chosen]
+                    inputs[places, start:stop] = self._numbers(rows[places], table, name)
             if self._shapes.get(self._target):
-                values = self._numbers(piece, table, self._target)[chosen]
-                targets.append(values.reshape(len(chosen), *self._shapes[self._target]))
+                values = self._numbers(rows[places], table, self._target)
+                targets.append(values.reshape(len(values), *self._shapes[self._target]))
             elif self._target:
-                targets.append(self._values(file, group, table, self._target)[chosen])
+                targets.append(self._values(file, len(rows[places]), table, self._target))
         inputs = inputs.reshape(len(rows), *self.input_shape)
         if not self._target:
             return inputs, no_targets(rows)
@@ -144,14 +153,28 @@ class Parquet(Source):
 
     def read_words(self, rows: Indices, names: Sequence[str]) -> np.ndarray:
         """(n, names) values of these columns as words at these ascending rows, empty for missing ones."""
-        words = np.empty((len(rows), len(names)), object)
-        for piece, places, chosen in by_piece(rows, self._bounds):
-            file, group = self._groups[piece]
-            table = self._read_group(file, group, names)
-            for column, name in enumerate(names):
-                values = self._values(file, group, table, name)[chosen]
-                words[places, column] = np.where(values == values, values.astype(np.str_), "")  # NaN is missing
-        return words.astype(np.str_)
+        parts = [np.empty((0, len(names)), np.str_)]
+        for file, places, table in self._tables(rows, names):
+            columns = [self._values(file, len(rows[places]), table, name) for name in names]
+            words = [np.where(values == values, values.astype(np.str_), "") for values in columns]  # NaN is missing
+            parts.append(np.stack(words, axis=1))
+        return np.concatenate(parts)
+
+    def read_columns(self, rows: Indices, names: Sequence[str]) -> dict[str, Any]:
+        """Each column has the type that holds its values in all files."""
+        arrow = self._pyarrow
+        with reading(f"{self.name}: the columns {shown(names)}", arrow.ArrowException):
+            self._column_types |= {name: self._column_type(name) for name in names if name not in self._column_types}
+            parts = {name: [arrow.nulls(0, self._column_types[name])] for name in names}
+            for file, places, table in self._tables(rows, [*parts]):
+                for name, arrays in parts.items():
+                    if name in file.partition:
+                        value = file.partition[name]
+                        column = arrow.repeat(None if value == _SPARK_NULL else value, len(rows[places]))
+                    else:
+                        column = table[name].combine_chunks()
+                    arrays.append(column.cast(self._column_types[name]))
+            return {name: arrow.concat_arrays(arrays) for name, arrays in parts.items()}
 
     def where(self, row: int, position: int | None = None) -> str:
         """The file, the row in it, and the column."""
@@ -177,6 +200,16 @@ class Parquet(Source):
             file.schema.field(place).type for file in self._files for place in file.schema.get_all_field_indices(name)
         ]
 
+    def _column_type(self, name: str) -> Any:
+        """The common type of a column, without a dictionary; text for one that the names of folders give."""
+        arrow = self._pyarrow
+        for file in self._files:
+            if name not in file.partition and name not in file.schema.names:
+                raise DataError(f'{file.path} has no column "{name}", but other files of the folder have it')
+        kinds = [kind.value_type if arrow.types.is_dictionary(kind) else kind for kind in self._kinds(name)]
+        schemas = [arrow.schema({name: kind}) for kind in kinds or [arrow.string()]]
+        return arrow.unify_schemas(schemas, promote_options="permissive").field(0).type
+
     def _find_shapes(self) -> dict[str, tuple[int, ...]]:
         """The shape of a value of each column that is used: () for a number; for lists, that of the first one."""
         shapes: dict[str, Any] = {}
@@ -187,21 +220,23 @@ class Parquet(Source):
                 types = ", ".join(sorted({*map(str, kinds)}))
                 raise DataError(f'{self.name}: column "{name}" has types that do not fit together: {types}')
             shapes[name] = lengths[0] if lengths else ()
-        for file, group in self._groups:
+        for piece, length in enumerate(self.units):
             if not (unknown := [name for name, shape in shapes.items() if None in shape]):
                 break
-            table = self._read_group(file, group, unknown)
+            if not length:
+                continue
+            table = self._read_rows(piece, unknown, range(min(length, _HEAD_ROWS) if self._is_streamed else length))
             shapes |= {name: first_shape(table.column(name), len(shapes[name])) or shapes[name] for name in unknown}
         for name, shape in shapes.items():
             if not all(shape):
                 raise DataError(f'{self.name}: column "{name}" has no list, or its first one is empty')
         return shapes
 
-    def _numbers(self, piece: int, table: Any, name: str) -> np.ndarray:
-        """A column of a row group, (rows, numbers in each)."""
+    def _numbers(self, rows: Indices, table: Any, name: str) -> np.ndarray:
+        """A column of the table with these rows, (rows, numbers in each)."""
 
         def where(row: int) -> str:
-            return f'{self.where(int(self._bounds[piece]) + row)}, column "{name}"'
+            return f'{self.where(int(rows[row]))}, column "{name}"'
 
         return list_numbers(self._pyarrow, table.column(name), self._shapes[name], where)
 
@@ -225,7 +260,11 @@ class Parquet(Source):
         is_remote = isinstance(path, RemotePath)  # then several columns are read with one request
         footer = self._remote_footers.get(str(path))
         file = self._parquet.ParquetFile(
-            opened(path), metadata=footer, page_checksum_verification=True, pre_buffer=is_remote
+            opened(path),
+            metadata=footer,
+            page_checksum_verification=True,
+            pre_buffer=is_remote,
+            buffer_size=_BUFFER_BYTES if self._is_streamed else 0,
         )
         if is_remote:
             self._remote_footers[str(path)] = file.metadata
@@ -254,31 +293,54 @@ class Parquet(Source):
                 numpy_dtype(self._pyarrow, kind, where)
         return dtype
 
-    def _read_group(self, file: _ParquetFile, group: int, names: Sequence[str]) -> Any:
-        columns = [name for name in names if name not in file.partition]
+    def _tables(self, rows: Indices, names: Sequence[str]) -> Iterator[tuple[_ParquetFile, slice, Any]]:
+        """For each row group with some of these ascending rows: its file, their places, and a table of them."""
+        for piece, places, chosen in by_piece(rows, self._bounds):
+            span = range(chosen[0], chosen[-1] + 1)
+            table = self._read_rows(piece, names, span)
+            if table is not None and len(chosen) != len(span):
+                table = take_rows(self._pyarrow, table, chosen - span.start)
+            yield self._groups[piece][0], slice(places[0], places[-1] + 1), table
+
+    def _read_rows(self, piece: int, names: Sequence[str], span: range) -> Any:
+        """A table with these rows of a row group; None if the folders give all columns."""
+        file, group = self._groups[piece]
+        columns = tuple(name for name in names if name not in file.partition)
         if not columns:
             return None
+        cursor = self._cursors.pop(columns, None)
+        if cursor is None or not cursor.reaches(piece, span.start):
+            cursor = GroupCursor(piece, self._batches(file, group, columns))
+        table = self._pyarrow.Table.from_batches([*cursor.read(span)])
+        if lacking := {*columns} - {*table.column_names}:
+            raise changed_file(file.path, f'no column "{min(lacking)}"', "it")
+        if self._is_streamed:
+            self._cursors[columns] = cursor
+        return table
+
+    def _batches(self, file: _ParquetFile, group: int, columns: Sequence[str]) -> Iterator[Any]:
+        """The record batches of a row group. Raises DataError if it has too few."""
+        expected = file.group_lengths[group]
         try:
             with self._open(file.path) as parquet:
                 if parquet.num_row_groups != len(file.group_lengths):
                     raise changed_file(
                         file.path, f"{parquet.num_row_groups:,} row groups", f"{len(file.group_lengths):,}"
                     )
+                if (length := parquet.metadata.row_group(group).num_rows) != expected:
+                    raise changed_file(file.path, f"{length:,} rows in row group {group}", f"{expected:,}")
                 # The ranks of a node read at the same time, so additional threads in each would compete for the cores.
-                table = parquet.read_row_group(group, columns=columns, use_threads=False)
+                batch_rows = self._batch_rows if self._is_streamed else expected
+                yield from parquet.iter_batches(batch_rows, [group], columns, use_threads=False)
         except (self._pyarrow.ArrowException, OSError) as error:
             raise DataError(f"{file.path}: row group {group} cannot be read: {error}") from error
-        if lacking := {*columns} - {*table.column_names}:
-            raise changed_file(file.path, f'no column "{min(lacking)}"', "it")
-        if len(table) != file.group_lengths[group]:
-            raise changed_file(file.path, f"{len(table):,} rows in row group {group}", f"{file.group_lengths[group]:,}")
-        return table
+        raise DataError(f"{file.path}: row group {group} is damaged: it has fewer than {expected:,} rows")
 
-    def _values(self, file: _ParquetFile, group: int, table: Any, name: str) -> np.ndarray:
+    def _values(self, file: _ParquetFile, length: int, table: Any, name: str) -> np.ndarray:
         """A column of targets or categories."""
         if name in file.partition:
             value = file.partition[name]
-            return np.full(file.group_lengths[group], "" if value == _SPARK_NULL else value)
+            return np.full(length, "" if value == _SPARK_NULL else value)
         column, where = table.column(name), f'{file.path}, column "{name}"'
         if column.null_count == len(column):  # only nulls here; other parts may define the type
             known = self._target_kind if name == self._target else None

@@ -107,7 +107,21 @@ def target_values(pyarrow: Any, column: Any, where: str) -> np.ndarray:
         words = column.cast(pyarrow.string()).fill_null("")
     except pyarrow.ArrowInvalid as error:
         raise DataError(f"{where}: not readable as text: {error}") from error
-    return np.asarray(words.to_numpy()).astype(np.str_)
+    return as_words(words)
+
+
+def as_words(column: Any, convert: Callable[[str], str] = str) -> np.ndarray:
+    """A column of texts without nulls as (n,) words; each distinct one is converted once."""
+    encoded = _array(column).dictionary_encode()
+    distinct = np.array([*map(convert, encoded.dictionary.to_pylist())], np.str_)
+    return np.asarray(distinct[encoded.indices.to_numpy()])
+
+
+def take_rows(pyarrow: Any, table: Any, rows: np.ndarray) -> Any:
+    """Some rows of a table. Arrow cannot take them from views of strings."""
+    is_view = pyarrow.types.is_string_view
+    fields = [field.with_type(pyarrow.string()) if is_view(field.type) else field for field in table.schema]
+    return table.cast(pyarrow.schema(fields)).take(rows)
 
 
 def common_kind(pyarrow: Any, kinds: Sequence[Any]) -> Any:

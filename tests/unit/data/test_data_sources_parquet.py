@@ -60,13 +60,13 @@ def test_a_file_and_a_folder(file: Path, folder: Path) -> None:
 @pytest.mark.parametrize("ranks", [1, 2, 3, 4])
 def test_a_rank_reads_only_its_row_groups(file: Path, ranks: int, monkeypatch: pytest.MonkeyPatch) -> None:
     groups: list[list[int]] = []
-    original = Parquet._read_group
+    original = Parquet._batches
 
     def counted(self: Parquet, file: Any, group: int, names: Any) -> Any:
         groups[-1].append(group)
         return original(self, file, group, names)
 
-    monkeypatch.setattr(Parquet, "_read_group", counted)
+    monkeypatch.setattr(Parquet, "_batches", counted)
     for rank in range(ranks):
         groups.append([])
         share = Share.of(open_source(SourceOptions(str(file))), "range", rank, ranks, 0)

@@ -1,0 +1,50 @@
+"""Converts the outputs of a trained model to labels, or to values in the units and the layout of its data."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from hpctrain.data.preparation_file import from_arrays, stored_layout
+
+
+class Decoding:
+    """The inverse of a preparation.
+
+    Attributes:
+        prepare: the preparation.
+        sample_shape, channels_last, target_shape: see `preparation_file`.
+        classes: the labels that the model chooses from; None if it computes values.
+    """
+
+    def __init__(self, arrays: Mapping[str, np.ndarray], loss: str, reconstructs: bool) -> None:
+        self.prepare = from_arrays(arrays)
+        self.sample_shape, self.channels_last = stored_layout(arrays)
+        self.target_shape = tuple(arrays["target_shape"].tolist())
+        self.classes = None if reconstructs else self.prepare.targets.classes
+        self._is_binary = loss == "binary_cross_entropy"
+        self._reconstructs = reconstructs
+
+    def predictions(self, outputs: np.ndarray) -> np.ndarray:
+        """See `TrainedModel.predict`."""
+        if self._reconstructs:
+            return self.samples(outputs)
+        if self._is_binary:
+            outputs = np.exp(-np.logaddexp(0, -outputs))
+        answers = self.prepare.targets.decode(outputs)
+        if self.classes is not None:
+            return answers
+        return self._as_stored(answers.reshape(len(answers), *self.target_shape))
+
+    def samples(self, inputs: np.ndarray) -> np.ndarray:
+        """Convert inputs of the model back to the format of the data."""
+        transform = self.prepare.transform
+        assert transform.shift is not None
+        assert transform.divisor is not None
+        return self._as_stored(inputs.reshape(len(inputs), *transform.shape) * transform.divisor + transform.shift)
+
+    def _as_stored(self, images: np.ndarray) -> np.ndarray:
+        """With channels last, if the data has this format."""
+        is_turned = self.channels_last and images.shape[2:] == self.prepare.transform.shape[1:]
+        return np.moveaxis(images, 1, -1) if is_turned else images
