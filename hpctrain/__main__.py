@@ -1,4 +1,4 @@
-"""`python -m hpctrain COMMAND ...` and `hpctrain COMMAND ...`: the same as `python -m hpctrain.COMMAND ...`."""
+"""`python -m hpctrain COMMAND ...` and `hpctrain COMMAND ...`: runs the module of a command."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ _COMMANDS = {
     "new": "write a job file, a task, a loop, a site profile or an example to start from",
     "train": "train what a job file describes",
     "rehearse": "check that a job or a script gives the same result after a stop, and on one rank",
+    "evaluate": "score a checkpoint of a run on new data",
+    "predict": "write the predictions of a run for new data, as Parquet",
     "submit": "train as a Slurm job",
     "supervise": "train, and start the ranks again after a failure",
     "local": "start ranks of a program on this machine, without MPI",
@@ -47,12 +49,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     sys.argv = [f"hpctrain {command}", *rest]
     if sys.path[0] != "":
         sys.path.insert(0, "")  # as `python -m` has it: model.factory finds modules of the working directory
-    runpy.run_module(f"hpctrain.{command}", run_name="__main__", alter_sys=True)
+    runpy.run_module(module_of(command), run_name="__main__", alter_sys=True)
     return 0
 
 
+def module_of(command: str) -> str:
+    """Return the name of the module of a command. `hpctrain.predict` is a function, which a module would hide."""
+    return f"hpctrain.inference.{command}" if command in ("evaluate", "predict") else f"hpctrain.{command}"
+
+
 def _usage() -> str:
-    lines = ["usage: hpctrain COMMAND ...", "       python -m hpctrain.COMMAND ...", ""]
+    lines = ["usage: hpctrain COMMAND ...", "       python -m hpctrain COMMAND ...", ""]
     lines += [f"  {name:<12}{meaning}" for name, meaning in _COMMANDS.items()]
     return "\n".join([*lines, "", "hpctrain COMMAND --help says more."]) + "\n"
 

@@ -16,7 +16,7 @@ from typing import Any
 from unittest.mock import patch
 
 import hpctrain
-from hpctrain.__main__ import _COMMANDS
+from hpctrain.__main__ import _COMMANDS, module_of
 from hpctrain.job.composition_table import mesh_table, table
 from hpctrain.job.describe import expected, sections, written
 from hpctrain.torch_support import internals, patches, torch_probes
@@ -158,7 +158,7 @@ def _actions(command: str, shown: str) -> list[str]:
 
 
 def _help(command: str, *action: str) -> str:
-    module = import_module(f"hpctrain.{command}")
+    module = import_module(module_of(command))
     main = (import_module(f"{module.__name__}.__main__") if hasattr(module, "__path__") else module).main
     with (
         patch.dict(os.environ, COLUMNS=str(WIDTH), NO_COLOR="1"),

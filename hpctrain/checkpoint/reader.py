@@ -25,6 +25,7 @@ from hpctrain.layout.shards import Slices, moved, overlap, whole
 from hpctrain.security.cipher import SecretKey
 
 _MOST_OPEN_FILES = 32
+_MOST_HELD_FILES = 256  # well below the usual limit of 1,024 for a process
 
 
 class Checkpoint:
@@ -121,11 +122,26 @@ class Checkpoint:
                     self._tensors(file, opened)
         return self
 
+    @property
+    def weights_digest(self) -> str:
+        """A text that differs between checkpoints with other weights."""
+        hashes = [self._files[file].get("sha256") or self._save for file in self._weight_files()]
+        return hashlib.sha256(repr([self.step, hashes]).encode()).hexdigest()[:16]
+
+    def hold_weights(self) -> None:
+        """Keep the files of the weights open, because a running job may prune them. Raises CheckpointError."""
+        for file in self._weight_files():
+            with self._reading(file, _MOST_HELD_FILES):
+                pass
+
+    def _weight_files(self) -> list[str]:
+        return [file for kind in ("tracked", "tracked-0000", "ema", "model") for file in self._files_of.get(kind, ())]
+
     @contextmanager
-    def _reading(self, file: str) -> Iterator[BinaryIO]:
+    def _reading(self, file: str, most_open: int = _MOST_OPEN_FILES) -> Iterator[BinaryIO]:
         """A file, at its start. The first ones stay open, so a running job may prune the checkpoint meanwhile."""
         try:
-            if file not in self._opened and len(self._opened) < _MOST_OPEN_FILES:
+            if file not in self._opened and len(self._opened) < most_open:
                 self._opened[file] = self._closing.enter_context(self._open(file))
             kept = self._opened.get(file)
             with nullcontext(kept) if kept else self._open(file) as opened:

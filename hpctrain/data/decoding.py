@@ -8,6 +8,9 @@ import numpy as np
 
 from hpctrain.data.preparation_file import from_arrays, stored_layout
 
+MOST_CLASS_COLUMNS = 100
+"""The probabilities of more classes are one column of arrays."""
+
 
 class Decoding:
     """The inverse of a preparation.
@@ -48,3 +51,16 @@ class Decoding:
         """With channels last, if the data has this format."""
         is_turned = self.channels_last and images.shape[2:] == self.prepare.transform.shape[1:]
         return np.moveaxis(images, 1, -1) if is_turned else images
+
+
+def probability_columns(scores: np.ndarray, classes: np.ndarray) -> dict[str, np.ndarray]:
+    """The columns for (n, classes) scores. Text has scores at each position, and gets only the highest probability."""
+    by_class = np.ascontiguousarray(np.moveaxis(scores, -1, 0))  # NumPy is slow along a short last axis
+    by_class = np.exp(by_class - by_class.max(axis=0))
+    by_class /= by_class.sum(axis=0)
+    columns = {"probability": by_class.max(axis=0)}
+    if scores.ndim > 2:
+        return columns
+    if len(classes) > MOST_CLASS_COLUMNS:
+        return {**columns, "probabilities": by_class.T}
+    return columns | {f"probability_{label}": row for label, row in zip(classes.tolist(), by_class, strict=True)}

@@ -12,7 +12,7 @@ import numpy as np
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.data.dataset import Dataset
-from hpctrain.data.decoding import Decoding
+from hpctrain.data.decoding import Decoding, probability_columns
 from hpctrain.data.new_data import missing_error, open_new
 from hpctrain.data.open import OpenedData
 from hpctrain.data.order import Indices
@@ -30,9 +30,6 @@ from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.slabs import DomainPart
 from hpctrain.train.outputs import SampleOutputs
-
-MOST_CLASS_COLUMNS = 100
-"""The probabilities of more classes are one column of arrays."""
 
 
 def open_unlabelled(
@@ -87,7 +84,7 @@ class FileInputs:
         """For samples of the latest call of `batches`. Those that `data.missing` drops are masked."""
         columns = {"prediction": self._decoding.predictions(computed.outputs)}
         if self._decoding.classes is not None:
-            columns |= _probabilities(computed.outputs, self._decoding.classes)
+            columns |= probability_columns(computed.outputs, self._decoding.classes)
         if len(self._incomplete):
             is_dropped = np.isin(computed.ids, self._incomplete)
             for name, values in columns.items():
@@ -137,16 +134,3 @@ class _Repeated:
 
     def read(self, ids: Indices) -> tuple[np.ndarray, np.ndarray]:
         return self.inputs.repeat(len(ids), axis=0), self.targets.repeat(len(ids), axis=0)
-
-
-def _probabilities(scores: np.ndarray, classes: np.ndarray) -> dict[str, np.ndarray]:
-    """The columns for (n, classes) scores. Text has scores at each position, and gets only the highest probability."""
-    by_class = np.ascontiguousarray(np.moveaxis(scores, -1, 0))  # NumPy is slow along a short last axis
-    by_class = np.exp(by_class - by_class.max(axis=0))
-    by_class /= by_class.sum(axis=0)
-    columns = {"probability": by_class.max(axis=0)}
-    if scores.ndim > 2:
-        return columns
-    if len(classes) > MOST_CLASS_COLUMNS:
-        return {**columns, "probabilities": by_class.T}
-    return columns | {f"probability_{label}": row for label, row in zip(classes.tolist(), by_class, strict=True)}

@@ -126,6 +126,8 @@ FLAGS: Mapping[str, float] = {
     "--typical": RANKS,
     "--smallest": RANKS,
     "--runs": ANY,
+    "--batch-size": ANY,
+    "--max-new-tokens": ANY,
     "--margin": 4096,
     "--hours-per-job": 4096,
     "--cores-per-node": 4096,

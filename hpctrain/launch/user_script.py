@@ -105,7 +105,7 @@ class UserScript:
 
     def warning(self) -> str:
         """If it may not use hpctrain's runs at all; else empty."""
-        if self.entrances or self.is_adopted:
+        if self.entrances or self.is_adopted or self.name == "hpctrain":  # such as -- hpctrain predict
             return ""
         return (
             f"{self.target} names neither hpctrain.Run nor hpctrain.fit. Unless a module that it imports does, it gets "

@@ -12,21 +12,33 @@ Spans = list[tuple[int, int]]
 _ROLES = {"human": "user", "gpt": "assistant"}  # of ShareGPT
 
 
-def render_chat(tokenizer: Any, record: CorpusRecord, chat: list[Any], tools: Any = None) -> tuple[str, Spans]:
-    """The text, and the characters of each message of the assistant, with its end. Raises DataError."""
+def render_prompt(tokenizer: Any, record: CorpusRecord, chat: list[Any], tools: Any = None) -> str:
+    """The text before the next answer, or before the one with which the chat ends. Raises DataError."""
+    messages = [_message(record, message) for message in chat]
+    if messages and messages[-1]["role"] == "assistant":
+        messages.pop()
+    return _rendered(tokenizer, record, messages, tools, prompt=True)
+
+
+def _rendered(tokenizer: Any, record: CorpusRecord, messages: list[Any], tools: Any, *, prompt: bool) -> str:
     if not tokenizer.chat_template:
         raise DataError(
             f"{record.place} is a chat, but the tokenizer has no chat template: use a model for chats, set "
             'data.chat_template, or use the fields "prompt" and "completion"'
         )
+    try:
+        text = tokenizer.apply_chat_template(messages, tools, tokenize=False, add_generation_prompt=prompt)
+    except Exception as error:  # a template may raise anything
+        raise DataError(f"{record.place}: the chat template refuses this chat: {error}") from None
+    return record.text(text, "messages")
+
+
+def render_chat(tokenizer: Any, record: CorpusRecord, chat: list[Any], tools: Any = None) -> tuple[str, Spans]:
+    """The text, and the characters of each message of the assistant, with its end. Raises DataError."""
     messages = [_message(record, message) for message in chat]
 
     def rendered(end: int, *, prompt: bool = False) -> str:
-        try:
-            text = tokenizer.apply_chat_template(messages[:end], tools, tokenize=False, add_generation_prompt=prompt)
-        except Exception as error:  # a template may raise anything
-            raise DataError(f"{record.place}: the chat template refuses this chat: {error}") from None
-        return record.text(text, "messages")
+        return _rendered(tokenizer, record, messages[:end], tools, prompt=prompt)
 
     if not (answers := [number for number, message in enumerate(messages) if message["role"] == "assistant"]):
         raise DataError(f'{record.place} has no message with the role "assistant", so there is nothing to learn')

@@ -36,10 +36,12 @@ class CorpusRecord:
     Attributes:
         place: its file and line, for messages.
         content: its fields; or their JSON, which only the rank that needs them parses.
+        file: that of an image.
     """
 
     place: str
     content: Any
+    file: Place | None = None
 
     def fields(self) -> dict[str, Any]:
         """Raises DataError."""

@@ -13,11 +13,12 @@ from torch.nn.utils.rnn import pad_sequence
 from hpctrain.data.order import Indices
 from hpctrain.data.partition import by_range
 from hpctrain.data.rows import Rows, RowsExcept, chunks_of
-from hpctrain.errors import ModelError
+from hpctrain.errors import DataError, ModelError
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.pretrained.chat import Spans, render_chat, role_of
+from hpctrain.pretrained.chat import Spans, render_chat, render_prompt, role_of
 from hpctrain.pretrained.records import CorpusRecord
 from hpctrain.pretrained.token_cache import Corpus
+from hpctrain.pretrained.torch_generate import MAX_NEW_TOKENS, end_tokens, generate, num_positions
 from hpctrain.pretrained.torch_text_task import TextTask
 from hpctrain.pretrained.torch_token_loss import token_losses
 
@@ -72,6 +73,7 @@ class CausalLM(TextTask):
     """Its batches are the model's arguments and the next tokens, which are negative where none is predicted."""
 
     auto_class, peft_type = "AutoModelForCausalLM", "CAUSAL_LM"
+    max_new_tokens = MAX_NEW_TOKENS
 
     def _config(self) -> Any:
         from transformers import MODEL_FOR_MASKED_LM_MAPPING
@@ -156,3 +158,31 @@ class CausalLM(TextTask):
     def derived_metrics(self, means: Mapping[str, float]) -> dict[str, float]:
         """Perplexity."""
         return {"perplexity": inf if means["loss"] > 700 else exp(means["loss"])}
+
+    def example(self) -> Any:
+        """See `PretrainedTask`."""
+        return torch.arange(min(8, self.max_tokens))
+
+    def collate_records(self, records: list[CorpusRecord]) -> Any:
+        """The tokens of each prompt."""
+        return [torch.tensor(self._prompt(record)) for record in records]
+
+    def _prompt(self, record: CorpusRecord) -> list[int]:
+        fields, tokenizer = record.fields(), self.preprocessor
+        name = self._data.text or next((name for name in ("prompt", "messages") if fields.get(name)), "text")
+        value = record.field(fields, name, "data.text")
+        is_chat = isinstance(value, list)
+        text = render_prompt(tokenizer, record, value, fields.get("tools")) if is_chat else record.text(value, name)
+        tokens: list[int] = tokenizer(text, add_special_tokens=not is_chat, verbose=False)["input_ids"]
+        if tokens[-1:] == [tokenizer.eos_token_id] and not text.endswith(tokenizer.eos_token):
+            tokens.pop()  # the tokenizer has added it
+        most = num_positions(self.config)
+        if not 0 < len(tokens) < most:
+            raise DataError(f'{record.place}: "{name}" has {len(tokens):,} tokens, but must have 1 to {most - 1:,}')
+        return tokens
+
+    def prediction_step(self, model: torch.nn.Module, batch: Any) -> Any:
+        """The most probable continuation of each prompt."""
+        return generate(
+            model, self.preprocessor, batch, end_tokens(self.preprocessor, self.folder), self.max_new_tokens
+        )

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property, partial
 from math import exp, log, sqrt
 from pathlib import Path
 from typing import Any
@@ -16,10 +17,41 @@ from hpctrain.data.sources.catalog import PackedList
 from hpctrain.data.sources.encrypted import share_data_keys
 from hpctrain.data.sources.files import Place, num_bytes, parts_below, place_of
 from hpctrain.errors import DataError
+from hpctrain.pretrained.record_files import RecordFiles
+from hpctrain.pretrained.records import CorpusRecord
 from hpctrain.pretrained.torch_task import Classifier
 
 _TRAIN, _TESTS = "train", ("validation", "val", "valid", "test")
 _AREAS, _ASPECT = (0.25, 1.0), 4 / 3  # of a random crop
+
+
+class ImageInputs:
+    """Converts an image to the model's arguments."""
+
+    def __init__(self, processor: Any, augment: str) -> None:
+        """`augment`: the setting."""
+        from PIL import Image
+
+        self._processor, self._augment = processor, augment
+        square, wide = (self._pixels(Image.new("RGB", (width, 64))).shape for width in (64, 96))
+        self._size, self._keeps_aspect = (square[2], square[1]), square != wide
+
+    def __call__(self, image: Any) -> dict[str, torch.Tensor]:
+        from PIL import Image, ImageOps
+
+        options = {}
+        if "flip" in self._augment and random.random() < 0.5:
+            image = ImageOps.mirror(image)
+        if "crop" in self._augment:
+            image = image.resize(self._size, Image.Resampling.BILINEAR, _random_box(*image.size))
+            options = {"do_resize": False, "do_center_crop": False}
+        elif self._keeps_aspect:
+            image = ImageOps.fit(image, self._size)
+        return {"pixel_values": self._pixels(image, **options)}
+
+    def _pixels(self, image: Any, **options: bool) -> torch.Tensor:
+        pixels: torch.Tensor = self._processor(image, return_tensors="pt", **options)["pixel_values"][0]
+        return pixels
 
 
 class LabelledImages:
@@ -29,33 +61,15 @@ class LabelledImages:
         self, root: Place, files: PackedList, numbers: Mapping[str, int], processor: Any, augment: str
     ) -> None:
         """`files`: names below `root`, each with its label. `augment`: the setting."""
-        from PIL import Image
-
-        self._files, self._numbers, self._processor, self._augment = files, numbers, processor, augment
-        self._root = root
-        square, wide = (self._pixels(Image.new("RGB", (width, 64))).shape for width in (64, 96))
-        self._size, self._keeps_aspect = (square[2], square[1]), square != wide
+        self._root, self._files, self._numbers = root, files, numbers
+        self._inputs = ImageInputs(processor, augment)
 
     def __len__(self) -> int:
         return len(self._files)
 
     def __getitem__(self, index: int) -> tuple[dict[str, torch.Tensor], int]:
-        from PIL import Image, ImageOps
-
         name, label = self._files[index]
-        image, options = read_image(self._root / name), {}
-        if "flip" in self._augment and random.random() < 0.5:
-            image = ImageOps.mirror(image)
-        if "crop" in self._augment:
-            image = image.resize(self._size, Image.Resampling.BILINEAR, _random_box(*image.size))
-            options = {"do_resize": False, "do_center_crop": False}
-        elif self._keeps_aspect:
-            image = ImageOps.fit(image, self._size)
-        return {"pixel_values": self._pixels(image, **options)}, self._numbers[label]
-
-    def _pixels(self, image: Any, **options: bool) -> torch.Tensor:
-        pixels: torch.Tensor = self._processor(image, return_tensors="pt", **options)["pixel_values"][0]
-        return pixels
+        return self._inputs(read_image(self._root / name)), self._numbers[label]
 
 
 class ImageClassification(Classifier):
@@ -85,6 +99,50 @@ class ImageClassification(Classifier):
             test_checksum,
         )
 
+    @cached_property
+    def _test_inputs(self) -> ImageInputs:
+        return ImageInputs(self.preprocessor, "none")
+
+    def example(self) -> Any:
+        """See `PretrainedTask`."""
+        from PIL import Image
+
+        return self._test_inputs(Image.radial_gradient("L").convert("RGB")), 0
+
+    def read_records(self, path: str) -> RecordFiles:
+        """The images below a folder, in the order of their names, which are the field "file"."""
+        share_data_keys((path,), self._ranks)
+        root = self._ranks.each(lambda: place_of(path))
+        if not root.is_dir():
+            raise DataError(f"{path} is no folder: name one with images")
+        files = self._ranks.once(lambda: PackedList([*_images_below(root)]))
+        return RecordFiles(path, partial(_image_records, root, files), always_kept=("file",))
+
+    def collate_records(self, records: list[CorpusRecord]) -> Any:
+        """All get the first class, which nothing reads."""
+        return self.collate([(self._test_inputs(_image_of(record)), 0) for record in records])
+
+
+def _image_records(root: Place, files: PackedList) -> Iterator[list[CorpusRecord]]:
+    for number in range(len(files)):
+        name, size = files[number]
+        yield [CorpusRecord(name, {"file": name, "bytes": size}, root / name)]
+
+
+def _image_of(record: CorpusRecord) -> Any:
+    from PIL import Image, ImageOps
+
+    if record.file:
+        return read_image(record.file)
+    image = record.fields().get("image")
+    if isinstance(image, str | Path):
+        return read_image(Path(image).expanduser())
+    if isinstance(image, np.ndarray) and image.dtype == np.uint8:
+        image = Image.fromarray(image)
+    if not isinstance(image, Image.Image):
+        raise DataError(f"{record.place} is a {type(image).__name__}: pass a path, a PIL image, or an array of bytes")
+    return _in_rgb(ImageOps.exif_transpose(image), record.place)
+
 
 def read_image(path: Place) -> Any:
     """Upright, in RGB, on white where it is transparent. Raises DataError."""
@@ -95,6 +153,12 @@ def read_image(path: Place) -> Any:
             image = ImageOps.exif_transpose(opened)
     except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
         raise DataError(f"{path} cannot be read as an image ({error}): remove or replace it") from None
+    return _in_rgb(image, path)
+
+
+def _in_rgb(image: Any, path: object) -> Any:
+    from PIL import Image
+
     if image.mode == "F":
         raise DataError(f"{path} has real numbers as pixels, whose range is unknown: save it with 8 or 16 bits")
     if image.mode.startswith("I"):  # Pillow would clip 16 bits at 255
@@ -104,26 +168,34 @@ def read_image(path: Place) -> Any:
     return image.convert("RGB")
 
 
-def _listed(path: Place) -> tuple[PackedList, list[str], int]:
-    """The images with their labels, the distinct labels, and a checksum of their names and sizes."""
+def _images_below(path: Place) -> Iterator[tuple[str, int]]:
+    """Yield the name and the size of each image, folder by folder. Raises DataError."""
     from PIL import Image
 
     endings = {ending for ending, kind in Image.registered_extensions().items() if kind in Image.OPEN}
     endings -= {".h5", ".hdf", ".ps", ".eps", ".mpg", ".mpeg"}
-    files, checksum = [], 0
     try:
         inside: Iterable[Place] = path.iterdir()
-        for folder in sorted((folder for folder in inside if folder.is_dir()), key=lambda folder: folder.name):
-            found: Iterable[Place] = sorted(folder.rglob("*")) if isinstance(folder, Path) else folder.files()
-            for file in found:
+        for entry in sorted(inside, key=lambda entry: entry.name):
+            files: Iterable[Place] = [entry]
+            if entry.is_dir():
+                files = sorted(entry.rglob("*")) if isinstance(entry, Path) else entry.files()
+            for file in files:
                 name = Path(*parts_below(path, file))
-                if file.suffix.lower() in endings and not any(
-                    part.startswith((".", "__MACOSX")) for part in name.parts
-                ):
-                    files.append((str(name), folder.name))
-                    checksum = crc32(repr((str(name), num_bytes(file))).encode(), checksum)
+                is_hidden = any(part.startswith((".", "__MACOSX")) for part in name.parts)
+                if file.suffix.lower() in endings and not is_hidden:
+                    yield str(name), num_bytes(file)
     except OSError as error:
         raise DataError(f"{error.filename} cannot be read: {error.strerror}") from None
+
+
+def _listed(path: Place) -> tuple[PackedList, list[str], int]:
+    """The images with their labels, the distinct labels, and a checksum of their names and sizes."""
+    files, checksum = [], 0
+    for name, size in _images_below(path):
+        if "/" in name:
+            files.append((name, name.partition("/")[0]))
+            checksum = crc32(repr((name, size)).encode(), checksum)
     if not files:
         raise DataError(f"{path} has no images in folders: it needs one for each class, as in {path}/cat/1.jpg")
     return PackedList(files), sorted({label for _, label in files}), checksum

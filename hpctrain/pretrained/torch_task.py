@@ -13,6 +13,7 @@ import torch
 from torch.nn.functional import cross_entropy
 from torch.utils.data import Subset
 
+from hpctrain.data.decoding import probability_columns
 from hpctrain.data.order import hold_out, is_sorted, num_held_out
 from hpctrain.data.saved_preparation import misfit_error
 from hpctrain.data.sources.names import not_among, shown
@@ -28,6 +29,8 @@ from hpctrain.pretrained.hub import (
     revision_to_load,
 )
 from hpctrain.pretrained.placements import known_placements, placements_of
+from hpctrain.pretrained.record_files import RecordFiles
+from hpctrain.pretrained.records import CorpusRecord
 from hpctrain.pretrained.torch_weights import load_unread
 from hpctrain.torch_support.torch_layer_kinds import BatchNormBase
 from hpctrain.torch_support.tracing.torch_deferred_init import defer, materialize
@@ -48,6 +51,7 @@ class PretrainedTask(Task):
     auto_class = ""
     peft_type: str | None = None
     reads_images = False
+    _is_scoring = False
 
     def __init__(self, data: Data, model: Model, ranks: RankGroup, saved: Mapping[str, Any], is_resumed: bool) -> None:
         """`saved`: what `describe_model` returned for the weights that will be loaded, if any. Raises InputError."""
@@ -110,6 +114,32 @@ class PretrainedTask(Task):
         if self.commit == self._saved.get("commit") and self._settings.revision in ("", self.commit):
             revision = self._saved["revision"]
         return {"name": self._settings.pretrained, "revision": revision, "commit": self.commit}
+
+    def read_data(self, path: str) -> Any:
+        """All samples of labelled data, without `datasets` before. All ranks."""
+        self._is_scoring = True
+        self._data = self._data.model_copy(update={"path": path, "test_path": path})
+        return self.datasets()[1]
+
+    def example(self) -> Any:
+        """Return a made-up training sample, with which the model is tried if there are no labelled data."""
+        raise NotImplementedError
+
+    def read_records(self, path: str) -> RecordFiles:
+        """Find the unlabelled records at a path. All ranks."""
+        raise NotImplementedError
+
+    def as_records(self, samples: Sequence[Any]) -> list[CorpusRecord]:
+        """Return records for the texts or images that a user passes to `load_model(...).predict`."""
+        field = "image" if self.reads_images else self._data.text or "text"
+        return [
+            CorpusRecord(f"sample {number}", dict(sample) if isinstance(sample, Mapping) else {field: sample})
+            for number, sample in enumerate(samples)
+        ]
+
+    def collate_records(self, records: list[CorpusRecord]) -> Any:
+        """Return the batch for the predictions of unlabelled records. Raises DataError."""
+        raise NotImplementedError
 
     def model(self) -> torch.nn.Module:
         """With all its weights."""
@@ -253,6 +283,11 @@ class Classifier(PretrainedTask):
         numbers = [*map(str, range(len(names)))]
         if dict(enumerate(names)) == self.config.id2label and not not_among(present, numbers):
             return numbers, names  # the data number the classes that the pretrained model names
+        if self._is_scoring:
+            raise DataError(
+                f"{self._data.path} has classes that the run was not trained on: {shown(unknown)} (known: "
+                f"{shown(names)}). Correct or remove these samples"
+            )
         if self._is_resumed:
             raise misfit_error(f"the targets have the new classes {shown(unknown)} (known: {shown(names)})")
         return None
@@ -271,6 +306,12 @@ class Classifier(PretrainedTask):
         elif labels == [*map(str, range(len(known)))] and known[0] != "LABEL_0":
             names = known
         return labels, names
+
+    def prediction_columns(self, outputs: Any, batch: Any) -> Any:
+        """The name of the most probable class, and the probabilities."""
+        names = np.array(self.state_dict()["classes"], object)
+        scores = outputs["logits"].float().cpu().numpy()
+        return {"prediction": names[scores.argmax(1)], **probability_columns(scores, names)}
 
     def loss(self, outputs: Any, batch: Any) -> torch.Tensor:
         """Cross-entropy."""

@@ -60,22 +60,34 @@ class TextClassification(TextTask, Classifier):
         return self._split(LabelledTexts(train, numbers), LabelledTexts(test, numbers), test.checksum)
 
     def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
-        text = self._data.text or "text"
         target = self._data.target or next((name for name in ("label", "labels", "target") if name in first), "label")
-        texts, labels = [], []
+        tokens = self._tokens(records)
+        labels = []
         for record in records:
             fields = record.fields()
-            texts.append(record.text(record.field(fields, text, "data.text"), text))
             label = record.field(fields, target, "data.target")
             label = int(label) if isinstance(label, float) and label.is_integer() else label
             if not isinstance(label, int | str) or not str(label).strip():
                 raise DataError(f'{record.place}: "{target}" is {label!r:.60}, but a class is a word or a whole number')
             word = record.text(str(label), target).strip()
             labels.append(re.sub(r"^(-?\d+)\.0+$", r"\1", word))  # CSV has 1.0 as a text
-        tokens = self.preprocessor(texts, truncation=True, max_length=self.max_tokens)["input_ids"]
+        return tokens, labels
+
+    def _tokens(self, records: list[CorpusRecord]) -> list[list[int]]:
+        text = self._data.text or "text"
+        texts = [record.text(record.field(record.fields(), text, "data.text"), text) for record in records]
+        tokens: list[list[int]] = self.preprocessor(texts, truncation=True, max_length=self.max_tokens)["input_ids"]
         if not all(tokens):
             raise DataError(f'{records[tokens.index([])].place}: "{text}" is empty: remove this record')
-        return tokens, labels
+        return tokens
+
+    def example(self) -> Any:
+        """See `PretrainedTask`."""
+        return torch.tensor(self.preprocessor("An example of a text.")["input_ids"][: self.max_tokens]), 0
+
+    def collate_records(self, records: list[CorpusRecord]) -> Any:
+        """All get the first class, which nothing reads."""
+        return self.collate([(torch.tensor(tokens), 0) for tokens in self._tokens(records)])
 
     def collate(self, samples: list[Any]) -> Any:
         """Padded on the right, to the longest text."""

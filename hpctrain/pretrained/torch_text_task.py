@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ import torch
 from hpctrain.data.sources.encrypted import share_data_keys
 from hpctrain.data.sources.files import Place
 from hpctrain.errors import DataError, ModelError, SettingsError
+from hpctrain.pretrained.record_files import RecordFiles
 from hpctrain.pretrained.records import CorpusRecord, blocks_of, corpus_files
 from hpctrain.pretrained.token_cache import Corpus, tokenised
 from hpctrain.pretrained.torch_task import PretrainedTask
@@ -58,6 +59,14 @@ class TextTask(PretrainedTask):
         tokens, known = short["input_ids"], self.config.get_text_config().vocab_size
         numbers = torch.arange(tokens.numel(), device=tokens.device).view_as(tokens)
         return {**short, "input_ids": (known // 2 + numbers) % known}
+
+    def read_records(self, path: str) -> RecordFiles:
+        """Each line of a plain text is a record."""
+        data = self._data
+        share_data_keys((path,), self._ranks)
+        files = self._ranks.once(lambda: corpus_files(data.source, path))
+        blocks = partial(blocks_of, data.source, files, by_line=True, encoding=data.encoding)
+        return RecordFiles(path, blocks, has_only_texts=data.source == "csv")
 
     def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
         """See `Encode`. `first`: the fields of the first record of the corpus."""

@@ -47,10 +47,10 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
 
     # The data, and the library. Its import takes a different time on each rank, but all fail together.
     staged = staged or StagedCopies()
-    task = _job_task(job, run, staged, own)
+    task = job_task(job, run, staged, own)
     data: Any = task.open_data(job, mesh)
     run.startup.end("data")
-    _import_library(job, run)
+    import_engine(job, run)
 
     # The strategy, if it is left to a forecast.
     expected, timed = None, dict[str, float]()
@@ -128,10 +128,11 @@ def _unused_bfloat16(job: Job, engine: Engine) -> list[str]:
     return [f"this processor has {instructions}: larger models train faster with training.precision=bf16_mixed"]
 
 
-def _job_task(job: Job, run: Run, staged: StagedCopies, own: Task | None) -> JobTask:
+def job_task(job: Job, run: Run, staged: StagedCopies, own: Task | None) -> JobTask:
+    """Return what creates the data and the model of a job. All ranks."""
     if not job.has_own_model:
         return BuiltInTask(job, run, staged)
-    _import_library(job, run)
+    import_engine(job, run)
     if not job.has_task:
         from hpctrain.train.tasks.torch_factory_job import FactoryJob
 
@@ -141,7 +142,8 @@ def _job_task(job: Job, run: Run, staged: StagedCopies, own: Task | None) -> Job
     return UserTask(job.model_copy(update={"data": staged.data(job.data)}), run, own)
 
 
-def _import_library(job: Job, run: Run) -> None:
+def import_engine(job: Job, run: Run) -> None:
+    """Import the library that computes, and choose its device. All ranks."""
     ranks = run.session.world.ranks
     ranks.each(lambda: check_threads(job.run.threads, job.model.engine))
     ranks.each(lambda: import_library(job.model.engine))

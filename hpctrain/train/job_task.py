@@ -14,6 +14,7 @@ from hpctrain.data.batch import Batch
 from hpctrain.data.loader import Loader
 from hpctrain.data.sources.retries import Retries
 from hpctrain.layout.mesh import Mesh
+from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.saving.model_state import ModelState
 from hpctrain.train.engines.engine import Engine
@@ -59,6 +60,7 @@ class TaskOnRank:
 
     Attributes:
         state: further entries of a checkpoint.
+        domain: the part of each sample that this rank reads.
     """
 
     synchronizer: Synchronizer
@@ -75,6 +77,7 @@ class TaskOnRank:
     notes: Sequence[str] = ()
     retries: Retries | None = None
     callbacks: Sequence[Callback] = ()
+    domain: DomainPart = WHOLE
 
 
 class JobTask(Protocol):

@@ -94,7 +94,7 @@ def compute_outputs(engine: Engine, plan: Plan, batch: Batch) -> list[SampleOutp
     All ranks of a replica; if `plan.passes_are_collective`, all ranks equally often, if need be with an empty batch.
     """
     outputs: list[SampleOutputs] = []
-    with getattr(engine, "without_task_step", nullcontext)():
+    with getattr(engine, "predicting", nullcontext)():
         _evaluate(engine, plan, batch, batch.num_parts, outputs.append, computes_loss=False)
     return outputs
 

@@ -100,6 +100,23 @@ class Task:
         """They are called in this order."""
         return ()
 
+    def read_data(self, path: str) -> Any:
+        """The torch Dataset for `--data` of `hpctrain evaluate` and `predict`. It is called after `datasets`."""
+        raise self._missing("read_data(self, path)", "the Dataset for --data")
+
+    def prediction_columns(self, outputs: Any, batch: Any) -> Any:
+        """What `hpctrain predict` writes: a tensor or a list with an entry for each sample, or a dict of such columns.
+
+        Default: the outputs.
+        """
+        return outputs
+
+    def prediction_step(self, model: torch.nn.Module, batch: Any) -> Any:
+        """In place of `prediction_columns`, for predictions that call the model themselves, such as sampling."""
+        from hpctrain.torch_support.tracing.torch_pytree import call_with
+
+        return self.prediction_columns(call_with(model, self.inputs(batch)), batch)
+
     def _missing(self, method: str, result: str) -> ModelError:
         return ModelError(f"the task {type(self).__name__} needs a method {method} that returns {result}")
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import gc
-import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -14,34 +12,25 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.base.printable import say, shell_line
-from hpctrain.checkpoint import manifest
-from hpctrain.checkpoint.best import best_name
-from hpctrain.checkpoint.reader import Checkpoint, newest, read
+from hpctrain.base.printable import say
 from hpctrain.checkpoint.weights import EMA, describe_weights, weight_arrays
 from hpctrain.comm.solo import Solo
 from hpctrain.data.decoding import Decoding
-from hpctrain.data.fingerprint import is_preparation_of
-from hpctrain.data.first_release import as_first_release, check_class_order
-from hpctrain.data.open import open_data
-from hpctrain.data.preparation_file import from_state, read_arrays
 from hpctrain.data.sources.categories import one_hot
 from hpctrain.data.sources.channels import channels_first
 from hpctrain.data.sources.csv_cells import as_numbers
 from hpctrain.data.sources.images import decode_image, is_image_shape
 from hpctrain.data.sources.names import shown
 from hpctrain.data.transform import is_joined
-from hpctrain.errors import DataError, InputError
-from hpctrain.job.record import JobRecord, read_record
+from hpctrain.errors import InputError
 from hpctrain.job.settings import Model
 from hpctrain.launch.user_key import checkpoint_key
 from hpctrain.models.build import build_nn, build_torch
-from hpctrain.run_dir.find_run import find_run
 from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.security.signing import verify_signature
 from hpctrain.train.task import Task
-from hpctrain.train.weights_origin import run_dir_of
+from hpctrain.train.trained_run import locate_run, read_checkpoint, record_of, refuse_script, trained_preparation
 
 _SAMPLES_AT_ONCE = 256
 _Weights = Mapping[str, Callable[[], np.ndarray]]  # functions that read them, by name
@@ -192,14 +181,15 @@ def load_model(
 
     Returns a `TrainedModel`, or for the run of a task a `TrainedTask`. Raises InputError if there is no such run.
     """
-    run_dir, checkpoint = _find_checkpoint(run, best, key_file, public_key)
-    record = _record(run_dir, checkpoint)
-    if record.script:
-        command = shell_line(["hpctrain", "checkpoint", "export", str(run_dir.path), "model.safetensors"])
-        raise InputError(
-            f"{run_dir.path} is the run of a script, and only that can create its model: write the weights with "
-            f"`{command}`, and load them with safetensors.torch.load_file() and load_state_dict()"
-        )
+    run_dir, path = locate_run(run)
+    if path and best:
+        raise InputError(f"{run} is one checkpoint: omit best=True, or name its run directory")
+    if public_key is not None:
+        verify_signature(run_dir.path, public_key)
+    run_dir = RunDir(run_dir.path, checkpoint_key(path.parent if path else run_dir.checkpoints, key_file))
+    checkpoint, _ = read_checkpoint(run_dir, path or ("best" if best else "last"), Solo())
+    record = record_of(run_dir, checkpoint)
+    refuse_script(run_dir, record)
     if ema and checkpoint.names(EMA):
         say(f"hpctrain: load_model takes {describe_weights(checkpoint)}; ema=False takes the weights", file=sys.stderr)
     if record.job().has_task:
@@ -208,7 +198,7 @@ def load_model(
         return load_task(with_present_paths(record).job(), checkpoint, task, ema=ema)
     if task is not None:
         raise InputError(f"{run_dir.path} is not the run of a task: omit task=...")
-    job, arrays = record.job(), _preparation(run_dir, record, checkpoint)
+    job, arrays = record.job(), trained_preparation(run_dir, record, checkpoint)
     weights = {name: partial(checkpoint.read, array) for name, array in weight_arrays(checkpoint, ema=ema).items()}
     decoding = Decoding(arrays, job.loss, job.reconstructs)
     prepare, features = decoding.prepare, tuple(arrays["features"].tolist())
@@ -223,90 +213,6 @@ def load_model(
     module, compute = load(job.model.model_copy(update={"noise": 0.0}), weights, sizes)
     draw = _generator(module, job.model.engine) if job.draws else None
     return TrainedModel(module, checkpoint.step, features, decoding, compute, draw, job.reads_text)
-
-
-def _find_checkpoint(
-    run: str | Path, best: bool, key_file: str | Path, public_key: str | Path | None
-) -> tuple[RunDir, Checkpoint]:
-    """The run directory with its key, and the checkpoint that these arguments of `load_model` name."""
-    path = Path(run).expanduser()
-    has_files = (path / manifest.NAME).exists() and (path / manifest.STATE).exists()
-    is_checkpoint = has_files or path.match("checkpoints/step-*")
-    if is_checkpoint and best:
-        raise InputError(f"{path} is one checkpoint: omit best=True, or name its run directory")
-    if is_checkpoint:
-        run_dir = run_dir_of(path) or RunDir(path)  # a checkpoint that was copied alone stands for its run
-        folder = path.resolve().parent
-    else:
-        run_dir = find_run(str(run), is_trained=True)
-        folder = run_dir.checkpoints
-    if public_key is not None:
-        verify_signature(run_dir.path, public_key)
-    run_dir = RunDir(run_dir.path, checkpoint_key(folder, key_file))
-    if is_checkpoint:
-        return run_dir, read(path.resolve(), Solo(), run_dir.key)
-    if best:
-        return run_dir, read(run_dir.checkpoints / best_name(run_dir.checkpoints), Solo(), run_dir.key)
-    checkpoint, problems = newest(run_dir.storage, Solo())
-    if checkpoint is None:
-        raise InputError("; ".join(problems) or f"{run_dir.path} has no checkpoint")
-    return run_dir, checkpoint
-
-
-def _record(run_dir: RunDir, checkpoint: Checkpoint) -> JobRecord:
-    """The job.json of the run, or else its copy in the checkpoint."""
-    if run_dir.job.exists():
-        return read_record(run_dir.job)
-    if content := checkpoint.state.get("run", {}).get("record"):
-        return read_record(run_dir.job, json.dumps(content))
-    raise DataError(f"{checkpoint.path} needs the {run_dir.job.name} of its run directory, which names the model")
-
-
-def _preparation(run_dir: RunDir, record: JobRecord, checkpoint: Checkpoint) -> Mapping[str, np.ndarray]:
-    """The preparation in the checkpoint, or else that of its run."""
-    if "preparation" in checkpoint.state:
-        return from_state(checkpoint.state["preparation"], str(checkpoint.path))
-    arrays = _preparation_of_run(run_dir, record, checkpoint)
-    if not is_preparation_of(checkpoint.state.get("data", {}), arrays):
-        say(
-            f"hpctrain: {checkpoint.path} was trained with other classes, categories or scaling than its run has now, "
-            "so predictions may be wrong",
-            file=sys.stderr,
-        )
-    return arrays
-
-
-def _preparation_of_run(run_dir: RunDir, record: JobRecord, checkpoint: Checkpoint) -> Mapping[str, np.ndarray]:
-    """The content of preparation.npz. For a run of the first release, which wrote none, it is found from the data."""
-    if run_dir.preparation.exists():
-        return read_arrays(run_dir.preparation, run_dir.key)
-    job = with_present_paths(record).job()
-    try:
-        settings = as_first_release(job.data) if record.is_of_first_release else job.data
-        data = open_data(
-            settings,
-            dtype=job.training.dtype,
-            rank=0,
-            size=1,
-            gather=lambda value: [value],
-            predicts=job.predicts,
-            for_images=job.sees_images,
-        )
-        if len(data.train) != checkpoint.state.get("samples"):
-            raise DataError(
-                f"there are {len(data.train):,} training samples, and were {checkpoint.state.get('samples')}"
-            )
-        if record.is_of_first_release:
-            check_class_order(data.preparation)
-    except DataError as error:
-        raise DataError(
-            f"{run_dir.path} has no {run_dir.preparation.name}, so its model needs the data that it was trained on, "
-            f"at their path or beside the run directory: {error}"
-        ) from error
-    preparation = data.preparation
-    del data
-    gc.collect()  # closes the files: while ours is open, HDF5 would not let the caller open it with a lock
-    return preparation
 
 
 def _named_columns(samples: Any) -> dict[str, Any] | None:

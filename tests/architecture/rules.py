@@ -116,6 +116,7 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     *("train.tasks.torch_factory_job", "train.tasks.torch_distribute_task"),  # the same
     *("train.preflight", "train.tasks.find_task", "train.forecast.memory_check"),  # check one, and name its settings
     *("train.forecast.workload", "train.tasks.torch_task_workload"),  # create its model
+    *("inference.torch_restored_task", "inference.settings"),  # read one from its record
     "train.tasks.torch_trained_task",  # creates it again
     *("train.forecast.step_forecast", "costs.strategy_of"),  # forecast one
     *("train.forecast.choose_strategy", "train.forecast.strategy_candidates"),  # choose among several

@@ -138,7 +138,8 @@ class BuiltInTask:
 
         state = cut.chunks.state() if cut.chunks else {}
         part = self._with_loaders(job, data.part(stage.domain), synchronizer, engine, state)
-        return replace(part, expected=cut.forecast, notes=[f"the model is cut into {cut.chunks}"] if cut.chunks else [])
+        notes = [f"the model is cut into {cut.chunks}"] if cut.chunks else []
+        return replace(part, expected=cut.forecast, notes=notes, domain=stage.domain)
 
     def _with_loaders(
         self, job: Job, data: OpenedData, synchronizer: Synchronizer, engine: Engine, state: Mapping[str, Any]

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from hpctrain.errors import DataError
 from hpctrain.run.loading.source_choice import num_samples_of
-from hpctrain.run.loading.torch_reader import SampleReader
+from hpctrain.run.loading.torch_reader import Collate, SampleReader
 from hpctrain.run.loading.torch_stream_source import is_stream
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.torch_task_samples import TaskSamples
@@ -40,15 +41,7 @@ class TaskData:
                 "validation), with None for no validation"
             )
         collate = task.collate if overrides(task, "collate") else None
-        options = (
-            {"num_workers": workers, "prefetch_factor": prefetch or 1, "persistent_workers": True} if workers else {}
-        )
-
-        def samples(dataset: Any) -> TaskSamples:
-            if is_stream(dataset):
-                return TaskStream.of(dataset, collate, seed=seed, rank=rank, **options)
-            return TaskSamples(SampleReader(dataset, collate, seed=seed, rank=rank, **options), num_samples_of(dataset))
-
+        samples = partial(task_samples, collate=collate, seed=seed, rank=rank, workers=workers, prefetch=prefetch)
         train, test = samples(found[0]), None if found[1] is None else samples(found[1])
         if not train:
             raise DataError(f"the training data of the task {type(task).__name__} have no samples")
@@ -58,3 +51,13 @@ class TaskData:
             summary = f"{name}:{summary.partition(':')[2]}"
             return cls(task, train, test or None, summary, report, {}, fingerprint, test_fingerprint)
         return cls(task, train, test or None, summary)
+
+
+def task_samples(
+    dataset: Any, collate: Collate | None, *, seed: int, rank: int, workers: int, prefetch: int
+) -> TaskSamples:
+    """Prepare the reading of a map-style data set or a stream. Raises DataError."""
+    options = {"num_workers": workers, "prefetch_factor": prefetch or 1, "persistent_workers": True} if workers else {}
+    if is_stream(dataset):
+        return TaskStream.of(dataset, collate, seed=seed, rank=rank, **options)
+    return TaskSamples(SampleReader(dataset, collate, seed=seed, rank=rank, **options), num_samples_of(dataset))

@@ -219,12 +219,12 @@ class TaskEngine(LoopChunks):
         return SampleOutputs(batch.ids[samples], outputs, self._some_samples(batch, samples))
 
     @contextmanager
-    def without_task_step(self) -> Iterator[None]:
-        """Context in which the model is called with `Task.inputs`, because `Task.step` would compute the loss."""
+    def predicting(self) -> Iterator[None]:
+        """Context in which the outputs of a task that calls the model itself are those of `Task.prediction_step`."""
         before = self._has_step, self._chunks
-        if self._has_step:
-            self._has_step = False
-            self._chunks = {0: partial(call_with, self.module)}
+        if self._has_step or overrides(self._task, "prediction_step"):
+            self._has_step = True
+            self._chunks = {0: partial(torch.no_grad()(self._task.prediction_step), self.module)}
         try:
             yield
         finally:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
-from torch.utils.data import default_collate
 
 from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.checkpoint.reader import Checkpoint
@@ -23,6 +23,8 @@ from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.find_task import create_task
 from hpctrain.train.tasks.torch_task_engine import on_device
 from hpctrain.train.tasks.torch_task_model import seeded
+
+_RECORDS_AT_ONCE = 8
 
 
 @dataclass(frozen=True)
@@ -39,6 +41,7 @@ class TrainedTask:
     task: Task
     step: int
     _in_float64: bool
+    _is_pretrained: bool = False
 
     def outputs(self, inputs: Any) -> Any:
         """Those of the model, without gradients, for `inputs` as the task's `inputs()` returns them."""
@@ -46,12 +49,34 @@ class TrainedTask:
             return call_with(self.module, self._prepared(inputs))
 
     def predict(self, samples: Iterable[Any]) -> Any:
-        """The outputs for one batch of samples, each as the task's data sets return it."""
-        collate = self.task.collate if overrides(self.task, "collate") else default_collate
-        return self.outputs(self.task.inputs(self._prepared(collate([*samples]))))
+        """The outputs for one batch of samples, each as the task's data sets return it.
+
+        The model of `task.kind` also takes texts, chats, records, images or their paths. For these, and for a task
+        that defines its predictions, the result is the column "prediction" of `hpctrain predict`.
+        """
+        task: Any = self.task
+        samples = [samples] if isinstance(samples, str | Path) else [*samples]
+        if self._is_pretrained and not (samples and isinstance(samples[0], tuple | torch.Tensor)):
+            records = task.as_records(samples)
+            batches = (records[start : start + _RECORDS_AT_ONCE] for start in range(0, len(records), _RECORDS_AT_ONCE))
+            return [entry for batch in batches for entry in self._predicted(task.collate_records(batch))]
+        batch = task.collate(samples)
+        if not self._is_pretrained and (overrides(task, "prediction_columns") or overrides(task, "prediction_step")):
+            return self._predicted(batch)
+        return self.outputs(task.inputs(self._prepared(batch)))
+
+    def _predicted(self, batch: Any) -> Any:
+        with torch.no_grad():
+            columns = self.task.prediction_step(self.module, self._prepared(batch))
+        return columns.get("prediction", columns) if isinstance(columns, Mapping) else columns
 
     def _prepared(self, batch: Any) -> Any:
         return on_device(batch, next(self.module.parameters()).device, in_float64=self._in_float64)
+
+
+def tracked_state(checkpoint: Checkpoint, name: str) -> Any:
+    """Return the saved `state_dict()` of a tracked object."""
+    return decode(ArraysBelow(checkpoint, tree_prefix(checkpoint, name)).read)
 
 
 def load_task(
@@ -64,8 +89,7 @@ def load_task(
     advice = "pass the task that was trained, as in hpctrain.load_model(run, task=Rain(...))"
     in_float64, objects = job.training.dtype == "float64", checkpoint.state["tracked"]["objects"]
 
-    def tree(name: str) -> Any:
-        return decode(ArraysBelow(checkpoint, tree_prefix(checkpoint, name)).read)
+    tree = partial(tracked_state, checkpoint)
 
     def read(array: str) -> torch.Tensor:
         return torch.from_numpy(checkpoint.read(array))
@@ -97,4 +121,4 @@ def load_task(
         raise ModelError(f"the model of the task does not fit {checkpoint.path}: {advice}. {cause}") from None
     if "task" in objects and hasattr(task, "load_state_dict"):
         task.load_state_dict(tree("task"))
-    return TrainedTask(module.eval(), task, checkpoint.step, in_float64)
+    return TrainedTask(module.eval(), task, checkpoint.step, in_float64, bool(job.task.kind))

@@ -1,0 +1,109 @@
+"""`python -m hpctrain evaluate RUN [--data PATH] [--out FILE]`: score a checkpoint on labelled data."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import TYPE_CHECKING
+
+from hpctrain.base import formatting
+from hpctrain.base.importing import importing
+from hpctrain.base.url import without_credentials
+from hpctrain.base.whole_file import why_not_written, write_json
+from hpctrain.errors import EnvironmentProblem, InputError
+from hpctrain.inference.command import common_parser, run_on_ranks
+from hpctrain.launch.fast_exit import fast_exit
+from hpctrain.security.access import Access
+
+if TYPE_CHECKING:
+    from hpctrain.inference.restored_run import RestoredRun
+    from hpctrain.launch.world import World
+    from hpctrain.train.scores.score import Scores
+
+_DESCRIPTION = """\
+Score a run on labelled data, with all ranks. The run is only read, and may still be training:
+
+  mpirun -n 8 python -m hpctrain evaluate runs/rain --checkpoint best --data test.csv --out scores.json
+
+For a classifier, scores.png beside that file has the confusion matrix.
+"""
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Evaluate; return the exit code."""
+    parser = common_parser("evaluate", _DESCRIPTION)
+    parser.add_argument("--data", default="", metavar="PATH", help="default: the validation data of the run")
+    parser.add_argument("--out", type=Path, metavar="FILE", help="a new JSON file; default: only print the scores")
+    return run_on_ranks(parser, arguments, _evaluate)
+
+
+def _evaluate(given: argparse.Namespace, world: World) -> int:
+    with importing():  # NumPy must wait until the ranks have chosen their threads
+        from hpctrain.inference.progress import tell_supervisor
+        from hpctrain.inference.restored_run import RestoredRun
+        from hpctrain.train.scores.score import score
+
+    ranks = world.ranks
+    run = RestoredRun(given, world)
+    access = run.job.run.access
+    tell = partial(tell_supervisor, access, world.group.size // run.mesh.axes["data"])
+    with run.keyring.in_use(), access.umask():
+        if given.out:
+            given.out = given.out.expanduser()
+            ranks.once(lambda: _check_writable(given.out, access))
+        ranks.once(tell)
+        scores = score(run.divide(run.open_labelled()), run.job, run.note)
+        _show(run, scores, without_credentials(given.data) or "the validation data")
+        if given.out:
+            ranks.once(lambda: _write(run, scores, given))
+    ranks.once(lambda: tell(status="completed"))
+    return 0
+
+
+def _picture_beside(out: Path) -> Path:
+    return out.with_name(f"{out.name.removesuffix('.json')}.png")
+
+
+def _check_writable(out: Path, access: Access) -> None:
+    """Raise InputError now, and not after an evaluation of hours."""
+    try:
+        if out.exists() or _picture_beside(out).exists():
+            occupied = out if out.exists() else _picture_beside(out)
+            raise InputError(f"{occupied} already exists: name another file with --out, or remove it")
+        access.make_parents(out)
+        TemporaryFile(dir=out.parent).close()
+    except OSError as error:
+        raise EnvironmentProblem(f"{out} cannot be written: {why_not_written(error, out)}") from None
+
+
+def _show(run: RestoredRun, scores: Scores, data: str) -> None:
+    lines = ["", f"{formatting.count(scores.samples, 'sample')} of {data}"]
+    lines += formatting.columns([(name, formatting.loss(value)) for name, value in scores.figures.items()])
+    if scores.classes:
+        lines += ["", *scores.classes.lines()]
+    for line in lines:
+        run.say(line)
+
+
+def _write(run: RestoredRun, scores: Scores, given: argparse.Namespace) -> None:
+    from hpctrain.run.reporters.picture import write_picture
+
+    content: dict[str, object] = {**scores.figures, "samples": scores.samples, "step": run.checkpoint.step}
+    content["origin"] = {"format": 1, "run": str(run.run_dir.path), "data": without_credentials(given.data)}
+    if scores.classes:
+        content.update(scores.classes.as_json())
+    write_json(given.out, content)
+    if scores.classes:
+        write_picture(_picture_beside(given.out), scores.classes.draw, run.note)
+    written = [path for path in (given.out, _picture_beside(given.out)) if path.exists()]
+    for path in written:
+        run.job.run.access.restrict(path)
+    run.say("")
+    run.say(f"written: {', '.join(map(str, written))}")
+
+
+if __name__ == "__main__":
+    fast_exit(main())

@@ -1,0 +1,124 @@
+"""The folder that `predict` writes. Readers of Parquet skip names that begin with "_" or ".".
+
+part-START-STOP.parquet   the samples from START to before STOP; the names sort in the order of the input
+_predictions.json         format, and what the predictions are made of
+_SUCCESS                  exists once all samples are there
+
+A part gets its name when it is complete. So the names alone say what is left to do, for any number of ranks.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from hpctrain.base.whole_file import read_json_object, whole_file, why_not_written, write_json, write_whole
+from hpctrain.errors import EnvironmentProblem, HpctrainError, InputError
+from hpctrain.launch.directory_lock import LOCK, hold
+from hpctrain.security.access import Access
+
+FORMAT = 1
+_RECORD, _SUCCESS = "_predictions.json", "_SUCCESS"
+_PART = re.compile(r"part-([0-9]{12})-([0-9]{12})\.parquet")
+_UNFINISHED = re.compile(r"\.(part-.*|_predictions\.json|_SUCCESS)\.[0-9]+\.partial")
+_ADVICE = "name another folder with --out, or remove this one"
+
+
+class PredictionFolder:
+    """Any rank calls `write`; only rank 0 calls the other methods, which raise InputError."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def read_record(self) -> dict[str, Any]:
+        """Return the record of the predictions that are there; empty if there are none. Other content is refused."""
+        try:
+            names = [file.name for file in self.path.iterdir()]
+        except FileNotFoundError:
+            return {}
+        except OSError as error:
+            raise InputError(f"--out {self.path} cannot be read as a folder: {error.strerror}") from None
+        record = read_json_object(self.path / _RECORD)
+        if record is None or not isinstance(record.get("step"), int):
+            if others := sorted(name for name in names if name != LOCK and not _UNFINISHED.fullmatch(name)):
+                raise InputError(f"{self.path} is not empty, but has {others[0]}: {_ADVICE}")
+            return {}
+        if record.get("format") != FORMAT:
+            raise InputError(f"{self.path} has format {record.get('format')!r}, but this version reads {FORMAT}")
+        return record if self._parts() else {}
+
+    def begun_step(self, checkpoint: str | None) -> int | None:
+        """Return the step for which this --checkpoint stood when unfinished predictions began."""
+        record = self.read_record()
+        return record.get("step") if record.get("checkpoint") == checkpoint and not self.is_complete else None
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether a command has written all samples."""
+        return (self.path / _SUCCESS).exists()
+
+    def open(self, record: Mapping[str, Any], access: Access, stack: ExitStack) -> list[range]:
+        """Create or continue the folder, and lock it until `stack` closes; return the samples that are missing."""
+        self.check(record)
+        try:
+            access.make_folder(self.path)
+            stack.enter_context(hold(self.path, "wait for its end, or name another folder with --out"))
+            self.check(record)  # another job may have written it meanwhile
+            for file in self.path.iterdir():
+                if _UNFINISHED.fullmatch(file.name):
+                    file.unlink()
+            missing = self._missing(record["samples"])
+            if missing:
+                (self.path / _SUCCESS).unlink(missing_ok=True)
+                write_json(self.path / _RECORD, {"format": FORMAT, **record})
+        except OSError as error:
+            raise EnvironmentProblem(f"{self.path} cannot be written: {why_not_written(error, self.path)}") from None
+        return missing
+
+    def check(self, record: Mapping[str, Any]) -> None:
+        """Refuse to add to predictions that are made of something else."""
+        before = self.read_record()
+        differences = {
+            "weights": f"other weights (step {before.get('step')} of {before.get('run')})",
+            "content": f"other data ({before.get('data')} as it was then)",
+            "options": f"other options ({before.get('options') or 'none'})",
+        }
+        for key, words in differences.items():
+            if before and before.get(key) != record[key]:
+                raise InputError(f"{self.path} holds predictions that were made with {words}: {_ADVICE}")
+
+    def _parts(self) -> list[range]:
+        matches = (_PART.fullmatch(file.name) for file in sorted(self.path.iterdir()))
+        return [range(int(match[1]), int(match[2])) for match in matches if match]
+
+    def _missing(self, num_samples: int) -> list[range]:
+        missing = []
+        position = 0
+        for part in [*self._parts(), range(num_samples, num_samples)]:
+            if part.start < position:
+                raise InputError(f"the parts in {self.path} overlap at sample {part.start:,}: {_ADVICE}")
+            if part.start > position:
+                missing.append(range(position, part.start))
+            position = part.stop
+        return missing
+
+    def write(self, rows: range, table: Any) -> None:
+        """Write the table of these samples. Raises HpctrainError."""
+        import pyarrow as pa
+        from pyarrow.parquet import write_table
+
+        path = self.path / f"part-{rows.start:012d}-{rows.stop:012d}.parquet"
+        repeating = [field.name for field in table.schema if pa.types.is_string(field.type)]
+        try:
+            with whole_file(path) as file:
+                write_table(table, file, use_dictionary=repeating)
+        except OSError as error:
+            raise HpctrainError(f"{path} cannot be written: {error.strerror or error}") from error
+
+    def finish(self) -> None:
+        """Mark the folder as complete."""
+        if not self.is_complete:
+            write_whole(self.path / _SUCCESS, b"")

@@ -1,0 +1,47 @@
+"""`python -m hpctrain predict RUN --data PATH --out FOLDER`: write the predictions of a trained run as Parquet."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from hpctrain.base.importing import importing
+from hpctrain.inference.command import common_parser, run_on_ranks
+from hpctrain.job.arguments import positive
+from hpctrain.launch.fast_exit import fast_exit
+
+if TYPE_CHECKING:
+    from hpctrain.launch.world import World
+
+_DESCRIPTION = """\
+Write the predictions of a run for unlabelled data, with all ranks:
+
+  mpirun -n 8 python -m hpctrain predict runs/rain --data new.csv --out predictions --keep id
+
+pandas.read_parquet("predictions") has them in the order of the input. After a stop (exit code 75) or a kill, the same
+command computes the rest, on any number of ranks.
+"""
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Predict; return the exit code."""
+    parser = common_parser("predict", _DESCRIPTION)
+    parser.add_argument("--data", required=True, metavar="PATH", help="like the training data; labels are not needed")
+    parser.add_argument("--out", required=True, type=Path, metavar="FOLDER", help="a new one, or that of this command")
+    parser.add_argument("--keep", action="append", default=[], metavar="COLUMN,...", help="copy these from the data")
+    parser.add_argument("--embeddings", nargs="?", const="auto", metavar="LAYER", help='add the column "embedding"')
+    parser.add_argument("--max-new-tokens", type=positive, metavar="N", help="of a generated text (default: 128)")
+    return run_on_ranks(parser, arguments, _predict)
+
+
+def _predict(given: argparse.Namespace, world: World) -> int:
+    with importing():  # NumPy must wait until the ranks have chosen their threads
+        from hpctrain.inference.prediction_job import write_predictions
+
+    return write_predictions(given, world)
+
+
+if __name__ == "__main__":
+    fast_exit(main())

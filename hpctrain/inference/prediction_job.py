@@ -1,0 +1,137 @@
+"""One start of `predict`: checks the run, the data and the folder, and only then writes."""
+
+from __future__ import annotations
+
+import argparse
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from hpctrain.arrays.freed_memory import keep_freed_memory
+from hpctrain.base.formatting import count, duration
+from hpctrain.base.printable import shell_line
+from hpctrain.base.url import without_credentials
+from hpctrain.errors import EnvironmentProblem, InputError, Preempted
+from hpctrain.inference.folder import PredictionFolder
+from hpctrain.inference.inputs import PredictionInputs
+from hpctrain.inference.predictor import Predictor
+from hpctrain.inference.progress import SampleProgress, tell_supervisor
+from hpctrain.inference.restored_run import RestoredRun
+from hpctrain.launch.world import World
+from hpctrain.resilience.stop_request import StopRequest
+from hpctrain.security.access import Access
+
+# These may change between the starts of one prediction, because they affect its rounding at most.
+_OF_ONE_START = (
+    "parallel.",
+    "comm.",
+    "run.",
+    "training.compile",
+    "model.engine",
+    "data.workers",
+    "data.prefetch",
+    "data.retries",
+    "data.timeout_seconds",
+    "data.cache_dir",
+)
+
+
+def write_predictions(given: argparse.Namespace, world: World) -> int:
+    """Return the exit code. All ranks."""
+    ranks = world.ranks
+    if find_spec("pyarrow") is None:
+        raise EnvironmentProblem('predict writes Parquet, which needs pyarrow: pip install "hpctrain[data]"')
+    folder = PredictionFolder(given.out.expanduser())
+    if Path(given.data).is_dir() and folder.path.resolve().is_relative_to(Path(given.data).resolve()):
+        raise InputError(f"--out {given.out} is inside --data {given.data}, and would be read as data: name another")
+    kept = [*dict.fromkeys(name.strip() for names in given.keep for name in names.split(",") if name.strip())]
+    if given.embeddings:
+        given.settings.append("model.engine=torch")  # only its layers have hooks, and it reads any checkpoint
+    keep_freed_memory()
+    with ExitStack() as stack:
+        run = RestoredRun(given, world, ranks.once(lambda: folder.begun_step(given.checkpoint)))
+        stack.enter_context(run.keyring.in_use())
+        access = run.job.run.access
+        inputs = run.open_unlabelled(kept)
+        ranks.each(lambda: inputs.kept(range(0), kept))
+        _apply_options(given, run, inputs)
+        record = _record(given, run, inputs, kept)
+        ranks.once(lambda: folder.check(record))
+        part = run.divide(inputs.data)
+        tap = None
+        if given.embeddings:
+            from hpctrain.inference.torch_embeddings import LayerTap
+
+            tap = LayerTap(part.engine.module, given.embeddings, reconstructs=run.job.reconstructs)
+        if run.keyring.is_run_encrypted or run.keyring.data_keys:
+            access = access or Access(private=True)
+            run.note(f"the predictions are not encrypted; only {access} can read them")
+        stack.enter_context(access.umask())
+        missing = ranks.once(lambda: folder.open(record, access, stack))
+        stack.enter_context(access.umask(folder.path))
+        predictor = Predictor(part, inputs, missing, run.batch_size(inputs.data), kept, tap)
+        tell = partial(tell_supervisor, access, world.group.size // run.mesh.axes["data"])
+        return _run_rounds(run, predictor, folder, len(inputs), tell)
+
+
+def _apply_options(given: argparse.Namespace, run: RestoredRun, inputs: PredictionInputs) -> None:
+    """Raises InputError for options that this run or this mesh cannot honour."""
+    if given.max_new_tokens:
+        if not (run.job.task.kind and hasattr(run.task.task, "max_new_tokens")):
+            raise InputError(f"--max-new-tokens is for a task.kind that generates text, unlike {given.run}: omit it")
+        run.task.task.max_new_tokens = given.max_new_tokens
+    divided = [axis for axis in ("pipeline", "domain", "experts", "tensor") if run.mesh.axes[axis] > 1]
+    if given.embeddings and divided:
+        raise InputError(f"--embeddings needs whole layers: omit parallel.{divided[0]}, or use parallel.shard")
+    if run.job.parallel.shard == "parameters":
+        divided.insert(0, "shard")
+    if getattr(inputs, "calls_model", False) and divided and divided[0] != "tensor":
+        raise InputError(
+            f"with parallel.{divided[0]} all ranks must make the same passes, but this task calls the model itself to "
+            "predict: omit it, or use parallel.tensor"
+        )
+
+
+def _record(
+    given: argparse.Namespace, run: RestoredRun, inputs: PredictionInputs, kept: Sequence[str]
+) -> dict[str, Any]:
+    options = sorted(without_credentials(text) for text in given.settings if not text.startswith(_OF_ONE_START))
+    flags = {"--keep": ",".join(kept), "--embeddings": given.embeddings, "--max-new-tokens": given.max_new_tokens}
+    options += [f"{flag}={value}" for flag, value in flags.items() if value]
+    return {
+        "run": str(run.run_dir.path),
+        "checkpoint": given.checkpoint,
+        "step": run.checkpoint.step,
+        "weights": run.checkpoint.weights_digest,
+        "data": without_credentials(given.data),
+        "content": inputs.identity,
+        "samples": len(inputs),
+        "options": shell_line(options if given.ema else [*options, "--no-ema"]),
+    }
+
+
+def _run_rounds(
+    run: RestoredRun, predictor: Predictor, folder: PredictionFolder, total: int, tell: Callable[..., None]
+) -> int:
+    ranks = run.world.ranks
+    began = time.monotonic()
+    if predictor.num_done:
+        run.say(f"{folder.path} already has {predictor.num_done:,} of {count(total, 'sample')}")
+    progress = SampleProgress(total, predictor.num_done, is_shown=ranks.rank == 0)
+    with StopRequest() as stop, closing(progress):
+        while predictor.num_done < total and not any(ranks.gather(bool(stop))):
+            if ranks.rank == 0:
+                tell(predictor.num_done)
+            predictor.run_round(folder, progress.show)
+    if predictor.num_done < total:
+        ranks.once(lambda: tell(predictor.num_done, "preempted"))
+        run.say(f"stopped after {predictor.num_done:,} of {total:,} samples: the same command computes the rest")
+        return Preempted.exit_code
+    ranks.once(folder.finish)
+    ranks.once(lambda: tell(total, "completed"))
+    run.say(f"{folder.path}: predictions for {count(total, 'sample')}, in {duration(time.monotonic() - began)}")
+    return 0

@@ -1,0 +1,168 @@
+"""`RestoredRun`: the weights of a checkpoint in a model on this job's ranks, created as the trainer creates it."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from hpctrain.base.formatting import count
+from hpctrain.base.printable import one_line, say
+from hpctrain.checkpoint.best import read_best
+from hpctrain.checkpoint.manifest import step_of
+from hpctrain.checkpoint.reader import Checkpoint
+from hpctrain.checkpoint.weights import describe_weights, tree_tensors, weight_arrays
+from hpctrain.errors import CheckpointError, InputError, ModelError
+from hpctrain.inference.file_data import open_labelled
+from hpctrain.inference.file_inputs import open_unlabelled
+from hpctrain.inference.inputs import PredictionInputs
+from hpctrain.inference.settings import restored_job
+from hpctrain.job.run_settings import RunSettings
+from hpctrain.job.settings import Optimizer
+from hpctrain.launch.stage.staged import StagedCopies
+from hpctrain.launch.user_key import checkpoint_key, source_for
+from hpctrain.launch.world import World
+from hpctrain.layout.shards import Slices
+from hpctrain.parallel.plan import Plan
+from hpctrain.run.run import Run
+from hpctrain.run_dir.moved_paths import with_present_paths
+from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.security.keyring import Keyring
+from hpctrain.train.build_trainer import import_engine, job_task
+from hpctrain.train.job_task import TaskOnRank
+from hpctrain.train.trained_run import locate_run, read_checkpoint, record_of, refuse_script, trained_preparation
+
+if TYPE_CHECKING:
+    from hpctrain.inference.torch_restored_task import RestoredTask
+
+# The rows of a table take so little time that batches of training would leave most of it to Python.
+_MOST_TABLE_ROWS, _MOST_TABLE_CELLS = 4096, 2**18
+
+
+class RestoredRun:
+    """All ranks create one, and call each method. Nothing is written to the run. Errors are raised on all ranks.
+
+    Attributes:
+        job: see `restored_job`.
+        keyring: data must be opened while it is in use.
+    """
+
+    def __init__(self, given: argparse.Namespace, world: World, begun_step: int | None = None) -> None:
+        """`given`: see `common_parser`. `begun_step`: what "best" or "last" meant when unfinished work began."""
+        self.world = world
+        self._given = given
+        ranks = world.ranks
+        run_dir, path = ranks.once(lambda: locate_run(given.run))
+        if path and given.checkpoint:
+            raise InputError(f"{given.run} is one checkpoint: omit --checkpoint, or name its run directory")
+        folder = path.parent if path else run_dir.checkpoints
+        self.run_dir = RunDir(run_dir.path, ranks.once(lambda: checkpoint_key(folder, given.key_file)))
+        self.keyring = Keyring(source_for(folder, given.key_file), self.run_dir.key is not None)
+        which = given.checkpoint or "last"
+        if begun_step is not None and not which.isdecimal():
+            steps = ranks.once(lambda: [*map(step_of, run_dir.storage.names())])
+            which = str(begun_step) if str(begun_step) in steps else which
+        self.checkpoint, self._notes = read_checkpoint(self.run_dir, path or which, world.comm)
+        self._record = ranks.once(lambda: with_present_paths(record_of(self.run_dir, self.checkpoint)))
+        refuse_script(run_dir, self._record)
+        self.job = restored_job(self._record, given.settings, given.data)
+        self.mesh = Plan.fit(self.job.parallel, world.group.size, world.group.topology.nodes)
+        self._run = Run.of_job(world, RunSettings.of_job(self.job))
+        if not (path or given.checkpoint):
+            best = ranks.once(lambda: read_best(folder))
+            if best and best.step != self.checkpoint.step:
+                self._notes.append(f"--checkpoint best would take step {best.step}, which has the best {best.metric}")
+
+    def say(self, line: str) -> None:
+        """Print a line on rank 0."""
+        if self.world.group.rank == 0:
+            say(one_line(line))
+
+    def note(self, text: str) -> None:
+        """Print a note on rank 0."""
+        self.say(f"note: {text}")
+
+    @cached_property
+    def task(self) -> RestoredTask:
+        """For a job with a task."""
+        import_engine(self.job, self._run)
+        from hpctrain.inference.torch_restored_task import RestoredTask
+
+        return RestoredTask(self.job, self._run, self.checkpoint, self._given.settings)
+
+    @cached_property
+    def _preparation(self) -> Mapping[str, np.ndarray]:
+        return self.world.ranks.once(lambda: dict(trained_preparation(self.run_dir, self._record, self.checkpoint)))
+
+    def open_labelled(self) -> Any:
+        """Return `TrainingData` whose test samples are those of --data, or the validation data of the run."""
+        if self.job.has_task:
+            data: Any = self.task.open_labelled(self._given.data, self.mesh)
+        else:
+            data = open_labelled(self.job, self._preparation, self._given.data, self.world.group, self.mesh)
+        if data.test is None:
+            raise InputError(f"{self.run_dir.path} has no validation data: name labelled data with --data")
+        trained = self.checkpoint.state.get("test_data")
+        if not self._given.data and trained and data.test_fingerprint not in ("", trained):
+            self._notes.append("the validation data have changed since training, and may now include training samples")
+        return data
+
+    def open_unlabelled(self, kept: Sequence[str]) -> PredictionInputs:
+        """Open --data for predictions, beside which these columns are kept."""
+        if self.job.has_task:
+            return self.task.open_unlabelled(self._given.data, self.mesh, kept)
+        return open_unlabelled(self.job, self._preparation, self._given.data, self.world.group, self.mesh, kept)
+
+    def batch_size(self, data: Any) -> int:
+        """Return the samples that a replica computes at once: by default as many as a rank had room for in training."""
+        if self._given.batch_size:
+            return int(self._given.batch_size)
+        state = self.checkpoint.state
+        num_passes = state.get("world_size", 1) * self._record.settings.get("training.accumulate", 1)
+        trained = -(-int(state.get("batch_size", 1)) // int(num_passes))
+        shape = data.train.sample_shape
+        if len(shape) != 1 or self.job.reads_text:
+            return trained
+        return max(trained, min(_MOST_TABLE_ROWS, _MOST_TABLE_CELLS // int(shape[0])))
+
+    def divide(self, data: Any) -> TaskOnRank:
+        """Create this rank's part of the model for these data, load its weights, and say which they are."""
+        training = self.job.training.model_copy(update={"batch_per_rank": self.batch_size(data)})
+        stateless = Optimizer(name="sgd", momentum=0.0)  # `parallelize` needs an optimizer, which never steps here
+        job = self.job.model_copy(update={"training": training, "optimizer": stateless})
+        import_engine(job, self._run)
+        task: Any = self.task.job_task if job.has_task else job_task(job, self._run, StagedCopies(), None)
+        part: TaskOnRank = task.divide(job, data, self.mesh, None, is_trial=True)
+        try:
+            self._load_weights(part)
+        except CheckpointError as error:
+            raise ModelError(f"the model does not fit {self.checkpoint.path}: {error}") from None
+        if job.has_task:
+            self.task.load_state()  # after `model`, as in a resumed run
+        weights = describe_weights(self.checkpoint, ema=self._given.ema)
+        self.say(f"{self.run_dir.path}: {weights}, on {count(self.world.group.size, 'rank')} ({part.engine.device})")
+        for note in dict.fromkeys([*self._notes, *data.report]):
+            self.note(note)
+        return part
+
+    def _load_weights(self, part: TaskOnRank) -> None:
+        arrays = weight_arrays(self.checkpoint, ema=self._given.ema)
+        if tree_tensors(self.checkpoint):
+            self.task.load_with_extra_state(part.engine.module, arrays)
+        else:
+            part.synchronizer.state.load_full_state(_ChosenWeights(self.checkpoint, arrays))
+
+
+class _ChosenWeights:
+    """Implements `StateSource`: a model without the state of an optimizer."""
+
+    def __init__(self, checkpoint: Checkpoint, arrays: Mapping[str, str]) -> None:
+        self._checkpoint = checkpoint
+        self._stored_names = {f"model/{name}": array for name, array in arrays.items()}
+        self.arrays = {name: checkpoint.arrays[array] for name, array in self._stored_names.items()}
+
+    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
+        return self._checkpoint.read(self._stored_names[name], slices)

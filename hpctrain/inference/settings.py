@@ -1,0 +1,77 @@
+"""The job with which a trained model is used: the recorded model and data, without what only training needs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from hpctrain.errors import SettingsError
+from hpctrain.job.composition import check_composition
+from hpctrain.job.inherit import inherit
+from hpctrain.job.load import job_of
+from hpctrain.job.pretrained import ENDINGS
+from hpctrain.job.problem import settings_error
+from hpctrain.job.record import JobRecord
+from hpctrain.job.settings import Job
+from hpctrain.job.source import JobSource
+from hpctrain.launch.environment import given_settings
+
+# The settings that are taken from the record, and those that a user may give, by section. "*" stands for all.
+_RECORDED = {
+    "data": "*",
+    "model": "*",
+    "task": "*",
+    "run": "name seed",
+    "training": "dtype loss label_smoothing class_weights precision channels_last metrics positive_class",
+}
+_CHANGEABLE = {
+    "data": "source target text missing header delimiter decimal encoding skip_lines max_tokens packing cache_dir "
+    "workers prefetch retries timeout_seconds changed",
+    "model": "engine factory pretrained",
+    "task": "factory options",
+    "run": "device threads",
+    "training": "precision compile metrics positive_class",
+    "parallel": "data tensor pipeline domain experts shard shard_group order cut sequence_parallel",
+    "comm": "*",
+}
+_OF_BATCH_JOB = ("run.dir=", "run.name=", "run.private=", "run.group=")
+
+
+def _is_in(name: str, table: dict[str, str]) -> bool:
+    section, key = [*name.split("."), ""][:2]
+    return table.get(section) == "*" or key in table.get(section, "").split()
+
+
+def all_settings(settings: Sequence[str]) -> list[str]:
+    """Add the settings that `submit` or `supervise` were given, except those that describe the batch job itself."""
+    return [*settings, *(setting for setting in given_settings() if not setting.startswith(_OF_BATCH_JOB))]
+
+
+def given_job(settings: Sequence[str]) -> Job:
+    """Check the settings of a command line by themselves. Raises SettingsError."""
+    for setting in settings:
+        name = setting.partition("=")[0].strip()
+        if "=" not in setting:
+            raise SettingsError(f'"{setting}" is not section.key=value: name one run, and new data with --data')
+        if not _is_in(name, _CHANGEABLE):
+            allowed = ", ".join(f"{section}.{key}" for section, keys in _CHANGEABLE.items() for key in keys.split())
+            raise SettingsError(f"{name} cannot be set for a trained model, but --data, --batch-size and {allowed}")
+    of_ranks = [setting for setting in settings if setting.startswith(("run.", "comm."))]
+    return job_of(JobSource(None, of_ranks, is_empty=True), is_complete=False)
+
+
+def restored_job(record: JobRecord, settings: Sequence[str], path: str) -> Job:
+    """Return the job of a record on plain replicas, unless `settings` name a mesh. `path`: of new data, if any."""
+    recorded = {name: value for name, value in record.settings.items() if _is_in(name, _RECORDED)}
+    if recorded.get("task.kind") and recorded.get("data.source") != "images" and path:
+        endings = {*Path(path.lower()).suffixes}
+        trained = recorded["data.source"].replace("stdlib", "text")
+        recorded["data.source"] = next((source for source in ENDINGS if endings & {*ENDINGS[source]}), trained)
+    recorded.pop("data.partition", None)  # it belongs to the mesh of training
+    source = inherit(JobSource(None, settings, is_empty=True), replace(record, settings=recorded, before_choice={}))
+    job = job_of(source, is_complete=False)
+    if problems := [problem.text for problem in check_composition(job)]:
+        raise settings_error(problems)
+    access = {"private": record.access.private, "group": record.access.group}
+    return job.model_copy(update={"run": job.run.model_copy(update=access)})

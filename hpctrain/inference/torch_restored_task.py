@@ -1,0 +1,123 @@
+"""`RestoredTask`: the task of a run with its saved state, and the new data that it reads."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import torch
+
+from hpctrain.checkpoint.reader import Checkpoint
+from hpctrain.checkpoint.weights import EMA
+from hpctrain.errors import DataError, ModelError
+from hpctrain.inference.torch_task_inputs import RecordInputs, TaskInputs, collate_inputs, data_identity
+from hpctrain.job.settings import Job
+from hpctrain.layout.mesh import Mesh
+from hpctrain.pretrained.record_files import RecordCursor
+from hpctrain.run.loading.torch_same_data import check_same_data
+from hpctrain.run.run import Run
+from hpctrain.train.task import arguments_of
+from hpctrain.train.tasks.find_task import create_task
+from hpctrain.train.tasks.torch_task_data import TaskData, task_samples
+from hpctrain.train.tasks.torch_task_model import seeded
+from hpctrain.train.tasks.torch_task_samples import TaskSamples
+from hpctrain.train.tasks.torch_task_stream import TaskStream
+from hpctrain.train.tasks.torch_trained_task import tracked_state
+from hpctrain.train.tasks.torch_user_task import UserTask
+from hpctrain.train.weights_origin import pretrained_of
+
+
+class RestoredTask:
+    """All ranks create one, and call each method."""
+
+    def __init__(self, job: Job, run: Run, checkpoint: Checkpoint, settings: Sequence[str]) -> None:
+        """`settings`: those of the command line."""
+        self._job, self._run, self._checkpoint = job, run, checkpoint
+        ranks = self._ranks = run.session.world.ranks
+        ranks.each(lambda: run.device)  # before the task allocates on a GPU
+        saved = pretrained_of(checkpoint) if job.task.kind else None
+        create = partial(create_task, job, ranks, saved, is_resumed=True)
+        self.task: Any = ranks.each(lambda: seeded(run.seed, create))
+        if not any(setting.startswith("task.factory") for setting in settings):
+            self._check_arguments()
+        self.job_task = UserTask(job, run, self.task)
+        reading = {"workers": job.data.workers, "prefetch": job.data.prefetch}
+        self._samples = partial(task_samples, seed=run.seed, rank=run.world.rank, **reading)
+
+    def _check_arguments(self) -> None:
+        """A script may have passed `fit` a task with other arguments than the defaults, such as another fold."""
+        identity = self._checkpoint.state.get("run", {}).get("identity", {})
+        trained = identity.get("statement", {}).get("arguments", {})
+        for name, value in arguments_of(self.task).items():
+            if trained.get(name, value) != value and name not in self._job.task.options:
+                example = "VALUE" if " " in trained[name] else trained[name].lower()  # only numbers are recorded
+                raise ModelError(
+                    f'the task {type(self.task).__name__} was trained with another "{name}" than its default: add '
+                    f"task.options.{name}={example}, or task.factory=MODULE:FUNCTION for a function that creates it"
+                )
+
+    def load_state(self) -> None:
+        """Give the task the state that it had in the checkpoint."""
+        if "task" in self._checkpoint.state["tracked"]["objects"] and hasattr(self.task, "load_state_dict"):
+            self._ranks.each(lambda: self.task.load_state_dict(tracked_state(self._checkpoint, "task")))
+
+    def load_with_extra_state(self, module: torch.nn.Module, arrays: Mapping[str, str]) -> None:
+        """Load a model that is saved whole, because its `state_dict()` has more than tensors."""
+        weights = tracked_state(self._checkpoint, "model")["model"]
+        for name, array in arrays.items():
+            if array.startswith(EMA):
+                weights[name] = torch.from_numpy(self._checkpoint.read(array))
+        module.load_state_dict(weights)
+
+    def open_labelled(self, path: str, mesh: Mesh) -> TaskData:
+        """Without a path, the test samples are the validation data."""
+        if not path:
+            return self._training_data(mesh)
+        if not self._job.task.kind:
+            return replace(self._training_data(mesh), test=self._read(path, self.task.collate))
+        samples = self._read(path, self.task.collate)
+        return TaskData(self.task, samples, samples, path, (*self.task.report,))
+
+    def open_unlabelled(self, path: str, mesh: Mesh, kept: Sequence[str]) -> TaskInputs:
+        """Return the `PredictionInputs` at this path."""
+        task = self.task
+        if self._job.task.kind:
+            self.load_state()
+            files = task.read_records(path)
+            survey = self._ranks.once(lambda: files.survey([*files.always_kept, *kept]))
+            data = TaskData(task, self._samples([task.example()] * 2, task.collate), None, path)
+            samples = self._samples(RecordCursor(files, survey.length), task.collate_records)
+            return RecordInputs(data, samples, files, survey)
+        data = self._training_data(mesh)
+        samples = self._read(path, partial(collate_inputs, task))
+        if isinstance(samples, TaskStream):
+            raise DataError("predict needs a Dataset with __len__ and __getitem__, but read_data() returned a stream")
+        return TaskInputs(data, samples, self._ranks.once(lambda: data_identity(path, samples)))
+
+    def _training_data(self, mesh: Mesh) -> TaskData:
+        """Also before new data are read: tasks compute their scaling and their vocabulary in `datasets`."""
+        data = self.job_task.open_data(self._job, mesh)
+        with suppress(AttributeError):  # the state may belong to objects that only `model` creates
+            self.load_state()
+        return data
+
+    def _read(self, path: str, collate: Any) -> TaskSamples:
+        def read() -> TaskSamples:
+            try:
+                return self._samples(seeded(self._run.seed, partial(self.task.read_data, path)), collate)
+            except OSError as error:
+                raise DataError(f"--data {path} cannot be read: {error}") from error
+
+        samples = self._ranks.each(read)
+        lengths = sorted({*self._ranks.gather(len(samples))})
+        if len(lengths) > 1:
+            raise DataError(f"read_data() must return all data on every rank, but their lengths are {lengths}")
+        if not len(samples):
+            raise DataError(f"{path} has no samples")
+        if not (self._job.task.kind or isinstance(samples, TaskStream)):
+            options = {"num_workers": self._job.data.workers}
+            check_same_data(samples.reader.dataset, self._run.world, options, is_private=False)
+        return samples

@@ -1,0 +1,126 @@
+"""The unlabelled samples of a task, and the columns that it predicts for them."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from hpctrain.data.batch import Batch
+from hpctrain.errors import DataError, ModelError
+from hpctrain.inference.columns import as_arrow
+from hpctrain.layout.slabs import DomainPart
+from hpctrain.pretrained.record_files import RecordCursor, RecordFiles, RecordSurvey
+from hpctrain.run.loading.torch_reader import SampleRequest
+from hpctrain.train.outputs import SampleOutputs
+from hpctrain.train.task import Task, overrides
+from hpctrain.train.tasks.torch_task_data import TaskData
+from hpctrain.train.tasks.torch_task_digest import samples_digest
+from hpctrain.train.tasks.torch_task_engine import upcast
+from hpctrain.train.tasks.torch_task_samples import TaskBatch, TaskSamples
+
+
+class TaskInputs:
+    """Implements `PredictionInputs` for the result of `Task.read_data`.
+
+    Attributes:
+        calls_model: whether the outputs are those of `Task.prediction_step`.
+    """
+
+    def __init__(self, data: TaskData, samples: TaskSamples, identity: str) -> None:
+        self.data = data
+        self.identity = identity
+        self.calls_model = overrides(data.task, "prediction_step") or overrides(data.task, "step")
+        self._samples = samples
+
+    def __len__(self) -> int:
+        return len(self._samples)
+
+    def batches(self, rows: range, batch_size: int, domain: DomainPart) -> Iterator[Batch]:
+        """The model of a task takes its part of the domain itself."""
+        if not rows:
+            yield self.data.train.batch(np.empty(0, np.int64), 0)
+            return
+        parts = [np.arange(start, min(start + batch_size, rows.stop)) for start in rows[::batch_size]]
+        with closing(self._samples.reader.read(SampleRequest([ids], 0) for ids in parts)) as results:
+            for ids, (collated,) in zip(parts, results, strict=True):
+                yield TaskBatch(None, None, ids, len(ids), 0, 0, samples=self._samples, collated=collated)
+
+    def predictions(self, computed: SampleOutputs) -> Mapping[str, Any]:
+        """Raises ModelError for a column without an entry for each sample."""
+        task = self.data.task
+        columns = computed.outputs
+        if not self.calls_model:
+            with torch.no_grad():
+                columns = task.prediction_columns(columns, computed.targets)
+        if isinstance(columns, tuple):
+            columns = {f"prediction_{number}": column for number, column in enumerate(columns)}
+        if not isinstance(columns, Mapping):
+            columns = {"prediction": columns}
+        columns = {str(name): _on_host(column) for name, column in columns.items() if column is not None}
+        for name, column in columns.items():
+            shape = (len(column),) if isinstance(column, list) else getattr(column, "shape", ())
+            if shape[:1] != (len(computed.ids),):
+                raise ModelError(
+                    f'the task {type(task).__name__} predicts "{name}" of shape {shape} for {len(computed.ids)} '
+                    "samples: let prediction_columns(self, outputs, batch) return an entry for each sample"
+                )
+        return columns
+
+    def kept(self, rows: range, names: Sequence[str]) -> Mapping[str, Any]:
+        """They are entries of samples that are dicts."""
+        columns: dict[str, list[Any]] = {name: [] for name in names}
+        for row in (rows or [0]) if names else ():  # without rows, the first sample shows whether the names exist
+            sample = self._samples.reader.dataset[row]
+            for name in names:
+                if not isinstance(sample, Mapping) or name not in sample:
+                    raise DataError(
+                        f'--keep has "{name}", but sample {row} of read_data() is no dict with this key: add it, or '
+                        "return it from prediction_columns(self, outputs, batch)"
+                    )
+                columns[name].append(sample[name])
+        return {name: as_arrow(name, _on_host(values))[: len(rows)] for name, values in columns.items()}
+
+
+class RecordInputs(TaskInputs):
+    """The same for the records of `task.kind`."""
+
+    def __init__(self, data: TaskData, samples: TaskSamples, files: RecordFiles, survey: RecordSurvey) -> None:
+        super().__init__(data, samples, survey.digest)
+        self._files = files
+        self._types = survey.types
+        self._records = RecordCursor(files, survey.length)
+
+    def kept(self, rows: range, names: Sequence[str]) -> Mapping[str, Any]:
+        """They are the fields of the survey."""
+        records = [self._records[row] for row in rows] if self._types else []
+        return {name: self._files.column(records, name, kind) for name, kind in self._types.items()}
+
+
+def collate_inputs(task: Task, samples: list[Any]) -> Any:
+    """Collate samples without labels. If they are single tensors, these are the first entry of the batch."""
+    batch = task.collate(samples)
+    return [batch] if torch.is_tensor(batch) and not overrides(task, "inputs") else batch
+
+
+def data_identity(path: str, samples: TaskSamples) -> str:
+    """Return a digest of some samples, and of the sizes and times of the files, if `path` names any."""
+    digest = hashlib.sha256(samples_digest(samples).encode())
+    for file in [Path(path), *sorted(Path(path).rglob("*"))]:
+        if file.is_file():
+            status = file.stat()
+            digest.update(f"{status.st_size} {status.st_mtime_ns}".encode())
+    return digest.hexdigest()[:16]
+
+
+def _on_host(column: Any) -> Any:
+    if torch.is_tensor(column):
+        return upcast(column.detach()).cpu().numpy()
+    if isinstance(column, list | tuple):
+        return [entry.tolist() if hasattr(entry, "tolist") else entry for entry in column]
+    return column
