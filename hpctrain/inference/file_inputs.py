@@ -109,7 +109,7 @@ class FileInputs:
             place, position = divmod(int(is_bad.argmax()), is_bad.shape[1])
             raise missing_error(self._settings, source.where(int(rows[place]), position))
         self._incomplete = np.append(self._incomplete, rows[is_bad.any(axis=1)])
-        return np.nan_to_num(raw, posinf=0, neginf=0)
+        return np.where(np.isfinite(raw), raw, 0)
 
     def _zeros(self) -> Dataset:
         """Samples with the shapes of the training, which take no memory."""
