@@ -152,6 +152,8 @@ def test_the_main_job_and_every_command(shell, installed, houses, tmp_path):
         "supervise --ranks 2 houses.toml training.max_steps=3 run.curves=false": "goodput",
         "encrypt --help": "--crypt4gh-key",
         "key new my.key": "a new key",
+        "evaluate --help": "--checkpoint",
+        "predict --help": "--keep",
         "doctor": "Open MPI",
         f"plan digits_mlp.toml model.engine={engine} --ranks 4": "memory",
         "submit houses.toml --site cpu.toml --nodes 2 --ranks-per-node 8 --time 1:00:00 --dry-run": "#SBATCH --nodes=2",
