@@ -220,6 +220,11 @@ def _check_rotary_positions(config: Any, name: str) -> None:
 class Classifier(PretrainedTask):
     """Its batches are pairs of the model's arguments and the classes."""
 
+    @property
+    def class_names(self) -> list[str]:
+        """The names of the classes in the order of the logits, for metrics."""
+        return [name for _, name in sorted(self.config.id2label.items())]
+
     def state_dict(self) -> dict[str, Any]:
         """The names of the classes, with which the model can be created without the data."""
         return {"classes": [*self.config.id2label.values()]}
