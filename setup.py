@@ -55,7 +55,7 @@ setup(
         "data": ["h5py>=3.11", "pillow>=10", "pyarrow>=16"],
         # HTTP and WebHDFS; other stores have packages of their own, which the error for a missing one names.
         "remote": ["aiohttp>=3.9", "fsspec>=2024.6", "requests>=2.31"],
-        "report": ["jinja2>=3", "matplotlib>=3.8.4"],
+        "report": ["jinja2>=3", "matplotlib>=3.8.4", "scikit-learn>=1.4.2"],
         "live": ["prometheus_client>=0.20", "tensorboardX>=2.6"],
         "mlflow": ["mlflow-skinny>=2.20"],
         "wandb": ["wandb>=0.32"],

@@ -106,6 +106,7 @@ LENGTHS: Mapping[str, int] = {
     "model.lora": 4,
     "model.channels": LAYERS,
     "model.hidden": LAYERS,
+    "training.metrics": 100,
     "training.early_stopping": 100,
     "training.class_weights": 10**6,
     "training.new_weights": 10_000,

@@ -47,6 +47,10 @@ _WORDS = {
 """Words in the name of a metric that say which values are better."""
 
 
+class OpenNames(list[str]):
+    """The names of the figures of a job that may have others too, such as those that its callbacks log."""
+
+
 class WatchedMetric(NamedTuple):
     """A figure by its name in `final` of the summary, and whether its "min" or its "max" is best."""
 
@@ -67,7 +71,11 @@ def watched_metric(
     """
     if names is None:
         found = f"test_{name}" if name in ("loss", "accuracy") else name
-    elif (found := name if name in names else f"test_{name}") not in names:
+    elif name in names or f"test_{name}" in names:
+        found = name if name in names else f"test_{name}"
+    elif isinstance(names, OpenNames) and f"train_{name.removeprefix('test_')}" not in names:
+        found = name
+    else:
         has_test = any(known.startswith("test_") for known in names)
         raise SettingsError(
             f'{setting} is "{name}", but this job has no {"such metric" if has_test else "validation data"}; it has '

@@ -5,7 +5,7 @@ all ranks. An update with a filler, or with samples that another rank of the rep
 
 torchmetrics has no hook for updates, and its `dist_sync_fn` is called for each tensor of a list, of which ranks have
 different numbers. So its public methods are wrapped until the run ends. Of its private names this needs `_reductions`
-and `_defaults`, the arguments of `add_state`, and `_update_count` and `_computed`.
+and `_defaults`, the arguments of `add_state`, and `_update_count`, `_to_sync` and `_computed`.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from contextlib import ExitStack, contextmanager
 from copy import copy
 from dataclasses import dataclass, field
 from functools import partial, wraps
+from itertools import islice
 from math import sqrt
 from threading import Timer
 from typing import Any
@@ -31,6 +32,7 @@ from hpctrain.run.run_state import RunState
 MetricState = dict[str, Any]
 
 _RECORD = "_hpctrain_record"  # an attribute of the metric, so that its copies have one too
+_MOST_FIGURES = 200
 _SILENT_SECONDS = 10.0
 _NEEDS_ALL = (
     "compute() of the torchmetrics metric {} needs all ranks, because each has seen a part of the samples: call it on "
@@ -200,6 +202,46 @@ class MetricObjects:
                 _set_state(metric, _on_device(parts[0], metric))
             metric._update_count = saved[path]["num_updates"]
             vars(metric)[_RECORD] = _MetricRecord(is_divided, parts[1:])
+
+
+class MetricByRank:
+    """A metric that never communicates: ranks update it with their samples, and one computes it from all `states`."""
+
+    def __init__(self, metric: Any) -> None:
+        self._unused = metric
+        self.reset()
+
+    def reset(self) -> None:
+        """Begin with a new copy, because `Metric.reset` fails after lists have been merged into tensors."""
+        metric = self._metric = self._unused.clone()
+        metric.reset()
+        self._members = [module for module in metric.modules() if hasattr(module, "metric_state")]  # of a wrapper
+        for member in self._members:
+            member.sync_on_compute = member._to_sync = False
+        self.update = sys.modules["torch"].no_grad()(metric.update)
+
+    def states(self) -> list[list[MetricState]]:
+        """What this rank has counted."""
+        return [_parts(member, with_inherited=False) for member in self._members]
+
+    def figures(self, name: str, states: Sequence[list[list[MetricState]]]) -> dict[str, float]:
+        """Compute the metric from the states of all ranks. Each number of a dict or a tensor gets a suffix."""
+        for number, member in enumerate(self._members):
+            if parts := [part for of_rank in states for part in of_rank[number]]:
+                _set_state(member, _merged(member, parts))
+            member._update_count = 1  # this rank may have had no samples, of which compute() would warn
+        figures = dict(islice(_numbers(name, self._metric.compute()), _MOST_FIGURES + 1))
+        if len(figures) > _MOST_FIGURES:
+            raise ValueError(f"it has more than {_MOST_FIGURES} numbers")
+        return figures
+
+
+def _numbers(name: str, result: Any) -> Iterator[tuple[str, float]]:
+    if isinstance(result, Mapping | Sequence) or (getattr(result, "ndim", 0) and result.numel() != 1):
+        for key, part in result.items() if isinstance(result, Mapping) else enumerate(result):
+            yield from _numbers(f"{name}_{key}", part)
+    else:
+        yield name, float(result)
 
 
 def _record(metric: Any) -> _MetricRecord:

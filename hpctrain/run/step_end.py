@@ -54,6 +54,7 @@ class StepEnd:
     Attributes:
         is_stopping: whether ranks have agreed to follow a stop request.
         epoch_sums: for each value of this epoch's steps, its sum over the samples, and their number.
+        result_steps: for each result of an evaluation or of `run.log`, the last step at which it was recorded.
     """
 
     _loop: SavedLoop
@@ -64,6 +65,7 @@ class StepEnd:
         self._transaction = transaction
         self.is_stopping = False
         self.epoch_sums: dict[str, list[float]] = {}
+        self.result_steps: dict[str, int] = {}
         self._saved_step: int | None = None  # its checkpoint may still be written in the background
         self._has_save_vote = False
         self._is_due_by_steps = False
@@ -132,6 +134,7 @@ class StepEnd:
         """Report results such as "test_loss", and keep them for the summary. `details` are only reported."""
         run = self._run
         run.final.update(results)
+        self.result_steps.update(dict.fromkeys(results, run.num_steps))
         if run.observer:
             run.observer.on_results(results)
         more = {**results, **details}

@@ -9,7 +9,6 @@ from typing import Any
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.job.composition import check_composition
-from hpctrain.job.metrics import metrics_of
 from hpctrain.job.settings import Job
 from hpctrain.launch.host import bfloat16_instructions
 from hpctrain.launch.stage.staged import StagedCopies
@@ -25,6 +24,7 @@ from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_data import JobData
 from hpctrain.train.job_task import JobTask
 from hpctrain.train.resume import position_keys
+from hpctrain.train.scores.score import Scorer
 from hpctrain.train.task import Task
 from hpctrain.train.tasks.built_in_task import BuiltInTask
 from hpctrain.train.trainer import Trainer
@@ -75,6 +75,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         **part.state,
         **({"chosen": {"num_nodes": group.num_nodes, **job.parallel.model_dump(mode="json")}} if is_auto else {}),
     }
+    scorer = Scorer(part, job, run.note)
     run.reports.find_device_path(part.synchronizer)
     run.startup.end("model")
     return Trainer(
@@ -92,10 +93,10 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         model_state=part.model_state,
         model_name=part.model_name,
         numbers=part.numbers,
-        has_perplexity="perplexity" in metrics_of(job),
+        scorer=scorer,
         expected=part.expected,
         trial_steps=timed,
-        notes=(*plan.notes, *notes, *part.notes, *_unused_bfloat16(job, part.engine)),
+        notes=(*plan.notes, *notes, *part.notes, *scorer.notes, *_unused_bfloat16(job, part.engine)),
         balance=Balance(plan, part.train_loader, batch_size, run.timer) if job.parallel.balance == "measured" else None,
         retries=part.retries,
         callbacks=part.callbacks,

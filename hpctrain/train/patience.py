@@ -35,8 +35,8 @@ class Patience:
     step: int = field(default=0, init=False)
 
     def add(self, step: int, figures: Mapping[str, float]) -> None:
-        """Count an evaluation."""
-        if step == self.step:
+        """Count an evaluation, unless it lacks the metric."""
+        if step == self.step or self.metric.name not in figures:
             return
         value, self.step = figures[self.metric.name], step
         margin = self.absolute + self.relative * abs(self.best or 0.0)
@@ -76,6 +76,11 @@ class Plateaus:
         if schedule.name == "plateau":
             metric = watched_metric("schedule.metric", schedule.metric, "schedule.mode", schedule.mode, names, terms)
             self._counts["plateau"] = Patience(metric, relative=_THRESHOLD)
+
+    @property
+    def watched(self) -> list[str]:
+        """The names of the metrics."""
+        return [count.metric.name for count in self._counts.values()]
 
     def __bool__(self) -> bool:
         return bool(self._counts)

@@ -17,6 +17,7 @@ from hpctrain.run.reporters.exports import check_installed
 from hpctrain.train.build_model import check_sequences
 from hpctrain.train.engines.build_engine import import_library
 from hpctrain.train.forecast.strategy_candidates import Candidates
+from hpctrain.train.scores.standard import check_scikit_learn
 from hpctrain.train.task import Task
 from hpctrain.train.tasks.find_task import check_methods, create_task, task_factory
 
@@ -49,6 +50,7 @@ def check_packages(job: Job, on_gpus: bool) -> None:
     Raises EnvironmentProblem, ModelError and SettingsError.
     """
     check_installed(job.run.metrics_to)
+    check_scikit_learn(job.training.metrics)
     if find_spec(job.model.engine) is None:
         import_library(job.model.engine)
     if job.task.kind:  # this also downloads the model, which compute nodes may be unable to

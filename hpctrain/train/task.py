@@ -82,6 +82,19 @@ class Task:
         """Figures that are computed from the means of the loss and the metrics, such as a root or a perplexity."""
         return {}
 
+    def metric_inputs(self, outputs: Any, batch: Any) -> tuple[Any, ...]:
+        """The logits or values, and the targets, for `training.metrics` and `metric_objects`: see docs/metrics.md.
+
+        Default: `outputs` or `outputs["logits"]`, and `batch[1]`. A list `self.class_names` names the classes.
+        """
+        if not isinstance(batch, tuple | list):
+            raise TypeError(f"a batch is a {type(batch).__name__}, and no pair of inputs and targets")
+        return outputs["logits"] if isinstance(outputs, Mapping) else outputs, batch[1]
+
+    def metric_objects(self) -> Mapping[str, Any]:
+        """Metrics of torchmetrics by name. Each evaluation updates them with `metric_inputs`, and reports them."""
+        return {}
+
     def collate(self, samples: list[Any]) -> Any:
         """The batch of these samples. Default: torch's `default_collate`."""
         from torch.utils.data import default_collate

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass, field, replace
-from math import isfinite
+from math import isfinite, isnan, nan
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -20,7 +20,9 @@ from hpctrain.data.batch import Batch
 from hpctrain.data.loader import Loader, UnreadBatch
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import HpctrainError, InputError
+from hpctrain.job.metrics import OpenNames
 from hpctrain.job.settings import Parallel, Schedule, Training
+from hpctrain.parallel.forward_backward.counted_samples import CountedSamples
 from hpctrain.parallel.moving_average import MovingAverage
 from hpctrain.parallel.optimizers.modes import OptimizerModes
 from hpctrain.parallel.plan import Plan
@@ -36,8 +38,10 @@ from hpctrain.run.votes import AgreedVotes, Interruption, Votes, late_sums, meet
 from hpctrain.train.balance import Balance
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.job_task import TrainingData
+from hpctrain.train.logged_figures import LoggedFigures
 from hpctrain.train.patience import Plateaus
-from hpctrain.train.step import ADVICE, evaluate, name_non_finite, non_finite_gradient, train_step
+from hpctrain.train.scores.score import Scorer
+from hpctrain.train.step import ADVICE, name_non_finite, non_finite_gradient, train_step
 from hpctrain.train.task import Callback
 
 if TYPE_CHECKING:  # jobs with a fixed strategy do not need this slow import
@@ -68,7 +72,7 @@ class Trainer:
         state: the entries of a checkpoint that identify the run.
         model_state: None if the run tracks the model.
         model_name, numbers: for the header, e.g. "cnn" and "float32, torch".
-        has_perplexity: whether the exponential of the loss is reported.
+        scorer: computes the figures of steps and evaluations.
         expected: the forecast for a step; None if the model was not timed.
         trial_steps: seconds of a step of the candidates that `parallel.strategy=auto` has timed.
         notes: for the user, on how the ranks share the work.
@@ -95,7 +99,7 @@ class Trainer:
     model_state: ModelState | None
     model_name: str
     numbers: str
-    has_perplexity: bool = False
+    scorer: Scorer
     expected: MeshStep | None = None
     notes: Sequence[str] = ()
     balance: Balance | None = None
@@ -126,23 +130,32 @@ class Trainer:
         self._unread: tuple[int, HpctrainError] | None = None  # this rank's first failed read, after so many steps
         self.average = MovingAverage(self.synchronizer, self.training.ema, EMA) if self.training.ema else None
         self.best: BestCheckpoint | None = None
-        self._plateaus = self._watch_metrics()
+        self._watch_metrics()
         self._modes = OptimizerModes(self.synchronizer.optimizers)
         # Also if ranks do not step together, because all of them need the result.
         self._all_evaluate = bool(self._plateaus or self.best or self.average or self.callbacks or self.run.observer)
+        self._all_evaluate |= bool(self.scorer.names)
 
-    def _watch_metrics(self) -> Plateaus:
+    def _watch_metrics(self) -> None:
         """Raises SettingsError, on all ranks, for the name of a metric that the job does not have."""
         run, names, terms = self.run, [], getattr(self.engine, "terms", ())
         if self.training.early_stopping or self.schedule.name == "plateau" or run.settings.checkpoint.keep_best:
-            means = self._means(MetricSums.zero(self.engine.metrics))
+            means = self.scorer.means(MetricSums.zero(self.engine.metrics))
             has_test = self.test_loader(self.plan.axes["data"]) is not None
-            names = [*_named("test", means if has_test else {}), *_named("train", {} if run.privacy else means)]
+            evaluated = means | dict.fromkeys(self.scorer.names, nan)
+            names = [*_named("test", evaluated if has_test else {}), *_named("train", {} if run.privacy else means)]
+        may_log = any(not type(callback).__module__.startswith("hpctrain.") for callback in self.callbacks)
+        if may_log or self.scorer.metric_objects:
+            names = OpenNames(names)
         if run.settings.checkpoint.keep_best:
             test_data = self.data.test_fingerprint
+            if run.settings.checkpoint.keep_best.removeprefix("test_") in self.training.metrics:
+                test_data += self.training.positive_class  # the F1 of the other class cannot be compared
             self.best = BestCheckpoint(run.settings.checkpoint, run.run_dir, run.world.comm, names, terms, test_data)
             self._step_end.watch_best(self.best)
-        return Plateaus(self.training, self.schedule, names, terms)
+        self._plateaus = Plateaus(self.training, self.schedule, names, terms)
+        watched = self._plateaus.watched + ([self.best.metric.name] if self.best else [])
+        self._logged = LoggedFigures(run, [name for name in watched if name not in names])
 
     @property
     def step(self) -> int:
@@ -162,12 +175,13 @@ class Trainer:
         self.run.num_steps = step
         epoch, self._is_ended = state.get("epoch", {}), bool(state.get("is_ended"))
         self._plateaus.load(state)
+        self._logged.load(state)
         if is_newest:
             self._step_end.mark_loaded()
         if epoch.keys() == {*self.engine.metrics, "samples"} and not self.run.privacy:  # older versions have others
             sums = {name: float(epoch[name]) for name in self.engine.metrics}
             self._step_end.add_to_epoch(MetricSums(sums, int(epoch["samples"])))
-            self.final.update(_named("train", self._means(self._epoch_sums)))
+            self.final.update(_named("train", self.scorer.means(self._epoch_sums)))
 
     @property
     def total_steps(self) -> int:
@@ -194,6 +208,8 @@ class Trainer:
             self.best.go_on()
         for callback in self.callbacks:
             callback.on_start(self.run, self.engine.module)
+        if self.training.evaluate_at_start and not self.step:
+            self._evaluate_initial_weights()
         # A run preempted at this step exited before evaluating.
         stopped = was_ended or (bool(self.step) and self._evaluation_is_due() and self._evaluate_on_the_way())
         self.timer.restart()  # earlier time does not belong to the first step
@@ -218,6 +234,8 @@ class Trainer:
             if self.step:
                 error.args = (f"{error}. The run is saved after step {self.step}",)
             raise error
+        if not stopped:
+            self.scorer.note_failures(self.plan.world)
         if not stopped and not self.early_stop:
             self._judge()
         if not self._is_ended:
@@ -225,6 +243,12 @@ class Trainer:
         for callback in () if stopped else self.callbacks:
             callback.on_end(self.run, self.engine.module)
         return "preempted" if stopped else "completed"
+
+    def _evaluate_initial_weights(self) -> None:
+        """Only report them: callbacks and patience would change the training. After a stop request one step follows."""
+        with CountedSamples(count=False):  # for metrics that a task updates itself, and a callback resets
+            self._evaluate(self.plan.axes["data"])
+        self._evaluation = {}
 
     def _evaluate_and_hash(self, stopped: bool) -> bool:
         """Returns whether the run has stopped, before the evaluation or in it."""
@@ -302,7 +326,10 @@ class Trainer:
 
     def _call_back_evaluation(self) -> None:
         metrics, self._evaluation = self._evaluation, {}
-        for callback in self.callbacks if metrics else ():
+        if not metrics or self._logged.called_step == self.step:
+            return
+        self._logged.called_step = self.step
+        for callback in self.callbacks:
             callback.on_evaluate(self.run, self.engine.module, metrics)
 
     def _save_and_stop(self) -> None:
@@ -422,8 +449,9 @@ class Trainer:
             own = 0 if self.plan.world.rank else privacy.batch_size
         if self.balance:
             self.balance.add(seconds, len(batch))
-        self.final.update({} if privacy else _named("train", self._means(self._epoch_sums)))
-        means = {} if privacy else self._means(sums)
+        self.final.update({} if privacy else _named("train", self.scorer.means(self._epoch_sums)))
+        means = {} if privacy else self.scorer.means(sums)
+        self.scorer.note_failures()
         return self._step_end.record_step(
             {**means, **more, "learning_rate": rate},
             epoch=batch.epoch,
@@ -438,11 +466,6 @@ class Trainer:
         if not sums:
             return MetricSums.zero(self.engine.metrics)
         return MetricSums({name: total for name, (total, _) in sums.items()}, samples=int(sums["loss"][1]))
-
-    def _means(self, sums: MetricSums) -> dict[str, float]:
-        """The mean of each metric; the perplexity is computed from one of them."""
-        means = self.engine.means(sums)
-        return {**means, "perplexity": float(np.exp(means["loss"]))} if self.has_perplexity else means
 
     def _evaluation_is_due(self) -> bool:
         if steps := self.training.evaluate_every_steps:
@@ -487,23 +510,37 @@ class Trainer:
         """Draw the conclusions from an evaluation. All ranks.
 
         Its checkpoint is written before callbacks get the result, because a continued run repeats the evaluation.
+        They come first only if they may log a watched figure.
         """
         run, best, is_due = self.run, self.best, self._evaluation_is_due()
         if not (best or self._plateaus):
             return
-        figures = self.plan.world.comm.gather_objects(self.final)[0]  # only rank 0 may know all training samples
+        if self._logged.names and not self._is_ended:
+            self._call_back_evaluation()
+            self._logged.note_missing()
+            self._agree_on_end()
+        # Only rank 0 may know all training samples.
+        figures = self.plan.world.comm.gather_objects(self._known_figures())[0]
         if is_due and self.step < self.total_steps:  # after the last step, a longer run counts it when it starts
             if note := self._plateaus.add(self.step, figures):
                 run.note(note)
             self.early_stop = self._plateaus.early_stop()
         if best:
-            self._step_end.keep_if_best(figures[best.metric.name], is_extra=not is_due)
+            self._step_end.keep_if_best(figures.get(best.metric.name, nan), is_extra=not is_due)
         if stop := self.early_stop:
             self._step_end.save()
             run.note(
                 f"early stopping after step {self.step:,}: {stop['metric']} has not improved since step "
                 f"{stop['step']:,}; to go on, set training.early_stopping.patience={stop['since'] + 1} or more"
             )
+
+    def _known_figures(self) -> dict[str, float]:
+        """A metric that has failed must not use up the patience, as that of a model whose loss is NaN does."""
+        figures = {name: value for name, value in self.final.items() if name not in self._logged.names}
+        figures.update(self._logged.current())
+        if isnan(figures.get("test_loss", 0.0) + figures.get("train_loss", 0.0)):
+            return figures
+        return {name: value for name, value in figures.items() if not isnan(value)}
 
     def _evaluate(self, group: Group) -> bool:
         """Returns whether it was completed, because ranks did not stop it.
@@ -518,18 +555,19 @@ class Trainer:
         interruption = Interruption(
             everybody, lambda: bool(self.run.stop_request) or loader.error is not None or mode.is_waited_for()
         )
-        sums = evaluate(self.engine, self.plan, group, loader, self.batch_size, interruption.is_agreed)
+        scores = self.scorer.evaluate(group, loader, self.batch_size, interruption.is_agreed)
+        self.scorer.note_failures(everybody)
         if loader.error is not None:
             self._unread = self._unread or (self.step, loader.error)
         is_unread = self._agree_on_read_error() if everybody.size == self.plan.world.size else loader.error is not None
-        if sums is None or is_unread:
+        if scores is None or is_unread:
             return False
         self._evaluated_step = self.step
-        self._evaluation = _named("test", self._means(sums))
+        self._evaluation = _named("test", scores.figures)
         self._step_end.record_evaluation(
             self._evaluation,
             epoch=self.run.epoch_of_step(self.step),
-            samples=sums.samples,
+            samples=scores.samples,
             seconds=time.perf_counter() - start,
             **self.plan.weight_sync.metrics(),
         )
@@ -539,7 +577,7 @@ class Trainer:
         """See `SavedLoop`."""
         sums = {name: total if isfinite(total) else f"{total}" for name, total in self._epoch_sums.metrics.items()}
         epoch = {**sums, "samples": self._epoch_sums.samples}  # JSON has no NaN, which a metric may be
-        state = {"epoch": epoch, **self.state, **self._plateaus.state()}
+        state = {"epoch": epoch, **self.state, **self._plateaus.state(), **self._logged.state()}
         return {**state, "is_ended": True} if self._is_ended else state
 
     def snapshots(self) -> Snapshots:

@@ -88,6 +88,7 @@ HEAVY = {
     "fsspec",
     "rich",
     "matplotlib",
+    "sklearn",
     "tensorboardX",
     "tensorflow",
     "mlflow",
@@ -119,6 +120,7 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     "train.tasks.torch_trained_task",  # creates it again
     *("train.forecast.step_forecast", "costs.strategy_of"),  # forecast one
     *("train.forecast.choose_strategy", "train.forecast.strategy_candidates"),  # choose among several
+    "train.scores.score",  # finds the metrics that fit one
     "train.forecast.auto_strategy",  # times two of them
     *("launch.user_script", "study.runs.options"),  # load the part of one that a command line gives
     *(f"study.runs.{name}" for name in ("finished", "launch", "slurm_jobs", "study_plan", "target")),  # run several

@@ -98,6 +98,14 @@ class Training(Section):
     evaluate_every_steps: int = Field(
         0, ge=0, description="steps between evaluations; replaces training.evaluate_every if not 0"
     )
+    evaluate_at_start: bool = Field(
+        False, description="also evaluate before the first step; true with task.kind, unless evaluate_every is 0"
+    )
+    metrics: list[Literal["auroc", "average_precision", "f1", "iou", "mae", "precision", "r2", "recall"]] = Field(
+        [],
+        description="further metrics of each evaluation: of the positive one of two classes, else macro averages",
+    )
+    positive_class: str = Field("", description="the name of the positive one of two classes; default: the second")
     early_stopping: Annotated[dict[str, Any], Words('a table, e.g. {metric = "loss", patience = 5}')] = Field(
         {},
         description="end the run when a metric has not improved by more than min_delta (0) in patience (5) "

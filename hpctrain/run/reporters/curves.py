@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpctrain.base.plotting import drawable
+from hpctrain.base.whole_file import finite
 from hpctrain.run.reporters.metric_curves import MetricCurves, Points, is_step, metric_curves
 from hpctrain.run.reporters.metric_history import MetricHistory
 from hpctrain.run.reporters.picture import QUIET, new_figure, write_picture
-from hpctrain.run.reporters.reporter import Reporter, RunInfo
+from hpctrain.run.reporters.reporter import Reporter, RunInfo, StepRecord
 from hpctrain.run_dir.restarts import Restart, RestartHistory, describe_restarts
 from hpctrain.run_dir.run_dir import RunDir
 
@@ -55,12 +56,18 @@ class Curves(Reporter):
     def __init__(self, metrics: Path, image: Path, note: Callable[[str], None]) -> None:
         self._metrics, self._image, self._note = metrics, image, note
         self._title = ""
+        self._first_step: dict[str, Any] = {}
 
     def on_start(self, info: RunInfo) -> None:
         """Save the description of the run."""
         ranks = f"{info.world_size} rank{'s' if info.world_size > 1 else ''}"
         how = ", ".join(filter(None, [ranks, info.strategy, f"batch {info.batch_size}" * bool(info.batch_size)]))
         self._title = "   ".join(filter(None, [info.name, info.model, how]))
+
+    def on_step(self, record: StepRecord) -> None:
+        """Keep step 1, which shows where the loss began, and usually has no line in the file."""
+        if record.step == 1:
+            self._first_step = finite({"step": 1, "loss": None, **record.metrics})
 
     def on_end(self, summary: Mapping[str, Any]) -> None:
         """Draw and write the picture; nothing if neither a step nor a metric was logged."""
@@ -70,18 +77,30 @@ class Curves(Reporter):
         lines = MetricHistory(self._metrics, _MOST_LINES).read()
         if not any(map(is_step, lines)) and not metric_curves(lines):
             return None
-        return draw(lines, self._title, RestartHistory.read(RunDir(self._metrics.parent)), summary.get("goodput"))
+        if self._first_step and not any(is_step(line) and line["step"] == 1 for line in lines):
+            lines = [self._first_step, *lines]
+        history = RestartHistory.read(RunDir(self._metrics.parent))
+        return draw(lines, self._title, history, summary.get("goodput"), summary.get("best"))
 
 
-def draw(lines: Lines, title: str, history: RestartHistory | None = None, goodput: float | None = None) -> Figure:
+def draw(
+    lines: Lines,
+    title: str,
+    history: RestartHistory | None = None,
+    goodput: float | None = None,
+    best: Mapping[str, Any] | None = None,
+) -> Figure:
     """A figure of the lines of a metrics.jsonl with a step or a metric. Raises ImportError without matplotlib."""
     from matplotlib.ticker import EngFormatter, MaxNLocator
 
     steps, metrics = [*filter(is_step, lines)], [*metric_curves(lines).values()]
-    panels: list[Callable[[Axes], None]] = [partial(_draw_metric, metric=metric) for metric in metrics[:_MOST_METRICS]]
+    panels: list[Callable[[Axes], None]] = [
+        partial(_draw_metric, metric=metric, best=best) for metric in metrics[:_MOST_METRICS]
+    ]
     if any(line.get("learning_rate") is not None for line in steps):
         panels.append(partial(_draw_learning_rate, steps=steps))
-    panels += [partial(_draw_time, steps=steps)] if steps else []
+    if timed := [line for line in steps if "seconds" in line]:
+        panels.append(partial(_draw_time, steps=timed))
     if history and history.restarts:
         heading = describe_restarts({**history.summary(), "goodput": goodput})
         panels.append(partial(_draw_restarts, restarts=history.restarts, heading=heading))
@@ -90,9 +109,9 @@ def draw(lines: Lines, title: str, history: RestartHistory | None = None, goodpu
     more = len(metrics) - _MOST_METRICS
     figure = new_figure(5.5 * columns, 3.4 * rows, title + f"   ({more} more in metrics.jsonl)" * (more > 0))
     last_step = max(1, *(line["step"] for line in lines))
-    for place, panel in enumerate(panels, 1):
-        is_last = place == len(panels)  # it fills its row
-        axes = figure.add_subplot(rows, columns, (place, rows * columns) if is_last else place)
+    first_width = 1 + rows * columns - len(panels)  # the loss gets the spare room
+    for place, panel in enumerate(panels, first_width):
+        axes = figure.add_subplot(rows, columns, (1, place) if place == first_width else place)
         axes.spines[["top", "right"]].set_visible(False)
         axes.spines[["left", "bottom"]].set_color(QUIET)
         axes.tick_params(colors=QUIET, labelsize=9)
@@ -108,7 +127,7 @@ def draw(lines: Lines, title: str, history: RestartHistory | None = None, goodpu
     return figure
 
 
-def _draw_metric(axes: Axes, metric: MetricCurves) -> None:
+def _draw_metric(axes: Axes, metric: MetricCurves, best: Mapping[str, Any] | None) -> None:
     from matplotlib.ticker import LogLocator, NullLocator
 
     axes.set_title(drawable(metric.title), loc="left", fontsize=11, fontweight="bold")
@@ -128,6 +147,17 @@ def _draw_metric(axes: Axes, metric: MetricCurves) -> None:
         axes.yaxis.set_major_formatter("{x:g}")
     digits = ".1f" if in_percent else ".3g"
     _place_labels(axes, [(end, f"{source} {end:{digits}}", _SOURCES[source]) for source, end in ends.items()])
+    if best:
+        _mark_best(axes, best["step"], best["metric"])
+
+
+def _mark_best(axes: Axes, step: int, metric: str) -> None:
+    """Draw a line at the best checkpoint, which the first panel names."""
+    axes.axvline(step, color=QUIET, linewidth=1, linestyle="--", clip_on=False)
+    if axes is axes.figure.axes[0]:
+        side = "right" if step > axes.get_xlim()[1] / 2 else "left"
+        label = drawable(f" best {metric.replace('_', ' ')}: step {step:,} ")
+        axes.text(step, 0.98, label, color=QUIET, fontsize=9, ha=side, va="top", transform=axes.get_xaxis_transform())
 
 
 def _draw_learning_rate(axes: Axes, steps: Lines) -> None:
@@ -185,6 +215,8 @@ def _draw_trend(axes: Axes, points: Points) -> float:
     x, y = np.array(points).T
     window = np.ones(max(1, len(y) // 30))
     mean = np.convolve(y, window, mode="same") / np.convolve(np.ones_like(y), window, mode="same")
+    if x[0] == 1:  # the mean of later steps would hide where the curve begins
+        mean[0] = y[0]
     axes.plot(x, y, color=_TRAIN, linewidth=0.8, alpha=0.3)
     axes.plot(x, mean, color=_TRAIN, linewidth=1.8, marker=_dots(x), clip_on=False)
     num_last = len(window) // 2 + 1  # the window reaches beyond the end

@@ -43,7 +43,7 @@ class BestCheckpoint:
         )
         self._settings, self._run_dir = settings, run_dir
         self._storage = Folder(run_dir.checkpoints, heads={})
-        self._data = test_data if self.metric.name.startswith("test_") else ""
+        self._data = "" if self.metric.name.startswith("train_") else test_data
         self._ranks = RankGroup(comm.rank, comm.size, comm.gather_objects)
         self._best: Best | None = None
         self._others: list[Best] = []

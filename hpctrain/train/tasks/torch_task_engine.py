@@ -28,11 +28,14 @@ from hpctrain.parallel.passes.torch_passes import TorchPass
 from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.device import describe_device
+from hpctrain.run.metric_objects import MetricByRank
 from hpctrain.run.torch_mean import sums_over_ranks
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot
 from hpctrain.train.outputs import SampleOutputs
+from hpctrain.train.scores.output_format import OutputFormat
+from hpctrain.train.scores.torch_task_scores import format_of_task, metrics_of_task
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.torch_task_draws import DrawsByLayer, KeyedByLayer, SeededDraws
 from hpctrain.train.tasks.torch_task_rates import step_at_rate
@@ -97,6 +100,24 @@ class TaskEngine(LoopChunks):
     @cached_property
     def _draws(self) -> KeyedDraws | None:
         return KeyedByLayer(self._stage.chunks, self._torch_device, self._stage_draws) if self._stage else None
+
+    @property
+    def task(self) -> Task:
+        """The task whose model this is."""
+        return self._task
+
+    @property
+    def metric_failures(self) -> Mapping[str, str]:
+        """See `LossTerms.failures`."""
+        return self._terms.failures
+
+    def output_format(self, *, wants_values: bool | None) -> OutputFormat:
+        """See `format_of_task`."""
+        return format_of_task(self._task, self._terms.example_format, wants_values=wants_values)
+
+    def metric_objects(self) -> dict[str, MetricByRank]:
+        """See `metrics_of_task`."""
+        return metrics_of_task(self._task, self._torch_device)
 
     def means(self, sums: MetricSums) -> dict[str, float]:
         """Each with its weights."""

@@ -8,8 +8,9 @@ from typing import Any
 
 import torch
 
-from hpctrain.errors import ModelError
+from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.run.torch_mean import scaled, sum_of_weights, summed
+from hpctrain.train.scores.torch_task_scores import example_format
 from hpctrain.train.task import Task, overrides
 
 _RESERVED = (
@@ -32,12 +33,18 @@ class LossTerms:
         names: of the sums, "loss" first: what is differentiated, times the number of samples of the global batch.
         terms: the names of those of the loss.
         has_weights: whether the task defines any.
+        example_format: the result of that function.
+        failures: the first error of `metrics()` and of `derived_metrics()`, which do not end a run.
     """
 
     def __init__(self, task: Task, outputs: Any, batch: Any, num_samples: int) -> None:
         """Finds the names from one batch; with `Task.step`, `outputs` are its result. Raises ModelError."""
         self._task, self._has_step = task, overrides(task, "step")
         self.has_weights = overrides(task, "weights")
+        self.example_format = example_format(task, outputs, batch)
+        self.failures: dict[str, str] = {}
+        self._figures: list[str] = []
+        self._derived: dict[str, float] = {}
         terms, metrics = self._values(outputs, batch, num_samples)
         self.terms, self._figures = [*terms], [*terms, *metrics]
         for name in self._figures:
@@ -53,8 +60,15 @@ class LossTerms:
         terms = self._checked(method, loss if isinstance(loss, Mapping) else {"loss": loss}, num_samples)
         if not terms:
             raise self._error(method, "an empty dict: return at least one term")
-        with torch.no_grad():
-            metrics = self._task.metrics(outputs, batch)
+        try:
+            with torch.no_grad():
+                metrics = self._task.metrics(outputs, batch)
+        except Exception as error:
+            if not self._figures or isinstance(error, HpctrainError):  # before the first step nothing is lost
+                raise
+            self.failures.setdefault("metrics()", f"{type(error).__name__}: {error}")
+            unknown = torch.full((num_samples,), nan, device=next(iter(terms.values())).device)
+            metrics = {name: unknown for name in self._figures if name not in terms}
         if not isinstance(metrics, Mapping):
             raise self._error("metrics", f'a {type(metrics).__name__}: return a dict, such as {{"accuracy": is_right}}')
         return terms, self._checked("metrics", metrics, num_samples)
@@ -108,7 +122,13 @@ class LossTerms:
         if "loss" in found and len(self.terms) > 1:
             found[_MAIN] = found["loss"]
         means = {"loss": loss, **{name: mean for name, mean in found.items() if name != "loss"}}
-        return {**means, **{name: float(value) for name, value in self._task.derived_metrics(means).items()}}
+        try:
+            self._derived = {name: float(value) for name, value in self._task.derived_metrics(means).items()}
+        except Exception as error:
+            if num_samples:
+                self.failures.setdefault("derived_metrics()", f"{type(error).__name__}: {error}")
+            self._derived = dict.fromkeys(self._derived, nan)
+        return {**means, **self._derived}
 
     def _invalid_weights(self, found: str) -> ModelError:
         return self._error("weights", f"{found}: return finite ones of at least 0")

@@ -1,0 +1,96 @@
+"""Tallies of several ranks give scikit-learn's figures for all rows at once."""
+
+import json
+
+import numpy as np
+import pytest
+
+from hpctrain.errors import EnvironmentProblem, SettingsError
+from hpctrain.job.settings import Training
+from hpctrain.run.reporters.picture import write_picture
+from hpctrain.train.scores.class_report import ClassReport
+from hpctrain.train.scores.output_format import OutputFormat
+from hpctrain.train.scores.standard import StandardMetrics, check_scikit_learn
+
+
+@pytest.fixture
+def metrics():
+    from sklearn import metrics
+
+    return metrics
+
+
+@pytest.fixture
+def random():
+    return np.random.default_rng(0)
+
+
+def tally_of(form, outputs, targets, **settings):
+    standard = StandardMetrics.choose(form, Training(**settings), len(outputs), adds_others=True)
+    merged = standard.new_tally()
+    for rows in np.array_split(np.arange(len(outputs)), 3):
+        tally = standard.new_tally()
+        tally.add(*form.rows(outputs[rows], targets[rows]))
+        merged.merge(tally)
+    return merged
+
+
+def check(metrics, tally, true, predicted, scores, average):
+    for name, function in {"precision": "precision", "recall": "recall", "f1": "f1", "iou": "jaccard"}.items():
+        assert tally.figure(name) == pytest.approx(
+            getattr(metrics, f"{function}_score")(true, predicted, average=average)
+        )
+    assert tally.figure("auroc") == pytest.approx(metrics.roc_auc_score(true, scores, multi_class="ovr"))
+    assert tally.figure("average_precision") == pytest.approx(metrics.average_precision_score(true, scores))
+
+
+def test_the_positive_class_is_chosen_by_name(metrics, random):
+    logits, true = 100 * random.normal(size=(50, 2)), random.integers(0, 2, 50)
+    tally = tally_of(OutputFormat("classes", 2, names=("case", "control")), logits, true, positive_class="case")
+    check(metrics, tally, true == 0, logits.argmax(1) == 0, logits[:, 0] - logits[:, 1], "binary")
+
+
+def test_pixels_with_negative_targets_are_ignored(metrics, random):
+    logits, true = random.normal(size=(7, 3, 4, 5)), random.integers(-1, 3, (7, 4, 5))
+    tally = tally_of(OutputFormat("classes", 3, 20, is_channels_first=True), logits, true)
+    odds = np.exp(logits.transpose(0, 2, 3, 1)[true >= 0])
+    check(metrics, tally, true[true >= 0], odds.argmax(1), odds / odds.sum(1, keepdims=True), "macro")
+    matrix = ClassReport.of(tally, "abc", None).confusion
+    np.testing.assert_array_equal(matrix, metrics.confusion_matrix(true[true >= 0], odds.argmax(1)))
+
+
+@pytest.mark.parametrize(("width", "average"), [(1, "binary"), (3, "macro")])
+def test_labels(metrics, random, width, average):
+    logits, true = random.normal(size=(50, width)), random.integers(0, 2, (50, width))
+    check(metrics, tally_of(OutputFormat("labels", width), logits, 1.0 * true), true, logits > 0, logits, average)
+
+
+def test_values_far_from_zero_and_constant_ones(metrics, random):
+    outputs, true = 1e8 + random.normal(size=(2, 50, 3))
+    true[:, 2] = 1e8
+    scale = np.array([1.0, 8.0, 2.0])
+    tally = tally_of(OutputFormat("values", 3, scale=scale), outputs, true)
+    assert tally.figure("mae") == pytest.approx(metrics.mean_absolute_error(true * scale, outputs * scale))
+    assert tally.figure("r2") == pytest.approx(metrics.r2_score(true, outputs))
+
+
+def test_too_many_scores_and_a_missing_library_are_refused(monkeypatch):
+    with pytest.raises(SettingsError, match="60,000,000 scores"):
+        StandardMetrics.choose(OutputFormat("classes", 1000), Training(metrics=["auroc"]), 60_000, adds_others=False)
+    monkeypatch.setattr("hpctrain.train.scores.standard.find_spec", lambda name: None)
+    with pytest.raises(EnvironmentProblem, match='"f1", which needs scikit-learn'):
+        check_scikit_learn(["mae", "f1"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [2, 10, 1000, 1001])
+def test_reports_stay_short_and_names_stay_text(tmp_path, random, number):
+    odd = ["$x^$", "a\x1b[2J", "long name " * 9, "Größe"]
+    names = [f"{odd[n % 4]} {n}" for n in range(number)]
+    true = random.integers(0, number, 5000)
+    logits = random.normal(size=(5000, number)) + 4 * np.eye(number)[true]
+    report = ClassReport.of(tally_of(OutputFormat("classes", number), logits, true), names, None)
+    assert len(report.lines()) == 1 + min(number, 20)
+    assert all(map(str.isprintable, report.lines()))
+    assert sum(row["support"] for row in json.loads(json.dumps(report.as_json()))["classes"]) == 5000
+    write_picture(tmp_path / "classes.png", report.draw, pytest.fail)
