@@ -20,7 +20,7 @@ from hpctrain.layout.blocks import block
 from hpctrain.layout.rank_group import RankGroup
 
 _CELLS_AT_ONCE = 2**21
-_NO_NUMBER = r"^(|NA|N/A|NaN|nan|NULL|null)$"
+_NO_NUMBER = ("", "NA", "N/A", "NaN", "nan", "NULL", "null")
 _PATTERNS = {
     "int64": r"^(0|-?[1-9][0-9]*)$",
     "float64": r"^-?(inf|(0|[1-9][0-9]{0,14})(\.[0-9]+)?([eE][+-][0-9]+)?)$",  # "12e3" may be a code
@@ -78,7 +78,8 @@ class KeptColumns:
         """Cells with a decimal point, and null for a missing number."""
         if self._source.number_format and self._source.number_format.decimal == ",":
             cells = pc.replace_substring(pc.replace_substring(cells, ".", " "), ",", ".")
-        return pc.if_else(pc.match_substring_regex(cells, _NO_NUMBER), pa.nulls(len(cells), cells.type), cells)
+        is_missing = pc.is_in(cells, pa.array(_NO_NUMBER))
+        return pc.if_else(is_missing, None, cells) if is_missing.true_count else cells
 
 
 def _fits(cells: Any, kind: str) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import prod
 from typing import cast
+from unicodedata import normalize
 
 import numpy as np
 
@@ -107,4 +108,4 @@ def _meaning(word: str) -> str:
     """The same for the spellings that one value has in different formats, such as "1", "1.0" and "True"."""
     if is_boolean(word):
         return str(int(number(word)))
-    return "" if is_missing(word) else as_label(word.strip())
+    return "" if is_missing(word) else as_label(normalize("NFC", word).strip())

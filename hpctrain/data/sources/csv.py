@@ -259,7 +259,7 @@ class Csv(Source):
         parsed_rows, types, table = self._latest
         if not np.array_equal(rows, parsed_rows) or any(types.get(place) != kind for place in places):
             types = dict.fromkeys(self._text_places, "string") | dict.fromkeys(places, kind)
-            text = self._index.text(rows + self._first)
+            text = self._index.text_between(rows[0] + self._first, rows[-1] + self._first)
             table = parse_plain(text, self._width, types, self._delimiter, self.number_format.decimal, self.encoding)
             self._latest = rows, types, table
         if table is None or len(table) != len(rows):

@@ -40,16 +40,17 @@ class CsvIndex:
 
     def text(self, records: Indices) -> bytes:
         """The records with these ascending numbers, joined."""
-        if not len(records):
-            return b""
         starts, stops = self._spans(records)
-        span = self._content[starts[0] : stops[-1]]
-        if (starts[1:] == stops[:-1]).all():
-            text = span.tobytes()
-        else:
-            bounds = zip(starts.tolist(), stops.tolist(), strict=True)
-            text = b"".join(self._content[start:stop].tobytes() for start, stop in bounds)
-        release_pages(span)
+        if len(records) and (starts[1:] == stops[:-1]).all():
+            return self._content[starts[0] : stops[-1]].tobytes()
+        bounds = zip(starts.tolist(), stops.tolist(), strict=True)
+        return b"".join(self._content[start:stop].tobytes() for start, stop in bounds)
+
+    def text_between(self, first: int, last: int) -> bytes:
+        """Two records and all between them, including empty ones. The blocks between them are not searched."""
+        starts, stops = self._spans(np.array([first, last]))
+        text = self._content[starts[0] : stops[1]].tobytes()
+        release_pages(self._content[: stops[1]])
         return text
 
     def head(self, first: int, most: int) -> np.ndarray:
@@ -175,10 +176,11 @@ def _are_blank(content: np.ndarray, starts: np.ndarray, stops: np.ndarray, delim
     head = content[starts]
     is_blank = (head == _NEWLINE) | ((stops - starts <= 2) & (head == _RETURN))
     nothing = f"{delimiter} \t\r\n".encode()
-    may_be = ~is_blank
-    for place in (starts, (starts + stops) // 2, stops - 1):  # three quick checks avoid nearly all slow ones below
-        may_be &= np.isin(content[place], np.frombuffer(nothing, np.uint8))
-    for record in np.flatnonzero(may_be):
+    is_nothing = np.isin(np.arange(256), [*nothing])
+    may_be = np.flatnonzero(is_nothing[head] & ~is_blank)
+    for place in ((starts + stops) // 2, stops - 1):  # these quick checks avoid nearly all slow ones below
+        may_be = may_be[is_nothing[content[place[may_be]]]]
+    for record in may_be:
         is_blank[record] = not content[starts[record] : stops[record]].tobytes().strip(nothing)
     return np.asarray(is_blank)
 

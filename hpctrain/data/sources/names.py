@@ -25,7 +25,7 @@ class Names:
         self.places = {name: place for place, name in enumerate(dict.fromkeys(names))}
         self.what, self.where = what, where
 
-    def pick(self, name: str) -> str:
+    def pick(self, name: str, advice: str = "") -> str:
         """The name as the file spells it, which may be in another case.
 
         Raises DataError with the most similar name if there is none.
@@ -36,7 +36,9 @@ class Names:
             return alike[0]
         near = alike or difflib.get_close_matches(name, self.places, n=1)
         nearest = f'; the nearest is "{near[0]}"' if near else ""
-        raise DataError(f'{self.where} has no {self.what} "{name}"{nearest}. Available: {shown([*self.places])}')
+        raise DataError(
+            f'{self.where} has no {self.what} "{name}"{nearest}. Available: {shown([*self.places])}{advice}'
+        )
 
     @cached_property
     def _by_key(self) -> dict[str, list[str]]:
@@ -75,7 +77,8 @@ def choose_target(options: SourceOptions, names: Names, usual: str) -> str:
     if options.targets == "ignored" and options.role == "test" and options.target not in names.places:
         return usual
     if options.target:
-        return names.pick(options.target)
+        advice = ". Scores need the true values: add them, or name them with data.target"
+        return names.pick(options.target, advice if options.trained_shape else "")
     if not usual and options.targets == "read":
         raise DataError(
             f"{names.where} has no {names.what} called {', '.join(TARGET_NAMES)}: set data.target to the "
@@ -90,7 +93,8 @@ def choose_columns(options: SourceOptions, names: Names, target: str, index: Col
     Raises DataError if they do not fit.
     """
     what, where = names.what, names.where
-    features = tuple(map(names.pick, options.features))
+    advice = f". The model was trained with this {what}: add or rename it" if options.trained_shape else ""
+    features = tuple(names.pick(name, advice) for name in options.features)
     categories = dict.fromkeys(map(names.pick, options.categories))
     if options.targets != "read" and not options.target and (target in features or target in categories):
         target = ""

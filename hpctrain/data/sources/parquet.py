@@ -111,7 +111,9 @@ class Parquet(Source):
         self.units = tuple(length for file in self._files for length in file.group_lengths)
         self._bounds = bounds_of(list(self.units))
         self._used = (*self._features, self._target) if self._target else self._features
-        self._dtype = np.result_type(np.float32, *{self._check(file) for file in self._files})
+        self._dtype = np.result_type(
+            np.float32, *{self._check(file, bool(options.trained_shape)) for file in self._files}
+        )
         self._target_kind = common_kind(self._pyarrow, self._kinds(self._target))
         self._shapes = options.catalog.get("shapes", self._find_shapes)
         self._starts = bounds_of([math.prod(self._shapes[name]) for name in self._features])
@@ -270,7 +272,7 @@ class Parquet(Source):
             self._remote_footers[str(path)] = file.metadata
         return file
 
-    def _check(self, file: _ParquetFile) -> np.dtype:
+    def _check(self, file: _ParquetFile, is_trained: bool) -> np.dtype:
         """The dtype for the features of a file. Raises DataError if a column is missing or not numeric."""
         dtype, features = np.dtype(np.float32), {*self._features}
         for name in (*self._used, *self.words):
@@ -288,7 +290,7 @@ class Parquet(Source):
                 raise DataError(f'{file.path}: several columns are called "{name}": names must be unique')
             kind, where = file.schema.field(places[0]).type, f'{file.path}, column "{name}"'
             if name in features:
-                dtype = np.result_type(dtype, numpy_dtype(self._pyarrow, kind, where))
+                dtype = np.result_type(dtype, numpy_dtype(self._pyarrow, kind, where, is_trained))
             elif name == self._target and list_lengths(self._pyarrow, kind):
                 numpy_dtype(self._pyarrow, kind, where)
         return dtype

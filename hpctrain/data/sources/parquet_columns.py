@@ -40,7 +40,7 @@ def first_shape(column: Any, depth: int) -> tuple[int, ...] | None:
     return tuple(shape)
 
 
-def numpy_dtype(pyarrow: Any, kind: Any, where: str) -> np.dtype:
+def numpy_dtype(pyarrow: Any, kind: Any, where: str, is_trained: bool = False) -> np.dtype:
     """The NumPy dtype of a column of numbers, or of lists of them. Raises DataError for any other column."""
     declared = kind
     for _ in list_lengths(pyarrow, kind):
@@ -50,6 +50,8 @@ def numpy_dtype(pyarrow: Any, kind: Any, where: str) -> np.dtype:
     if _is_whole(pyarrow, kind) or pyarrow.types.is_floating(kind):
         dtype: np.dtype = np.dtype(kind.to_pandas_dtype())
         return dtype
+    if is_trained:
+        raise DataError(f"{where} has type {declared}, but the model was trained with numbers: convert the column")
     raise DataError(
         f"{where} has type {declared}, but inputs must be numbers: remove it from data.features, or add it to "
         "data.categories if it contains words"

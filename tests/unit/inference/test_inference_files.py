@@ -88,6 +88,25 @@ def test_columns_are_matched_by_name(run, tmp_path, name):
         assert inputs.kept(range(0), ["id"])["id"].type == pa.int64()
 
 
+@pytest.mark.parametrize("name", ["a.csv.gz", "a.parquet"])
+def test_remote_files_are_read(run, name):
+    fsspec = pytest.importorskip("fsspec")
+    url = f"memory://new-samples/{name}"
+    (TABLE.to_parquet if name == "a.parquet" else TABLE.to_csv)(url)
+    np.testing.assert_equal(run.labelled(url), (run.inputs, run.targets))
+    np.testing.assert_array_equal(fed(run.unlabelled(url)), run.inputs)
+    fsspec.filesystem("memory").rm(url)
+
+
+@pytest.mark.parametrize("gap", ["\n", ";;;;\n", " \r\n"])
+def test_a_spreadsheet_with_empty_rows_and_decimal_commas(run, tmp_path, gap):
+    lines = TABLE.to_csv(sep=";", decimal=",", index=False).splitlines(keepends=True)
+    (tmp_path / "a.csv").write_text("".join([*lines[:5], gap, *lines[5:]]))
+    inputs = run.unlabelled(tmp_path / "a.csv")
+    np.testing.assert_array_equal(fed(inputs), run.inputs)
+    assert inputs.kept(range(12), ["a"])["a"].to_pylist() == A.tolist()
+
+
 def test_an_older_run_does_not_guess_its_target(run, tmp_path):
     run.saved = {name: array for name, array in run.saved.items() if "_name" not in name}
     np.testing.assert_equal(run.labelled(save(TABLE, tmp_path / "a.csv")), (run.inputs, run.targets))
@@ -115,7 +134,7 @@ def test_lists_and_partitions_of_parquet(tmp_path, is_old):
 @pytest.mark.parametrize(
     ("frame", "message"),
     [
-        (TABLE.drop(columns="a"), 'has no column "a"'),
+        (TABLE.drop(columns="a"), 'has no column "a".*add or rename it'),
         (TABLE.replace("D", "E"), "line 4, column \"site\": the category 'E' did not occur"),
         (TABLE.replace("D", ""), 'line 4, column "site".*data.missing'),
         (TABLE.assign(a="x"), 'line 2, column "a": "x" is not a number; correct it'),
