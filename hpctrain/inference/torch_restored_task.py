@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -13,7 +14,8 @@ import torch
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.weights import EMA
 from hpctrain.errors import DataError, ModelError
-from hpctrain.inference.torch_task_inputs import RecordInputs, TaskInputs, collate_inputs, data_identity
+from hpctrain.inference.file_digest import files_digest
+from hpctrain.inference.torch_task_inputs import RecordInputs, TaskInputs, collate_inputs
 from hpctrain.job.settings import Job
 from hpctrain.layout.mesh import Mesh
 from hpctrain.pretrained.record_files import RecordCursor
@@ -22,6 +24,7 @@ from hpctrain.run.run import Run
 from hpctrain.train.task import arguments_of
 from hpctrain.train.tasks.find_task import create_task
 from hpctrain.train.tasks.torch_task_data import TaskData, task_samples
+from hpctrain.train.tasks.torch_task_digest import samples_digest
 from hpctrain.train.tasks.torch_task_model import seeded
 from hpctrain.train.tasks.torch_task_samples import TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
@@ -95,7 +98,10 @@ class RestoredTask:
         samples = self._read(path, partial(collate_inputs, task))
         if isinstance(samples, TaskStream):
             raise DataError("predict needs a Dataset with __len__ and __getitem__, but read_data() returned a stream")
-        return TaskInputs(data, samples, self._ranks.once(lambda: data_identity(path, samples)))
+        identity = self._ranks.once(lambda: samples_digest(samples))
+        if self._ranks.once(Path(path).exists):  # a task may take any name for a path
+            identity += files_digest(path, self._ranks)
+        return TaskInputs(data, samples, identity)
 
     def _training_data(self, mesh: Mesh) -> TaskData:
         """Also before new data are read: tasks compute their scaling and their vocabulary in `datasets`."""

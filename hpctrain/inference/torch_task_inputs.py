@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -20,7 +18,6 @@ from hpctrain.run.loading.torch_reader import SampleRequest
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.torch_task_data import TaskData
-from hpctrain.train.tasks.torch_task_digest import samples_digest
 from hpctrain.train.tasks.torch_task_engine import upcast
 from hpctrain.train.tasks.torch_task_samples import TaskBatch, TaskSamples
 
@@ -106,16 +103,6 @@ def collate_inputs(task: Task, samples: list[Any]) -> Any:
     """Collate samples without labels. If they are single tensors, these are the first entry of the batch."""
     batch = task.collate(samples)
     return [batch] if torch.is_tensor(batch) and not overrides(task, "inputs") else batch
-
-
-def data_identity(path: str, samples: TaskSamples) -> str:
-    """Return a digest of some samples, and of the sizes and times of the files, if `path` names any."""
-    digest = hashlib.sha256(samples_digest(samples).encode())
-    for file in [Path(path), *sorted(Path(path).rglob("*"))]:
-        if file.is_file():
-            status = file.stat()
-            digest.update(f"{status.st_size} {status.st_mtime_ns}".encode())
-    return digest.hexdigest()[:16]
 
 
 def _on_host(column: Any) -> Any:

@@ -37,7 +37,8 @@ def expected(run, **options):
 
 
 def files_of(folder):
-    return {file: file.stat().st_mtime_ns for file in folder.rglob("*")}
+    """These processes have also trained, so they still have their flight records there."""
+    return {file: file.stat().st_mtime_ns for file in folder.rglob("*") if file.suffix != ".flight"}
 
 
 def mesh_for(name, world):
