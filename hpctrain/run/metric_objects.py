@@ -209,6 +209,7 @@ class MetricByRank:
 
     def __init__(self, metric: Any) -> None:
         self._unused = metric
+        self._has_logits = False
         self.reset()
 
     def reset(self) -> None:
@@ -218,7 +219,18 @@ class MetricByRank:
         self._members = [module for module in metric.modules() if hasattr(module, "metric_state")]  # of a wrapper
         for member in self._members:
             member.sync_on_compute = member._to_sync = False
-        self.update = sys.modules["torch"].no_grad()(metric.update)
+
+    def update(self, outputs: Any, *others: Any) -> None:
+        """Count a batch."""
+        kind = type(self._members[-1])
+        if kind.__module__.startswith("torchmetrics.classification") and outputs.is_floating_point():
+            # torchmetrics takes a batch for probabilities if all of it is from 0 to 1, as a few logits may be.
+            self._has_logits = self._has_logits or bool(((outputs < 0) | (outputs > 1)).any())
+            if not kind.__name__.startswith("Multiclass"):
+                outputs = outputs.sigmoid() if self._has_logits else outputs
+            elif outputs.ndim > others[0].ndim and (self._has_logits or (outputs.sum(1) - 1).abs().max() > 0.01):
+                outputs = outputs.softmax(1)
+        self._metric.update(outputs, *others)
 
     def states(self) -> list[list[MetricState]]:
         """What this rank has counted."""
@@ -237,7 +249,7 @@ class MetricByRank:
 
 
 def _numbers(name: str, result: Any) -> Iterator[tuple[str, float]]:
-    if isinstance(result, Mapping | Sequence) or (getattr(result, "ndim", 0) and result.numel() != 1):
+    if isinstance(result, Mapping | Sequence) or (hasattr(result, "numel") and result.numel() != 1):
         for key, part in result.items() if isinstance(result, Mapping) else enumerate(result):
             yield from _numbers(f"{name}_{key}", part)
     else:

@@ -29,6 +29,7 @@ Lines = Sequence[Mapping[str, Any]]
 
 _MOST_LINES = 20_000  # of a longer run an even sample is drawn
 _MOST_METRICS = 14  # with learning rate and time, four rows of four panels
+_UP_TO_ONE = ("precision", "recall", "f1", "iou", "auroc", "average precision", "r2")  # a log scale hides their end
 _MOST_CAUSES = 5  # of restarts
 
 # After Okabe and Ito (2008): they differ for any colour vision, and have labels in any case
@@ -139,7 +140,7 @@ def _draw_metric(axes: Axes, metric: MetricCurves, best: Mapping[str, Any] | Non
     values = np.array([value for points in metric.points.values() for _, value in points])
     if in_percent:
         axes.set_ylim(top=100.5)
-    elif values.min() > 0 and values.max() > 10 * values.min():
+    elif values.min() > 0 and values.max() > 10 * values.min() and metric.title not in _UP_TO_ONE:
         axes.set_yscale("log")
         decades = np.log10(values.max() / values.min())
         axes.yaxis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0) if decades < 3 else (1.0,)))

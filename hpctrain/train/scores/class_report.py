@@ -76,9 +76,13 @@ class ClassReport:
         counts = self.confusion[np.ix_(shown, shown)]
         support = self.columns["support"][shown]
         columns = rows
-        if selection:
+        if selection:  # also the classes that these are most often taken for
+            mistakes = self.confusion[shown].sum(0)
+            mistakes[shown] = 0
+            others = np.argsort(-mistakes, kind="stable")[: min(_MOST_SHOWN // 2, np.count_nonzero(mistakes))]
+            counts = self.confusion[np.ix_(shown, [*shown, *others])]
             counts = np.column_stack([counts, support - counts.sum(1)])
-            columns = [*rows, "(all others)"]
+            columns = [*rows, *(_label(self.names[number]) for number in others), "(all others)"]
         shares = counts / np.maximum(support, 1)[:, None]
         figure = _heat_map(f"Confusion matrix{selection}; colour: share of the row", shares, counts, rows, columns)
         figure.axes[0].set(xlabel="predicted class", ylabel="true class")

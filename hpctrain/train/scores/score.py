@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.util import find_spec
 from math import nan
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -71,7 +71,7 @@ class Scorer:
 
     def __init__(self, part: TaskOnRank, job: Job, note: Callable[[str], None], *, adds_others: bool = False) -> None:
         """`adds_others`: see `StandardMetrics.choose`. Raises subclasses of InputError on all ranks."""
-        self._engine: Any = part.engine
+        self._engine = cast(Any, part.engine)  # with a task, a `TaskEngine`
         self._plan = part.synchronizer.plan
         self._task = self._engine.task if job.has_task else None
         self._has_perplexity = "perplexity" in metrics_of(job)

@@ -54,7 +54,7 @@ def test_figures_are_those_of_scikit_learn(group, folder, mesh):
     summary = fit(task, folder, settings).summary
     group.barrier()
     inputs, true = task.datasets()[1].tensors
-    scores = hpctrain.load_model(folder).model(inputs).detach().softmax(1)
+    scores = hpctrain.load_model(folder).module(inputs).detach().softmax(1)
     area = metrics.roc_auc_score(true, scores, multi_class="ovr")
     f1 = metrics.f1_score(true, scores.argmax(1), average=None)
     kappa = metrics.cohen_kappa_score(true, scores.argmax(1))
