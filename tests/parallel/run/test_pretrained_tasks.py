@@ -159,8 +159,11 @@ def test_image_classification_learns_and_is_exported(group, folder, kind, lora):
 
     on_first(group, write)
     settings = ("task.kind=image_classification", f"data.path={folder / 'images'}", f"model.lora={lora}", *ADAMW)
-    _, expected = train(folder, "run", *settings, "training.epochs=12")
-    assert json.loads((folder / "run" / "summary.json").read_text())["final"]["test_accuracy"] == 1
+    _, expected = train(
+        folder, "run", *settings, "training.epochs=12", "training.metrics=[f1]", "training.positive_class=dark"
+    )
+    final = json.loads((folder / "run" / "summary.json").read_text())["final"]
+    assert final["test_accuracy"] == final["test_f1"] == 1
     for number, mesh in enumerate(MESHES[2:] if kind == "vit" else ()):
         losses = train(folder, f"run{number}", *settings, "training.max_steps=3", *mesh)[1]
         assert losses == pytest.approx(expected[:3], abs=1e-5, rel=0)

@@ -73,7 +73,15 @@ def test_score_adds_the_metrics_that_fit(world, tmp_path, folder, loss, model):
         np.savetxt(folder / "a.csv", np.c_[inputs, targets], "%g", ",", header="a,b,y", comments="")
     world.group.barrier()
     data = "data.source=csv", f"data.path={folder}/a.csv", f"data.test_path={folder}/a.csv", "data.target=y"
-    job = load_job(None, [*data, *model.split(), f"training.loss={loss}", "data.normalize=standard"])
+    job = load_job(
+        None,
+        [
+            *data,
+            *model.split(),
+            f"training.loss={loss}",
+            f"data.normalize_targets={'standard' if loss == 'mse' else 'none'}",
+        ],
+    )
     scores = score(trainer_of(job, world, tmp_path), job, pytest.fail)
     alone = score(trainer_of(job, replace(world, group=world.group.alone()), tmp_path), job, pytest.fail)
     assert scores.samples == 60
