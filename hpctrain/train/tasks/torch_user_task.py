@@ -158,6 +158,9 @@ class UserTask:
         if passes:
             train_loader = partial(SamplerLoader, passes=passes, costs=costs, **loader.keywords)
         of_settings = partial(learning_rate, job.schedule, model.base_lr, num_replicas=plan.num_replicas)
+        model_name = f"{type(module).__name__} of {type(task).__name__}"
+        if job.task.kind:
+            model_name = job.model.pretrained + (" with LoRA" if job.model.lora else "")
         has_own_schedule = scheduler is not None
         return TaskOnRank(
             synchronizer=synchronizer,
@@ -166,7 +169,7 @@ class UserTask:
             train_loader=_train_loader(train_loader, data.train, plan),
             test_loader=partial(_test_loader, loader, data.test, plan),
             learning_rate=partial(next_rate, optimizer, None if has_own_schedule else of_settings),
-            model_name=f"{type(module).__name__} of {type(task).__name__}",
+            model_name=model_name,
             numbers="float64" if job.training.dtype == "float64" else "torch",
             state={"pretrained": cast(Any, task).describe_model()} if job.task.kind else {},
             expected=model.expected,
