@@ -22,6 +22,7 @@ Tables = dict[str, Any]
 
 _MOST_SHOWN = 300  # characters of an override, in a message
 _MOST_PARSED = 10**6  # characters, to find the line of a setting: the time grows with the square of the lines
+_QUOTED_OR_BARE_POINT = re.compile(r""""(?:\\.|[^"\\])*"|'[^']*'|(?<![\w.])(\.\d+|\d+\.(?![\d.]))""")
 
 
 class JobSource:
@@ -205,6 +206,8 @@ def _parse(name: str, text: str) -> Tables:
         line, column = (int(found[1]), int(found[2])) if found else (len(lines), len(lines[-1]) + 1)
         shown = lines[min(line, len(lines)) - 1].strip()
         hint = '; text must be in quotes: key = "text"' if reason == "Invalid value" else ""
+        if not _toml(shown) and _toml(_with_zeros(shown)):
+            hint = f"; a number needs digits on both sides of its point: {_with_zeros(shown)}"
         if pasted := re.search(
             "[\u00a0\u200b\u2013\u2018\u2019\u201c-\u201e\u2212]", lines[min(line, len(lines)) - 1][column - 1 : column]
         ):
@@ -220,10 +223,7 @@ def _parse(name: str, text: str) -> Tables:
 def _value(text: str, path: Sequence[str]) -> Any:
     """The value of an override: TOML, or plain text if it is not TOML or the setting is a text."""
     kind = _kind(path)
-    try:
-        table = tomllib.loads(f"value = {text}")
-    except (ValueError, RecursionError):  # not TOML, or a number with more digits than Python reads
-        table = {}
+    table = _toml(f"value = {text}") or _toml(f"value = {_with_zeros(text)}")
     value = table["value"] if table.keys() == {"value"} and not too_large_to_show(table) else text
     if kind is str and not isinstance(value, str):
         return text
@@ -231,6 +231,25 @@ def _value(text: str, path: Sequence[str]) -> Any:
         listed = re.fullmatch(r"\[(.*)\]", text.strip())
         return [its.strip().strip("\"'") for its in listed[1].split(",") if its.strip()] if listed else value
     return value
+
+
+def _toml(text: str) -> Tables:
+    """The tables of a text; none if it is not TOML, or has a number with more digits than Python reads."""
+    try:
+        return tomllib.loads(text)
+    except (ValueError, RecursionError):
+        return {}
+
+
+def _with_zeros(text: str) -> str:
+    """The text with 0.03 for .03, and 1.0e-3 for 1.e-3, as TOML wants them."""
+
+    def completed(match: re.Match[str]) -> str:
+        if not match[1]:
+            return match[0]
+        return f"0{match[1]}" if match[1].startswith(".") else f"{match[1]}0"
+
+    return _QUOTED_OR_BARE_POINT.sub(completed, text)
 
 
 def _kind(path: Sequence[str]) -> Any:

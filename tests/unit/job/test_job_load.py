@@ -282,3 +282,16 @@ def test_credentials_in_a_url_are_neither_written_nor_told() -> None:
 def test_a_url_of_this_machine_is_a_path(tmp_path: Path) -> None:
     (tmp_path / "a.csv").touch()
     assert load_job(None, ["data.source=csv", f"data.path=file://{tmp_path}/a.csv"]).data.path == f"{tmp_path}/a.csv"
+
+
+@pytest.mark.parametrize("number", [".03", "+.03", "3.", "3.e-2", ".3e-1"])
+def test_an_override_takes_numbers_as_python_writes_them(number):
+    job = load_job(None, [f"optimizer.lr={number}", f'optimizer.lr_factors={{"0.*"={number}}}', "run.dir=.5"])
+    assert (job.optimizer.lr, job.optimizer.lr_factors) == (float(number), {"0.*": float(number)})
+    assert job.run.dir == ".5"
+
+
+def test_a_job_file_is_told_how_toml_writes_such_a_number(tmp_path):
+    (tmp_path / "job.toml").write_text("[optimizer]\nlr = .03\n")
+    with pytest.raises(SettingsError, match=r"both sides of its point: lr = 0\.03"):
+        load_job(tmp_path / "job.toml")
