@@ -11,10 +11,12 @@ from zlib import crc32
 
 import numpy as np
 
+from hpctrain.data.class_counts import ClassCounts, count_classes, has_one_class_each
 from hpctrain.data.clean import TARGET
 from hpctrain.data.dataset import Dataset, OnDemandReader, Preparation, PreparedReader
 from hpctrain.data.fingerprint import fingerprint, held_out_digest
 from hpctrain.data.held_memory import check_memory
+from hpctrain.data.id_columns import notes_on_ids
 from hpctrain.data.order import SampleOrder
 from hpctrain.data.preparation_file import to_arrays
 from hpctrain.data.rows import RowRange, Rows, RowsAt, RowsExcept, positions_in
@@ -24,7 +26,9 @@ from hpctrain.data.sources.categories import Categories, find_categories
 from hpctrain.data.sources.channels import ChannelsFirst, with_channels_first
 from hpctrain.data.sources.kinds import open_source, open_together
 from hpctrain.data.sources.names import shown
-from hpctrain.data.sources.source import Source, SourceOptions
+from hpctrain.data.sources.source import ColumnUse, Source, SourceOptions
+from hpctrain.data.split import split_by_keys
+from hpctrain.data.split_keys import read_split_keys
 from hpctrain.data.statistics import Moments, merge_all
 from hpctrain.data.survey import Survey, measured_rows, merge_surveys, moments, survey, target_moments
 from hpctrain.data.target_notes import notes_on_targets
@@ -58,6 +62,7 @@ class OpenedData:
         fingerprint: of the training samples; see `hpctrain.data.fingerprint`.
         test_fingerprint: a digest of the test samples; empty if there are none.
         has_test_source: whether the test samples are stored apart, and not held out.
+        column_use, class_counts: None for data without names, or without classes.
     """
 
     train: Dataset
@@ -68,6 +73,8 @@ class OpenedData:
     fingerprint: Mapping[str, Any] = field(default_factory=dict)
     test_fingerprint: str = ""
     has_test_source: bool = False
+    column_use: ColumnUse | None = None
+    class_counts: ClassCounts | None = None
 
     def part(self, domain: DomainPart) -> OpenedData:
         """The same samples, of which a rank reads only that part."""
@@ -115,11 +122,6 @@ def open_data(
     sources = _open(settings, world or ranks, for_images, predicts, saved)
     ranks.each(partial(check_memory, settings, sources, dtype, size, free_bytes))
     main, *tests = parts = _look_through(settings, sources, ranks, of_classes)
-    if tests:
-        train_rows, test_rows = main.kept, tests[0].kept
-    else:
-        split = main.share.source.split
-        train_rows, test_rows = split(main.kept, settings.test_fraction, settings.split_seed, settings.order)
     _check_shapes(parts)
     is_normalized = settings.normalize_targets == "standard"
     was_regression = predicts == "auto" and saved is not None and saved.is_regression
@@ -127,9 +129,24 @@ def open_data(
     uses_targets = predicts != "inputs"
     if saved and uses_targets:
         targets = saved.targets(targets)
+    split = None
+    if tests:
+        train_rows, test_rows = main.kept, tests[0].kept
+    elif settings.split == "random":
+        hold_out = main.share.source.split
+        train_rows, test_rows = hold_out(main.kept, settings.test_fraction, settings.split_seed, settings.order)
+    else:
+        split = split_by_keys(read_split_keys(settings, main.share, main.kept, targets, ranks), settings)
+        train_rows, test_rows = RowsAt(main.kept, split.train), RowsAt(main.kept, split.test)
     num_samples = sum(len(part.kept) for part in parts)
     describe = partial(notes_on_targets, main.share, train_rows, num_samples, targets, predicts, is_normalized)
     notes = ranks.each(describe) if uses_targets else []
+    if not settings.features:
+        notes = ranks.once(partial(notes_on_ids, main.share, settings.categories)) + notes
+    counts = None
+    if uses_targets and has_one_class_each(main.share, targets):
+        counts = _class_counts(settings, [(main.share, train_rows), (parts[-1].share, test_rows)], targets, ranks)
+        notes += counts.notes(settings.split)
     has_fill = any(part.found.cleaning.imputed for part in parts)  # a column may then have only a few values
     measured = train_rows if has_fill else measured_rows(train_rows, settings.split_seed, settings.order)
     if is_normalized and uses_targets:
@@ -140,6 +157,9 @@ def open_data(
         notes.append(f"mean and deviation are those of {len(measured):,} training samples, spread evenly over all")
     # The fingerprint needs the mean and deviation of the present data, even if the saved ones are used.
     train_fingerprint = fingerprint(main.share, train_rows, prepare, ranks)
+    if split:
+        train_fingerprint |= split.fingerprint
+        notes.append(split.note)
     if saved:
         prepare = saved.scaling(prepare, main.share.source)
         if not saved.is_resumed and prepare.transform.shift is not None:
@@ -156,7 +176,18 @@ def open_data(
     arrays = to_arrays(prepare, source.feature_names, stored, target_shape, channels_last=is_turned)
     summary, report = _summary(main, train_set, test_set, uses_targets), (*_report(parts), *notes)
     test_fingerprint = held_out_digest(parts[-1].share, test_rows, targets, ranks)
-    return OpenedData(train_set, test_set, summary, report, arrays, train_fingerprint, test_fingerprint, bool(tests))
+    return OpenedData(
+        train_set,
+        test_set,
+        summary,
+        report,
+        arrays,
+        train_fingerprint,
+        test_fingerprint,
+        bool(tests),
+        source.column_use,
+        counts,
+    )
 
 
 def sample_shape(settings: Data, *, for_images: bool = False, predicts: str = "auto") -> tuple[int, ...]:
@@ -187,6 +218,8 @@ def _options(settings: Data, predicts: str) -> SourceOptions:
         settings.path,
         features=tuple(settings.features),
         target=settings.target,
+        ignore=tuple(settings.ignore),
+        split_column=settings.split_column,
         context=settings.context,
         categories=tuple(settings.categories),
         delimiter=settings.delimiter,
@@ -235,6 +268,11 @@ def _own_test_path(settings: Data, source: Source, ranks: RankGroup) -> str:
     found = ranks.collect(lambda: source.has_test_data and settings.test_split == "auto")
     if any(found) and not all(found):
         raise DataError(f"rank {found.index(False)} finds no test data in {source.name}, but other ranks do")
+    if found[0] and settings.split != "random":
+        raise DataError(
+            f'data.split is "{settings.split}", but {source.name} has its own test set: omit it, or set '
+            "data.test_split=fraction"
+        )
     return settings.path if found[0] else ""
 
 
@@ -369,6 +407,17 @@ def _targets(parts: list[_Part], dtype: np.dtype, regression: bool, ranks: RankG
         raise DataError(f"training and test targets differ in their number of values: {sorted(outputs)}")
     word = found.misfit
     return found.targets(outputs.pop(), dtype, _where(word, parts, ranks) if word else parts[0].share.source.name)
+
+
+def _class_counts(settings: Data, sides: list[tuple[Share, Rows]], targets: Targets, ranks: RankGroup) -> ClassCounts:
+    """The counts in the training rows and the test rows. All ranks."""
+    assert targets.classes is not None
+
+    def count(share: Share, rows: Rows) -> np.ndarray:
+        chunks = share.chunks(share.own(measured_rows(rows, settings.split_seed, settings.order)))
+        return count_classes(lambda chunk: targets.encode(share.read_targets(chunk)), chunks, targets.outputs, ranks)
+
+    return ClassCounts([*map(str, targets.classes)], *(count(*side) for side in sides))
 
 
 def _where(word: str, parts: list[_Part], ranks: RankGroup) -> str:

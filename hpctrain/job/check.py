@@ -45,6 +45,7 @@ def check(job: Job) -> Iterator[Problem]:
         yield from check_pretrained(job)
     if job.task.kind or not job.has_task:
         yield from _data(job)
+        yield from _split(job)
     if not job.has_task:
         yield from _model(job)
     yield from _evaluations(job)
@@ -89,6 +90,23 @@ def _data(job: Job) -> Iterator[Problem]:
     if data.normalize_targets != "none" and predicts_no_values:
         text = f'data.normalize_targets is "{data.normalize_targets}", but this job predicts no values: omit it'
         yield Problem(("data.normalize_targets", "training.loss", "model.kind"), text)
+
+
+def _split(job: Job) -> Iterator[Problem]:
+    data = job.data
+    if data.split == "random":
+        return
+    if data.test_path or not data.test_fraction:
+        reason = "nothing is held out with data.test_path or data.test_fraction=0: omit one of them"
+    elif data.split == "stratified" and (job.task.kind == "causal_lm" or data.source == "functions"):
+        reason = "these texts cannot be split by class: omit it"
+    elif data.split != "stratified" and not data.split_column:
+        reason = f"data.split_column is not set: name the column with the {data.split} of each sample"
+    elif data.packing is True:
+        reason = "data.packing joins records of both sides in a sample: set data.packing=false"
+    else:
+        return
+    yield Problem(("data.split",), f'data.split is "{data.split}", but {reason}')
 
 
 def _model(job: Job) -> Iterator[Problem]:

@@ -98,6 +98,7 @@ SETTINGS: Mapping[str, float] = {
 LENGTHS: Mapping[str, int] = {
     "run.metrics_to": 1000,
     "data.features": 10**6,
+    "data.ignore": 10**6,
     "data.categories": 10**6,
     "data.shape": 31,  # arrays of NumPy 1 have at most 32 axes, and one is that of the samples
     "data.grid": 2,

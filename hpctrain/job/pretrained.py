@@ -14,6 +14,7 @@ OF_PRETRAINED = frozenset(
     {
         *(f"data.{key}" for key in ("source", "path", "test_path", "test_fraction", "split_seed", "text", "target")),
         *(f"data.{key}" for key in ("max_tokens", "packing", "chat_template", "cache_dir", "augment", "encoding")),
+        *("data.split", "data.split_column", "data.time_format"),
         *("model.pretrained", "model.revision", "model.pretrained_key", "model.lora", "model.options"),
     }
 )

@@ -26,7 +26,7 @@ _SAFE_KEYS = {
     "data": "path test_path test_fraction test_split split_seed features target categories header delimiter "
     "decimal encoding skip_lines netcdf shape channels scale normalize_per partition order changed "
     "prefetch workers retries timeout_seconds grid context text max_tokens chat_template cache_dir "
-    "augment",
+    "augment ignore split_column time_format",
     "model": "factory pretrained pretrained_key lora options channels kernel_size norm hidden layers width heads "
     "kv_heads tied dropout noise capacity revision",
     "training": "epochs max_steps batch_size batch_per_rank accumulate dtype loss label_smoothing class_weights "
@@ -88,6 +88,9 @@ RESTRICTED: Mapping[str, SafeValues] = {
         ("refuse",),
         "one record would change the imputed means, or the number and the split of the samples; remove or fill "
         "incomplete records in the file, and set data.missing=refuse",
+    ),
+    "data.split": SafeValues(
+        ("random",), "one record would shift the split of the others; omit it, or give public data as data.test_path"
     ),
     "data.shuffle": SafeValues((True,), "batches must be drawn at random; omit it"),
     "model.kind": SafeValues(

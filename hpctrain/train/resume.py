@@ -22,6 +22,7 @@ from hpctrain.train.trainer import Trainer
 log = logging.getLogger("hpctrain")
 
 _POSITION = ("seed", "batch_size", "samples", "shuffle", "split_seed", "test_fraction", "optimizer")
+_RANDOM_SPLIT = {"split": "random", "split_column": ""}  # that of checkpoints without these entries
 _PREPARED_BY = (
     "features",
     "categories",
@@ -78,7 +79,8 @@ def resume(
     `changed`: the setting data.changed. `is_newest`: see `Trainer.start_at`.
     """
     now = trainer.state
-    _check_position(checkpoint.state, {key: now[key] for key in (*_POSITION, *_PREPARED_BY) if key in now})
+    fixed = {key: now[key] for key in (*_POSITION, *_RANDOM_SPLIT, *_PREPARED_BY) if key in now}
+    _check_position({**_RANDOM_SPLIT, **checkpoint.state}, fixed)
     if changed == "refuse" and _is_of_first_release(checkpoint):
         check_class_order(trainer.data.preparation)
     elif changed == "refuse":
@@ -101,7 +103,8 @@ def position_keys(data: Data, seed: int, optimizer: str, batch_size: int, num_sa
     trained with.
     """
     position = seed, batch_size, num_samples, data.shuffle, data.split_seed, data.test_fraction, optimizer
-    return {**dict(zip(_POSITION, position, strict=True)), "order": data.order, **_prepared_by(data)}
+    split = {key: getattr(data, key) for key in _RANDOM_SPLIT}
+    return {**dict(zip(_POSITION, position, strict=True)), "order": data.order, **split, **_prepared_by(data)}
 
 
 def _prepared_by(data: Data) -> dict[str, Any]:

@@ -99,6 +99,8 @@ class ArraySource(Source):
     Targets: (n,) integers or words are classes; (n,) or (n, outputs) reals are the values of a regression.
     """
 
+    split_array: RowArray | None = None  # that of data.split_column
+
     def __init__(
         self,
         where: Place,
@@ -173,6 +175,21 @@ class ArraySource(Source):
             return targets.astype(np.float64)
         return targets.reshape(len(rows)) if targets.ndim == 2 and targets.shape[1] == 1 else targets
 
+    def read_column(self, rows: Indices, name: str) -> np.ndarray:
+        """See `Source`."""
+        array = self.split_array
+        if array is None:
+            return super().read_column(rows, name)
+        if array.shape not in ((len(self),), (len(self), 1)):
+            raise DataError(
+                f'{self.name}: array "{name}" has the shape {list(array.shape)}, but data.split_column needs one '
+                f"value for each of the {len(self):,} samples"
+            )
+        values = _take(array, rows).reshape(len(rows))
+        if values.dtype.kind == "S":
+            values = np.char.decode(values, "utf-8", "backslashreplace")
+        return values.astype(np.str_)
+
     def position_name(self, position: int) -> str:
         """The name of the array, and the position in it."""
         if position == TARGET:
@@ -236,13 +253,15 @@ def choose_arrays(
         options,
         features=tuple(name_for(role, name, places) for name in options.features),
         target=name_for(role, options.target, places),
+        ignore=tuple(name_for(role, name, places) for name in options.ignore),
+        split_column=name_for(role, options.split_column, places),
     )
     other: Role = "test" if role == "train" else "train"
     for_others = {
         f"{name.removesuffix('_train')}{end}" for name in places for end in _VALIDATION if name.endswith("_train")
     }
     for_others |= {name for name in places if name.endswith(f"_{other}")}
-    for_others -= {*asked.features, asked.target}
+    for_others -= {*asked.features, asked.target, *asked.ignore}
     here = Names((name for name in places if name not in for_others), names.what, names.where)
     stems = {name.removesuffix(f"_{role}"): name for name in here.places}
     for x, y in ("xy", "XY"):
@@ -262,7 +281,13 @@ def array_source(
     used = [*features, chosen.target] if chosen.target else features
     has_test = options.role == "train" and all(name_for("test", name, names.places) != name for name in used)
     all_notes = tuple(f"{names.where}: {note}" for note in (*notes, *chosen.notes))
-    return ArraySource(names.where, features, target, all_notes, has_test_data=has_test, are_values=options.are_values)
+    source = ArraySource(
+        names.where, features, target, all_notes, has_test_data=has_test, are_values=options.are_values
+    )
+    source.column_use = chosen.use_of(names)
+    if options.split_column and options.role == "train":
+        source.split_array = load(names.pick(name_for("train", options.split_column, names.places)))
+    return source
 
 
 def name_for(role: Role, name: str, names: Collection[str]) -> str:

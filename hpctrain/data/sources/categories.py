@@ -37,6 +37,7 @@ class Categories(Source):
         """`words`: by the name of a column, the 1-D array of its distinct words."""
         self.name, self.columns, self.units = table.name, table.columns, table.units
         self.random_access, self.has_gaps = table.random_access, table.has_gaps
+        self.column_use = table.column_use
         self._table, self._words, self._width = table, words, table.input_shape[0]
         self.input_shape = (self._width + sum(map(len, words.values())),)
         self.num_categories = {name: len(found) for name, found in words.items()}
@@ -69,6 +70,10 @@ class Categories(Source):
     def where(self, row: int, position: int | None = None) -> str:
         """The description given by the table."""
         return self._table.where(row, position)
+
+    def read_column(self, rows: Indices, name: str) -> np.ndarray:
+        """See `Source`."""
+        return self._table.read_column(rows, name)
 
     def position_name(self, position: int) -> str:
         """The column of the table, and the word."""

@@ -56,6 +56,10 @@ class ChannelsFirst(Source):
         """The description given by the source."""
         return self._source.where(row, None if position is None else self._position(position))
 
+    def read_column(self, rows: Indices, name: str) -> np.ndarray:
+        """See `Source`."""
+        return self._source.read_column(rows, name)
+
     def position_name(self, position: int) -> str:
         """The description given by the source."""
         return self._source.position_name(self._position(position))

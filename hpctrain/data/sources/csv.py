@@ -32,7 +32,16 @@ from hpctrain.data.sources.files import (
     reading,
     visible_files,
 )
-from hpctrain.data.sources.names import Names, choose_columns, choose_target, index_names, left_out, shown
+from hpctrain.data.sources.names import (
+    Names,
+    choose_columns,
+    choose_target,
+    ignored_names,
+    index_names,
+    left_out,
+    not_among,
+    shown,
+)
 from hpctrain.data.sources.source import Source, SourceOptions, bounds_of, by_piece, no_targets
 from hpctrain.data.targets import is_number
 from hpctrain.errors import DataError
@@ -82,8 +91,10 @@ class Csv(Source):
         self.names, facts = self._read_head(options)
         head = self._whole(self._index.head(self._first, _HEAD_RECORDS))
         known, index = Names(self.names, "column", path), index_names(self.names)
+        self._known = known
         chosen = choose_columns(options, known, choose_target(options, known, self._usual(options, head)), index)
         self._places, self.words, self.columns = known.places, chosen.categories, (chosen.features, chosen.target)
+        self.column_use = chosen.use_of(known)
         self._features = [known.places[name] for name in chosen.features]
         self._target = known.places.get(chosen.target)
         self._has_numeric_target = self._target is not None and _share_of_numbers(head, self._target) == 1
@@ -123,6 +134,10 @@ class Csv(Source):
         line = self._line(row + self._first)
         return line if position is None else f"{line}, {self.position_name(position)}"
 
+    def read_column(self, rows: Indices, name: str) -> np.ndarray:
+        """See `Source`."""
+        return self.read_words(rows, [self._known.pick(name)])[:, 0]
+
     def position_name(self, position: int) -> str:
         """The column."""
         return f'column "{self.columns[1] if position == TARGET else self.columns[0][position]}"'
@@ -132,12 +147,12 @@ class Csv(Source):
 
         A model without targets takes the last one as an input, unless it has words or is one too many for data.shape.
         """
-        names = self.names
+        names = not_among(self.names, ignored_names(options, self._known)) or self.names
         if named := next((name for name in names if name.casefold() in _TARGET_NAMES), ""):
             return named
         if options.targets == "read" or options.num_inputs == len(names) - len(index_names(names)) - 1 > 0:
             return names[-1]
-        cells = [as_plain(cell) for cells in head if not is_missing(cell := cells[len(names) - 1])]
+        cells = [as_plain(cell) for cells in head if not is_missing(cell := cells[self._known.places[names[-1]]])]
         return names[-1] if cells and all(map(is_word, cells)) else ""
 
     def _find_number_format(self, options: SourceOptions, head: Sequence[Sequence[str]]) -> list[str]:
@@ -326,7 +341,7 @@ class Csv(Source):
             elif _share_of_numbers(head, self._features[position]) >= 0.5:
                 problem = "is not a number; correct it, or leave it empty and set data.missing"
             else:
-                problem = "is not a number; list only other columns in data.features, or add it to data.categories"
+                problem = "is not a number; add the column to data.ignore or to data.categories"
         return DataError(f'{self.where(row, position)}: "{_short(cell)}" {problem}')
 
 
@@ -350,6 +365,7 @@ class CsvFolder(Source):
         pattern = self._pattern = opened(options, longest)  # shows best whether files have a header
         features, target = self.columns = pattern.columns
         self.words, self.number_format, self.input_shape = pattern.words, pattern.number_format, pattern.input_shape
+        self.column_use = pattern.column_use
         same = replace(options, features=features, target=target or options.target, header=pattern.has_header)
         same = replace(same, number_format=pattern.number_format)
         # A rank opens only the files that it reads, and in their order.
@@ -391,6 +407,11 @@ class CsvFolder(Source):
         """The file, the line in it, and the column."""
         file, _, (local,) = next(by_piece(np.array([row]), self._bounds))
         return self._file(file).where(int(local), position)
+
+    def read_column(self, rows: Indices, name: str) -> np.ndarray:
+        """See `Source`."""
+        words = [self._file(file).read_column(local, name) for file, _, local in by_piece(rows, self._bounds)]
+        return np.concatenate([np.empty(0, np.str_), *words])
 
     def position_name(self, position: int) -> str:
         """The column."""

@@ -50,6 +50,12 @@ def _name_format(kind: str, path: str) -> None:
     """Raise DataError if a file could not be opened because it has another format."""
     with suppress(OSError):
         place = place_of(path)
+        if place.is_dir() and any((place / name).is_file() for name in ("zarr.json", ".zgroup", ".zarray")):
+            raise DataError(
+                f'{place} is a Zarr store, which data.source = "{kind}" cannot read: open it in the datasets() of a '
+                'task (docs/tasks.md), or convert it for data.source = "hdf5" with '
+                'xarray.open_zarr(path).to_netcdf("data.nc")'
+            )
         if place.is_file():
             with place.open("rb") as file:
                 check_format(place, np.frombuffer(file.read(HEAD_BYTES), np.uint8), kind)

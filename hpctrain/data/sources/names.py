@@ -10,7 +10,7 @@ from unicodedata import normalize
 
 from hpctrain.base.printable import one_line
 from hpctrain.data.sources.files import Place
-from hpctrain.data.sources.source import SourceOptions
+from hpctrain.data.sources.source import ColumnUse, SourceOptions
 from hpctrain.errors import DataError
 
 TARGET_NAMES = ("label", "y", "labels", "target")
@@ -24,6 +24,9 @@ class Names:
         """`what` they name ("column") and `where` they are, for messages."""
         self.places = {name: place for place, name in enumerate(dict.fromkeys(names))}
         self.what, self.where = what, where
+
+    def __contains__(self, name: str) -> bool:
+        return _key(name) in self._by_key
 
     def pick(self, name: str) -> str:
         """The name as the file spells it, which may be in another case.
@@ -61,6 +64,17 @@ class Selection:
     categories: tuple[str, ...]
     target: str
     notes: tuple[str, ...]
+
+    def use_of(self, names: Names) -> ColumnUse:
+        """What becomes of each of the names of a file."""
+        inputs = (*self.features, *self.categories)
+        return ColumnUse(inputs, self.target, tuple(not_among(names.places, (*inputs, self.target))))
+
+
+def ignored_names(options: SourceOptions, names: Names) -> list[str]:
+    """The names of `data.ignore` and `data.split_column`, as the file spells them. Training data must have them all."""
+    asked = filter(None, (*options.ignore, options.split_column))
+    return [names.pick(name) for name in asked if options.role == "train" or name in names]
 
 
 def usual_target(names: Collection[str]) -> str:
@@ -101,7 +115,14 @@ def choose_columns(options: SourceOptions, names: Names, target: str, index: Col
         )
     if target in features:
         raise DataError(f'data.features contains "{target}", the {what} to predict: remove it, or set data.target')
-    others = {target, *index}
+    used = {*features, *categories, target}
+    for name in options.ignore:
+        if name in names and names.pick(name) in used:
+            raise DataError(
+                f'data.ignore contains "{name}", which is the target, or named as an input: remove it, or change '
+                "data.target, data.features or data.categories"
+            )
+    others = {target, *index, *ignored_names(options, names)}
     features = features or tuple(name for name in names.places if name not in others)
     features = tuple(name for name in features if name not in categories)
     if not features and not categories:

@@ -88,6 +88,8 @@ class Parquet(Source):
         index = [*index_names(names.places), *(name for file in self._files for name in pandas_index(file.schema))]
         target = choose_target(options, names, self._usual_target(options, names))
         chosen = choose_columns(options, names, target, index)
+        self._names = names
+        self.column_use = chosen.use_of(names)
         self.words, self._target = chosen.categories, chosen.target
         if options.role == "train":  # test data have the same columns of words, in `options.categories`
             has_words = {name for file in self._files for name, value in file.partition.items() if _is_word(value)}
@@ -159,6 +161,24 @@ class Parquet(Source):
         file, group = self._groups[piece]
         place = f"{file.path}, row {sum(file.group_lengths[:group]) + int(local):,} (from 0)"
         return place if position is None else f"{place}, {self.position_name(position)}"
+
+    def read_column(self, rows: Indices, name: str) -> np.ndarray:
+        """See `Source`."""
+        name = self._names.pick(name)
+        words = np.full(len(rows), "", object)
+        for piece, places, chosen in by_piece(rows, self._bounds):
+            file, group = self._groups[piece]
+            if name in file.partition:
+                words[places] = self._values(file, group, None, name)[chosen]
+            elif name in file.schema.names:
+                column = self._read_group(file, group, [name]).column(name)
+                try:
+                    words[places] = column.cast(self._pyarrow.string()).fill_null("").to_numpy()[chosen]
+                except self._pyarrow.ArrowException:
+                    raise DataError(
+                        f'{file.path}, column "{name}" has type {column.type}, but needs numbers, words or times'
+                    ) from None
+        return words.astype(np.str_)
 
     def position_name(self, position: int) -> str:
         """The column."""

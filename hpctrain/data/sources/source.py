@@ -43,6 +43,8 @@ class SourceOptions:
         num_inputs: numbers in a sample, if the job says it; else 0.
         netcdf: which conventions of netCDF apply to an HDF5 file.
         are_values: the loss takes no classes, so a sample may have several whole numbers as targets.
+        ignore: columns or arrays that are no inputs. Test data need not have them.
+        split_column: the same, unless it is among the features or categories.
         catalog: of these files; `kinds.open_source` sets it.
     """
 
@@ -63,7 +65,18 @@ class SourceOptions:
     encoding: str = ""
     skip_lines: int = 0
     are_values: bool = False
+    ignore: tuple[str, ...] = ()
+    split_column: str = ""
     catalog: Catalog = field(default_factory=Catalog, compare=False, repr=False)
+
+
+@dataclass(frozen=True)
+class ColumnUse:
+    """The names of the columns, arrays or fields that the model gets, predicts, and does not see."""
+
+    inputs: tuple[str, ...]
+    target: str
+    unused: tuple[str, ...]
 
 
 class Source(ABC):
@@ -84,6 +97,7 @@ class Source(ABC):
         labels: all class labels, sorted, if they are known without reading the targets; None: read them.
         words: text columns used as inputs: `SourceOptions.categories` as the file spells them, and others.
         columns: the selected features and target, if the same must be found in test data; None: unnamed.
+        column_use: None if the data have no names.
         number_format: how numbers are written, if they are text.
         has_test_data: the same path also has test samples, for the role "test".
         notes: messages for the user.
@@ -100,6 +114,7 @@ class Source(ABC):
     labels: np.ndarray | None = None
     words: tuple[str, ...] = ()
     columns: tuple[tuple[str, ...], str] | None = None
+    column_use: ColumnUse | None = None
     number_format: NumberFormat | None = None
     has_test_data: bool = False
     notes: tuple[str, ...] = ()
@@ -137,6 +152,10 @@ class Source(ABC):
     def read_targets(self, rows: Indices) -> np.ndarray:
         """Only the targets, as returned by `read`, for sources where that is faster."""
         return self.read(rows)[1]
+
+    def read_column(self, rows: Indices, name: str) -> np.ndarray:
+        """The values of a column or an array at these ascending rows, as (n,) words. Raises DataError."""
+        raise DataError(f'{self.name} has no column "{name}": data.path must be a table, or hold several named arrays')
 
     def split(self, rows: Rows, fraction: float, seed: int, order: SampleOrder = "auto") -> tuple[Rows, Rows]:
         """Divide ascending rows into training rows and test rows: about `fraction` of them for testing, selected by

@@ -80,10 +80,20 @@ class Data(Section):
     test_split: Literal["auto", "fraction"] = Field(
         "auto", description="without test_path; fraction: hold out data.test_fraction even if data.path has a test set"
     )
+    split: Literal["random", "stratified", "group", "time"] = Field(
+        "random",
+        description="which samples are held out. stratified: the same share of each class; group: all or none of "
+        "those with the same value of data.split_column; time: the latest by that column",
+    )
+    split_column: str = Field(
+        "", description="column, array or field with the group or the time; no input, unless it is named as one"
+    )
+    time_format: str = Field("", description="of data.split_column, as for strptime, e.g. '%d/%m/%Y'; empty: detected")
     split_seed: int = Field(
         0, ge=0, description="seed for the choice of held-out samples, and for random and hash partitions"
     )
     features: list[str] = Field([], description="columns or arrays to use as inputs; empty: all except data.target")
+    ignore: list[str] = Field([], description="columns or arrays that are no inputs, such as an id")
     target: str = Field(
         "",
         description="column or array to predict; empty: the one called 'label', 'y', 'labels' or 'target'; csv: the "

@@ -47,7 +47,7 @@ def test_each_word_is_a_column_on_all_ranks(
 
 def test_words_that_are_not_asked_for_are_refused(open_ranks: Open, tmp_path: Path) -> None:
     settings = write(tmp_path, "csv")
-    with pytest.raises(DataError, match=r'column "colour": "red" is not a number; .* or add it to data.categories'):
+    with pytest.raises(DataError, match=r'column "colour": "red" is not a number; .* or to data.categories'):
         open_ranks(2, **settings)
     with pytest.raises(DataError, match=r'has no column "color"; the nearest is "colour"'):
         open_ranks(2, categories=["color"], **settings)

@@ -229,7 +229,7 @@ def test_fewer_samples_than_ranks(open_ranks: Open, everything: Open, write: Ope
         ('a,b\n1,2\n3,"4\n5,6\n', r"a.csv, line 3: not readable as CSV: a quote is opened and not closed"),
         ("a,b\n1,2\n3,4\r5\n", r"a.csv, line 3: not readable as CSV: a carriage return \(CR\) stands inside a value"),
         ("a,b\n1,2,3,4\n4,5,6,7\n", r"a.csv, line 1 has 2 names, but the lines below it have 4 values: correct it"),
-        ("a,b,c\nx,2,3\ny,5,6\n", r'line 2, column "a": "x" is not a number; list only other'),
+        ("a,b,c\nx,2,3\ny,5,6\n", r'line 2, column "a": "x" is not a number; add the column to'),
         ("a,b\n1,2\n3,4\na,b\n5,6\n", r'line 4, column "a": "a" is the name of the column: remove repeated headers'),
         ("1,2\n1,2,3\n4,5,6\n", r"a.csv, line 1: 2 values, but 3"),
         (

@@ -1,0 +1,23 @@
+"""`SampleView`: one sample as a person can read it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+LEARNED = "learned"
+
+
+@dataclass(frozen=True)
+class SampleView:
+    """What `hpctrain preview` shows of a sample.
+
+    Attributes:
+        parts: pairs of a heading and a text. The heading `LEARNED` marks what the model learns to predict.
+        image: (channels, height, width), if the sample has one.
+    """
+
+    parts: Sequence[tuple[str, str]]
+    image: np.ndarray | None = None

@@ -1,0 +1,42 @@
+"""Reads the keys of `split_by_keys` from a source: each rank those of its share."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from hpctrain.data.class_counts import has_one_class_each
+from hpctrain.data.order import Indices
+from hpctrain.data.rows import Rows
+from hpctrain.data.share import Share
+from hpctrain.data.sources.csv_cells import is_missing
+from hpctrain.data.targets import Targets
+from hpctrain.errors import DataError
+from hpctrain.layout.rank_group import RankGroup
+
+if TYPE_CHECKING:
+    from hpctrain.job.settings import Data
+
+
+def read_split_keys(settings: Data, share: Share, kept: Rows, targets: Targets, ranks: RankGroup) -> np.ndarray:
+    """The key of each of the `kept` rows. All ranks; raises DataError."""
+    source, column = share.source, settings.split_column
+
+    def read_share() -> tuple[Indices, np.ndarray]:
+        rows = share.own(kept)[:]
+        if settings.split == "stratified":
+            if not has_one_class_each(share, targets):
+                raise DataError(
+                    f"data.split=stratified needs a class as each target, which {source.name} has not: omit it"
+                )
+            classes = [targets.encode(share.read_targets(chunk)) for chunk in share.chunks(rows)]
+            return rows, np.concatenate([np.empty(0, np.int64), *classes])
+        words = np.char.strip(source.read_column(rows, column))
+        for row, word in zip(rows.tolist(), words.tolist(), strict=True):
+            if is_missing(word):
+                raise DataError(f'{source.where(row)}: "{column}" (data.split_column) is missing: fill it in')
+        return rows, words
+
+    rows, keys = zip(*ranks.collect(read_share), strict=True)
+    return np.asarray(np.concatenate(keys)[np.concatenate(rows).argsort()])
