@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import groupby
 from math import exp, inf
 from typing import Any
 
@@ -13,6 +14,7 @@ from torch.nn.utils.rnn import pad_sequence
 from hpctrain.data.order import Indices
 from hpctrain.data.partition import by_range
 from hpctrain.data.rows import Rows, RowsExcept, chunks_of
+from hpctrain.data.sample_view import LEARNED, SampleView
 from hpctrain.errors import ModelError
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.pretrained.chat import Spans, render_chat, role_of
@@ -28,6 +30,7 @@ class TokenRows:
     """Samples of at most `max_tokens`: the records of a corpus, or pieces of all of them in a row.
 
     Attributes:
+        kept: the number of the record or piece of each sample.
         num_cut: records that are longer.
         num_dropped: samples that are left out, because they have no token to predict.
     """
@@ -38,14 +41,14 @@ class TokenRows:
         tokens, ends, _ = corpus.arrays
         length = -(-len(tokens) // max_tokens) if packed else len(ends)
         found = ranks.collect(lambda: self._check(by_range(length, ranks.size, ranks.rank)))
-        self._kept = RowsExcept(length, np.concatenate([dropped for dropped, _ in found]))
-        self.num_cut, self.num_dropped = sum(num_cut for _, num_cut in found), length - len(self._kept)
+        self.kept = RowsExcept(length, np.concatenate([dropped for dropped, _ in found]))
+        self.num_cut, self.num_dropped = sum(num_cut for _, num_cut in found), length - len(self.kept)
 
     def __len__(self) -> int:
-        return len(self._kept)
+        return len(self.kept)
 
     def __getitem__(self, index: int) -> torch.Tensor:
-        (start,), (stop,) = self._spans(np.array([self._kept[index]]))
+        (start,), (stop,) = self._spans(np.array([self.kept[index]]))
         return torch.from_numpy(np.array(self._corpus.arrays[0][start:stop], np.int64))
 
     def _spans(self, rows: Indices) -> tuple[Indices, Indices]:
@@ -105,9 +108,31 @@ class CausalLM(TextTask):
             self.report.append(f"{train.num_dropped:,} records are left out: they have no token to predict in them")
         return self._split(train, test, corpora[1].checksum)
 
-    def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
+    def describe_sample(self, sample: Any) -> SampleView:
+        """The decoded tokens, in stretches that are learned or only given. The first token is never predicted."""
+        tokens = torch.where(sample < 0, ~sample, sample).tolist()
+        parts = []
+        end = 0
+        before = ""
+        for is_learned, stretch in groupby([False, *(sample[1:] >= 0).tolist()]):
+            end += len([*stretch])
+            # A stretch that is decoded alone may lose its leading space.
+            text = self.preprocessor.decode(tokens[:end], clean_up_tokenization_spaces=False)
+            added = text[len(before) :]
+            parts.append((LEARNED if is_learned else "given", f'"{added}"'))
+            before = text.rstrip("\ufffd")  # a character may end in the next stretch
+        return SampleView(parts)
+
+    def _split_keys(self, samples: Any) -> np.ndarray:
+        return np.asarray(super()._split_keys(samples)[samples.kept[:]])
+
+    def _fields(self, first: Sequence[str]) -> tuple[str, str]:
         text = self._data.text or next((name for name in ("text", "messages", "prompt") if name in first), "text")
         target = self._data.target or ("completion" if text == "prompt" else "")
+        return text, target
+
+    def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
+        text, target = self._fields(first)
         return [self._tokens(record, text, target) for record in records], []
 
     def _tokens(self, record: CorpusRecord, name: str, target: str) -> np.ndarray:

@@ -12,6 +12,8 @@ from zlib import crc32
 import numpy as np
 import torch
 
+from hpctrain.base.printable import shell_line
+from hpctrain.data.sample_view import LEARNED, SampleView
 from hpctrain.data.sources.catalog import PackedList
 from hpctrain.data.sources.encrypted import share_data_keys
 from hpctrain.data.sources.files import Place, num_bytes, parts_below, place_of
@@ -53,6 +55,10 @@ class LabelledImages:
             image = ImageOps.fit(image, self._size)
         return {"pixel_values": self._pixels(image, **options)}, self._numbers[label]
 
+    def classes_at(self, rows: np.ndarray) -> np.ndarray:
+        """The class numbers of these samples."""
+        return np.array([self._numbers[self._files[row][1]] for row in rows.tolist()], np.int64)
+
     def _pixels(self, image: Any, **options: bool) -> torch.Tensor:
         pixels: torch.Tensor = self._processor(image, return_tensors="pt", **options)["pixel_values"][0]
         return pixels
@@ -63,12 +69,28 @@ class ImageClassification(Classifier):
 
     auto_class, reads_images = "AutoModelForImageClassification", True
 
+    def describe_sample(self, sample: Any) -> SampleView:
+        """The image in its colours before the normalisation, and the class."""
+        inputs, number = sample
+        processor = self.preprocessor
+        image = inputs["pixel_values"].numpy()
+        given = f"an image {list(image.shape)}, from {image.min():.3g} to {image.max():.3g}"
+        if getattr(processor, "do_normalize", False):
+            image = image * np.reshape(processor.image_std, (-1, 1, 1)) + np.reshape(processor.image_mean, (-1, 1, 1))
+        return SampleView([("given", given), (LEARNED, self.config.id2label[number])], image.round(4))
+
     def datasets(self) -> tuple[Any, Any]:
         """All ranks."""
         data, ranks = self._data, self._ranks
         if (Path(data.path) / _TRAIN).is_dir() and any(path.is_dir() for path in (Path(data.path) / _TRAIN).iterdir()):
             beside = next((str(path) for name in _TESTS if (path := Path(data.path) / name).is_dir()), "")
             paths = {"path": str(Path(data.path) / _TRAIN), "test_path": data.test_path or beside}
+            if beside and not data.test_path and data.split != "random":
+                raise DataError(f'data.split is "{data.split}", but {beside} is held out already: omit it')
+            final_test = Path(data.path) / "test"
+            if final_test.is_dir() and final_test.resolve() != Path(paths["test_path"]).resolve():
+                command = shell_line(["hpctrain", "evaluate", "RUN", "--data", str(final_test)])
+                self.report.append(f"training validates on {paths['test_path']}; score the test set with `{command}`")
             data = self._data = data.model_copy(update=paths)
         share_data_keys((data.path, data.test_path), ranks)
         root, test_root = ranks.each(lambda: (place_of(data.path), place_of(data.test_path or data.path)))

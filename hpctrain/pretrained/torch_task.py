@@ -13,9 +13,16 @@ import torch
 from torch.nn.functional import cross_entropy
 from torch.utils.data import Subset
 
+from hpctrain.data.class_counts import ClassCounts, count_classes
 from hpctrain.data.order import hold_out, is_sorted, num_held_out
+from hpctrain.data.partition import by_range
+from hpctrain.data.rows import RowRange, RowsAt, chunks_of
+from hpctrain.data.sample_view import SampleView
 from hpctrain.data.saved_preparation import misfit_error
 from hpctrain.data.sources.names import not_among, shown
+from hpctrain.data.sources.source import ColumnUse
+from hpctrain.data.split import split_by_keys
+from hpctrain.data.survey import measured_rows
 from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.job.settings import Data, Model
 from hpctrain.layout.rank_group import RankGroup
@@ -41,6 +48,7 @@ class PretrainedTask(Task):
 
     Attributes:
         fingerprint, test_fingerprint, report: see `TrainingData`; `datasets` fills them.
+        column_use, class_counts: see `OpenedData`; `datasets` fills them.
         commit: of the model on the hub; empty for a folder.
         replaced_config: the entries of the model's config that have other values in training.
     """
@@ -48,6 +56,8 @@ class PretrainedTask(Task):
     auto_class = ""
     peft_type: str | None = None
     reads_images = False
+    column_use: ColumnUse | None = None
+    class_counts: ClassCounts | None = None
 
     def __init__(self, data: Data, model: Model, ranks: RankGroup, saved: Mapping[str, Any], is_resumed: bool) -> None:
         """`saved`: what `describe_model` returned for the weights that will be loaded, if any. Raises InputError."""
@@ -103,6 +113,10 @@ class PretrainedTask(Task):
     def describe_data(self) -> tuple[str, tuple[str, ...], Mapping[str, int], str]:
         """Their name, and report and fingerprints of `TrainingData`. After `datasets`."""
         return self._data.path or self._data.source, (*self.report,), self.fingerprint, self.test_fingerprint
+
+    def describe_sample(self, sample: Any) -> SampleView:
+        """One sample of its data sets, before collation, as `hpctrain preview` shows it."""
+        raise NotImplementedError
 
     def describe_model(self) -> dict[str, Any]:
         """The entry for checkpoints: the model's name, the revision that the run first asked for, and its commit."""
@@ -201,12 +215,22 @@ class PretrainedTask(Task):
             return train, None
         self.test_fingerprint = f"{num_test}-{test_checksum:x}-{seed}"
         rows: tuple[Any, Any]
-        if is_sorted(len(train), self._data.order):
+        if self._data.split != "random":
+            split = split_by_keys(self._split_keys(train), self._data)
+            rows = split.train, split.test
+            self.fingerprint |= split.fingerprint
+            self.test_fingerprint += f"-{crc32(split.test.tobytes()):x}"
+            self.report.append(split.note)
+        elif is_sorted(len(train), self._data.order):
             order = np.random.default_rng(seed).permutation(len(train))
             rows = np.sort(order[num_test:]), np.sort(order[:num_test])
         else:
             rows = hold_out(len(train), fraction, seed)
         return Subset(train, rows[0]), Subset(test, rows[1])  # type: ignore[arg-type]
+
+    def _split_keys(self, samples: Any) -> np.ndarray:
+        """The keys for `split_by_keys`: the classes, unless a subclass has fields. All ranks."""
+        return np.asarray(samples.classes_at(np.arange(len(samples))))
 
 
 def _check_rotary_positions(config: Any, name: str) -> None:
@@ -218,7 +242,7 @@ def _check_rotary_positions(config: Any, name: str) -> None:
 
 
 class Classifier(PretrainedTask):
-    """Its batches are pairs of the model's arguments and the classes."""
+    """Its batches are pairs of the model's arguments and the classes. Its data sets have `classes_at`."""
 
     def state_dict(self) -> dict[str, Any]:
         """The names of the classes, with which the model can be created without the data."""
@@ -233,6 +257,26 @@ class Classifier(PretrainedTask):
         names = state["classes"]
         self.config.id2label, self.config.label2id = dict(enumerate(names)), {name: n for n, name in enumerate(names)}
         self.config.problem_type = "single_label_classification"
+
+    def _split(self, train: Any, test: Any, test_checksum: int) -> tuple[Any, Any]:
+        """Also counts the classes on both sides."""
+        sides = super()._split(train, test, test_checksum)
+        self.class_counts = ClassCounts(self.state_dict()["classes"], *map(self._count_classes, sides))
+        self.report += self.class_counts.notes(self._data.split)
+        return sides
+
+    def _count_classes(self, samples: Any) -> np.ndarray:
+        ranks = self._ranks
+        num_classes = len(self.config.id2label)
+        if samples is None:
+            return np.zeros(num_classes, np.int64)
+        rows: Any = RowRange(0, len(samples))
+        if isinstance(samples, Subset):
+            rows = samples.indices
+            samples = samples.dataset
+        rows = measured_rows(rows, self._data.split_seed, self._data.order)
+        local_rows = RowsAt(rows, by_range(len(rows), ranks.size, ranks.rank))
+        return count_classes(samples.classes_at, chunks_of(local_rows), num_classes, ranks)
 
     def _number_classes(self, train: Sequence[str], test: Sequence[str]) -> dict[str, int]:
         """The number of each label."""

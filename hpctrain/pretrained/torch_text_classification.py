@@ -12,6 +12,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from hpctrain.data.partition import by_range
 from hpctrain.data.rows import chunks_of
+from hpctrain.data.sample_view import LEARNED, SampleView
 from hpctrain.errors import DataError, ModelError
 from hpctrain.pretrained.records import CorpusRecord
 from hpctrain.pretrained.token_cache import Corpus
@@ -31,6 +32,10 @@ class LabelledTexts:
     def __getitem__(self, index: int) -> tuple[torch.Tensor, int]:
         tokens = torch.from_numpy(np.array(self._corpus.record(index), np.int64))
         return tokens, self._numbers[self._corpus.arrays[2][index]]
+
+    def classes_at(self, rows: np.ndarray) -> np.ndarray:
+        """The class numbers of these samples."""
+        return np.asarray(np.take(self._numbers, self._corpus.arrays[2][rows]))
 
 
 class TextClassification(TextTask, Classifier):
@@ -59,9 +64,19 @@ class TextClassification(TextTask, Classifier):
             self.report.append(f"{num_full:,} texts reach data.max_tokens={self.max_tokens}, where they are cut")
         return self._split(LabelledTexts(train, numbers), LabelledTexts(test, numbers), test.checksum)
 
-    def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
+    def describe_sample(self, sample: Any) -> SampleView:
+        """The decoded tokens, and the class."""
+        tokens, number = sample
+        text = self.preprocessor.decode(tokens.tolist(), clean_up_tokenization_spaces=False)
+        return SampleView([("given", f'"{text}"'), (LEARNED, self.config.id2label[number])])
+
+    def _fields(self, first: Sequence[str]) -> tuple[str, str]:
         text = self._data.text or "text"
         target = self._data.target or next((name for name in ("label", "labels", "target") if name in first), "label")
+        return text, target
+
+    def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
+        text, target = self._fields(first)
         texts, labels = [], []
         for record in records:
             fields = record.fields()

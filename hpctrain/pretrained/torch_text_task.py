@@ -6,13 +6,19 @@ import hashlib
 import os
 from collections.abc import Mapping, Sequence
 from functools import cached_property
+from itertools import islice
+from operator import or_
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 
+from hpctrain.data.sources.csv_cells import is_missing
 from hpctrain.data.sources.encrypted import share_data_keys
 from hpctrain.data.sources.files import Place
+from hpctrain.data.sources.names import not_among
+from hpctrain.data.sources.source import ColumnUse
 from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.pretrained.records import CorpusRecord, blocks_of, corpus_files
 from hpctrain.pretrained.token_cache import Corpus, tokenised
@@ -33,7 +39,7 @@ def _private_cache(cache: Path) -> Path:
 
 
 class TextTask(PretrainedTask):
-    """Subclasses define `_encode`."""
+    """Subclasses define `_fields` and `_encode`."""
 
     access = Access()  # that of its run
 
@@ -58,6 +64,28 @@ class TextTask(PretrainedTask):
         tokens, known = short["input_ids"], self.config.get_text_config().vocab_size
         numbers = torch.arange(tokens.numel(), device=tokens.device).view_as(tokens)
         return {**short, "input_ids": (known // 2 + numbers) % known}
+
+    def _fields(self, first: Sequence[str]) -> tuple[str, str]:
+        """The names of the field with the text and of the target, given the fields of the first record."""
+        raise NotImplementedError
+
+    def _split_keys(self, samples: Any) -> np.ndarray:
+        """The word in `data.split_column` of each record, if that is set. All ranks."""
+        data, ranks = self._data, self._ranks
+        if not data.split_column:
+            return super()._split_keys(samples)
+
+        def word(record: CorpusRecord) -> str:
+            value = record.field(record.fields(), data.split_column, "data.split_column")
+            if isinstance(value, list | dict) or is_missing(str(value)):
+                raise DataError(f'{record.place}: "{data.split_column}" is {value!r:.60}, but must be a {data.split}')
+            return str(value).strip()
+
+        files = ranks.once(lambda: corpus_files(data.source, data.path))
+        blocks = enumerate(blocks_of(data.source, files, by_line=True, encoding=data.encoding))
+        local_blocks = islice(blocks, ranks.rank, None, ranks.size)
+        words = ranks.merged(lambda: {number: np.array([*map(word, block)]) for number, block in local_blocks}, or_)
+        return np.concatenate([words[number] for number in sorted(words)])
 
     def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
         """See `Encode`. `first`: the fields of the first record of the corpus."""
@@ -90,6 +118,10 @@ class TextTask(PretrainedTask):
                 names = ", ".join(file.name for file in files[:5]) + ", ..." * (len(files) > 5)
                 self.report.append(f"{len(files):,} files of {path} are read as one corpus: {names}")
             first = ranks.collect(lambda: [] if ranks.rank else first_fields(files, path))[0]
+            if path == data.path and data.source not in ("text", "stdlib"):
+                text, target = self._fields(first)
+                inputs = (text, "tools") if text == "messages" and "tools" in first else (text,)
+                self.column_use = ColumnUse(inputs, target, tuple(not_among(first, (*inputs, target))))
             blocks = blocks_of(data.source, files, by_line=by_line, encoding=data.encoding, note=inferred.append)
             return tokenised(
                 files, blocks, lambda block: encode(block, first), key=[*key, *settings], cache=cache, ranks=ranks
