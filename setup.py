@@ -97,6 +97,8 @@ setup(
             "accelerate",
             "expecttest",
             "hydra-core",
+            "ipykernel",
+            "jupyter_client",
             "lightning",
             "scikit-learn",
             "torchmetrics",

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import signal
 import sys
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from traceback import walk_stack
 from typing import Any
@@ -16,6 +17,7 @@ from hpctrain.launch.supervision import current_orders
 from hpctrain.launch.world import init, joined, joined_world
 from hpctrain.models.factory import find_function
 from hpctrain.resilience.fatal import end_world_on_exceptions
+from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.run.reporters.exports import check_installed
 from hpctrain.run.start.load import LoadedJob, load_command
 from hpctrain.run.start.request import Command
@@ -36,61 +38,82 @@ class FitResult:
     """
 
     model: Any
-    summary: dict[str, Any]
+    summary: dict[str, Any] = field(repr=False)
     dir: Path
 
 
-def fit(task: Task, *settings: str) -> FitResult:
-    """Train a task with all ranks, as `python -m hpctrain.train` does.
+def fit(task: Task | str | Path, *settings: str) -> FitResult:
+    """Train a task, or the job of a file, with all ranks, as `python -m hpctrain.train` does.
 
         hpctrain.fit(Rain(), "training.epochs=20", "run.dir=runs/rain", "run.resume=auto")
+        hpctrain.fit("houses.toml", "optimizer.lr=0.01")
 
     `settings`: as on that command line, so the first may be a job file; those in the environment variable
-    HPCTRAIN_SETTINGS take precedence. After a stop request it saves, and exits the script with code 75. Raises
-    subclasses of InputError for wrong input.
+    HPCTRAIN_SETTINGS take precedence. After a stop request it saves, and exits the script with code 75; in a
+    notebook it raises KeyboardInterrupt instead. Raises subclasses of InputError for wrong input.
     """
     if any(frame.f_code is find_function.__code__ for frame, _ in walk_stack(sys._getframe())):
         raise ModelError(
             'the module of the task calls hpctrain.fit() on import: put that under `if __name__ == "__main__":`'
         )
     run_dir = None
+    handlers = {number: signal.getsignal(number) for number in SIGNALS}
     try:
-        loaded = _load(task, settings)
+        loaded = _load(_command(task, settings))
         world, job = joined_world(), loaded.job
         if threads := job.run.threads or int(job.training.reproducible):
             set_threads(threads)
             world = replace(world, threads=threads)
         run = run_of(job, world)
         try:
-            trainer = run_job(run, loaded, task=task)
+            trainer = run_job(run, loaded, task=task if isinstance(task, Task) else None)
         finally:
             run_dir = run.session.run_dir
+            if _is_interactive() and run.stop_request:  # which leaves signals ignored, for a process that ends
+                for number, handler in handlers.items():
+                    signal.signal(number, handler or signal.SIG_DFL)
     except HpctrainError:
         comm = joined_world().comm
-        end_world_on_exceptions(comm, run_dir.rank_log(comm.rank) if run_dir else None)
+        if not _is_interactive():
+            end_world_on_exceptions(comm, run_dir.rank_log(comm.rank) if run_dir else None)
         raise
     if run.summary["status"] == "preempted":
+        if _is_interactive():
+            raise KeyboardInterrupt(f'to resume, call fit() with "run.dir={run.dir}", "run.resume=auto"')
         raise SystemExit(Preempted.exit_code)
     if trainer.average:
         trainer.average.move_to_model()
     return FitResult(trainer.engine.module, run.summary, run.dir)
 
 
-def _load(task: Task, settings: tuple[str, ...]) -> LoadedJob:
-    """The job that rank 0 reads. All ranks."""
-    if not isinstance(task, Task):
-        advice = f"create one, {task.__name__}()" if isinstance(task, type) else "derive its class from hpctrain.Task"
-        raise ModelError(f"hpctrain.fit() needs a task, and got a {type(task).__name__}: {advice}")
+def _is_interactive() -> bool:
+    """Whether this is a notebook or a prompt without other ranks, which must outlive a failed or stopped run."""
+    return hasattr(sys, "ps1") and joined_world().group.size == 1
+
+
+def _command(task: Task | str | Path, settings: tuple[str, ...]) -> Command:
+    """The command that the arguments of `fit` stand for."""
     if others := [setting for setting in settings if not isinstance(setting, str | Path)]:
         raise SettingsError(f'a setting is a text such as "training.epochs=3", not {others[0]!r}')
     own = [*map(str, settings)]
     outer = given_settings()
+    if isinstance(task, str | Path):
+        request = parse([str(task), *own, *outer])
+        if not request.job:
+            raise SettingsError(f'hpctrain.fit() needs a task or a job file before the setting "{task}"')
+        file = Path(request.job)
+        return Command(file, parse(outer).overrides, parse(own).overrides, task=file.stem, orders=current_orders())
+    if not isinstance(task, Task):
+        advice = f"create one, {task.__name__}()" if isinstance(task, type) else "derive its class from hpctrain.Task"
+        raise ModelError(f"hpctrain.fit() needs a task, and got a {type(task).__name__}: {advice}")
     request, kind = parse([*own, *outer]), type(task)
-    module = Path(sys.argv[0]).stem if kind.__module__ == "__main__" else kind.__module__
+    module = kind.__module__
+    if module == "__main__" and hasattr(sys.modules[module], "__file__"):  # the cells of a notebook have no file
+        module = Path(sys.argv[0]).stem
     if not (module.isascii() and all(map(str.isidentifier, module.split(".")))):  # such as train-v2.py
         module = "__main__"
     name = [] if request.job else [f"run.name={kind.__name__.strip('_').lower()}"]
-    command = Command(
+    return Command(
         job_file=Path(request.job) if request.job else None,
         outer=parse(outer).overrides,
         own=[f"task.factory={module}:{kind.__name__}", *name, *parse(own).overrides],
@@ -98,6 +121,10 @@ def _load(task: Task, settings: tuple[str, ...]) -> LoadedJob:
         arguments=arguments_of(task),
         orders=current_orders(),
     )
+
+
+def _load(command: Command) -> LoadedJob:
+    """The job that rank 0 reads. All ranks."""
     if joined() is None:  # these settings only have an effect in the first call
         backup = DeferredBackup(lambda asks: load_command(command, asks_backup=asks))
         first = backup.before_joining(detect_launcher().size)
