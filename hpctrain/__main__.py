@@ -13,6 +13,7 @@ from hpctrain.version import __version__
 
 _COMMANDS = {
     "new": "write a job file, a task, a loop, a site profile or an example to start from",
+    "preview": "show what the model of a job will be fed, without training",
     "train": "train what a job file describes",
     "rehearse": "check that a job or a script gives the same result after a stop, and on one rank",
     "submit": "train as a Slurm job",

@@ -63,6 +63,7 @@ MAY_IMPORT["inference"] = set(MAY_IMPORT) - {"study"}
 MAY_IMPORT["adopt"] = {*MAY_IMPORT["run"], "run"}
 MAY_IMPORT["supervise"] = {"job", "comm", "resilience", "run_dir", "launch"}
 MAY_IMPORT["rehearsal"] = {"launch"}
+MAY_IMPORT["preview"] = {"arrays", "job", "data", "launch", "run", "train"}
 MAY_IMPORT["watch"] = {"job", "comm", "run_dir", "run"}
 MAY_IMPORT["compat"] = {
     "layout",
@@ -119,6 +120,7 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     "train.tasks.torch_trained_task",  # creates it again
     *("train.forecast.step_forecast", "costs.strategy_of"),  # forecast one
     *("train.forecast.choose_strategy", "train.forecast.strategy_candidates"),  # choose among several
+    *("preview.__main__", "preview.content"),  # open its data
     "train.forecast.auto_strategy",  # times two of them
     *("launch.user_script", "study.runs.options"),  # load the part of one that a command line gives
     *(f"study.runs.{name}" for name in ("finished", "launch", "slurm_jobs", "study_plan", "target")),  # run several

@@ -1,0 +1,1 @@
+"""`hpctrain preview`: shows what the model of a job will be fed."""
