@@ -101,6 +101,7 @@ class ArraySource(Source):
     """
 
     load: Callable[[str], RowArray]  # opens one of `names`
+    split_array: RowArray | None = None  # that of data.split_column
 
     def __init__(
         self,
@@ -189,6 +190,21 @@ class ArraySource(Source):
                 columns[name] = import_for("npy", "pyarrow", "pyarrow").array(native)
         return columns
 
+    def read_column(self, rows: Indices, name: str) -> np.ndarray:
+        """See `Source`."""
+        array = self.split_array
+        if array is None:
+            return super().read_column(rows, name)
+        if array.shape not in ((len(self),), (len(self), 1)):
+            raise DataError(
+                f'{self.name}: array "{name}" has the shape {list(array.shape)}, but data.split_column needs one '
+                f"value for each of the {len(self):,} samples"
+            )
+        values = _take(array, rows).reshape(len(rows))
+        if values.dtype.kind == "S":
+            values = np.char.decode(values, "utf-8", "backslashreplace")
+        return values.astype(np.str_)
+
     def position_name(self, position: int) -> str:
         """The name of the array, and the position in it."""
         if position == TARGET:
@@ -252,13 +268,15 @@ def choose_arrays(
         options,
         features=tuple(name_for(role, name, places) for name in options.features),
         target=name_for(role, options.target, places),
+        ignore=tuple(name_for(role, name, places) for name in options.ignore),
+        split_column=name_for(role, options.split_column, places),
     )
     other: Role = "test" if role == "train" else "train"
     for_others = {
         f"{name.removesuffix('_train')}{end}" for name in places for end in _VALIDATION if name.endswith("_train")
     }
     for_others |= {name for name in places if name.endswith(f"_{other}")}
-    for_others -= {*asked.features, asked.target}
+    for_others -= {*asked.features, asked.target, *asked.ignore}
     here = Names((name for name in places if name not in for_others), names.what, names.where)
     stems = {name.removesuffix(f"_{role}"): name for name in here.places}
     for x, y in ("xy", "XY"):
@@ -284,6 +302,9 @@ def array_source(
     source.arrays = chosen.features, chosen.target
     source.names = [*names.places]
     source.load = cache(load)
+    source.column_use = chosen.use_of(names)
+    if options.split_column and options.role == "train":
+        source.split_array = load(names.pick(name_for("train", options.split_column, names.places)))
     return source
 
 
