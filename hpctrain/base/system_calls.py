@@ -13,6 +13,7 @@ import os
 import sys
 
 _MFD_CLOEXEC = 1
+_PR_SET_PDEATHSIG = 1
 # Linux's number of the system call, for a C library without the function (glibc before 2.27).
 _MEMFD_CREATE = {"x86_64": 319, "aarch64": 279, "riscv64": 279, "ppc64le": 360, "ppc64": 360, "s390x": 350}
 _PIDFD_OPEN = 434  # on every processor
@@ -47,6 +48,12 @@ def pidfd_open(pid: int) -> int:
     if descriptor < 0:
         raise _last_error()
     return descriptor
+
+
+def signal_at_end_of_parent(number: int) -> None:
+    """Have Linux send this signal to this process when its parent ends, however that happens; 0: none."""
+    if sys.platform == "linux":
+        _LIBC.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(number))
 
 
 class FileMapping:

@@ -69,6 +69,16 @@ def step_options(nodes: Sequence[str], ranks: int) -> list[str]:
     return [f"--nodelist={','.join(nodes)}", f"--nodes={len(nodes)}", f"--ntasks={ranks}"]
 
 
+def node_variables(nodes: Sequence[str], ranks: int, per_node: int) -> dict[str, str]:
+    """The variables with which mpirun takes these nodes for the whole Slurm job."""
+    return {
+        **dict.fromkeys(("SLURM_NODELIST", "SLURM_JOB_NODELIST"), ",".join(nodes)),
+        **dict.fromkeys(("SLURM_NNODES", "SLURM_JOB_NUM_NODES"), str(len(nodes))),
+        **dict.fromkeys(("SLURM_NTASKS", "SLURM_NPROCS"), str(ranks)),
+        "SLURM_TASKS_PER_NODE": f"{per_node}(x{len(nodes)})",
+    }
+
+
 def is_srun(launcher: Sequence[str]) -> bool:
     """Whether this command is srun, by any of its names."""
     program = LAUNCHERS.get(launcher[0], launcher)[0]

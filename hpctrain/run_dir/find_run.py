@@ -18,18 +18,18 @@ def find_run(named: str = "", *, is_trained: bool = False) -> RunDir:
     Raises InputError with the names of the jobs there.
     """
     if not named:
-        return _newest(_runs_in(RUNS), is_trained) or _refuse("there are no runs")
+        return _newest(runs_in(RUNS), is_trained) or _refuse("there are no runs")
     path = Path(named).expanduser()
     # A copy may leave the link out, or make a directory of it, which later runs do not update.
     is_lost_link = path.name == LATEST and not (path.is_symlink() and path.exists())
-    if is_lost_link and (newest := _newest(filter(_is_dated, _runs_in(path.parent)), is_trained)):
+    if is_lost_link and (newest := _newest(filter(_is_dated, runs_in(path.parent)), is_trained)):
         return newest
     for folder in (path, RUNS / named):
         if _is_run(folder):
             # The directory that a script names is often runs/NAME, which also gets its Slurm jobs.
-            below = _runs_in(folder) if folder is not path else ()
+            below = runs_in(folder) if folder is not path else ()
             return _newest(iter([RunDir(folder.resolve()), *below]), is_trained) or RunDir(folder)
-        if newest := _newest(_runs_in(folder), is_trained):
+        if newest := _newest(runs_in(folder), is_trained):
             return newest
     if path.is_dir() or (len(path.parts) > 1 and path.parent.is_dir()):
         return RunDir(path)
@@ -52,7 +52,7 @@ def _is_dated(run: RunDir) -> bool:
     return run.path.name[0].isdecimal() or run.path.name == LATEST
 
 
-def _runs_in(folder: Path) -> Iterator[RunDir]:
+def runs_in(folder: Path) -> Iterator[RunDir]:
     """The runs of a job, or of all jobs, including the elements of a job array."""
     for path in _folders(folder):
         if _is_run(path):

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hpctrain.errors import EnvironmentProblem
-from hpctrain.launch.command import MAPPING_POLICY, in_shell, is_srun, launch_command, local_arguments
+from hpctrain.launch.command import MAPPING_POLICY, in_shell, is_srun, launch_command, local_arguments, node_variables
 from hpctrain.launch.environment import LOCAL, for_launcher, slurm_cores_per_rank, supervised
 from hpctrain.launch.supervision import Supervision
 from hpctrain.supervise.sweep import memory_of, sweep
@@ -170,10 +170,7 @@ def _slurm_variables(program: Program, placement: RankPlacement) -> dict[str, st
     """A step on a lost node, or of a standby launch, holds cores. mpirun starts daemons on all nodes it sees."""
     variables, nodes = {"SLURM_OVERLAP": "1"}, placement.nodes
     if nodes and not is_srun(program.launcher):
-        variables |= dict.fromkeys(("SLURM_NODELIST", "SLURM_JOB_NODELIST"), ",".join(nodes))
-        variables |= dict.fromkeys(("SLURM_NNODES", "SLURM_JOB_NUM_NODES"), str(len(nodes)))
-        variables |= dict.fromkeys(("SLURM_NTASKS", "SLURM_NPROCS"), str(placement.ranks))
-        variables["SLURM_TASKS_PER_NODE"] = f"{placement.per_node}(x{len(nodes)})"
+        variables |= node_variables(nodes, placement.ranks, placement.per_node)
     return variables
 
 
