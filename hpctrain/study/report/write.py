@@ -11,7 +11,6 @@ from __future__ import annotations
 import html
 import io
 import re
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -64,8 +63,9 @@ def write_report(study: Study, out: Path) -> None:
         (out / "tables").mkdir(exist_ok=True)
         for name, text in form.form_files(found):
             write_whole(out / "tables" / name, text.encode())
-        for name, text in _pages(found, drawn).items():
-            write_whole(out / name, text.encode())
+        content = _content(found, drawn)
+        for name in ("report.html", "report.md"):
+            write_whole(out / name, render(name, content).encode())
         _remove_other_mode(study, out)
     except OSError as error:
         raise HpctrainError(f"the report in {out} cannot be written: {error.strerror}") from error
@@ -110,11 +110,17 @@ def _write_figures(found: Findings, folder: Path) -> list[Drawn]:
 
 
 def _write_svg(drawing: Drawing, folder: Path) -> Drawn:
+    drawn, svg = drawn_as_svg(drawing)
+    write_whole(folder / f"{drawing.name}.svg", svg)
+    return drawn
+
+
+def drawn_as_svg(drawing: Drawing) -> tuple[Drawn, bytes]:
+    """A figure for a page, and as the content of a file."""
     with glyphs_of_the_viewer():
         svg = _saved(drawing.figure, "svg", metadata={"Date": None, "Creator": None})
-    write_whole(folder / f"{drawing.name}.svg", svg)
     description = one_line(f"{drawing.figure.get_suptitle()}. {drawing.caption}")
-    return Drawn(drawing.section, drawing.name, drawing.caption, _inline(svg.decode(), drawing.name, description))
+    return Drawn(drawing.section, drawing.name, drawing.caption, _inline(svg.decode(), drawing.name, description)), svg
 
 
 def _write_png(drawing: Drawing, folder: Path) -> None:
@@ -150,29 +156,24 @@ def _saved(figure: Figure, kind: str, **options: Any) -> bytes:
     return file.getvalue()
 
 
-def _pages(found: Findings, drawn: list[Drawn]) -> dict[str, str]:
-    """The text of each page, by the name of its file."""
+def render(name: str, content: dict[str, Any]) -> str:
+    """The text of the page of this name. Every value that its template writes is escaped, unless it is markup."""
     from jinja2 import Environment, PackageLoader, StrictUndefined
     from markupsafe import Markup, escape
 
-    def page(name: str, as_text: Callable[[str], str]) -> str:
-        """Every value that a template writes goes through `as_text`, unless it is markup already."""
-        templates = Environment(
-            loader=PackageLoader("hpctrain.study.report"),
-            autoescape=True,  # so that macros return Markup
-            finalize=lambda value: value if isinstance(value, Markup) else Markup(as_text(str(value))),
-            undefined=StrictUndefined,
-            trim_blocks=True,
-            lstrip_blocks=True,
-        )
-        templates.filters["shell"] = lambda code: Markup(markdown.fenced(printable(code), "sh"))
-        return templates.get_template(f"{name}.j2").render(content)
+    def as_text(text: str) -> str:
+        return markdown.inline(text) if name.endswith(".md") else escape(printable(text))
 
-    content = _content(found, drawn)
-    return {
-        "report.html": page("report.html", lambda text: escape(printable(text))),
-        "report.md": page("report.md", markdown.inline),
-    }
+    templates = Environment(
+        loader=PackageLoader("hpctrain.study.report"),
+        autoescape=True,  # so that macros return Markup
+        finalize=lambda value: value if isinstance(value, Markup) else Markup(as_text(str(value))),
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    templates.filters["shell"] = lambda code: Markup(markdown.fenced(printable(code), "sh"))
+    return templates.get_template(f"{name}.j2").render(content, colours=COLOURS, version=__version__)
 
 
 def _content(found: Findings, drawn: list[Drawn]) -> dict[str, Any]:
@@ -198,6 +199,4 @@ def _content(found: Findings, drawn: list[Drawn]) -> dict[str, Any]:
         "commands": list(dict.fromkeys(run.command for run in found.study.runs)),
         "definitions": DEFINITIONS,
         "drawn": drawn,
-        "colours": COLOURS,
-        "version": __version__,
     }

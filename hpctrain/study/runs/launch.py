@@ -8,11 +8,14 @@ import shlex
 import signal
 import subprocess
 import sys
+from collections.abc import Mapping
 from contextlib import suppress
 from importlib.util import find_spec
+from itertools import takewhile
 from pathlib import Path
 
 from hpctrain.base.printable import shell_line
+from hpctrain.base.system_calls import signal_at_end_of_parent
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.job.settings import Job
 from hpctrain.launch.command import OVERSUBSCRIBE, find_mpirun, in_shell, launch_command, local_arguments, needs_shell
@@ -89,29 +92,41 @@ def launch(command: str, log: Path) -> int:
 
     Interrupted, it asks the run to stop, and ends it by force if it takes too long.
     """
+    log.unlink(missing_ok=True)
+    # A signal that arrives before the process exists is delivered after it has started.
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+    process = start(command, log, {})
+    try:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        code = process.wait()
+    except BaseException:
+        _stop(process)
+        raise
+    with log.open("ab") as file:
+        file.write(f"\n{_END}{code}\n".encode())
+    return code
+
+
+def start(command: str, log: Path, variables: Mapping[str, str], orphan_signal: int = 0) -> subprocess.Popen[bytes]:
+    """Start a line of shell, whose output is added to `log`. It gets `orphan_signal` if this process ends first."""
+
+    def prepare() -> None:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
+        signal_at_end_of_parent(orphan_signal)
+
     log.parent.mkdir(parents=True, exist_ok=True)
-    with log.open("wb", buffering=0) as file:
+    with log.open("ab", buffering=0) as file:
         file.write(os.fsencode(f"$ {command}\n"))
-        # A signal that arrives before the process exists is delivered after it has started.
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
         # In a separate session, so that Ctrl-C reaches only this process, which forwards it once.
-        process = subprocess.Popen(
+        return subprocess.Popen(
             ["/bin/sh", "-c", f"trap : TERM\n{command}"],  # a shell that waits for the launcher's end
-            env=for_launcher(),
+            env={**for_launcher(), **variables},
             stdin=subprocess.DEVNULL,
             stdout=file,
             stderr=subprocess.STDOUT,
             start_new_session=True,
-            preexec_fn=lambda: signal.pthread_sigmask(signal.SIG_SETMASK, before),
+            preexec_fn=prepare,
         )
-        try:
-            signal.pthread_sigmask(signal.SIG_SETMASK, before)
-            code = process.wait()
-        except BaseException:
-            _stop(process)
-            raise
-        file.write(f"\n{_END}{code}\n".encode())
-    return code
 
 
 def has_ended(log: Path) -> bool:
@@ -127,7 +142,8 @@ def has_succeeded(log: Path) -> bool:
 
 def last_words(log: Path) -> str:
     """Why a run failed, from its log: the message of hpctrain, else the last line with text."""
-    said = [line.strip() for line in reversed(_lines(log)) if not line.startswith((_END, "$ "))]
+    newest_start = takewhile(lambda line: not line.startswith("$ "), reversed(_lines(log)))
+    said = [line.strip() for line in newest_start if not line.startswith(_END)]
     ours = (line.removeprefix(_OURS) for line in said if line.startswith(_OURS))
     return next(ours, next((line for line in said if any(map(str.isalpha, line))), "it printed nothing"))
 

@@ -21,21 +21,20 @@ Settings = tuple[str, ...]
 """One or several `section.key=value`."""
 
 _LONGEST_NAME = 220  # a file name has at most 255 bytes, with mode, ranks and repeat
-_SETTING = re.compile(r"[a-z_]\w*(\.\w+)+=.+", re.ASCII | re.DOTALL)
-_ANOTHER = re.compile(r"\+(?=[a-z_]\w*(?:\.\w+)+=)", re.ASCII)  # does not split 1e+3
+_SETTING = r"[a-z_]\w*(?:\.\w+)+"
 
 
-def variants_of(comparisons: Sequence[str]) -> tuple[Settings, ...]:
+def variants_of(comparisons: Sequence[str], option: str = "--compare", key: str = _SETTING) -> tuple[Settings, ...]:
     """The settings of each variant; a single variant without settings if nothing is compared.
 
-    Raises InputError for text that is no comparison, and if two variants are equal.
+    `key` is the pattern of a name. Raises InputError for text that is no comparison, and if two variants are equal.
     """
-    choices = [*map(_choices, comparisons)]
-    check_count(prod(map(len, choices)), VARIANTS, "variants (all combinations of --compare)")
+    choices = [_choices(comparison, option, key) for comparison in comparisons]
+    check_count(prod(map(len, choices)), VARIANTS, f"variants (all combinations of {option})")
     variants = [sum(choice, ()) for choice in product(*choices)]
     twice = [name_of(variant) for variant in dict.fromkeys(variants) if variants.count(variant) > 1]
     if twice:
-        raise InputError(f"--compare: {twice[0]} is there twice")
+        raise InputError(f"{option}: {twice[0]} is there twice")
     return tuple(variants)
 
 
@@ -59,13 +58,14 @@ def _plain_name(variant: Settings) -> str:
     return re.sub(r"[^A-Za-z0-9._=,-]", "-", ",".join(keys))[:_LONGEST_NAME]
 
 
-def _choices(comparison: str) -> list[Settings]:
-    key, _, values = comparison.partition("=")
-    choices = [tuple(_ANOTHER.split(f"{key}={value}")) for value in _at_commas(values)]
+def _choices(comparison: str, option: str, key: str) -> list[Settings]:
+    name, _, values = comparison.partition("=")
+    another = re.compile(rf"\+(?={key}=)", re.ASCII)  # does not split 1e+3
+    choices = [tuple(another.split(f"{name}={value}")) for value in _at_commas(values)]
     for setting in (setting for choice in choices for setting in choice):
-        if not _SETTING.fullmatch(setting):
+        if not re.fullmatch(f"{key}=.+", setting, re.ASCII | re.DOTALL):
             raise InputError(
-                f'--compare "{comparison}": write section.key=value,value,..., and further settings of a value '
+                f'{option} "{comparison}": write section.key=value,value,..., and further settings of a value '
                 "after a plus, e.g. parallel.strategy=all_reduce,gossip+parallel.topology=ring"
             )
     return choices
