@@ -98,6 +98,7 @@ setup(
             "expecttest",
             "hydra-core",
             "lightning",
+            "optuna",
             "scikit-learn",
             "torchmetrics",
             "wandb",

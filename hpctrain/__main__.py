@@ -22,6 +22,8 @@ _COMMANDS = {
     "plan": "predict memory, network traffic and step time of a job before it runs",
     "bench": "measure the collectives of this machine, and tune all_reduce for it",
     "study": "run a job on several numbers of ranks, and report how it scales",
+    "sweep": "train a grid of settings, seeds or arguments side by side",
+    "compare": "show the settings in which runs differ, and their results",
     "watch": "show how a run goes",
     "flight": "show what each rank was doing when a run hung or died",
     "checkpoint": "list, verify, show, prune and restore checkpoints, and export the weights",

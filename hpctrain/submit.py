@@ -41,6 +41,8 @@ from hpctrain.run.start.load import load_continued
 from hpctrain.run.start.request import Command, StartRequest
 from hpctrain.run.start.search import RunSearch
 from hpctrain.run_dir.run_dir import RUNS, RunDir
+from hpctrain.sweep.grid import Grid, add_sweep_flags
+from hpctrain.sweep.submission import as_sweep, one_run
 
 _DESCRIPTION = """\
 Check a job, show its batch script, and put it into Slurm's queue:
@@ -50,6 +52,8 @@ Check a job, show its batch script, and put it into Slurm's queue:
 A script for torchrun, or with hpctrain.Run or fit, comes last, after --, with its arguments; -- -m MODULE works too:
 
   python -m hpctrain.submit --nodes 4 checkpoint.keep=5 -- rain.py --lr 3e-4
+
+With --over the job is a sweep, whose runs share its nodes: see docs/sweeps.md.
 """
 _EPILOG = """\
 Exit codes: 0 submitted; 2 bad input, or refused by Slurm. With --follow: that of the job.
@@ -128,6 +132,7 @@ def _parser() -> Parser:
     )
     when.add_argument("--dry-run", action="store_true", help="print the script, and exit")
     when.add_argument("--follow", action="store_true", help="show the log, and exit with the exit code of the job")
+    add_sweep_flags(parser)
     return parser
 
 
@@ -140,7 +145,11 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
     request = parse(script.settings(given.job) if script else given.job)
     first = _of_first_element(request.overrides, given.array)
     element = first_element(given.array) if given.array else ""
-    job = _job(request.job, first, script, Path(site.scratch) / RUNS, element)
+    grid = Grid(given, script) if given.over or given.out or given.ranks_per_run else None
+    if grid:
+        job = max((point.job for point in grid.points), key=lambda job: (job.needs_gpus, job.run.threads))
+    else:
+        job = _job(request.job, first, script, Path(site.scratch) / RUNS, element)
     refuse_credentials(request.overrides, "a batch script")
     _ = job.run.access.gid  # refuses a wrong group
     gpus = num_gpus(given.gpus_per_node, job.needs_gpus, site)
@@ -171,6 +180,8 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
         standby=given.standby,
         access=job.run.access,
     )
+    if grid:
+        return _checked_sweep(as_sweep(batch, grid, given), grid, site)
     if script is None:
         check(batch, job.run, job.parallel)
         _ask_as_ranks_do(job, batch, site)
@@ -180,6 +191,15 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
     script.check(has_this_python=has_this_python)
     checked_keyring(job.checkpoint)
     check_installed(job.run.metrics_to if has_this_python else ())
+    return batch
+
+
+def _checked_sweep(batch: SlurmResources, grid: Grid, site: Site) -> SlurmResources:
+    share = one_run(batch, grid)
+    grid.check(lambda job: _ask_as_ranks_do(job, share, site), has_this_python=not (site.modules or site.setup))
+    check(share, grid.run, grid.points[0].job.parallel.model_copy(update={"data": 0}))
+    for warning in grid.warnings():
+        _warn(warning)
     return batch
 
 

@@ -26,7 +26,7 @@ WIDTH = 10**9
 RUNS = 10_000
 """Of a study."""
 VARIANTS = 1000
-"""Of a study."""
+"""Of a study or a sweep."""
 _DEPTH = 100
 _BITS = 14_284  # Python prints 4,300 digits
 
@@ -118,6 +118,7 @@ LENGTHS: Mapping[str, int] = {
 FLAGS: Mapping[str, float] = {
     "--ranks": RANKS,
     "--nodes": RANKS,
+    "--ranks-per-run": RANKS,
     "--min-ranks": RANKS,
     "--spare-nodes": RANKS,
     "--restarts": ANY,

@@ -62,6 +62,7 @@ MAY_IMPORT["pretrained"] = set(MAY_IMPORT) - {"study"}
 MAY_IMPORT["inference"] = set(MAY_IMPORT) - {"study"}
 MAY_IMPORT["adopt"] = {*MAY_IMPORT["run"], "run"}
 MAY_IMPORT["supervise"] = {"job", "comm", "resilience", "run_dir", "launch"}
+MAY_IMPORT["sweep"] = {"job", "resilience", "run_dir", "launch", "run", "train", "study"}
 MAY_IMPORT["rehearsal"] = {"launch"}
 MAY_IMPORT["watch"] = {"job", "comm", "run_dir", "run"}
 MAY_IMPORT["compat"] = {
@@ -122,6 +123,7 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     "train.forecast.auto_strategy",  # times two of them
     *("launch.user_script", "study.runs.options"),  # load the part of one that a command line gives
     *(f"study.runs.{name}" for name in ("finished", "launch", "slurm_jobs", "study_plan", "target")),  # run several
+    *("sweep.grid", "sweep.__main__"),  # check several
 }
 OF_ARRAYS = {"nn", "optim"}  # classes for NumPy and CuPy, which torch files may have too
 

@@ -43,6 +43,7 @@ class SlurmResources:
     opens_log: bool = False  # the script does, instead of Slurm
     snapshot: bool = False  # run the code and the job file that lie in the job's own directory
     script: UserScript | None = None  # in place of a job file
+    sweep: tuple[str, ...] = ()  # options of python -m hpctrain.sweep, which then takes the place of the supervisor
     is_supervised: bool = True  # the next fields are for python -m hpctrain.supervise
     host_python: str = ""  # its Python, if the ranks have that of a container
     spare_nodes: int = 0  # besides `nodes`

@@ -306,9 +306,10 @@ def _supervisor(batch: SlurmResources) -> Iterator[str]:
     yield quoted(batch.host_python or python)
     # -P: modules come from the snapshot, not from the working directory. A file needs its own folder.
     yield from ["-P"] if batch.snapshot else []
-    yield '-m hpctrain.supervise --ranks "$ranks" --launcher "$(quote "${launcher[@]}")"'
+    yield "-m hpctrain.sweep" if batch.sweep else "-m hpctrain.supervise"
+    yield '--ranks "$ranks" --launcher "$(quote "${launcher[@]}")"'
     of_ranks = [python, *(["-P"] if batch.snapshot and (batch.script is None or batch.script.is_module) else [])]
-    yield quoted("--python", shlex.join(of_ranks))
+    yield quoted(*batch.sweep) if batch.sweep else quoted("--python", shlex.join(of_ranks))
     yield from [f"--spare-nodes {batch.spare_nodes}"] if batch.spare_nodes else []
     yield from [f"--min-ranks {batch.min_ranks}"] if batch.min_ranks else []
     yield from [f"--restarts {batch.restarts}"] if batch.restarts is not None else []

@@ -159,6 +159,8 @@ def test_the_main_job_and_every_command(shell, installed, houses, tmp_path):
         "study houses.toml --ranks 1,2 --mode strong --steps 25 --repeats 1 --out study": "report.html",
         f"watch --once {run}": "completed",
         f"flight {run}": "rank",
+        "sweep --help": "--over",
+        "compare --help": "--means",
         "rehearse --help": "--steps",
         "signature --help": "keygen",
         f"checkpoint verify {run}": "whole",

@@ -1,0 +1,148 @@
+"""`python -m hpctrain.sweep JOB.toml --over NAME=A,B --ranks N --out FOLDER`: train a grid of runs side by side."""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+import shutil
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from hpctrain.base.formatting import count as counted
+from hpctrain.base.printable import say, shell_line
+from hpctrain.errors import HpctrainError, InputError, Preempted
+from hpctrain.job.arguments import Parser, count, positive
+from hpctrain.job.settings import Job
+from hpctrain.launch import environment
+from hpctrain.launch.command import find_mpirun, is_srun, launch_command
+from hpctrain.launch.directory_lock import hold
+from hpctrain.launch.user_script import split_script
+from hpctrain.run_dir.trust import check_writers
+from hpctrain.sweep.grid import Grid, add_sweep_flags
+from hpctrain.sweep.record import SWEEP, SweepRecord, SweepRun
+from hpctrain.sweep.scheduler import Scheduler
+from hpctrain.sweep.slots import RunSlot, slots_of
+
+_DESCRIPTION = """\
+Train each combination of values, side by side on this machine or in this Slurm job. The same command again goes on
+with the runs that are not completed.
+
+  hpctrain sweep job.toml --over optimizer.lr=0.1,0.01 --over run.seed=0,1 --ranks 4 --ranks-per-run 2 --out rates
+  hpctrain sweep --over lr=0.1,0.01 --ranks 2 --out rates -- train.py --lr {lr} --save {run_dir}/model.pt
+"""
+_EPILOG = """\
+Exit codes: 0 all runs are completed; 1 some have failed; 2 bad input; 75 stopped.
+See docs/sweeps.md."""
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run a sweep; return the exit code."""
+    try:
+        words, script = split_script(sys.argv[1:] if arguments is None else arguments)
+        given = _parser().parse_intermixed_args(words)
+        return _sweep(given, Grid(given, script, environment.submitted_job_text()))
+    except HpctrainError as error:
+        say(f"hpctrain: {error}", file=sys.stderr)
+        return error.exit_code
+    except OSError as error:
+        say(f"hpctrain: the sweep cannot use its files: {error}", file=sys.stderr)
+        return InputError.exit_code
+    except KeyboardInterrupt:
+        return Preempted.exit_code
+
+
+def _parser() -> Parser:
+    parser = Parser("python -m hpctrain.sweep", description=_DESCRIPTION, epilog=_EPILOG)
+    parser.add_argument("job", nargs="*", metavar="JOB.toml section.key=value", help="as for python -m hpctrain.train")
+    parser.add_argument("--ranks", type=positive, required=True, metavar="N", help="of all runs that train at a time")
+    parser.add_argument(
+        "--launcher",
+        type=shlex.split,
+        metavar="COMMAND",
+        help="local, or mpirun or srun with their options (default: local; for other nodes of a Slurm job mpirun)",
+    )
+    parser.add_argument("--restarts", type=count, metavar="K", help="the most for a run, as for hpctrain supervise")
+    parser.add_argument("--dry-run", action="store_true", help="check and list the runs, and exit")
+    add_sweep_flags(parser)
+    return parser
+
+
+def _launcher(asked: list[str] | None) -> list[str]:
+    outer = environment.detect_launcher()
+    if outer.launched and (outer.name, outer.size) != ("srun", 1):
+        raise InputError(f"a sweep starts the ranks itself: run it once, without {outer.name}")
+    nodes = environment.slurm_nodes()
+    if not asked:
+        return [environment.LOCAL] if nodes in ([], [environment.slurm_node()]) else [find_mpirun() or "srun"]
+    if is_srun(asked) and not nodes:
+        raise InputError("--launcher srun needs a Slurm job: use hpctrain submit with --over, or salloc")
+    if asked[0] != environment.LOCAL and not shutil.which(launch_command(asked)[0]):
+        raise InputError(f"--launcher {asked[0]} is not found: use local, mpirun or srun")
+    return asked
+
+
+def _check_job(job: Job, slot: RunSlot) -> None:
+    from hpctrain.train.preflight import check_files, check_packages  # slow to import
+
+    check_files(job, slot.ranks, len(slot.nodes) or 1)
+    check_packages(job, on_gpus=bool(slot.nodes))
+
+
+def _sweep(given: argparse.Namespace, grid: Grid) -> int:
+    if not grid.out:
+        raise InputError("name a folder for the runs with --out")
+    folder = Path(grid.out).expanduser()
+    launcher = _launcher(given.launcher)
+    nodes = [] if launcher[0] == environment.LOCAL else environment.slurm_nodes()
+    slots = slots_of(given.ranks, grid.ranks_per_run, nodes)
+    runs = SweepRecord(folder).add(grid.points)
+    grid.check(lambda job: _check_job(job, slots[0]))
+    for warning in grid.warnings():
+        say(f"hpctrain: {warning}", file=sys.stderr)
+    if given.dry_run:
+        say("\n".join(f"{run.name}  {run.status}" for run in runs))
+        return 0
+    access = grid.run.access
+    if (folder / SWEEP).exists():
+        check_writers(grid.run, folder, [folder / SWEEP, folder / "runs", folder / "logs"], "sweep")
+    with access.umask():
+        access.make_folder(folder)
+    with access.umask(folder), hold(folder, "wait for its end, or give this sweep another --out"):
+        return _run(grid, SweepRecord(folder), slots, launcher, given.restarts)  # read again, under the lock
+
+
+def _run(grid: Grid, record: SweepRecord, slots: list[RunSlot], launcher: list[str], restarts: int | None) -> int:
+    runs = record.add(grid.points)
+    points = {run.name: point for run, point in zip(runs, grid.points, strict=True)}
+    options = [] if restarts is None else [f"--restarts={restarts}"]
+
+    def command_of(run: SweepRun, slot: RunSlot) -> str:
+        words = grid.words(points[run.name], record.run_dir(run).path.absolute())
+        return shell_line([*slot.supervisor(launcher), *options, *words])
+
+    variables = {environment.SETTINGS: ""}  # the points have them already
+    if grid.job_text is not None:
+        variables[environment.JOB_TEXT] = grid.job_text
+    missing = [run for run in runs if run.status != "completed"]
+    say(
+        f"{len(missing)} of {counted(len(runs), 'run')} to train, {len(slots)} at a time, each on "
+        f"{counted(grid.ranks_per_run, 'rank')}; their output is in {record.folder / 'logs'}"
+    )
+    scheduler = Scheduler(record, command_of, variables)
+    scheduler.run(missing, slots)
+    with suppress(OSError):  # the terminal may be closed
+        say(f"\n{scheduler.comparison.text()}\n\nthe figures are in {record.folder / 'results.csv'}")
+    statuses = [run.status for run in runs]
+    if "waiting" in statuses or "unfinished" in statuses:
+        raise Preempted(
+            f"stopped with {statuses.count('completed')} of {len(runs)} completed; the same command goes on"
+        )
+    if "failed" in statuses:
+        raise HpctrainError(f"{statuses.count('failed')} of {len(runs)} runs failed; the same command tries them again")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

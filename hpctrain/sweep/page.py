@@ -1,0 +1,71 @@
+"""The page of a comparison: its tables and curves in one HTML file, in the style of a study's report."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import inf, isnan
+from typing import Any
+
+from hpctrain.base.plotting import plain_matplotlib
+from hpctrain.base.printable import one_line
+from hpctrain.run.reporters.metric_history import MetricHistory
+from hpctrain.study.report import style
+from hpctrain.study.report.figures import Drawing
+from hpctrain.study.report.write import check_libraries, drawn_as_svg, render
+from hpctrain.sweep.comparison import Comparison, mean_and_spread
+from hpctrain.sweep.results import RunResult
+
+_MOST_GROUPS = 12  # more lines cannot be told apart
+_MOST_POINTS = 300
+_LOG_RANGE = 30  # a loss that spans this factor gets a logarithmic axis
+
+History = Sequence[dict[str, Any]]
+
+
+def page_of(comparison: Comparison) -> str:
+    """The text of the page. Raises EnvironmentProblem without matplotlib or jinja2."""
+    check_libraries()
+    groups = list(comparison.groups.values())
+    note = "Each line is a run, and seeds share a colour. Failed runs are not drawn."
+    if len(groups) > _MOST_GROUPS:
+        note += f" Of {len(groups)} combinations, these are the {_MOST_GROUPS} with the lowest final loss."
+        groups = sorted(groups, key=_final_loss)[:_MOST_GROUPS]
+    histories = {}
+    for runs in groups:
+        paths = [run.run_dir.metrics for run in runs if run.status != "failed"]
+        histories[comparison.label(runs[0])] = [MetricHistory(path, _MOST_POINTS).read() for path in paths]
+    metrics = dict.fromkeys(["train_loss", "test_loss", *comparison.figures])
+    with plain_matplotlib(style.RC):
+        drawings = [_curves(f"curves{number}", metric, histories) for number, metric in enumerate(metrics)]
+        drawn = [drawn_as_svg(drawing)[0] for drawing in drawings if drawing]
+    return render("compare.html", {"comparison": comparison, "drawn": drawn, "note": note})
+
+
+def _final_loss(runs: Sequence[RunResult]) -> float:
+    for figure in ("test_loss", "train_loss"):
+        mean, _ = mean_and_spread(runs, figure)
+        if mean is not None:
+            return inf if isnan(mean) else mean
+    return inf
+
+
+def _curves(name: str, metric: str, groups: Mapping[str, list[History]]) -> Drawing | None:
+    """None if no run has logged the metric."""
+    figure, (axes,) = style.panels(one_line(metric))
+    key = metric.removeprefix("train_")
+    for number, (label, histories) in enumerate(groups.items()):
+        options = {**style.line(number), "linewidth": 1.2, "markersize": 4, "label": style.label(one_line(label))}
+        for history in histories:
+            points = {line["step"]: line[key] for line in history if isinstance(line.get(key), int | float)}
+            if points:
+                axes.plot(list(points), list(points.values()), markevery=[-1], **options)
+                options.pop("label", None)
+    if not axes.lines:
+        return None
+    if "loss" in metric and 0 < axes.dataLim.ymin * _LOG_RANGE < axes.dataLim.ymax:
+        axes.set_yscale("log")
+        axes.yaxis.set_major_formatter("{x:g}")
+        axes.minorticks_off()
+    axes.set_xlabel("step", color=style.QUIET, fontsize=9)
+    style.legend(figure, axes)
+    return Drawing(section="curves", name=name, caption="", figure=figure)

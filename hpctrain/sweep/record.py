@@ -1,0 +1,110 @@
+"""The folder of a sweep: sweep.json, which lists its runs, results.csv, runs/NAME/ and logs/NAME.log."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal
+
+from pydantic import BaseModel, Field
+
+from hpctrain.base.whole_file import read_json_object, write_json
+from hpctrain.errors import InputError
+from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.sweep.values import Values, changes_results
+
+if TYPE_CHECKING:
+    from hpctrain.sweep.grid import Point
+
+SWEEP = "sweep.json"
+FORMAT = 1
+
+
+class SweepRun(BaseModel):
+    """An entry of sweep.json; see `Point`. The status is that of the program, which may fail after its run."""
+
+    name: str = Field(pattern=r"^[0-9]+-[\w.-]*$")
+    swept: dict[str, int | float | str]
+    settings: dict[str, int | float | str]
+    status: Literal["waiting", "unfinished", "completed", "failed"] = "waiting"
+    error: str = ""
+
+
+class SweepRecord:
+    """The runs of all grids that a folder has had."""
+
+    def __init__(self, folder: Path) -> None:
+        """Read the folder, which may be new. Raises InputError if it holds something else."""
+        self.folder = folder
+        self.runs: list[SweepRun] = []
+        path = folder / SWEEP
+        if not path.exists():
+            if folder.is_file() or any(folder.glob("[!.]*")):
+                raise InputError(f"{folder} is occupied, and has no {SWEEP}: give the sweep a new folder with --out")
+            return
+        content = read_json_object(path) or {}
+        if content.get("format", FORMAT) != FORMAT:
+            raise InputError(f"{path} has format {content['format']!r}, not {FORMAT}: install a newer hpctrain")
+        try:
+            self.runs = [SweepRun.model_validate(entry) for entry in content["runs"]]
+        except (KeyError, TypeError, ValueError):
+            raise InputError(f"{path} is damaged or unreadable: restore it; the runs are in {folder}/runs") from None
+        for run in self.runs:
+            if run.status == "completed" and not self.run_dir(run).summary.exists():
+                run.status = "unfinished"
+
+    def run_dir(self, run: SweepRun) -> RunDir:
+        """The directory of a run."""
+        return RunDir(self.folder / "runs" / run.name)
+
+    def log(self, run: SweepRun) -> Path:
+        """The output of all starts of a run."""
+        return self.folder / "logs" / f"{run.name}.log"
+
+    def write(self) -> None:
+        """Write sweep.json. Only the holder of the folder's lock."""
+        write_json(self.folder / SWEEP, {"format": FORMAT, "runs": [run.model_dump() for run in self.runs]})
+
+    def add(self, points: Sequence[Point]) -> list[SweepRun]:
+        """The run of each point: a recorded one with its settings, or a new one. Raises InputError for another job."""
+        swept = {name for point in points for name in point.swept} | {name for run in self.runs for name in run.swept}
+        number = max((int(run.name.partition("-")[0]) for run in self.runs), default=0)
+        self.runs = [run for run in self.runs if self._belongs(run, points[0].settings, swept)]
+
+        def key(settings: Values) -> frozenset[object]:
+            return frozenset(pair for pair in settings.items() if changes_results(pair[0]) or pair[0] in swept)
+
+        known = {key(run.settings): run for run in self.runs}
+        runs = []
+        for point in points:
+            run = known.get(key(point.settings))
+            if run is None:
+                number += 1
+                run = SweepRun(name=_name(number, point.swept), swept={}, settings=point.settings)
+                self.runs.append(run)
+            run.swept |= point.swept
+            runs.append(run)
+        return runs
+
+    def _belongs(self, run: SweepRun, settings: Values, swept: set[str]) -> bool:
+        """Whether a run is one of this job. One of another job may only be left behind if it has nothing to lose."""
+        changes = [
+            f"{name} was {run.settings.get(name, 'the default')}, and is {settings.get(name, 'the default')}"
+            for name in sorted({*run.settings, *settings} - swept)
+            if changes_results(name) and run.settings.get(name) != settings.get(name)
+        ]
+        if changes and (run.status in ("completed", "unfinished") or self.run_dir(run).has_checkpoint):
+            raise InputError(
+                f"{self.folder} holds a sweep of another job: {'; '.join(changes)}. Undo the change, or give this "
+                "sweep another --out"
+            )
+        return not changes
+
+
+def _name(number: int, swept: Values) -> str:
+    """Without "=" and ",", which Hydra would not accept in a path."""
+    words = "_".join(f"{name.rpartition('.')[2]}-{value}" for name, value in swept.items())
+    return f"{number:03d}-" + re.sub(r"[^A-Za-z0-9._]+", "-", words.replace("e+", "e"))[:60].replace("-_", "_").rstrip(
+        "-"
+    )

@@ -1,0 +1,104 @@
+"""`Scheduler`: starts the next run whenever a slot is free. Each run has a supervisor, which resumes and stops it."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+
+from hpctrain.base.printable import say
+from hpctrain.base.whole_file import write_whole
+from hpctrain.errors import HpctrainError, Preempted
+from hpctrain.resilience.stop_request import StopRequest
+from hpctrain.study.runs.launch import last_words, start
+from hpctrain.sweep.comparison import Comparison
+from hpctrain.sweep.record import SweepRecord, SweepRun
+from hpctrain.sweep.results import results_of
+from hpctrain.sweep.slots import RunSlot
+
+_LOOK_SECONDS = 0.1
+
+
+class Scheduler:
+    """Keeps sweep.json and results.csv up to date. Its caller holds the lock of the folder."""
+
+    def __init__(
+        self, record: SweepRecord, command_of: Callable[[SweepRun, RunSlot], str], variables: Mapping[str, str]
+    ) -> None:
+        """`command_of` gives a line of shell, which gets `variables` in its environment."""
+        self._record = record
+        self._command_of = command_of
+        self._variables = variables
+        self._results = {run.name: results_of(record, run) for run in record.runs}
+        self._running: dict[RunSlot, tuple[SweepRun, subprocess.Popen[bytes]]] = {}
+        self._stop = StopRequest()
+
+    @property
+    def comparison(self) -> Comparison:
+        """All runs of the folder, as they are now."""
+        return Comparison([result for results in self._results.values() for result in results])
+
+    def run(self, runs: Sequence[SweepRun], slots: Sequence[RunSlot]) -> None:
+        """Return when these runs have ended or stopped. Those that have failed before come last."""
+        waiting = sorted(runs, key=lambda run: run.status == "failed")
+        free = list(slots)
+        self._write()
+        with self._stop:
+            try:
+                while self._running or (waiting and free and not self._stop):
+                    while waiting and free and not self._stop:
+                        self._start(waiting.pop(0), free.pop(0))
+                    time.sleep(_LOOK_SECONDS)
+                    free += self._collect()
+            except KeyboardInterrupt:  # the second Ctrl-C
+                for _, process in self._running.values():
+                    process.kill()  # the guard of the supervisor ends its ranks
+                raise
+        self._write()
+
+    def _start(self, run: SweepRun, slot: RunSlot) -> None:
+        run.status = "unfinished"
+        run.error = ""
+        self._report(run, f"started on {','.join(slot.nodes) or 'this machine'}")
+        process = start(f"exec {self._command_of(run, slot)}", self._record.log(run), self._variables, signal.SIGUSR1)
+        self._running[slot] = run, process
+
+    def _collect(self) -> list[RunSlot]:
+        """Note the runs that have ended, and return the slots that can take another."""
+        free = []
+        for slot, (run, process) in list(self._running.items()):
+            code = process.poll()
+            if code is None:
+                if self._stop:
+                    process.send_signal(signal.SIGUSR1)
+                continue
+            del self._running[slot]
+            if code == Preempted.exit_code or (code < 0 and self._stop):
+                # The slot stays empty: its node may be lost, and a preemption reaches the ranks before this process.
+                self._report(run, "stopped")
+                continue
+            free.append(slot)
+            if code:
+                run.status = "failed"
+                run.error = last_words(self._record.log(run)).removeprefix("supervisor: ")
+                self._report(run, f"failed: {run.error}; see {self._record.log(run)}")
+            else:
+                run.status = "completed"
+                self._report(run, "completed")
+        return free
+
+    def _report(self, run: SweepRun, event: str) -> None:
+        self._results[run.name] = results_of(self._record, run)
+        with suppress(HpctrainError, OSError):  # a full disk must not end the runs; the last write reports it
+            self._write()
+        with suppress(OSError):  # the terminal may be closed
+            say(f"{time.strftime('%H:%M:%S')}  {run.name}  {event}")
+
+    def _write(self) -> None:
+        comparison = self.comparison
+        if comparison.access:  # a script may make its run private by itself
+            comparison.access.make_folder(self._record.folder)
+        self._record.write()
+        write_whole(self._record.folder / "results.csv", comparison.runs_csv().encode())

@@ -1,0 +1,55 @@
+"""A sweep as one job of a real Slurm."""
+
+import csv
+import json
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.slow
+SECONDS = 300.0  # on a very busy machine
+SUBMIT = (sys.executable, "-m", "hpctrain.submit", "--time=10", "--follow", "--ranks-per-run=2", "--out=out")
+SCRIPT = Path(__file__).parents[2] / "support/programs/swept.py"
+APART = "export OMPI_MCA_pml=ob1 OMPI_MCA_btl=self,vader,tcp"  # the hosts are namespaces of one machine
+
+
+def column(folder, name):
+    return [row[name] for row in csv.DictReader((folder / "out/results.csv").read_text().splitlines())]
+
+
+def test_a_job_is_swept_on_one_node(launch, cluster, repository, tmp_path):
+    job = (str(repository / "jobs/digits_mlp.toml"), "model.engine=numpy", "training.epochs=1", "run.curves=false")
+    how = {"env": {**cluster, "PYTHONPATH": str(repository)}, "cwd": tmp_path, "timeout": SECONDS}
+    assert launch(*SUBMIT, *job, "--ranks-per-node=4", "--over=model.hidden=[8],[8,4]", **how).returncode == 0
+    assert column(tmp_path, "model.hidden") == ["[8]", "[8, 4]"]
+    assert column(tmp_path, "status") == ["completed"] * 2
+
+
+@pytest.mark.usefixtures("hosts")
+@pytest.mark.parametrize(("launcher", "nodes"), [("mpirun", 4), ("srun-pmix", 4), ("mpirun", 2), ("srun-pmix", 1)])
+def test_after_a_requeue_only_unfinished_runs_go_on(
+    start_cluster, start, launch, repository, tmp_path, launcher, nodes
+):
+    (tmp_path / "site.toml").write_text(f'launcher = "{launcher}"\nsetup = ["{APART}"]\n')
+    size = (f"--nodes={nodes}", f"--ranks-per-node={4 // nodes}", "--cores-per-rank=1", "--site=site.toml")
+    over = "--over=rate=1+pause=0,2+pause=1,4+pause=1,5+pause=0"
+    with start_cluster(nodes if nodes > 1 else 0) as folder:
+        how = {"env": {"SLURM_CONF": f"{folder}/slurm.conf", "PYTHONPATH": str(repository)}, "cwd": tmp_path}
+        followed = start(*SUBMIT, *size, over, "--", str(SCRIPT), "--rate={rate}", "--pause={pause}", **how)
+        followed.wait_until(lambda: len([*tmp_path.glob("out/runs/*/paused-*")]) == 4, "two paused runs", SECONDS)
+        places = []
+        for run in ("002", "003"):
+            ranks = [json.loads(path.read_text()) for path in tmp_path.glob(f"out/runs/{run}-*/starts-*")]
+            places.append({(host, core) for host, cores, _ in ranks for core in cores})
+        assert places[0].isdisjoint(places[1]) or len(os.sched_getaffinity(0)) == 1
+        assert len({host for host, _ in places[0] | places[1]}) == nodes
+        job_id = json.loads((tmp_path / "out/.lock").read_text())["slurm_job"]
+        assert launch("scancel", "--signal=USR1", "--batch", job_id, **how).returncode == 0
+        followed.wait_until(lambda: "--- pending (BeginTime)" in followed.stdout(), "a requeue", SECONDS)
+        assert column(tmp_path, "status") == ["completed", "unfinished", "unfinished", "waiting"]
+        launch("scontrol", "update", f"job={job_id}", "StartTime=now+2", **how)  # instead of two minutes
+        assert followed.finish(SECONDS).returncode == 0
+    assert [*map(float, column(tmp_path, "total"))] == pytest.approx([20, 10, 5, 4])
+    assert [path.read_text().count("\n") for path in sorted(tmp_path.glob("out/runs/*/starts-0"))] == [1, 2, 2, 1]

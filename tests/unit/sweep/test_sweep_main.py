@@ -1,0 +1,84 @@
+"""What a sweep decides before it starts a run."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from hpctrain import submit
+from hpctrain.sweep.__main__ import main
+from hpctrain.sweep.bind import gpu_variables, share
+from hpctrain.sweep.slots import slots_of
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    shutil.copytree(Path(__file__).with_name("format_1"), tmp_path / "old")
+    (tmp_path / "plain.py").write_text("print(1)")
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("", "say what to sweep"),
+        ("--over optimizer.lr=0.1,fast", "with optimizer.lr=fast"),
+        ("--over optimizer.lrr=0.1", "did you mean optimizer.lr"),
+        ("--over optimizer.lr=0.1,", "write section.key=value"),
+        ("--over optimizer.lr=0.1,1e-1", "is the same run"),
+        ("--over run.seed=0 --over run.seed=1", "given twice"),
+        ("--over run.dir=a,b", "cannot be swept"),
+        ("--over run.seed=0 run.dir=a", "omit run.dir=a"),
+        ("--over data.path=s3://me:secret@store/a", "contains credentials"),
+        ("old/job.toml --over parallel.pipeline=1,2", "with parallel.pipeline=2 --ranks-per-run 1"),
+        ("--over run.seed=0 --ranks-per-run 3", "must divide the 2 ranks"),
+        ("--over run.seed=0 --out .", "is occupied"),
+        ("--over run.seed=0 --out old/job.toml", "is occupied"),
+        ("--over run.seed=0 --launcher absent", "is not found"),
+        ("--over run.seed=0,1 -- plain.py", "plain.py --seed {run.seed}"),
+        ("--over a=0,1+b=2 -- plain.py {a} {b}", "the same placeholders"),
+        ("old/job.toml training.epochs=2 --over run.seed=0 --out old", "training.epochs was 1, and is 2"),
+    ],
+)
+def test_bad_input_changes_nothing(words, message, capsys):
+    before = {path: path.stat().st_mtime_ns for path in Path().rglob("*")}
+    assert main(["--ranks=2", "--out=new", *words.split()]) == 2
+    assert message in capsys.readouterr().err
+    assert {path: path.stat().st_mtime_ns for path in Path().rglob("*")} == before
+
+
+def test_a_stored_run_is_found_in_a_larger_grid(capsys):
+    words = "old/job.toml run.log_every=3 --over optimizer.lr=2e-2 --over run.seed=1,0 --ranks 2 --out old --dry-run"
+    assert main(words.split()) == 0
+    assert capsys.readouterr().out == "002-lr-0.02_seed-1  waiting\n001-lr-0.02  unfinished\n"
+
+
+@pytest.mark.parametrize(("text", "message"), [("{", "damaged"), ('{"format": 2}', "install a newer")])
+def test_an_unreadable_record_is_refused(text, message, capsys):
+    Path("old/sweep.json").write_text(text)
+    assert main(["--over=run.seed=0", "--ranks=1", "--out=old"]) == 2
+    assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--array 0-3", "does not work with --over"),
+        ("--nodes 3 --ranks-per-node 4 --ranks-per-run 3", "must divide the 4 ranks of a node"),
+        ("--out old training.epochs=2", "another job"),
+    ],
+)
+def test_submit_refuses_before_the_queue(words, message, capsys):
+    assert submit.main(["old/job.toml", "--over=run.seed=0,1", "--dry-run", *words.split()]) == 2
+    assert message in capsys.readouterr().err
+
+
+def test_slots_divide_nodes_cores_and_gpus():
+    assert [(*slot.nodes, slot.part) for slot in slots_of(8, 2, "ab")] == [("a", 0), ("b", 0), ("a", 1), ("b", 1)]
+    assert [slot.nodes for slot in slots_of(8, 4, "abcd")] == [("a", "b"), ("c", "d")]
+    assert [share("abcdefg", part, 3) for part in range(3)] == ["ab", "cd", "ef"]
+    assert [share("ab", part, 4) for part in range(4)] == ["a", "a", "b", "b"]
+    rocr = {"ROCR_VISIBLE_DEVICES": "2,3"}
+    assert gpu_variables(rocr, 1, 2) == {"ROCR_VISIBLE_DEVICES": "3"}
+    assert gpu_variables({**rocr, "CUDA_VISIBLE_DEVICES": "0,1"}, 1, 2) == {"CUDA_VISIBLE_DEVICES": "1"}
+    assert gpu_variables({"CUDA_VISIBLE_DEVICES": ""}, 1, 2) == {"CUDA_VISIBLE_DEVICES": ""}
