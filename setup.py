@@ -100,6 +100,7 @@ setup(
             "ipykernel",
             "jupyter_client",
             "lightning",
+            "optuna",
             "scikit-learn",
             "torchmetrics",
             "wandb",

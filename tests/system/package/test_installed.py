@@ -162,6 +162,8 @@ def test_the_main_job_and_every_command(shell, installed, houses, tmp_path):
         f"watch --once {run}": "completed",
         f"flight {run}": "rank",
         "preview houses.toml": "not used",
+        "sweep --help": "--over",
+        "compare --help": "--means",
         "rehearse --help": "--steps",
         "signature --help": "keygen",
         f"checkpoint verify {run}": "whole",
