@@ -29,6 +29,7 @@ from hpctrain.data.sources.files import (
 )
 from hpctrain.data.sources.names import Names, choose_columns, choose_target, index_names, left_out, shown, usual_target
 from hpctrain.data.sources.parquet_columns import (
+    as_words,
     common_kind,
     empty_target,
     first_shape,
@@ -190,20 +191,13 @@ class Parquet(Source):
     def read_column(self, rows: Indices, name: str) -> np.ndarray:
         """See `Source`."""
         name = self._names.pick(name)
-        words = np.full(len(rows), "", object)
-        for piece, places, chosen in by_piece(rows, self._bounds):
-            file, group = self._groups[piece]
-            if name in file.partition:
-                words[places] = self._values(file, group, None, name)[chosen]
-            elif name in file.schema.names:
-                column = self._read_group(file, group, [name]).column(name)
-                try:
-                    words[places] = column.cast(self._pyarrow.string()).fill_null("").to_numpy()[chosen]
-                except self._pyarrow.ArrowException:
-                    raise DataError(
-                        f'{file.path}, column "{name}" has type {column.type}, but needs numbers, words or times'
-                    ) from None
-        return words.astype(np.str_)
+        column = self.read_columns(rows, [name])[name]
+        try:
+            return as_words(column.cast(self._pyarrow.string()).fill_null(""))
+        except self._pyarrow.ArrowException:
+            raise DataError(
+                f'{self.name}, column "{name}" has type {column.type}, but needs numbers, words or times'
+            ) from None
 
     def position_name(self, position: int) -> str:
         """The column."""
