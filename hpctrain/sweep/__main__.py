@@ -59,7 +59,7 @@ def _parser() -> Parser:
     parser.add_argument("--ranks", type=positive, required=True, metavar="N", help="of all runs that train at a time")
     parser.add_argument(
         "--launcher",
-        type=shlex.split,
+        default="",
         metavar="COMMAND",
         help="local, or mpirun or srun with their options (default: local; for other nodes of a Slurm job mpirun)",
     )
@@ -69,7 +69,11 @@ def _parser() -> Parser:
     return parser
 
 
-def _launcher(asked: list[str] | None) -> list[str]:
+def _launcher(text: str) -> list[str]:
+    try:
+        asked = shlex.split(text)
+    except ValueError as error:
+        raise InputError(f"--launcher cannot be read: {error}; write it as in a shell") from None
     outer = environment.detect_launcher()
     if outer.launched and (outer.name, outer.size) != ("srun", 1):
         raise InputError(f"a sweep starts the ranks itself: run it once, without {outer.name}")

@@ -9,17 +9,10 @@ from dataclasses import dataclass
 
 from hpctrain.errors import InputError
 from hpctrain.launch.command import OVERSUBSCRIBE, is_srun, launch_command, node_variables, step_options
-from hpctrain.launch.environment import for_launcher
+from hpctrain.launch.environment import slurm_node, slurm_nodes
 
 # With these Slurm would choose the cores of a step, and steps that overlap might all get the same ones.
 _CORE_VARIABLES = ("SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK", "SLURM_TRES_PER_TASK")
-# The options of the srun by which Open MPI 5 and 4, MPICH and Intel MPI start their daemons.
-_OPTIONS_FOR_DAEMONS = (
-    "PRTE_MCA_plm_slurm_args",
-    "OMPI_MCA_plm_slurm_args",
-    "HYDRA_LAUNCHER_EXTRA_ARGS",
-    "I_MPI_HYDRA_BOOTSTRAP_EXEC_EXTRA_ARGS",
-)
 
 
 @dataclass(frozen=True)
@@ -40,14 +33,16 @@ class RunSlot:
         if not self.nodes:
             return [*OVERSUBSCRIBE.split(), *bind, *command, f"--launcher={shlex.join(words)}"]
         per_node = self.ranks // len(self.nodes)
-        variables = {**node_variables(self.nodes, self.ranks, per_node), "SLURM_NTASKS_PER_NODE": str(per_node)}
+        seen = list(self.nodes)
         if is_srun(launcher):
             words += [*step_options(self.nodes, self.ranks), "--cpu-bind=none"]
         else:
-            # mpirun names no nodes to srun if it uses all that it sees, and Slurm would take the first of the job.
-            inherited = for_launcher()
-            for name in _OPTIONS_FOR_DAEMONS:
-                variables[name] = f"{inherited.get(name, '')} --nodelist={','.join(self.nodes)}".strip()
+            # Open MPI names the nodes of its daemons to srun only if its own is among those it sees. Otherwise Slurm
+            # takes the first nodes of the job, so on a login node mpirun must see them all.
+            further = [slurm_node()] if slurm_node() in slurm_nodes() else slurm_nodes()
+            seen += [node for node in further if node not in self.nodes]
+            words += ["--host", ",".join(f"{node}:{per_node}" for node in self.nodes)]
+        variables = {**node_variables(seen, self.ranks, per_node), "SLURM_NTASKS_PER_NODE": str(per_node)}
         environment = [f"-u{name}" for name in _CORE_VARIABLES] + [f"{name}={text}" for name, text in variables.items()]
         return ["env", *environment, *command, f"--launcher={shlex.join([*words, *bind])}"]
 
