@@ -86,6 +86,14 @@ def test_every_source_has_the_same_samples(plain, secret, protocol):
         np.testing.assert_equal(read(kind, f"{protocol}{secret / name}"), read(kind, plain / name), name)
 
 
+def test_a_streamed_table_is_not_decrypted_to_disk(plain, secret, monkeypatch):
+    monkeypatch.setattr("tempfile.TemporaryFile", lambda: pytest.fail("a temporary file was created"))
+    options = SourceOptions(str(secret / "csv/a.csv"), is_streamed=True)
+    with Keyring(KeySource(text=KEY)).in_use():
+        source = open_source("csv", options)
+    np.testing.assert_equal(source.read(np.arange(len(source))), read("csv", plain / "csv/a.csv"))
+
+
 def test_every_source_refuses_a_changed_byte(secret):
     for path in (*secret.glob("*/**/*"), *secret.glob("*.[nh]*")):
         if path.is_file():
