@@ -26,7 +26,7 @@ WIDTH = 10**9
 RUNS = 10_000
 """Of a study."""
 VARIANTS = 1000
-"""Of a study."""
+"""Of a study or a sweep."""
 _DEPTH = 100
 _BITS = 14_284  # Python prints 4,300 digits
 
@@ -98,6 +98,7 @@ SETTINGS: Mapping[str, float] = {
 LENGTHS: Mapping[str, int] = {
     "run.metrics_to": 1000,
     "data.features": 10**6,
+    "data.ignore": 10**6,
     "data.categories": 10**6,
     "data.shape": 31,  # arrays of NumPy 1 have at most 32 axes, and one is that of the samples
     "data.grid": 2,
@@ -119,6 +120,7 @@ LENGTHS: Mapping[str, int] = {
 FLAGS: Mapping[str, float] = {
     "--ranks": RANKS,
     "--nodes": RANKS,
+    "--ranks-per-run": RANKS,
     "--min-ranks": RANKS,
     "--spare-nodes": RANKS,
     "--restarts": ANY,

@@ -29,6 +29,7 @@ from hpctrain.data.sources.files import (
 )
 from hpctrain.data.sources.names import Names, choose_columns, choose_target, index_names, left_out, shown, usual_target
 from hpctrain.data.sources.parquet_columns import (
+    as_words,
     common_kind,
     empty_target,
     first_shape,
@@ -99,6 +100,8 @@ class Parquet(Source):
         index = [*index_names(names.places), *(name for file in self._files for name in pandas_index(file.schema))]
         target = choose_target(options, names, self._usual_target(options, names))
         chosen = choose_columns(options, names, target, index)
+        self._names = names
+        self.column_use = chosen.use_of(names)
         self.words, self._target = chosen.categories, chosen.target
         if options.role == "train":  # test data have the same columns of words, in `options.categories`
             has_words = {name for file in self._files for name, value in file.partition.items() if _is_word(value)}
@@ -184,6 +187,17 @@ class Parquet(Source):
         file, group = self._groups[piece]
         place = f"{file.path}, row {sum(file.group_lengths[:group]) + int(local):,} (from 0)"
         return place if position is None else f"{place}, {self.position_name(position)}"
+
+    def read_column(self, rows: Indices, name: str) -> np.ndarray:
+        """See `Source`."""
+        name = self._names.pick(name)
+        column = self.read_columns(rows, [name])[name]
+        try:
+            return as_words(column.cast(self._pyarrow.string()).fill_null(""))
+        except self._pyarrow.ArrowException:
+            raise DataError(
+                f'{self.name}, column "{name}" has type {column.type}, but needs numbers, words or times'
+            ) from None
 
     def position_name(self, position: int) -> str:
         """The column."""

@@ -45,6 +45,8 @@ class SourceOptions:
         are_values: the loss takes no classes, so a sample may have several whole numbers as targets.
         trained_shape: of a sample, if the data are for a model that is trained already.
         is_streamed: ranges of rows are read once, in ascending order, and memory must not grow with the files.
+        ignore: columns or arrays that are no inputs. Test data need not have them.
+        split_column: the same, unless it is among the features or categories.
         catalog: of these files; `kinds.open_source` sets it.
     """
 
@@ -67,7 +69,18 @@ class SourceOptions:
     are_values: bool = False
     trained_shape: tuple[int, ...] = ()
     is_streamed: bool = False
+    ignore: tuple[str, ...] = ()
+    split_column: str = ""
     catalog: Catalog = field(default_factory=Catalog, compare=False, repr=False)
+
+
+@dataclass(frozen=True)
+class ColumnUse:
+    """The names of the columns, arrays or fields that the model gets, predicts, and does not see."""
+
+    inputs: tuple[str, ...]
+    target: str
+    unused: tuple[str, ...]
 
 
 class Source(ABC):
@@ -90,6 +103,7 @@ class Source(ABC):
         columns: the selected features and target, if the same must be found in test data; None: unnamed.
         arrays: the same for the arrays of an archive or a folder.
         names: of all columns or arrays, used or not.
+        column_use: None if the data have no names.
         number_format: how numbers are written, if they are text.
         has_test_data: the same path also has test samples, for the role "test".
         notes: messages for the user.
@@ -108,6 +122,7 @@ class Source(ABC):
     columns: tuple[tuple[str, ...], str] | None = None
     arrays: tuple[tuple[str, ...], str] = ((), "")
     names: Sequence[str] = ()
+    column_use: ColumnUse | None = None
     number_format: NumberFormat | None = None
     has_test_data: bool = False
     notes: tuple[str, ...] = ()
@@ -149,6 +164,10 @@ class Source(ABC):
     def read_targets(self, rows: Indices) -> np.ndarray:
         """Only the targets, as returned by `read`, for sources where that is faster."""
         return self.read(rows)[1]
+
+    def read_column(self, rows: Indices, name: str) -> np.ndarray:
+        """The values of a column or an array at these ascending rows, as (n,) words. Raises DataError."""
+        raise DataError(f'{self.name} has no column "{name}": data.path must be a table, or hold several named arrays')
 
     def split(self, rows: Rows, fraction: float, seed: int, order: SampleOrder = "auto") -> tuple[Rows, Rows]:
         """Divide ascending rows into training rows and test rows: about `fraction` of them for testing, selected by
