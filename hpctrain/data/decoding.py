@@ -3,37 +3,53 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 import numpy as np
 
+from hpctrain.data.dataset import Preparation
 from hpctrain.data.preparation_file import from_arrays, stored_layout
 
 MOST_CLASS_COLUMNS = 100
 """The probabilities of more classes are one column of arrays."""
 
 
+@dataclass(frozen=True)
 class Decoding:
     """The inverse of a preparation.
 
     Attributes:
         prepare: the preparation.
         sample_shape, channels_last, target_shape: see `preparation_file`.
-        classes: the labels that the model chooses from; None if it computes values.
+        reconstructs: the model predicts its inputs.
+        is_binary: its loss is binary cross-entropy.
     """
 
-    def __init__(self, arrays: Mapping[str, np.ndarray], loss: str, reconstructs: bool) -> None:
-        self.prepare = from_arrays(arrays)
-        self.sample_shape, self.channels_last = stored_layout(arrays)
-        self.target_shape = tuple(arrays["target_shape"].tolist())
-        self.classes = None if reconstructs else self.prepare.targets.classes
-        self._is_binary = loss == "binary_cross_entropy"
-        self._reconstructs = reconstructs
+    prepare: Preparation
+    reconstructs: bool
+    sample_shape: tuple[int, ...]
+    target_shape: tuple[int, ...]
+    channels_last: bool
+    is_binary: bool
+
+    @classmethod
+    def of(cls, arrays: Mapping[str, np.ndarray], loss: str, reconstructs: bool) -> Decoding:
+        """The decoding for a saved preparation."""
+        sample_shape, channels_last = stored_layout(arrays)
+        target_shape = tuple(arrays["target_shape"].tolist())
+        is_binary = loss == "binary_cross_entropy"
+        return cls(from_arrays(arrays), reconstructs, sample_shape, target_shape, channels_last, is_binary)
+
+    @property
+    def classes(self) -> np.ndarray | None:
+        """The labels that the model chooses from; None if it computes values."""
+        return None if self.reconstructs else self.prepare.targets.classes
 
     def predictions(self, outputs: np.ndarray) -> np.ndarray:
         """See `TrainedModel.predict`."""
-        if self._reconstructs:
+        if self.reconstructs:
             return self.samples(outputs)
-        if self._is_binary:
+        if self.is_binary:
             outputs = np.exp(-np.logaddexp(0, -outputs))
         answers = self.prepare.targets.decode(outputs)
         if self.classes is not None:

@@ -8,8 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.compute as pc
 
 from hpctrain.data.order import Indices
 from hpctrain.data.rows import RowRange, chunks_of
@@ -47,6 +45,8 @@ class KeptColumns:
 
     def read(self, rows: range, names: Sequence[str]) -> dict[str, Any]:
         """An array of Arrow for each name."""
+        import pyarrow as pa
+
         if not names:
             return {}
         self.find_types(names, RankGroup(0, 1, lambda value: [value]))
@@ -76,6 +76,9 @@ class KeptColumns:
 
     def _plain(self, cells: Any) -> Any:
         """Cells with a decimal point, and null for a missing number."""
+        import pyarrow as pa
+        import pyarrow.compute as pc
+
         if self._source.number_format and self._source.number_format.decimal == ",":
             cells = pc.replace_substring(pc.replace_substring(cells, ".", " "), ",", ".")
         is_missing = pc.is_in(cells, pa.array(_NO_NUMBER))
@@ -83,6 +86,9 @@ class KeptColumns:
 
 
 def _fits(cells: Any, kind: str) -> bool:
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
     try:
         cells.cast(kind)
     except pa.ArrowInvalid:

@@ -55,7 +55,7 @@ class FileInputs:
         self._settings = settings_for(job, path)
         share_data_keys([self._settings.path], ranks)
         self._new = open_new(self._settings, preparation, ranks, has_targets=False)
-        self._decoding = Decoding(preparation, job.loss, job.reconstructs)
+        self._decoding = Decoding.of(preparation, job.loss, job.reconstructs)
         self._incomplete = np.empty(0, np.int64)  # the dropped rows of the latest range
         self._columns = KeptColumns(self._new.stored)
         self._columns.find_types(keep, ranks)

@@ -15,6 +15,7 @@ import numpy as np
 from hpctrain.base.printable import say
 from hpctrain.checkpoint.weights import EMA, describe_weights, weight_arrays
 from hpctrain.comm.solo import Solo
+from hpctrain.data.dataset import Preparation
 from hpctrain.data.decoding import Decoding
 from hpctrain.data.sources.categories import one_hot
 from hpctrain.data.sources.channels import channels_first
@@ -50,22 +51,32 @@ class TrainedModel:
     module: Any
     step: int
     features: tuple[str, ...]
-    _decoding: Decoding
+    _prepare: Preparation
     _compute: Callable[[np.ndarray], np.ndarray]
+    _reconstructs: bool
+    _sample_shape: tuple[int, ...]
+    _target_shape: tuple[int, ...]
+    _channels_last: bool
     _draw: Callable[[np.ndarray, int], np.ndarray] | None
-    _reads_text: bool
+    _is_binary: bool = False
+    _reads_text: bool = False
+
+    @property
+    def _decoding(self) -> Decoding:
+        shapes = self._sample_shape, self._target_shape, self._channels_last
+        return Decoding(self._prepare, self._reconstructs, *shapes, self._is_binary)
 
     @property
     def classes(self) -> np.ndarray:
         """The class labels, in the order of the scores; empty for a regression."""
-        labels = self._decoding.prepare.targets.classes
+        labels = self._prepare.targets.classes
         return np.empty(0, np.str_) if labels is None else labels
 
     def outputs(self, samples: Any) -> np.ndarray:
         """The outputs of the model for samples as in `predict`: class scores without softmax, or numbers."""
         if self._draw:
             raise InputError("a gan does not predict: use draw() to generate samples")
-        transform, raw = self._decoding.prepare.transform, self._raw(samples)
+        transform, raw = self._prepare.transform, self._raw(samples)
         is_whole = np.isfinite(raw).all(axis=tuple(range(1, raw.ndim)))
         if transform.fill is not None and np.isnan(transform.fill).any() and not is_whole.all():
             raise InputError(
@@ -106,16 +117,16 @@ class TrainedModel:
             raise InputError('only a model with model.kind="gan" can draw samples')
         if unknown := sorted({*wanted.tolist()} - {*self.classes.tolist()}, key=str):
             raise InputError(f"unknown class {unknown[0]!r}; available: {', '.join(map(str, self.classes))}")
-        prepare = self._decoding.prepare
+        prepare = self._prepare
         classes = np.eye(len(self.classes), dtype=prepare.transform.dtype)[prepare.targets.encode(wanted)]
         return self._decoding.samples(self._draw(classes, seed))
 
     def _raw(self, samples: Any) -> np.ndarray:
         """Samples in the shape that the model takes, before their preparation. Raises InputError if they do not fit."""
-        shape = self._decoding.sample_shape
+        shape = self._sample_shape
         if texts := self._texts(samples):
             return np.array([[*text.ljust(shape[0], b"\0")] for text in texts])
-        model_shape = self._decoding.prepare.transform.shape
+        model_shape = self._prepare.transform.shape
         if is_image_shape(model_shape) and (images := _listed(samples, _is_image)):
             return np.stack([decode_image(image, model_shape) for image in images])
         table = _named_columns(samples) if self.features else None
@@ -126,13 +137,13 @@ class TrainedModel:
             raise InputError(
                 f"the samples have shape {raw.shape}, but the model needs (n, {', '.join(map(str, shape))}){names}"
             )
-        return channels_first(raw.reshape(len(raw), *shape)) if self._decoding.channels_last else raw
+        return channels_first(raw.reshape(len(raw), *shape)) if self._channels_last else raw
 
     def _texts(self, samples: Any) -> list[bytes]:
         """The bytes of samples that are texts; none for other samples. Raises InputError if one is too long."""
         given = _listed(samples, lambda sample: isinstance(sample, str | bytes)) if self._reads_text else []
         texts = [text.encode() if isinstance(text, str) else text for text in given]
-        context = self._decoding.sample_shape[0]
+        context = self._sample_shape[0]
         if (longest := max(map(len, texts), default=0)) > context:
             raise InputError(f"a text has {longest:,} bytes, but the model reads {context:,} (data.context): cut it")
         return texts
@@ -200,7 +211,7 @@ def load_model(
         raise InputError(f"{run_dir.path} is not the run of a task: omit task=...")
     job, arrays = record.job(), trained_preparation(run_dir, record, checkpoint)
     weights = {name: partial(checkpoint.read, array) for name, array in weight_arrays(checkpoint, ema=ema).items()}
-    decoding = Decoding(arrays, job.loss, job.reconstructs)
+    decoding = Decoding.of(arrays, job.loss, job.reconstructs)
     prepare, features = decoding.prepare, tuple(arrays["features"].tolist())
     shape, outputs = prepare.transform.shape, prepare.targets.outputs
     sizes = {
@@ -212,7 +223,9 @@ def load_model(
     load = _load_torch if job.model.engine == "torch" else _load_nn
     module, compute = load(job.model.model_copy(update={"noise": 0.0}), weights, sizes)
     draw = _generator(module, job.model.engine) if job.draws else None
-    return TrainedModel(module, checkpoint.step, features, decoding, compute, draw, job.reads_text)
+    shapes = decoding.sample_shape, decoding.target_shape, decoding.channels_last
+    kinds = draw, decoding.is_binary, job.reads_text
+    return TrainedModel(module, checkpoint.step, features, prepare, compute, job.reconstructs, *shapes, *kinds)
 
 
 def _named_columns(samples: Any) -> dict[str, Any] | None:

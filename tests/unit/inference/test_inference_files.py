@@ -107,6 +107,13 @@ def test_a_spreadsheet_with_empty_rows_and_decimal_commas(run, tmp_path, gap):
     assert inputs.kept(range(12), ["a"])["a"].to_pylist() == A.tolist()
 
 
+def test_ignored_columns_need_not_be_there(tmp_path):
+    run = Trained(save(TABLE, tmp_path / "a.csv"), "csv", ignore=["site"])
+    path = save(TABLE.drop(columns="site"), tmp_path / "a.parquet")
+    np.testing.assert_equal(run.labelled(path), (run.inputs, run.targets))
+    np.testing.assert_array_equal(fed(run.unlabelled(path)), run.inputs)
+
+
 def test_an_older_run_does_not_guess_its_target(run, tmp_path):
     run.saved = {name: array for name, array in run.saved.items() if "_name" not in name}
     np.testing.assert_equal(run.labelled(save(TABLE, tmp_path / "a.csv")), (run.inputs, run.targets))

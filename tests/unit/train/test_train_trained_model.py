@@ -10,9 +10,8 @@ import numpy as np
 import pytest
 
 from hpctrain.data.dataset import Preparation
-from hpctrain.data.decoding import Decoding
 from hpctrain.data.open import open_data
-from hpctrain.data.preparation_file import to_arrays
+from hpctrain.data.preparation_file import from_arrays
 from hpctrain.data.targets import Targets
 from hpctrain.data.transform import Transform
 from hpctrain.errors import InputError
@@ -28,8 +27,10 @@ def trained(path: Path, source: str, **settings: Any) -> tuple[TrainedModel, np.
     data = Data(source=source, path=str(path), test_fraction=0, **settings)
     opened = open_data(data, dtype="float64", rank=0, size=1, gather=lambda value: [value], for_images=True)
     record = opened.preparation
-    features = tuple(record["features"].tolist())
-    model = TrainedModel(None, 0, features, Decoding(record, "auto", False), np.asarray, None, source == "text")
+    features, *shapes = (tuple(record[name].tolist()) for name in ("features", "sample_shape", "target_shape"))
+    model = TrainedModel(
+        None, 0, features, from_arrays(record), np.asarray, False, *shapes, bool(record["channels_last"]), None
+    )
     return model, opened.train.read(np.arange(len(opened.train)))[0]
 
 
@@ -124,7 +125,7 @@ def test_images_are_given_as_paths_or_from_pillow(tmp_path: Path) -> None:
 def test_texts_are_given_as_strings(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("some text")
     model, _ = trained(tmp_path / "a.txt", "text", context=4)
-    model = replace(model, _compute=lambda tokens: np.eye(256)[tokens + 1])
+    model = replace(model, _compute=lambda tokens: np.eye(256)[tokens + 1], _reads_text=True)
     assert model.predict(["abcd", "é"]).tolist() == [[*b"bcde"], [0xC4, 0xAA, -1, -1]]
     with pytest.raises(InputError, match="5 bytes, but the model reads 4"):
         model.predict("abcde")
@@ -133,8 +134,8 @@ def test_texts_are_given_as_strings(tmp_path: Path) -> None:
 def test_numbers_in_another_order_are_refused() -> None:
     """Channels behind the pixels, say, as most programs read images; not dims that are joined, or of length 1."""
     prepare = Preparation(Transform((3, 40), np.dtype(np.float32)), Targets(None, 1, np.dtype(np.float32)))
-    decoding = Decoding(to_arrays(prepare, (), (3, 5, 8), (), channels_last=False), "auto", False)
-    model = TrainedModel(None, 1, (), decoding, lambda inputs: inputs.reshape(len(inputs), -1), None, False)
+    shapes = (3, 5, 8), (), False
+    model = TrainedModel(None, 1, (), prepare, lambda inputs: inputs.reshape(len(inputs), -1), False, *shapes, None)
     samples = np.arange(240.0).reshape(2, 3, 5, 8)
     for shape in ((2, 3, 5, 8), (2, 120), (2, 3, 40), (2, 1, 3, 5, 8, 1)):
         np.testing.assert_array_equal(model.outputs(samples.reshape(shape)), samples.reshape(2, 120))
