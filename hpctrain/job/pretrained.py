@@ -49,7 +49,6 @@ def defaults_of_kind(value_of: Callable[[str], Any]) -> dict[str, Any]:
     endings = {*Path(str(value_of("data.path")).lower()).suffixes}
     return {
         "data.source": next((source for source in sources if endings & {*ENDINGS.get(source, ())}), sources[0]),
-        "training.evaluate_at_start": value_of("training.evaluate_every") != 0,
         "optimizer.name": "adamw",
         "optimizer.lr": 5e-4 if value_of("model.lora") else 5e-5,
         **({} if value_of("training.batch_per_rank") else {"training.batch_size": 8}),

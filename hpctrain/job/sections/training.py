@@ -98,9 +98,7 @@ class Training(Section):
     evaluate_every_steps: int = Field(
         0, ge=0, description="steps between evaluations; replaces training.evaluate_every if not 0"
     )
-    evaluate_at_start: bool = Field(
-        False, description="also evaluate before the first step; true with task.kind, unless evaluate_every is 0"
-    )
+    evaluate_at_start: bool = Field(False, description="also evaluate before the first step, to see what tuning gains")
     metrics: list[Literal["auroc", "average_precision", "f1", "iou", "mae", "precision", "r2", "recall"]] = Field(
         [],
         description="further metrics of each evaluation: of the positive one of two classes, else macro averages",
