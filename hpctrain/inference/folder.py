@@ -44,7 +44,7 @@ class PredictionFolder:
         record = read_json_object(self.path / _RECORD)
         if record is None or not isinstance(record.get("step"), int):
             if others := sorted(name for name in names if name != LOCK and not _UNFINISHED.fullmatch(name)):
-                raise InputError(f"{self.path} is not empty, but has {others[0]}: {_ADVICE}")
+                raise InputError(f"{self.path} is not empty, but has {others[0]}: name a new folder with --out")
             return {}
         if record.get("format") != FORMAT:
             raise InputError(f"{self.path} has format {record.get('format')!r}, but this version reads {FORMAT}")

@@ -62,6 +62,8 @@ def write_predictions(given: argparse.Namespace, world: World) -> int:
         record = _record(given, run, inputs, kept)
         ranks.once(lambda: folder.check(record))
         part = run.divide(inputs.data)
+        if hasattr(inputs, "name_classes"):
+            inputs.name_classes(part.engine)
         tap = None
         if given.embeddings:
             from hpctrain.inference.torch_embeddings import LayerTap

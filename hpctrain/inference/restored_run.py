@@ -106,8 +106,12 @@ class RestoredRun:
         if data.test is None:
             raise InputError(f"{self.run_dir.path} has no validation data: name labelled data with --data")
         trained = self.checkpoint.state.get("test_data")
-        if not self._given.data and trained and data.test_fingerprint not in ("", trained):
-            self._notes.append("the validation data have changed since training, and may now include training samples")
+        has_changed = not self._given.data and trained and data.test_fingerprint not in ("", trained)
+        if has_changed and self.job.data.changed == "refuse":
+            raise InputError(
+                f"the validation data differ from those of step {self.checkpoint.step}, and may now include training "
+                "samples: name test data with --data, or set data.changed=accept"
+            )
         return data
 
     def open_unlabelled(self, kept: Sequence[str]) -> PredictionInputs:
@@ -142,6 +146,7 @@ class RestoredRun:
             raise ModelError(f"the model does not fit {self.checkpoint.path}: {error}") from None
         if job.has_task:
             self.task.load_state()  # after `model`, as in a resumed run
+            self._notes += self.task.notes
         weights = describe_weights(self.checkpoint, ema=self._given.ema)
         self.say(f"{self.run_dir.path}: {weights}, on {count(self.world.group.size, 'rank')} ({part.engine.device})")
         for note in dict.fromkeys([*self._notes, *data.report]):

@@ -44,18 +44,24 @@ class RestoredTask:
         saved = pretrained_of(checkpoint) if job.task.kind else None
         create = partial(create_task, job, ranks, saved, is_resumed=True)
         self.task: Any = ranks.each(lambda: seeded(run.seed, create))
+        self.notes: list[str] = []
         if not any(setting.startswith("task.factory") for setting in settings):
             self._check_arguments()
         self.job_task = UserTask(job, run, self.task)
-        reading = {"workers": job.data.workers, "prefetch": job.data.prefetch}
-        self._samples = partial(task_samples, seed=run.seed, rank=run.world.rank, **reading)
+        self._samples = partial(
+            task_samples, seed=run.seed, rank=run.world.rank, workers=job.data.workers, prefetch=job.data.prefetch
+        )
 
     def _check_arguments(self) -> None:
         """A script may have passed `fit` a task with other arguments than the defaults, such as another fold."""
         identity = self._checkpoint.state.get("run", {}).get("identity", {})
         trained = identity.get("statement", {}).get("arguments", {})
         for name, value in arguments_of(self.task).items():
-            if trained.get(name, value) != value and name not in self._job.task.options:
+            if trained.get(name, value) == value:
+                continue
+            if name in self._job.task.options:
+                self.notes.append(f'task.options.{name} differs from the "{name}" with which the task was trained')
+            else:
                 example = "VALUE" if " " in trained[name] else trained[name].lower()  # only numbers are recorded
                 raise ModelError(
                     f'the task {type(self.task).__name__} was trained with another "{name}" than its default: add '

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any
 
 import numpy as np
 import torch
 
 from hpctrain.data.batch import Batch
-from hpctrain.errors import DataError, ModelError
+from hpctrain.data.decoding import probability_columns
+from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.inference.columns import as_arrow
 from hpctrain.layout.slabs import DomainPart
 from hpctrain.pretrained.record_files import RecordCursor, RecordFiles, RecordSurvey
@@ -27,16 +28,27 @@ class TaskInputs:
 
     Attributes:
         calls_model: whether the outputs are those of `Task.prediction_step`.
+        classes: their names, if the outputs are logits that the task does not decode itself.
     """
 
     def __init__(self, data: TaskData, samples: TaskSamples, identity: str) -> None:
         self.data = data
         self.identity = identity
         self.calls_model = overrides(data.task, "prediction_step") or overrides(data.task, "step")
+        self.classes: np.ndarray | None = None
         self._samples = samples
 
     def __len__(self) -> int:
         return len(self._samples)
+
+    def name_classes(self, engine: Any) -> None:
+        """Predict labels if the task has `class_names`, and its training samples have one class each."""
+        if self.calls_model or overrides(self.data.task, "prediction_columns"):
+            return
+        with suppress(SettingsError):  # its outputs and targets do not show what it predicts
+            form = engine.output_format(wants_values=None)
+            if form.kind == "classes" and form.rows_per_sample == 1 and len(form.names) == form.width:
+                self.classes = np.array(form.names, object)
 
     def batches(self, rows: range, batch_size: int, domain: DomainPart) -> Iterator[Batch]:
         """The model of a task takes its part of the domain itself."""
@@ -52,6 +64,9 @@ class TaskInputs:
         """Raises ModelError for a column without an entry for each sample."""
         task = self.data.task
         columns = computed.outputs
+        if self.classes is not None and getattr(columns, "shape", ())[1:] == self.classes.shape:
+            scores = _on_host(columns)
+            return {"prediction": self.classes[scores.argmax(1)], **probability_columns(scores, self.classes)}
         if not self.calls_model:
             with torch.no_grad():
                 columns = task.prediction_columns(columns, computed.targets)

@@ -58,6 +58,13 @@ class Centred(hpctrain.Task):
         return torch.nn.functional.cross_entropy(outputs, batch["y"], reduction="none")
 
 
+class Named(Centred):
+    class_names = ("a", "b", "c")
+
+    def metric_inputs(self, outputs, batch):
+        return outputs, batch["y"]
+
+
 class Mirrored(Centred):
     def prediction_step(self, model, batch):
         return {"prediction": model(batch["x"]) - model(-batch["x"]), "name": batch["id"]}

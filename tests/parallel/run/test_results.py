@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 from support import tiny_pretrained as tiny
-from support.result_tasks import Centred, Mirrored, WithExtraState, command, points
+from support.result_tasks import Centred, Mirrored, Named, WithExtraState, command, points
 
 import hpctrain
 from hpctrain.inference import predictor
@@ -135,6 +135,34 @@ def test_a_task_may_call_the_model_itself(world, folder):
     trained.task.datasets()
     np.testing.assert_allclose(table["prediction"], trained.predict(trained.task.read_data(words[2])), atol=1e-6)
     assert table["name"][22] == "022"
+
+
+@pytest.mark.slow
+def test_a_task_that_names_its_classes_predicts_labels(world, folder):
+    command(world, "predict", *train(world, folder, Named()), "--out", folder / "out")
+    table, logits = read(folder / "out"), expected(folder / "run")
+    assert table["prediction"] == ["abc"[number] for number in logits.argmax(1)]
+    np.testing.assert_allclose(table["probability_c"], logits.softmax(1)[:, 2], atol=1e-6)
+    with pytest.raises(hpctrain.InputError, match="validation data differ"):
+        command(world, "evaluate", folder / "run", "task.options.fold=1")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mesh", ["", "tensor=2", "pipeline=2", "domain=2", "shard=parameters"])
+def test_a_built_in_model_on_another_mesh(world, folder, mesh):
+    images = np.random.default_rng(0).normal(size=(37, 1, 8, 8)).astype(np.float32)
+    world.ranks.once(lambda: np.savez(folder / "data.npz", x=images, y=np.arange(37) % 4))
+    data = "data.source=npy", f"data.path={folder / 'data.npz'}", f"data.test_path={folder / 'data.npz'}"
+    settings = [*data, f"run.dir={folder / 'run'}", "run.curves=false", "training.epochs=2"]
+    loaded = world.ranks.once(lambda: load_continued(None, settings))
+    final = run_job(run_of(loaded.job, world), loaded).final
+    words = folder / "run", "--data", folder / "data.npz", "--batch-size=4", *mesh_for(mesh, world)
+    command(world, "predict", *words, "--out", folder / "out")
+    logits = torch.from_numpy(hpctrain.load_model(folder / "run").outputs(images))
+    np.testing.assert_allclose(read(folder / "out")["probability_3"], logits.softmax(1)[:, 3], atol=1e-5)
+    command(world, "evaluate", *words, "--out", folder / "scores.json")
+    scores = json.loads((folder / "scores.json").read_text())
+    assert (scores["loss"], np.sum(scores["confusion_matrix"])) == (pytest.approx(final["test_loss"], rel=1e-5), 37)
 
 
 def tune(world, folder, kind, model, data, *settings):
