@@ -32,6 +32,7 @@ class PredictionFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self.accepts_changes = False  # of data that keep their number of samples
 
     def read_record(self) -> dict[str, Any]:
         """Return the record of the predictions that are there; empty if there are none. Other content is refused."""
@@ -81,14 +82,20 @@ class PredictionFolder:
     def check(self, record: Mapping[str, Any]) -> None:
         """Refuse to add to predictions that are made of something else."""
         before = self.read_record()
-        differences = {
-            "weights": f"other weights (step {before.get('step')} of {before.get('run')})",
-            "content": f"other data ({before.get('data')} as it was then)",
-            "options": f"other options ({before.get('options') or 'none'})",
-        }
-        for key, words in differences.items():
-            if before and before.get(key) != record[key]:
-                raise InputError(f"{self.path} holds predictions that were made with {words}: {_ADVICE}")
+        if not before:
+            return
+        made = f"{self.path} holds predictions that were made with"
+        if before.get("weights") != record["weights"]:
+            weights = f"step {before['step']} of {before.get('run')}"
+            raise InputError(f"{made} other weights ({weights}). Unless the run has kept that checkpoint, {_ADVICE}")
+        if before.get("options") != record["options"]:
+            raise InputError(f"{made} other options ({before.get('options') or 'none'}): {_ADVICE}")
+        could_go_on = before.get("samples") == record["samples"] and not self.is_complete
+        if before.get("content") != record["content"] and not (could_go_on and self.accepts_changes):
+            way_on = ". If you have only corrected samples that were refused, set data.changed=accept" * could_go_on
+            raise InputError(f"{made} other data ({before.get('data')} as it was then): {_ADVICE}{way_on}")
+        if before.get("missing", "refuse") not in ("refuse", record.get("missing")):  # refused samples are in no part
+            raise InputError(f"{made} data.missing={before['missing']}: {_ADVICE}")
 
     def _parts(self) -> list[range]:
         matches = (_PART.fullmatch(file.name) for file in sorted(self.path.iterdir()))

@@ -15,6 +15,7 @@ from hpctrain.arrays.freed_memory import keep_freed_memory
 from hpctrain.base.formatting import count, duration
 from hpctrain.base.printable import shell_line
 from hpctrain.base.url import without_credentials
+from hpctrain.checkpoint.manifest import name_of
 from hpctrain.errors import EnvironmentProblem, InputError, Preempted
 from hpctrain.inference.folder import PredictionFolder
 from hpctrain.inference.inputs import PredictionInputs
@@ -37,6 +38,8 @@ _OF_ONE_START = (
     "data.retries",
     "data.timeout_seconds",
     "data.cache_dir",
+    "data.changed",
+    "data.missing",  # see `PredictionFolder.check`
 )
 
 
@@ -59,6 +62,7 @@ def write_predictions(given: argparse.Namespace, world: World) -> int:
         inputs = run.open_unlabelled(kept)
         ranks.each(lambda: inputs.kept(range(0), kept))
         _apply_options(given, run, inputs)
+        folder.accepts_changes = run.job.data.changed == "accept"
         record = _record(given, run, inputs, kept)
         ranks.once(lambda: folder.check(record))
         part = run.divide(inputs.data)
@@ -111,6 +115,7 @@ def _record(
         "weights": run.checkpoint.weights_digest,
         "data": without_credentials(given.data),
         "content": inputs.identity,
+        "missing": run.job.data.missing,
         "samples": len(inputs),
         "options": shell_line(options if given.ema else [*options, "--no-ema"]),
     }
@@ -132,6 +137,8 @@ def _run_rounds(
     if predictor.num_done < total:
         ranks.once(lambda: tell(predictor.num_done, "preempted"))
         run.say(f"stopped after {predictor.num_done:,} of {total:,} samples: the same command computes the rest")
+        marker = run.run_dir.checkpoints / f"keep-{name_of(run.checkpoint.step)}"
+        run.note(f"if the run trains on, keep its checkpoint with: {shell_line(['touch', str(marker)])}")
         return Preempted.exit_code
     ranks.once(folder.finish)
     ranks.once(lambda: tell(total, "completed"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Mapping, Sequence
 from functools import cached_property
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -55,6 +56,8 @@ class RestoredRun:
         self.world = world
         self._given = given
         ranks = world.ranks
+        if Path(given.run, "sweep.json").exists():
+            raise InputError(f"{given.run} is a sweep: name one of its runs, in {Path(given.run, 'runs')}")
         run_dir, path = ranks.once(lambda: locate_run(given.run))
         if path and given.checkpoint:
             raise InputError(f"{given.run} is one checkpoint: omit --checkpoint, or name its run directory")

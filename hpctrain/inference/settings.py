@@ -73,5 +73,7 @@ def restored_job(record: JobRecord, settings: Sequence[str], path: str) -> Job:
     job = job_of(source, is_complete=False)
     if problems := [problem.text for problem in check_composition(job)]:
         raise settings_error(problems)
+    if job.has_task and job.data.missing != "refuse":
+        raise SettingsError("data.missing is for tables and arrays, but this run has a task: omit it")
     access = {"private": record.access.private, "group": record.access.group}
     return job.model_copy(update={"run": job.run.model_copy(update=access)})

@@ -27,7 +27,7 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "run.stage_keep": {"run.stage": ("node",)},
     "data.features": {"data.source": (*_TABLES, *_ARRAYS)},
     "data.ignore": {"data.source": (*_TABLES, *_ARRAYS)},
-    "data.split_column": {"data.split": ("group", "time"), "data.source": (*_TABLES, *_ARRAYS, "jsonl")},
+    "data.split_column": {"data.source": (*_TABLES, *_ARRAYS, "jsonl")},
     "data.time_format": {"data.split": ("time",)},
     "data.target": {"data.source": (*_TABLES, *_ARRAYS, "cifar", "jsonl")},
     "data.categories": {"data.source": _TABLES},
@@ -160,11 +160,14 @@ def notes_on_unused(job: Job) -> tuple[str, ...]:
 
     If all settings of a section are given, a program probably wrote them, and those at their defaults get no note.
     """
-    return tuple(
+    notes = tuple(
         f"{reason}: it has no effect"
         for name, _, reason in _without_meaning(job)
         if is_set(job, name) or (_value(job, name) == default_of(name) and name in _given(job))
     )
+    if job.data.split_column and job.data.split not in ("group", "time"):
+        notes += (f'data.split is "{job.data.split}", so data.split_column is only left out of the inputs',)
+    return notes
 
 
 def is_set(job: Job, name: str) -> bool:

@@ -81,7 +81,7 @@ class TextTask(PretrainedTask):
     def _split_keys(self, samples: Any) -> np.ndarray:
         """The word in `data.split_column` of each record, if that is set. All ranks."""
         data, ranks = self._data, self._ranks
-        if not data.split_column:
+        if data.split == "stratified":
             return super()._split_keys(samples)
 
         def word(record: CorpusRecord) -> str:

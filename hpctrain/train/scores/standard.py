@@ -79,6 +79,8 @@ def _positive_class(form: OutputFormat, name: str) -> int:
         return 1
     if not form.is_binary:
         raise SettingsError(f"training.positive_class needs two classes, but it predicts {form.width} {form.kind}")
+    if name not in form.class_names:  # TOML writes true for the True of pandas
+        name = next((known for known in form.class_names if known.lower() == name.lower()), name)
     if name not in form.class_names:
         raise SettingsError(f'training.positive_class is "{name}", but the classes are {shown(form.class_names)}')
     return form.class_names.index(name)

@@ -199,6 +199,10 @@ def test_generated_texts_are_those_of_single_prompts(world, folder, model, mesh)
         assert prediction == tokenizer.decode([token for token in tokens[length:] if token != 2])
     trained.task.max_new_tokens = 5
     assert trained.predict(prompts) == table["prediction"]
+    world.ranks.once(lambda: tiny.write_jsonl(data, [*records, {"prompt": "w1 " * 40}]))
+    with pytest.raises(hpctrain.DataError, match=r"line 12: .* 41 tokens"):
+        command(world, "predict", folder / "run", "--data", data, "--out", folder / "other")
+    assert not (folder / "other").exists()
 
 
 @pytest.mark.slow

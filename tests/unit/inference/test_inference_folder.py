@@ -42,3 +42,14 @@ def test_a_kept_field_has_one_type_for_all_records(last, is_csv, expected):
 def test_settings_that_would_have_no_effect_are_refused(word):
     with pytest.raises(InputError, match="--data"):
         given_job([word])
+
+
+def test_corrected_data_keep_the_finished_parts_only_on_request():
+    folder = PredictionFolder(Path(__file__).with_name("predictions_1"))
+    corrected = {**RECORD, "content": "other", "missing": "drop"}
+    with pytest.raises(InputError, match=r"set data\.changed=accept"):
+        folder.check(corrected)
+    folder.accepts_changes = True
+    folder.check(corrected)
+    with pytest.raises(InputError, match="other data"):
+        folder.check({**corrected, "samples": 5})
