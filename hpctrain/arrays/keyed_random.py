@@ -12,6 +12,7 @@ For dropout and similar purposes: fast and well mixed, but not for cryptography.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -49,6 +50,13 @@ def keep_mask(ids: Any, elements: Any, dropped: float, *keys: int) -> Any:
     return _whole_numbers(ids, elements, *keys) >= round(dropped * 2**24)
 
 
+def keep_masks(ids: Any, elements: Any, sizes: Sequence[int], dropped: float, *keys: int) -> list[Any]:
+    """The rows of `keep_mask`, of each of which only the first so many elements are computed."""
+    states = _states(ids, elements, *keys)
+    columns = _mix(elements ^ _START)
+    return [_mix(states[row] ^ columns[:size]) >> 8 >= round(dropped * 2**24) for row, size in enumerate(sizes)]
+
+
 def name_key(name: str) -> int:
     """A 64-bit key for a name, the same in every process (which Python's hash() is not)."""
     return int.from_bytes(hashlib.blake2b(name.encode(), digest_size=8).digest(), "little")
@@ -65,12 +73,17 @@ def generator(seed: int, name: str) -> np.random.Generator:
 
 def _whole_numbers(ids: Any, elements: Any, *keys: int) -> Any:
     """The numbers of `uniform` times 2**24, as int64."""
+    return _mix(_states(ids, elements, *keys)[:, None] ^ _mix(elements ^ _START)) >> 8
+
+
+def _states(ids: Any, elements: Any, *keys: int) -> Any:
+    """The hash of the keys of each row, on the device of the elements."""
     state: Any = _START
     for key in (*keys, ids):
         state = _absorb(state, key)
     if package_of(state) != package_of(elements):
         state = array_like(elements, state)
-    return _mix(state[:, None] ^ _mix(elements ^ _START)) >> 8
+    return state
 
 
 def _absorb(state: Any, key: Any) -> Any:

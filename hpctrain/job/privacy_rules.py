@@ -30,7 +30,7 @@ _SAFE_KEYS = {
     "model": "factory pretrained pretrained_key lora options channels kernel_size norm hidden layers width heads "
     "kv_heads tied dropout noise capacity revision",
     "training": "epochs max_steps batch_size batch_per_rank accumulate dtype loss label_smoothing class_weights "
-    "clip_norm checkpoint_activations channels_last micro_batches evaluate_every evaluate_every_steps "
+    "clip_norm checkpoint_activations channels_last levers micro_batches evaluate_every evaluate_every_steps "
     "evaluate_at_start metrics positive_class early_stopping ema initial_weights initial_weights_key new_weights",
     "optimizer": "name lr lr_factors momentum beta1 beta2 alpha eps weight_decay",
     "schedule": "name warmup_steps step_size gamma final_factor decay_steps metric mode patience scale_lr",

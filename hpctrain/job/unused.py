@@ -43,6 +43,7 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "data.cache_dir": {"task.kind": _TEXT_TASKS},
     "data.packing": {"task.kind": ("causal_lm",)},
     "data.chat_template": {"task.kind": ("causal_lm",), "data.source": ("jsonl", "parquet")},
+    "training.levers": {"task.kind": ("causal_lm",)},
     "data.augment": {"task.kind": ("image_classification",)},
     "model.pretrained": {"task.kind": (*_TEXT_TASKS, "image_classification")},
     "model.pretrained_key": {"task.kind": (*_TEXT_TASKS, "image_classification")},

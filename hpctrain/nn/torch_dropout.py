@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import torch
 
-from hpctrain.arrays.keyed_random import keep_mask, name_key, uniform
+from hpctrain.arrays.keyed_random import keep_mask, keep_masks, name_key, uniform
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
 
@@ -40,6 +40,7 @@ class KeyedDropout(torch.nn.Dropout):
     _epoch = 0
     _ids: torch.Tensor | None = None
     _key_of_call: KeyOfCall | None = None
+    _lengths: Sequence[int] = ()
 
     def __init__(
         self,
@@ -61,6 +62,13 @@ class KeyedDropout(torch.nn.Dropout):
         """Like `key`, with a key for each call instead of the epoch. None: be torch's own dropout again."""
         vars(self).update(_ids=ids, _key_of_call=key_of_call)
 
+    def join(self, lengths: Sequence[int]) -> None:
+        """Take (1, positions, ...) for samples of these lengths, end to end. Each gets the mask that it has alone."""
+        vars(self).update(_lengths=lengths)
+
+    def _is_joined(self, input: torch.Tensor) -> bool:
+        return len(self._lengths) > 1 and input.shape[:2] == (1, sum(self._lengths))
+
     def _keys_of_call(self) -> Sequence[int]:
         return *self._keys, *((self._key_of_call and self._key_of_call(self)) or (self._epoch,))
 
@@ -73,7 +81,7 @@ class KeyedDropout(torch.nn.Dropout):
         return input * kept * scale if input.itemsize == 2 else input * (kept * scale)
 
     def _is_keyed(self, input: torch.Tensor) -> bool:
-        return self._ids is not None and input.dim() > 0 and len(self._ids) == len(input)
+        return self._ids is not None and input.dim() > 0 and (len(self._ids) == len(input) or self._is_joined(input))
 
     def _ids_for(self, input: torch.Tensor) -> np.ndarray | torch.Tensor:
         assert self._ids is not None
@@ -85,6 +93,11 @@ class KeyedDropout(torch.nn.Dropout):
     @eager
     def _draw(self, input: torch.Tensor) -> torch.Tensor:
         """0 with probability p, else 1, for each element of the input."""
+        if self._is_joined(input):
+            sizes = [length * input[0, 0].numel() for length in self._lengths]
+            elements = torch.arange(max(sizes), device=input.device)
+            masks = keep_masks(self._ids_for(input), elements, sizes, self.p, *self._keys_of_call())
+            return torch.cat(masks).reshape(input.shape).to(input.dtype)
         elements = self._number(torch.arange(input[:1].numel() if len(input) else 0, device=input.device))
         kept: torch.Tensor = keep_mask(self._ids_for(input), elements, self.p, *self._keys_of_call())
         return kept.reshape(input.shape).to(input.dtype)

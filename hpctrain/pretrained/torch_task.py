@@ -25,7 +25,7 @@ from hpctrain.data.sources.source import ColumnUse
 from hpctrain.data.split import split_by_keys
 from hpctrain.data.survey import measured_rows
 from hpctrain.errors import DataError, ModelError, SettingsError
-from hpctrain.job.settings import Data, Model
+from hpctrain.job.settings import Data, Job, Model
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.pretrained.hub import (
     check_installed,
@@ -38,6 +38,7 @@ from hpctrain.pretrained.hub import (
 from hpctrain.pretrained.placements import known_placements, placements_of
 from hpctrain.pretrained.record_files import RecordFiles
 from hpctrain.pretrained.records import CorpusRecord
+from hpctrain.pretrained.torch_own_loss import loss_difference
 from hpctrain.pretrained.torch_weights import load_unread
 from hpctrain.torch_support.torch_layer_kinds import BatchNormBase
 from hpctrain.torch_support.tracing.torch_deferred_init import defer, materialize
@@ -59,6 +60,7 @@ class PretrainedTask(Task):
     auto_class = ""
     peft_type: str | None = None
     reads_images = False
+    pads = True
     _is_scoring = False
     column_use: ColumnUse | None = None
     class_counts: ClassCounts | None = None
@@ -128,6 +130,18 @@ class PretrainedTask(Task):
         if self.commit == self._saved.get("commit") and self._settings.revision in ("", self.commit):
             revision = self._saved["revision"]
         return {"name": self._settings.pretrained, "revision": revision, "commit": self.commit}
+
+    def own_arguments(self, batch: Any) -> dict[str, Any] | None:
+        """Return the arguments for which the model computes its own loss; None if ours differs on purpose."""
+        return {**batch[0], "labels": batch[1]}
+
+    def prepare_model(self, model: Any, example: Any, job: Job) -> str:
+        """Refuse a model whose own loss is not ours; return the levers for the header. All ranks, in a `trial_pass`."""
+        if error := self._ranks.once(
+            lambda: loss_difference(self, model, example, self.own_arguments(example), self._name)
+        ):
+            raise error
+        return ""
 
     def read_data(self, path: str) -> Any:
         """All samples of labelled data, without `datasets` before. All ranks."""

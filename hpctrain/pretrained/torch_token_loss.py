@@ -19,14 +19,15 @@ def token_losses(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
 
 
 class TokenLosses(torch.autograd.Function):
-    """A CPU computes a few rows at a time, which stay in its cache."""
+    """A CPU computes a few rows at a time, which stay in its cache. Logits of 16 bits are widened only then."""
 
     @staticmethod
     def forward(context: Any, logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         """From (n, vocabulary) and (n,) to (n,)."""
         context.save_for_backward(logits, targets)
+        dtype = torch.promote_types(logits.dtype, torch.float32)
         chosen = targets.clamp(min=0)[:, None]
-        losses = torch.cat([logits[rows].log_softmax(1).gather(1, chosen[rows]) for rows in _rows(logits)])
+        losses = torch.cat([logits[rows].log_softmax(1, dtype).gather(1, chosen[rows]) for rows in _rows(logits)])
         return torch.where(targets < 0, 0, -losses[:, 0])
 
     @staticmethod
@@ -35,9 +36,11 @@ class TokenLosses(torch.autograd.Function):
         refuse_second_derivative("the loss of causal_lm", "write the loss in a hpctrain.Task")
         logits, targets = context.saved_tensors
         factors, result = torch.where(targets < 0, 0, gradient)[:, None], torch.empty_like(logits)
+        chosen = targets.clamp(min=0)[:, None]
         for rows in _rows(logits):
-            torch.mul(logits[rows].softmax(1), factors[rows], out=result[rows])
-        return result.scatter_add_(1, targets.clamp(min=0)[:, None], -factors), None
+            weighted = logits[rows].softmax(1, gradient.dtype).mul_(factors[rows])
+            result[rows] = weighted.scatter_add_(1, chosen[rows], -factors[rows])
+        return result, None
 
 
 def _rows(logits: torch.Tensor) -> Iterator[slice]:

@@ -124,6 +124,7 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     *("inference.file_data", "inference.file_inputs"),  # open new data for its model
     *("train.forecast.step_forecast", "costs.strategy_of"),  # forecast one
     *("train.forecast.choose_strategy", "train.forecast.strategy_candidates"),  # choose among several
+    *("pretrained.torch_task", "pretrained.torch_causal_lm"),  # find the levers that fit one
     "train.scores.score",  # finds the metrics that fit one
     *("preview.__main__", "preview.content"),  # open its data
     "train.forecast.auto_strategy",  # times two of them

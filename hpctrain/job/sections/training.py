@@ -84,6 +84,11 @@ class Training(Section):
         description="torch on CPUs: let 2-D convolutions use this memory format, where it is faster and changes only "
         "the rounding",
     )
+    levers: list[Literal["unpadded", "labelled", "chunked", "balanced"]] = Field(
+        ["unpadded", "labelled", "chunked", "balanced"],
+        description="causal_lm: ways to save work, each of which is used if the model keeps its loss: no padding, "
+        "logits only for learned tokens, those in chunks, and equal work for the ranks",
+    )
     compile: bool = Field(False, description="torch: compile the model with torch.compile; the first steps are slow")
     reproducible: bool = Field(
         False,

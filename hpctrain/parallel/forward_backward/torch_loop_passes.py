@@ -67,6 +67,7 @@ class LoopChunks(TorchChunks):
 
     def backward_weight(self, forward_pass: TorchPass, is_last: bool = True) -> None:
         """It may compute activations again too."""
+        self._key_dropout(forward_pass.batch, forward_pass.ids)
         with self._drawing_again(forward_pass):
             super().backward_weight(forward_pass, is_last)
 

@@ -114,6 +114,8 @@ class Executor:
         self._model = model
         self._batches = batches
         self._lengths = [len(batch) for batch in batches]
+        if getattr(model, "joins_samples", False):  # its activations have one row, with all samples end to end
+            self._lengths = [min(length, 1) for length in self._lengths]
         self._last = plan.placement.num_chunks - 1
         self._scale = scale
         self._messages = plan.messages

@@ -118,6 +118,8 @@ def header(info: RunInfo) -> Rows:
         yield "schedule", info.schedule
     yield "strategy", info.strategy
     yield "model", info.model
+    if info.levers:
+        yield "levers", info.levers
     yield "data", info.data
     batch = f"{formatting.count(info.batch_size, 'sample')} over all ranks" * bool(info.batch_size)
     counts = {"step": info.total_steps, "epoch": info.epochs}

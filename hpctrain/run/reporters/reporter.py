@@ -43,6 +43,7 @@ class RunInfo:
     start: str = ""  # the decision, e.g. "resume: ..."
     checkpoints: str = ""  # e.g. "every 100 steps, in the background"
     is_adopted: bool = False  # an unchanged script, whose own computation and communication are not seen
+    levers: str = ""  # of a language model, e.g. "unpadded, labelled"
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
@@ -21,7 +21,7 @@ from hpctrain.train.forecast.memory_check import agreed_room, size_check
 from hpctrain.train.forecast.pipeline_stages import num_accumulated
 from hpctrain.train.task import Task
 from hpctrain.train.tasks.torch_task_engine import TaskModel, on_device
-from hpctrain.train.tasks.torch_task_model import checked_inputs, create_module, try_out
+from hpctrain.train.tasks.torch_task_model import checked_inputs, create_module, trial_pass, try_out
 from hpctrain.train.tasks.torch_task_samples import FirstSamples
 
 if TYPE_CHECKING:
@@ -68,12 +68,16 @@ def distribute_task(
     if mesh.axes["tensor"] > 1:
         ranks.each(lambda: required_placements(module, mesh.axes["tensor"]))
     example = ranks.each(lambda: prepare(samples.example.collated))
-    terms = ranks.each(lambda: try_out(task, module, example))
-    optimizer, base_lr = ranks.each(lambda: optimizer_for(module, example))
-    check_lr_factors(job.optimizer.lr_factors, module, ranks)
     inputs = ranks.each(
         lambda: checked_inputs(task, example, job.parallel) if is_divided or mesh.axes["domain"] > 1 else ()
     )
+    levers = ""
+    if job.task.kind:  # after `checked_inputs`: the checks of a mesh take single samples out of a padded batch
+        with trial_pass(module):
+            levers = cast(Any, task).prepare_model(module, example, job)
+    terms = ranks.each(lambda: try_out(task, module, example))
+    optimizer, base_lr = ranks.each(lambda: optimizer_for(module, example))
+    check_lr_factors(job.optimizer.lr_factors, module, ranks)
     accumulate = num_accumulated(job.training, run.world.size, len(samples))
     synchronizer = distribute_with(
         module,
@@ -85,7 +89,7 @@ def distribute_task(
     )
     if job.training.compile:
         ranks.each(lambda: compile_in_place([module]))
-    return TaskModel(module, optimizer, base_lr, synchronizer, terms, prepare, expected)
+    return TaskModel(module, optimizer, base_lr, synchronizer, terms, prepare, expected, levers)
 
 
 def _half_frozen_norms(module: torch.nn.Module) -> list[str]:

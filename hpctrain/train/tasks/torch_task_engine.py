@@ -20,6 +20,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.nn.loss import Loss
+from hpctrain.nn.torch_dropout import KeyedDropout
 from hpctrain.parallel.forward_backward.counted_samples import CountedSamples
 from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
 from hpctrain.parallel.forward_backward.torch_predict import with_all_classes
@@ -54,6 +55,7 @@ class TaskModel:
         optimizer, base_lr: see `optimizer_of`.
         prepare: moves a batch to the device.
         expected: the forecast of a step, if there is one.
+        levers: for the header; empty for a task that has none.
     """
 
     module: torch.nn.Module
@@ -63,6 +65,7 @@ class TaskModel:
     terms: LossTerms
     prepare: Callable[[Any], Any]
     expected: MeshStep | None
+    levers: str = ""
 
 
 class TaskEngine(LoopChunks):
@@ -82,6 +85,8 @@ class TaskEngine(LoopChunks):
         else:
             super().__init__(stage.model if stage else module, stage.chunks if stage else {0: whole}, loss, stage=stage)
         self.module, self.optimizer = module, synchronizer.optimizers
+        self.levers = model.levers
+        self.joins_samples = bool(model.levers) and not cast(Any, task).pads
         self._current = SeededDraws(0, 0)
         self._task, self._synchronizer, self._terms = task, synchronizer, terms
         self._seed, self._prepare, self._has_own_schedule = seed, model.prepare, has_own_schedule
@@ -137,7 +142,7 @@ class TaskEngine(LoopChunks):
         if stage:
             stage.check_modes()
             kinds = {_kind(part.inputs) for part in self._prepared.values()}
-            plan.messages.begin(None if len(kinds) > 1 else max(kinds, default=0))
+            plan.messages.begin(None if len(kinds) > 1 or self.joins_samples else max(kinds, default=0))
         with (
             synchronizer.batch() if trains else nullcontext(),
             stage.batch(self.module, plan, self._task.loss) if stage else nullcontext(),
@@ -207,6 +212,14 @@ class TaskEngine(LoopChunks):
     def _key_dropout(self, batch: Batch, ids: torch.Tensor) -> None:
         for dropout in () if self._stage else self._dropouts:
             dropout.follow(ids, self._current.next_key)
+        if self.joins_samples and self.module.training:
+            for dropout in self._all_dropouts:
+                dropout.join(batch.inputs["layout"].sample_lengths)
+
+    @cached_property
+    def _all_dropouts(self) -> list[KeyedDropout]:
+        """A stage also runs the code before its layers."""
+        return [layer for layer in self.module.modules() if isinstance(layer, KeyedDropout)]
 
     def _backward(
         self, forward_pass: TorchPass, gradient: torch.Tensor | float, run: Callable[[torch.Tensor], None]

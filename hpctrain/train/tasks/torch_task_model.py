@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -91,6 +91,14 @@ def try_out(task: Task, module: torch.nn.Module, example: Any) -> LossTerms:
     if isinstance(task, FactoryTask):
         return task.terms  # they are known, and a pass might change the model
     has_step = overrides(task, "step")
+    with trial_pass(module), torch.set_grad_enabled(has_step):
+        outputs = task.step(module, example) if has_step else call_with(module, task.inputs(example))
+        return LossTerms(task, upcast(outputs), example, 2)
+
+
+@contextmanager
+def trial_pass(module: torch.nn.Module) -> Iterator[None]:
+    """Context in which the whole model evaluates, with random values for weights that have no memory yet."""
     dense = DenseStandIns() if without_memory(module) else nullcontext()
     with (
         returning_freed_memory(),
@@ -98,10 +106,9 @@ def try_out(task: Task, module: torch.nn.Module, example: Any) -> LossTerms:
         dense,
         CountedSamples(count=False),
         evaluation_mode(module),
-        torch.set_grad_enabled(has_step),
+        torch.no_grad(),
     ):
-        outputs = task.step(module, example) if has_step else call_with(module, task.inputs(example))
-        return LossTerms(task, upcast(outputs), example, 2)
+        yield
 
 
 def checked_inputs(task: Task, example: Any, parallel: Parallel) -> Any:

@@ -23,6 +23,7 @@ from hpctrain.parallel.distribute import close
 from hpctrain.parallel.memory import why_not_standard
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import one_or_more
+from hpctrain.run.loading.sample_costs import SampleCosts
 from hpctrain.run.loading.torch_same_data import check_same_data
 from hpctrain.run.run import Run
 from hpctrain.train.engines.torch_channels_last import choose_memory_format, set_memory_format
@@ -129,6 +130,8 @@ class UserTask:
             passes, costs = ranks.each(
                 lambda: task_sampling(task, data.train, run, batch_size, is_batch_divided=is_divided)
             )
+        if job.task.kind and "balanced" in getattr(task, "levers", ()) and plan.num_replicas > 1:
+            costs = SampleCosts(lambda index: cast(Any, task).sample_cost(data.train.reader.dataset[index]), None)
         if passes:
             passes.agree(run.world)
             steps_per_epoch = passes.length or 0

@@ -1,0 +1,76 @@
+"""The forward pass of a language model that computes only what its loss needs: see `training.levers`.
+
+It is part of the model's own `forward`, because a mesh divides that. The model takes a padded batch and returns a loss
+for each sample, so the code around it finds the samples on the first axis.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import nullcontext
+from functools import partial, update_wrapper
+from typing import Any
+
+import torch
+from torch.utils.checkpoint import checkpoint
+
+from hpctrain.pretrained.torch_record_attention import attending_within
+from hpctrain.pretrained.torch_token_layout import TokenLayout
+from hpctrain.pretrained.torch_token_loss import token_losses
+
+# Each chunk reads the weights of the head and writes their gradient, so smaller ones would be bound by the memory.
+_CHUNK_LOGITS, _FEWEST_CHUNK_TOKENS = 2**26, 512
+
+
+def accept_layouts(model: Any) -> None:
+    """Let the model also take the arguments of `sample_losses`. Other calls are unchanged."""
+    model.forward = update_wrapper(partial(_forward, model), model.forward)  # generate() reads its signature
+
+
+def _forward(model: Any, *arguments: Any, **options: Any) -> Any:
+    compute = sample_losses if "layout" in options else type(model).forward
+    return compute(model, *arguments, **options)
+
+
+def call_unpadded(model: Any, input_ids: torch.Tensor, layout: TokenLayout) -> Any:
+    """Return the outputs for the row of a batch."""
+    row = input_ids.flatten()[layout.places][None]
+    # Without a mask, transformers would search the positions for records, and wait for the GPU.
+    mask = torch.ones_like(row)
+    with attending_within(layout.record_lengths):
+        return type(model).forward(model, input_ids=row, position_ids=layout.positions[None], attention_mask=mask)
+
+
+def sample_losses(
+    model: Any, input_ids: torch.Tensor, layout: TokenLayout, levers: Collection[str], **options: Any
+) -> dict[str, Any]:
+    """Return "losses", the sum for each sample, and the model's "aux_loss". `options` are for a padded batch."""
+    head = model.get_output_embeddings()
+    places = layout.places[layout.labelled]
+    rows = layout.labelled if "unpadded" in levers else places
+    chunk_tokens = len(rows)
+    if "chunked" in levers:
+        chunk_tokens = max(_CHUNK_LOGITS // model.config.get_text_config().vocab_size, _FEWEST_CHUNK_TOKENS)
+    chunks: list[torch.Tensor] = []
+
+    def select_labelled(_: Any, inputs: tuple[torch.Tensor]) -> torch.Tensor:
+        chunks.extend(torch.split(inputs[0].flatten(0, 1).index_select(0, rows), chunk_tokens))
+        return chunks[0][None]
+
+    with head.register_forward_pre_hook(select_labelled, prepend=True) if "labelled" in levers else nullcontext():
+        if "unpadded" in levers:
+            outputs = call_unpadded(model, input_ids, layout)
+        else:
+            outputs = type(model).forward(model, input_ids=input_ids, **options)
+    logits = outputs["logits"].flatten(0, 1)
+    targets = torch.split(layout.targets, chunk_tokens)
+    losses = [token_losses(logits if "labelled" in levers else logits[rows], targets[0])]
+    # The logits of further chunks are not kept, but computed again in the backward pass.
+    for hidden, chunk_targets in zip(chunks[1:], targets[1:], strict=True):
+        losses.append(checkpoint(_head_losses, head, hidden, chunk_targets, use_reentrant=False))
+    padded = losses[0].new_zeros(input_ids.numel()).index_copy(0, places, torch.cat(losses))
+    return {"losses": padded.view(input_ids.shape).sum(1), "aux_loss": outputs.get("aux_loss")}
+
+
+def _head_losses(head: Any, hidden: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    return token_losses(head(hidden[None]).flatten(0, 1), targets)

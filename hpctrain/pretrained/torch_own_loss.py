@@ -1,0 +1,32 @@
+"""Compares the loss of a task with the one that its model computes itself, and that Trainer would minimise."""
+
+from __future__ import annotations
+
+from math import isclose
+from typing import Any
+
+from hpctrain.errors import ModelError
+from hpctrain.train.tasks.torch_terms import LossTerms
+
+_ROUNDING = 1e-4
+
+
+def loss_difference(task: Any, model: Any, batch: Any, arguments: Any, name: str) -> ModelError | None:
+    """Return the error if they differ for a batch of two samples. `arguments`: see `PretrainedTask.own_arguments`."""
+    if arguments is None:
+        return None
+    outputs = model(**arguments)
+    if outputs.get("loss") is None:
+        return None
+    terms = LossTerms(task, outputs, batch, 2)
+    sums = terms.sums(outputs, batch, 2, [1.0] * len(terms.terms))
+    ours = terms.means(dict(zip(terms.names, map(float, sums), strict=True)), 2)["loss"]
+    theirs = float(outputs["loss"])
+    if not outputs["loss"].isfinite() or isclose(ours, theirs, rel_tol=_ROUNDING, abs_tol=1e-6):  # NaN without labels
+        return None
+    entries = [f"{key}={value}" for key, value in vars(model.config).items() if "loss" in key and value]
+    return ModelError(
+        f"{name} has the loss {theirs:.5f} on a short batch, but task.kind computes {ours:.5f}, so training would "
+        f"leave out a term. Turn it off with model.options (its config has {', '.join(entries) or 'no such entry'}), "
+        "or write a hpctrain.Task that uses the model's loss"
+    )
