@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -10,6 +11,9 @@ from typing import Any
 from hpctrain.base.printable import escaped, one_line
 
 _FONT = "DejaVu Sans"  # comes with matplotlib
+
+# With a read-only home, matplotlib takes a temporary folder, which serves as well, but complains in every run.
+logging.getLogger("matplotlib").addFilter(lambda record: record.funcName != "_get_config_or_cache_dir")
 
 
 @contextmanager

@@ -68,6 +68,8 @@ def restored_job(record: JobRecord, settings: Sequence[str], path: str) -> Job:
         endings = {*Path(path.lower()).suffixes}
         trained = recorded["data.source"].replace("stdlib", "text")
         recorded["data.source"] = next((source for source in ENDINGS if endings & {*ENDINGS[source]}), trained)
+    if path:
+        recorded.pop("data.legacy_records", None)
     recorded.pop("data.partition", None)  # it belongs to the mesh of training
     source = inherit(JobSource(None, settings, is_empty=True), replace(record, settings=recorded, before_choice={}))
     job = job_of(source, is_complete=False)

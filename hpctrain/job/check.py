@@ -10,7 +10,7 @@ from pydantic import ValidationError
 from hpctrain.base.url import is_url
 from hpctrain.job.composition import check_composition
 from hpctrain.job.describe import expected, nearest, written
-from hpctrain.job.pretrained import OF_PRETRAINED, check_pretrained
+from hpctrain.job.pretrained import OF_PRETRAINED, check_mix, check_pretrained
 from hpctrain.job.privacy_rules import check_privacy
 from hpctrain.job.problem import Problem
 from hpctrain.job.sections.training import EarlyStopping
@@ -70,7 +70,9 @@ def _task(job: Job) -> Iterator[Problem]:
 
 def _data(job: Job) -> Iterator[Problem]:
     data = job.data
-    if data.source not in _WITHOUT_FILES and not data.path:
+    if data.mix:
+        yield from check_mix(job)
+    elif data.source not in _WITHOUT_FILES and not data.path:
         yield Problem(("data.path", "data.source"), f'data.source is "{data.source}", but data.path is not set')
     if data.source == "jsonl" and not job.task.kind:
         text = 'data.source "jsonl" holds texts for a pretrained model: set task.kind, e.g. to "causal_lm"'

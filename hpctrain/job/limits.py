@@ -36,6 +36,7 @@ SETTINGS: Mapping[str, float] = {
     "run.log_every": ANY,
     "data.split_seed": ANY,
     "data.shape": WIDTH,
+    "data.mix": inf,
     "data.scale": inf,
     "data.prefetch": ANY,
     "data.grid": 10**6,
@@ -97,6 +98,7 @@ SETTINGS: Mapping[str, float] = {
 
 LENGTHS: Mapping[str, int] = {
     "run.metrics_to": 1000,
+    "data.mix": 10_000,
     "data.features": 10**6,
     "data.ignore": 10**6,
     "data.categories": 10**6,

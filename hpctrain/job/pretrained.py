@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os.path
 from collections.abc import Callable, Iterator, Mapping
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from hpctrain.base.url import is_url
+from hpctrain.base.url import is_url, without_credentials
 from hpctrain.job.problem import Problem
 from hpctrain.job.settings import Job
 
@@ -14,7 +16,7 @@ OF_PRETRAINED = frozenset(
     {
         *(f"data.{key}" for key in ("source", "path", "test_path", "test_fraction", "split_seed", "text", "target")),
         *(f"data.{key}" for key in ("max_tokens", "packing", "chat_template", "cache_dir", "augment", "encoding")),
-        *("data.split", "data.split_column", "data.time_format"),
+        *("data.split", "data.split_column", "data.time_format", "data.mix", "data.legacy_records"),
         *("model.pretrained", "model.revision", "model.pretrained_key", "model.lora", "model.options"),
     }
 )
@@ -79,6 +81,23 @@ def check_pretrained(job: Job) -> Iterator[Problem]:
             yield Problem(("model.lora",), f'model.lora has no entry "{key}": it takes {", ".join(_LORA)}')
         elif not _is_valid(key, value):
             yield Problem(("model.lora",), f"model.lora.{key} is {value!r:.80}, but must be {_LORA[key]}")
+
+
+def check_mix(job: Job) -> Iterator[Problem]:
+    """The settings that do not fit `data.mix`, and corpora that are missing or overlap."""
+    data = job.data
+    if data.path or data.source == "stdlib":
+        text = f"data.mix names all corpora, but the job also reads {data.path or data.source}: omit one of them"
+        yield Problem(("data.mix", "data.path"), text)
+    if not data.shuffle:
+        yield Problem(("data.mix", "data.shuffle"), "data.shuffle=false would leave data.mix unmixed: omit it")
+    paths = [path for path in data.mix if os.path.exists(path)]
+    for path in sorted(data.mix.keys() - paths):
+        text = f'data.mix has "{without_credentials(path)}", but there is no such file or folder (in {Path.cwd()})'
+        yield Problem(("data.mix",), text)
+    for outer, inner in pairwise(sorted(Path(path).resolve() for path in paths)):
+        if inner.is_relative_to(outer):  # a record could be held out of one, and learned in the other
+            yield Problem(("data.mix",), f"data.mix has {inner} twice, also as part of {outer}: name it once")
 
 
 def _is_valid(key: str, value: Any) -> bool:

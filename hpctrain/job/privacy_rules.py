@@ -24,7 +24,7 @@ _SAFE_KEYS = {
     "trace count_flops stage stage_dir stage_keep metrics_to match_by_order",
     "task": "factory options",
     "data": "path test_path test_fraction test_split split_seed features target categories header delimiter "
-    "decimal encoding skip_lines netcdf shape channels scale normalize_per partition order changed "
+    "legacy_records decimal encoding skip_lines netcdf shape channels scale normalize_per partition order changed "
     "prefetch workers retries timeout_seconds grid context text max_tokens chat_template cache_dir "
     "augment ignore split_column time_format",
     "model": "factory pretrained pretrained_key lora options channels kernel_size norm hidden layers width heads "
@@ -75,6 +75,7 @@ RESTRICTED: Mapping[str, SafeValues] = {
         f"{_JOINED}; set data.packing=false, which makes each record or line a sample",
         lambda job: job.task.kind != "causal_lm" or (job.data.packing == "auto" and job.data.source != "text"),
     ),
+    "data.mix": SafeValues(({},), "it repeats records, which would be less protected; give one corpus as data.path"),
     "data.labelled": SafeValues(
         ("auto", False), "labels that are not learned would be stored; omit it", lambda job: not job.reconstructs
     ),

@@ -137,6 +137,8 @@ def _when_lacking(settings: Mapping[str, Any]) -> dict[str, Any]:
         values["data.order"] = "sorted"
     if "training.epochs" in settings:
         values["training.channels_last"] = False
+    if settings.get("task.kind"):
+        values["data.legacy_records"] = True
     if settings.get("data.source") == "hdf5":
         values["data.netcdf"] = "packing" if "data.header" in settings else "none"
     if settings.get("checkpoint.every_steps") == settings.get("checkpoint.every_minutes") == 0:

@@ -1,77 +1,169 @@
-"""Renders a chat with the template of a tokenizer, and finds the answers in the text."""
+"""Renders a chat with the template of a tokenizer, and finds the answers in the text, and what it leaves out."""
 
 from __future__ import annotations
 
+import json
+from contextlib import suppress
+from copy import deepcopy
 from typing import Any
 
 from hpctrain.errors import DataError
+from hpctrain.pretrained.messages import Message, as_message, as_objects
 from hpctrain.pretrained.records import CorpusRecord
 
 Spans = list[tuple[int, int]]
 
-_ROLES = {"human": "user", "gpt": "assistant"}  # of ShareGPT
+_REASONING = ("reasoning_content", "reasoning", "thinking")
+_KNOWN_KEYS = {"role", "from", "content", "value", "weight", "tool_calls", "tool_call_id", *_REASONING}
+_KNOWN_ROLES = ("system", "developer", "user", "assistant", "tool", "function", "ipython")
 
 
-def render_prompt(tokenizer: Any, record: CorpusRecord, chat: list[Any], tools: Any = None) -> str:
-    """The text before the next answer, or before the one with which the chat ends. Raises DataError."""
-    messages = [_message(record, message) for message in chat]
-    if messages and messages[-1]["role"] == "assistant":
-        messages.pop()
-    return _rendered(tokenizer, record, messages, tools, prompt=True)
+class Chat:
+    """The messages and tools of a record. All methods raise DataError."""
 
+    def __init__(
+        self, tokenizer: Any, record: CorpusRecord, messages: list[Any], fields: dict[str, Any], *, legacy: bool
+    ) -> None:
+        """`fields` may have "system" and "tools". `legacy` is data.legacy_records."""
+        if not tokenizer.chat_template:
+            raise DataError(
+                f"{record.place} is a chat, but the tokenizer has no chat template: use a model for chats, set "
+                'data.chat_template, or use the fields "prompt" and "completion"'
+            )
+        self._tokenizer = tokenizer
+        self._record = record
+        self._legacy = legacy
+        self._messages = [as_message(record, message, legacy=legacy) for message in deepcopy(messages)]
+        self._tools = fields["tools"] if isinstance(fields.get("tools"), list) else None
+        if legacy:
+            return
+        self._tools = as_objects(record, fields.get("tools"), "tools") or None
+        system = fields.get("system")
+        if system and system not in (message["content"] for message in self._messages[:1]):
+            self._messages.insert(0, {"role": "system", "content": record.text(system, "system")})
+        self._parse_arguments()
 
-def _rendered(tokenizer: Any, record: CorpusRecord, messages: list[Any], tools: Any, *, prompt: bool) -> str:
-    if not tokenizer.chat_template:
-        raise DataError(
-            f"{record.place} is a chat, but the tokenizer has no chat template: use a model for chats, set "
-            'data.chat_template, or use the fields "prompt" and "completion"'
-        )
-    try:
-        text = tokenizer.apply_chat_template(messages, tools, tokenize=False, add_generation_prompt=prompt)
-    except Exception as error:  # a template may raise anything
-        raise DataError(f"{record.place}: the chat template refuses this chat: {error}") from None
-    return record.text(text, "messages")
+    def prompt(self) -> str:
+        """Return the text before the next answer, or before the one with which the chat ends."""
+        messages = self._messages
+        if messages and messages[-1]["role"] == "assistant":
+            messages = messages[:-1]
+        self.unused_parts(len(messages))
+        return self._render(messages, self._tools, prompt=True)
 
-
-def render_chat(tokenizer: Any, record: CorpusRecord, chat: list[Any], tools: Any = None) -> tuple[str, Spans]:
-    """The text, and the characters of each message of the assistant, with its end. Raises DataError."""
-    messages = [_message(record, message) for message in chat]
-
-    def rendered(end: int, *, prompt: bool = False) -> str:
-        return _rendered(tokenizer, record, messages[:end], tools, prompt=prompt)
-
-    if not (answers := [number for number, message in enumerate(messages) if message["role"] == "assistant"]):
-        raise DataError(f'{record.place} has no message with the role "assistant", so there is nothing to learn')
-    text, spans, position = rendered(len(messages)), [], 0
-    for number, message in enumerate(messages):
-        content = message["content"].strip()
-        if number in answers and number:
-            before, after = rendered(number, prompt=True), rendered(number + 1)
-            if text.startswith(after) and after.startswith(before):
-                spans.append((len(before), position := len(after)))
+    def text_and_answers(self, num_last: int = 0) -> tuple[str, Spans]:
+        """Return the text, and the characters of the answers to learn, among all messages or the `num_last` ones."""
+        if not any(message["role"] == "assistant" for message in self._messages):
+            place = self._record.place
+            raise DataError(f'{place} has no message with the role "assistant", so there is nothing to learn')
+        text = self._render(self._messages, self._tools)
+        first = len(self._messages) - num_last if num_last else 0
+        spans = []
+        position = 0
+        for number, message in enumerate(self._messages):
+            if message["role"] != "assistant":
+                _, position = _find_content(text, message, position)
                 continue
-        # Some templates show earlier turns otherwise than the last one, e.g. without their reasoning.
-        content = content.rpartition("</think>")[2].strip() if content not in text else content
-        start = text.find(content, position)
-        position = start + len(content) if start >= 0 else position
-        if number in answers:
-            if start < 0 or not content:
-                raise DataError(f"{record.place}: message {number + 1} is not in the text of the chat template")
-            ends = [token for token in tokenizer.added_tokens_encoder if text.startswith(token, position)]
-            spans.append((start, position := position + max(map(len, ends), default=0)))
-    return text, spans
+            start, position = self._find_answer(text, number, position)
+            if number >= first and (self._legacy or message.get("weight", 1)):
+                spans.append((start, position))
+        return text, spans
+
+    def _find_answer(self, text: str, number: int, position: int) -> tuple[int, int]:
+        message = self._messages[number]
+        has_calls = "tool_calls" in message and not self._legacy
+        if number:
+            before = self._render(self._messages[:number], self._tools, prompt=True)
+            after = self._render(self._messages[: number + 1], self._tools)
+            if text.startswith(after) and after.startswith(before):
+                return len(before), len(after)
+            # Some templates show earlier turns otherwise than the last one, e.g. without their reasoning.
+            if text.startswith(before) and not self._legacy:
+                position = len(before)
+                end = max(filter(after.rstrip().endswith, self._tokenizer.added_tokens_encoder), key=len, default="")
+                if has_calls and end and end in text[position:]:
+                    return position, text.index(end, position) + len(end)
+        start, stop = _find_content(text, message, position)
+        if start == stop or has_calls:
+            raise DataError(f"{self._record.place}: message {number + 1} is not in the text of the chat template")
+        ends = [token for token in self._tokenizer.added_tokens_encoder if text.startswith(token, stop)]
+        return start, stop + max(map(len, ends), default=0)
+
+    def unused_parts(self, num_messages: int | None = None) -> set[str]:
+        """Name what the template leaves out, but refuse the loss of a message or of a tool call.
+
+        A copy is rendered with a mark in each part: its own words may be escaped, or also occur elsewhere.
+        """
+        if self._legacy:
+            return set()
+        parts: list[tuple[str, str, bool]] = []
+
+        def mark(name: str, *, is_needed: bool = False) -> str:
+            word = f"7305{len(parts)}9146082"
+            parts.append((word, name, is_needed))
+            return word
+
+        messages, tools = deepcopy((self._messages[:num_messages], self._tools))
+        unused = set()
+        for number, message in enumerate(messages, 1):
+            role = message["role"]
+            if role not in _KNOWN_ROLES:
+                unused.add(f'the role "{role:.40}" as an answer')
+            for key in message.keys() - _KNOWN_KEYS:
+                if key not in str(self._tokenizer.chat_template):
+                    unused.add(f'"{key:.40}" of messages')
+            if message["content"].strip():
+                message["content"] += mark(f"message {number} ({role:.40})", is_needed=True)
+                message["value"] = message["content"]  # for templates that take ShareGPT
+            reasoning = "reasoning that the chat template leaves out"
+            if "</think>" in message["content"]:
+                message["content"] = message["content"].replace("</think>", f"{mark(reasoning)}</think>", 1)
+            for key in filter(message.get, _REASONING):
+                message[key] = mark(reasoning)
+            for call in message.get("tool_calls", ()):
+                call["name"] = call["function"]["name"] = mark(f"a tool call of message {number}", is_needed=True)
+        for tool in tools or ():
+            function = tool["function"] if isinstance(tool.get("function"), dict) else tool
+            function["name"] = mark("tools that the chat template leaves out")
+        text = self._render(messages, tools)
+        for word, name, is_needed in parts:
+            if word in text:
+                continue
+            if is_needed:
+                raise DataError(
+                    f"{self._record.place}: the chat template leaves out {name}: set data.chat_template to one that "
+                    "shows it, or remove it from the record"
+                )
+            unused.add(name)
+        return unused
+
+    def _parse_arguments(self) -> None:
+        """OpenAI stores a call's arguments as a text. Most templates expect an object, and would quote the text."""
+        functions = [call["function"] for message in self._messages for call in message.get("tool_calls", ())]
+        functions = [function for function in functions if isinstance(function.get("arguments"), str)]
+        if not functions:
+            return
+        text = ""
+        with suppress(DataError):
+            text = self._render(self._messages, self._tools)
+        for function in functions:
+            arguments = function["arguments"]
+            if arguments not in text or json.dumps(arguments) in text:
+                with suppress(ValueError, RecursionError):  # some tools take free text
+                    function["arguments"] = json.loads(arguments)
+
+    def _render(self, messages: list[Message], tools: Any, *, prompt: bool = False) -> str:
+        try:
+            text = self._tokenizer.apply_chat_template(messages, tools, tokenize=False, add_generation_prompt=prompt)
+        except Exception as error:  # a template may raise anything
+            raise DataError(f"{self._record.place}: the chat template refuses this chat: {error}") from None
+        return self._record.text(text, "messages")
 
 
-def role_of(message: dict[str, Any]) -> Any:
-    """By the names that chat templates use."""
-    role = message.get("role") or message.get("from")
-    return _ROLES.get(role, role) if isinstance(role, str) else role
-
-
-def _message(record: CorpusRecord, message: Any) -> dict[str, Any]:
-    given = {key: value for key, value in message.items() if value is not None} if isinstance(message, dict) else {}
-    role = role_of(given)
-    content = given.get("content", given.get("value", "" if "tool_calls" in given else None))
-    if not isinstance(role, str) or not isinstance(content, str):
-        raise DataError(f'{record.place}: a message needs the texts "role" and "content", but one is {message!r:.80}')
-    return {**given, "role": role, "content": content}
+def _find_content(text: str, message: Message, position: int) -> tuple[int, int]:
+    """Return the characters of a message's content after `position`; an empty span if it is not there."""
+    content = message["content"].strip()
+    if content not in text:
+        content = content.rpartition("</think>")[2].strip()
+    start = text.find(content, position)
+    return (start, start + len(content)) if start >= 0 else (position, position)

@@ -10,6 +10,7 @@ import lzma
 import re
 import sysconfig
 import zlib
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -18,13 +19,14 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.base.text import TextError, decode_lines
-from hpctrain.data.sources.files import Place, parts_below, place_of
+from hpctrain.data.sources.files import Place, left_out_files, parts_below, place_of, visible_files
 from hpctrain.data.sources.stdlib import library_files
 from hpctrain.errors import DataError
 from hpctrain.job.pretrained import ENDINGS
 
 _BLOCK_RECORDS, _BLOCK_CHARACTERS = 256, 2**18
 _UNPACK: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh91AY": bz2.open, b"\xfd7zXZ": lzma.open}
+_QUOTED = re.compile(r'"[^"]*(""[^"]*)*"')
 
 Lines = Iterator[tuple[int, str]]  # each with its number
 
@@ -70,28 +72,57 @@ class CorpusRecord:
         return value.encode("utf-16", "surrogatepass").decode("utf-16", "replace")  # JSON may hold half of an emoji
 
 
-def corpus_files(source: str, path: str, held_out: str = "") -> list[Place]:
+def files_below(folder: Place, hidden: tuple[str, ...] = (".", "_"), *, legacy: bool = False) -> list[Place]:
+    """Return `visible_files`; with data.legacy_records, without those in linked or unreadable folders."""
+    if legacy and isinstance(folder, Path):
+        files = filter(Path.is_file, sorted(folder.rglob("*")))
+        return [file for file in files if not any(part.startswith(hidden) for part in parts_below(folder, file))]
+    return visible_files(folder, hidden)
+
+
+def source_of(path: str, default: str) -> str:
+    """Return the format that the name of a file shows, or those of most files in a folder."""
+    root = place_of(path)
+    files = visible_files(root) if root.is_dir() else [root]
+    return max([default, *ENDINGS], key=lambda source: sum(_has_ending(file, source) for file in files))
+
+
+def _has_ending(file: Place, source: str) -> bool:
+    return any(ending in ENDINGS[source] for ending in Path(file.name.lower()).suffixes)
+
+
+def corpus_files(
+    source: str,
+    path: str,
+    held_out: str = "",
+    *,
+    legacy: bool = False,
+    note: Callable[[str], None] = lambda remark: None,
+) -> list[Place]:
     """The file, or those of this source in the folder. Raises DataError if there are none.
 
     `held_out`: the file or folder of test data, which is left out if it lies in that folder.
+    `note` is told which files of a folder are read.
     """
     if source == "stdlib":
         folder = Path(sysconfig.get_path("stdlib"))
         return [folder / name for name in library_files(folder)]
     if not (root := place_of(path)).is_dir():
         return [root]
-    found: Sequence[Place] = sorted(root.rglob("*")) if isinstance(root, Path) else root.files()
-    files = [
-        file
-        for file in found
-        if file.is_file() and not any(part.startswith((".", "_")) for part in parts_below(root, file))
-        if source == "text" or {*Path(file.name.lower()).suffixes} & {*ENDINGS[source]}
-    ]
+    visible = files_below(root, legacy=legacy)
     if held_out and not Path(path).resolve().is_relative_to(Path(held_out).resolve()):
-        tests = {Path(str(file)).resolve() for file in corpus_files(source, held_out)}
-        files = [file for file in files if Path(str(file)).resolve() not in tests]
+        test_root = place_of(held_out)
+        test_files = files_below(test_root, legacy=legacy) if test_root.is_dir() else [test_root]
+        tests = {Path(str(file)).resolve() for file in test_files}
+        visible = [file for file in visible if Path(str(file)).resolve() not in tests]
+    files = [file for file in visible if source == "text" or _has_ending(file, source)]
     if not files:
         raise DataError(f"{path} has no {ENDINGS[source][0]} files: check data.path and data.source")
+    if len(files) > 1:
+        names = ", ".join("/".join(parts_below(root, file)) for file in files[:5]) + ", ..." * (len(files) > 5)
+        note(f"{len(files):,} files of {path} are read as one corpus: {names}")
+    for remark in left_out_files(root, visible, files):
+        note(remark)
     return files
 
 
@@ -101,24 +132,32 @@ def blocks_of(
     *,
     by_line: bool,
     encoding: str = "",
+    legacy: bool = False,
     note: Callable[[str], None] = lambda remark: None,
 ) -> Iterator[list[CorpusRecord]]:
     """The same on every rank. Raises DataError.
 
     Plain text has the field "text": a line, or else a piece of a file, with the fields "begins" and "ends".
-    `encoding` is data.encoding, and `note` is told of each file whose encoding is inferred.
+    `encoding` and `legacy` are settings, and `note` is told of each file whose encoding or quoting is inferred.
     """
     for file in files:
         with reading(file):
             numbered = _numbered(file, encoding, note, newline="" if source == "csv" else None)
             if source in ("text", "stdlib") and not by_line:
+                if not legacy:
+                    numbered = ((number, part) for number, line in numbered for part in slices_of(line))
                 yield from ([piece] for piece in _pieces(file, numbered))
                 continue
             block: list[CorpusRecord] = []
             if source == "parquet":
                 records = _parquet(file)
+            elif source == "csv":
+                is_quoted = legacy or _is_quoted(file, encoding, note)
+                records = _csv(file, numbered, is_quoted=is_quoted, legacy=legacy)
+            elif source == "jsonl":
+                records = _json(file, numbered)
             else:
-                records = {"jsonl": _json, "csv": _csv}.get(source, _lines)(file, numbered)
+                records = _lines(file, numbered)
             for record in records:
                 block.append(record)
                 if len(block) == _BLOCK_RECORDS:
@@ -151,17 +190,30 @@ def _lines(file: Place, numbered: Lines) -> Iterator[CorpusRecord]:
             yield CorpusRecord(f"{file}, line {number}", {"text": line.rstrip("\n")})
 
 
+def slices_of(text: str) -> Iterator[str]:
+    """Cut a long text, before a space if there is one: a tokenizer needs about 100 bytes for each character."""
+    start = 0
+    while len(text) - start > 2 * _BLOCK_CHARACTERS:
+        earliest = start + _BLOCK_CHARACTERS
+        stop = max(earliest, text.find(" ", earliest, earliest + _BLOCK_CHARACTERS))
+        yield text[start:stop]
+        start = stop
+    yield text[start:]
+
+
 def _pieces(file: Place, numbered: Lines) -> Iterator[CorpusRecord]:
     lines: list[str] = []
     length, first = 0, 1
+    begins = True
     for number, line in numbered:
         if length >= _BLOCK_CHARACTERS:
-            yield CorpusRecord(f"{file}, line {first}", {"text": "".join(lines), "begins": first == 1, "ends": False})
+            yield CorpusRecord(f"{file}, line {first}", {"text": "".join(lines), "begins": begins, "ends": False})
             lines, length, first = [], 0, number
+            begins = False
         lines.append(line)
         length += len(line)
     if lines:
-        yield CorpusRecord(f"{file}, line {first}", {"text": "".join(lines), "begins": first == 1, "ends": True})
+        yield CorpusRecord(f"{file}, line {first}", {"text": "".join(lines), "begins": begins, "ends": True})
 
 
 def _json(file: Place, numbered: Lines) -> Iterator[CorpusRecord]:
@@ -203,15 +255,47 @@ def _parquet(file: Place) -> Iterator[CorpusRecord]:
         yield from (CorpusRecord(f"{file}, row {number}", row) for number, row in enumerate(rows, 1))
 
 
-def _csv(file: Place, numbered: Lines) -> Iterator[CorpusRecord]:
+def _delimiter(header: str) -> str:
+    return max(",;\t|", key=header.count)
+
+
+def _is_quoted(file: Place, encoding: str, note: Callable[[str], None]) -> bool:
+    """Whether quotation marks enclose values. With tabs, spreadsheets write them so, but most corpora do not.
+
+    They belong to the texts if every line is a whole row, and some value begins with one that does not enclose it.
+    """
+    lines = (line.rstrip("\n") for _, line in _numbered(file, encoding, lambda remark: None, None) if line.strip())
+    header = next(lines, "")
+    if _delimiter(header) != "\t":
+        return True
+    are_enclosed: set[bool] = set()
+    for line in lines:
+        if line.count("\t") != header.count("\t"):
+            return True
+        are_enclosed.update(bool(_QUOTED.fullmatch(cell)) for cell in line.split("\t") if cell.startswith('"'))
+    if are_enclosed:
+        meaning = "enclose values, and are removed" if all(are_enclosed) else "are read as part of the texts"
+        note(f"{file}: quotation marks {meaning}")
+    return all(are_enclosed)
+
+
+def _csv(file: Place, numbered: Lines, *, is_quoted: bool, legacy: bool) -> Iterator[CorpusRecord]:
     """The first line has the names, and shows the delimiter."""
     lines = (line for _, line in numbered)
     header = next(lines, "")
     csv.field_size_limit(2**31 - 1)
-    rows = csv.reader(chain([header], lines), delimiter=max(",;\t|", key=header.count), strict=True)
+    rows = csv.reader(
+        chain([header], lines),
+        delimiter=_delimiter(header),
+        quoting=csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE,
+        strict=True,
+    )
     if re.fullmatch(r"sep=.\s*", header):  # a line for Excel, above the names
         next(rows)
     names = [name.strip() for name in next(rows, [])]
+    repeated = [name for name, count in Counter(names).items() if name and count > 1]
+    if repeated and not legacy:
+        raise DataError(f'{file} has several columns called "{repeated[0]:.60}": rename all but one')
     try:
         for row in (row for row in rows if any(cell.strip() for cell in row)):
             place = f"{file}, line {rows.line_num}"

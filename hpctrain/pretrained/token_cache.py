@@ -6,7 +6,7 @@ written under another name, and renamed when it is complete: so it needs no lock
 tokens.int32   the tokens of all records; ~token for one that is not predicted
 ends.int64     where each record ends
 labels.int32   the class of each record, if they have one
-index.json     format, classes, and a checksum of these files
+index.json     format, classes, the parts of records that are not used, and a checksum of these files
 
 If the data or the run are encrypted, so are these files and all temporary ones, and the name is a keyed hash.
 """
@@ -19,11 +19,14 @@ import json
 import os
 import shutil
 import socket
+import tempfile
 import time
 import uuid
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import islice
+from operator import add
 from pathlib import Path
 from typing import Any, BinaryIO
 from zlib import crc32
@@ -75,6 +78,7 @@ class Corpus:
         ):
             index = dict(json.load(file))
         self.classes: list[str] = index.get("classes", [])
+        self.unused: dict[str, int] = index.get("unused", {})
         self.checksum: int = index.get("checksum", 0)
         try:
             self.is_whole = [(folder / name).stat().st_size for name in _FILES] == index.get("bytes")
@@ -103,6 +107,19 @@ class Corpus:
         return np.asarray(tokens[ends[number - 1] if number else 0 : ends[number]])
 
 
+def writable_cache(default: Path) -> Path:
+    """Return `default`, or if that is read-only, a private folder in the working or the temporary directory."""
+    if os.access(next(filter(os.path.exists, (default, *default.parents))), os.W_OK | os.X_OK):
+        return default
+    for parent in (os.getcwd, tempfile.gettempdir):
+        with suppress(OSError):
+            folder = Path(parent(), f".hpctrain-tokens-{os.geteuid()}")
+            folder.mkdir(0o700, exist_ok=True)
+            if folder.lstat().st_uid == os.geteuid() and os.access(folder, os.W_OK):
+                return folder
+    return default
+
+
 def tokenised(
     files: Sequence[Place],
     blocks: Iterable[list[CorpusRecord]],
@@ -111,10 +128,12 @@ def tokenised(
     key: Any,
     cache: Path,
     ranks: RankGroup,
+    unused: Counter[str] | None = None,
 ) -> Corpus:
     """The entry for these files, which is made if there is none. All ranks.
 
     `key`: all else that the result of `encode` depends on, for JSON. Raises DataError and EnvironmentProblem.
+    `unused`: where `encode` counts the records with each part that it leaves out. The entry keeps the sums.
     """
     described = json.dumps([FORMAT, key, _content_hashes(files, ranks)], default=str)
     if secret := ranks.once(Keyring.current().cache_key):
@@ -126,7 +145,8 @@ def tokenised(
             ranks.each(lambda: _check_visible(partial.is_dir(), cache))
             own = islice(blocks, ranks.rank, None, ranks.size)
             parts = ranks.collect(lambda: _write_part(partial / f"part-{ranks.rank}", map(encode, own), secret))
-            ranks.each(lambda: None if ranks.rank else _publish(partial, parts, folder, secret))
+            counts = ranks.merged(lambda: Counter(unused), add)
+            ranks.each(lambda: None if ranks.rank else _publish(partial, parts, counts, folder, secret))
         finally:
             if ranks.rank == 0:
                 shutil.rmtree(partial, ignore_errors=True)
@@ -187,7 +207,9 @@ def _write_part(
     return num_blocks, found
 
 
-def _publish(partial: Path, parts: Sequence[tuple[int, set[str]]], folder: Path, secret: SecretKey | None) -> None:
+def _publish(
+    partial: Path, parts: Sequence[tuple[int, set[str]]], unused: Counter[str], folder: Path, secret: SecretKey | None
+) -> None:
     """Join the blocks in their order, so that the entry does not depend on the number of ranks."""
     classes = sorted({label for _, labels in parts for label in labels})
     numbers = {label: number for number, label in enumerate(classes)}
@@ -207,9 +229,9 @@ def _publish(partial: Path, parts: Sequence[tuple[int, set[str]]], folder: Path,
                     checksum = crc32(array.data, checksum)
                 end += len(tokens)
         sizes = [(whole / name).stat().st_size for name in _FILES]
-        index = {"format": FORMAT, "classes": classes, "checksum": checksum, "bytes": sizes}
+        index = {"format": FORMAT, "classes": classes, "checksum": checksum, "bytes": sizes, "unused": unused}
         with _create(whole / "index.json", secret) as file:
-            file.write(json.dumps(index).encode())
+            file.write(json.dumps(index, sort_keys=True).encode())
         if folder.exists() and not Corpus(folder, secret).is_whole:  # as after a purge of old files
             with suppress(FileNotFoundError):
                 folder.rename(partial / "damaged")

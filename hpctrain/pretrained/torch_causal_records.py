@@ -2,26 +2,31 @@
 
 from __future__ import annotations
 
+import re
+from array import array
 from collections.abc import Sequence
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Any
 
 import numpy as np
 import torch
+from torch.utils.data import Subset
 
 from hpctrain.data.order import Indices
 from hpctrain.data.partition import by_range
-from hpctrain.data.rows import Rows, RowsExcept, chunks_of
+from hpctrain.data.rows import RowRange, Rows, RowsExcept, chunks_of
 from hpctrain.data.sample_view import LEARNED, SampleView
 from hpctrain.errors import DataError, ModelError
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.pretrained.chat import Spans, render_chat, render_prompt, role_of
-from hpctrain.pretrained.records import CorpusRecord
+from hpctrain.pretrained.chat import Chat, Spans
+from hpctrain.pretrained.messages import alpaca_prompt, as_objects, without_nulls
+from hpctrain.pretrained.records import CorpusRecord, slices_of
 from hpctrain.pretrained.token_cache import Corpus
 from hpctrain.pretrained.torch_generate import num_positions
 from hpctrain.pretrained.torch_text_task import TextTask
 
 _EDGES = ("begins", "ends")  # fields of the pieces of a plain text
+_TEXT_FIELDS = ("text", "messages", "prompt", "conversations", "instruction")  # the first that a corpus has is read
 
 
 class TokenRows:
@@ -49,6 +54,11 @@ class TokenRows:
         (start,), (stop,) = self._spans(np.array([self.kept[index]]))
         return torch.from_numpy(np.array(self._corpus.arrays[0][start:stop], np.int64))
 
+    def lengths_at(self, indices: Indices) -> Indices:
+        """The number of tokens of each of these samples."""
+        starts, stops = self._spans(self.kept[indices])
+        return np.asarray(stops - starts)
+
     def _spans(self, rows: Indices) -> tuple[Indices, Indices]:
         tokens, ends, _ = self._corpus.arrays
         starts = rows * self._max_tokens if self._is_packed else np.where(rows > 0, ends[rows - 1], 0)
@@ -69,8 +79,35 @@ class TokenRows:
         return np.concatenate(dropped), num_cut
 
 
+class RecordPacks:
+    """Samples that are tuples of consecutive records, with at most `max_tokens` together."""
+
+    def __init__(self, records: Any, max_tokens: int) -> None:
+        """`records`: `TokenRows`, or a `Subset` of them."""
+        self._records = records
+        rows: Any = RowRange(0, len(records))
+        if isinstance(records, Subset):
+            rows = records.indices
+            records = records.dataset
+        lengths = chain.from_iterable(records.lengths_at(chunk).tolist() for chunk in chunks_of(rows))
+        self._starts = array("q")
+        num_free = 0
+        for number, length in enumerate(lengths):
+            if length > num_free:
+                self._starts.append(number)
+                num_free = max_tokens
+            num_free -= length
+        self._starts.append(len(rows))
+
+    def __len__(self) -> int:
+        return len(self._starts) - 1
+
+    def __getitem__(self, index: int) -> tuple[torch.Tensor, ...]:
+        return tuple(self._records[number] for number in range(self._starts[index], self._starts[index + 1]))
+
+
 class CausalRecords(TextTask):
-    """A sample is a tensor of tokens, with ~token for one that is not predicted."""
+    """A sample is a tensor of tokens, with ~token for one that is not predicted, or a tuple of such tensors."""
 
     auto_class, peft_type = "AutoModelForCausalLM", "CAUSAL_LM"
 
@@ -88,26 +125,33 @@ class CausalRecords(TextTask):
             self.preprocessor.chat_template = self._data.chat_template
         return config
 
-    def datasets(self) -> tuple[Any, Any]:
-        """All ranks."""
+    def _corpus_datasets(self) -> tuple[Any, Any]:
         data = self._data
-        packed = data.source in ("text", "stdlib") if data.packing == "auto" else data.packing
         is_plain = data.source in ("text", "stdlib")
+        is_apart = data.packing == "apart"
+        packed = is_plain if data.packing == "auto" else data.packing is True
         corpora = self._corpora(self.preprocessor.chat_template, by_line=not (is_plain and packed))
         train, test = (TokenRows(corpus, self.max_tokens, self._ranks, packed=packed) for corpus in corpora)
-        self.fingerprint["values of data.packing"] = int(packed)
-        self.report.append(
-            f"{len(corpora[0].arrays[0]):,} tokens, {'packed into' if packed else 'in padded'} samples of at most "
-            f"{self.max_tokens:,}"
-        )
-        if train.num_cut:
-            self.report.append(f"{train.num_cut:,} records are longer than data.max_tokens, and are cut")
-        if train.num_dropped and not packed:
-            self.report.append(f"{train.num_dropped:,} records are left out: they have no token to predict in them")
-        return self._split(train, test, corpora[1].checksum)
+        self.fingerprint["values of data.packing"] = 2 if is_apart else int(packed)
+        layout = "packed into" if packed or is_apart else "in"
+        self.report.append(f"{len(corpora[0].arrays[0]):,} tokens, {layout} samples of at most {self.max_tokens:,}")
+        sides = {"records": train}
+        if corpora[1] is not corpora[0]:
+            sides["test records"] = test
+        for name, rows in sides.items():
+            if rows.num_cut:
+                self.report.append(f"{rows.num_cut:,} {name} are longer than data.max_tokens, and are cut")
+            if rows.num_dropped and not packed:
+                self.report.append(f"{rows.num_dropped:,} {name} are left out: they have no token to predict in them")
+        train, test = self._split(train, test, corpora[1].checksum)
+        if is_apart:
+            return RecordPacks(train, self.max_tokens), test and RecordPacks(test, self.max_tokens)
+        return train, test
 
     def describe_sample(self, sample: Any) -> SampleView:
         """The decoded tokens, in stretches that are learned or only given. The first token is never predicted."""
+        if isinstance(sample, tuple):
+            return SampleView([part for record in sample for part in self.describe_sample(record).parts])
         tokens = torch.where(sample < 0, ~sample, sample).tolist()
         parts = []
         end = 0
@@ -125,32 +169,69 @@ class CausalRecords(TextTask):
         return np.asarray(super()._split_keys(samples)[samples.kept[:]])
 
     def _fields(self, first: Sequence[str]) -> tuple[str, str]:
-        text = self._data.text or next((name for name in ("text", "messages", "prompt") if name in first), "text")
-        target = self._data.target or ("completion" if text == "prompt" else "")
-        return text, target
+        text = self._data.text or next((name for name in _TEXT_FIELDS if name in first), "text")
+        if self._is_alpaca(text):
+            return text, self._data.target or "output"
+        return text, self._data.target or ("completion" if text == "prompt" else "")
+
+    def _is_alpaca(self, name: str) -> bool:
+        return name == "instruction" and not self._data.text
+
+    def _further_inputs(self, first: Sequence[str]) -> tuple[str, ...]:
+        text, _ = self._fields(first)
+        return ("input", "system", "tools") if self._is_alpaca(text) else ("system", "tools")
+
+    def _input(self, record: CorpusRecord, fields: dict[str, Any], name: str) -> str | list[Any]:
+        """The text or the messages of a record, without its target."""
+        value = record.field(fields, name, "data.text")
+        if self._is_alpaca(name):
+            return alpaca_prompt(record, fields, as_chat=bool(self.preprocessor.chat_template))
+        is_json = isinstance(value, str) and re.match(r"\s*\[\s*\{", value)  # as a table stores a chat
+        if is_json and name in ("messages", "conversations") and not self._data.legacy_records:
+            return as_objects(record, value, name)
+        return value if isinstance(value, list) else record.text(value, name)
+
+    def _chat(self, record: CorpusRecord, fields: dict[str, Any], messages: list[Any]) -> Chat:
+        legacy = self._data.legacy_records
+        if self._data.source == "parquet" and not legacy:
+            messages, fields = without_nulls([messages, fields])
+        return Chat(self.preprocessor, record, messages, fields, legacy=legacy)
+
+    def _has_start(self, text: str) -> bool:
+        start = self.preprocessor.bos_token
+        return bool(start) and text.lstrip().startswith(start) and not self._data.legacy_records
 
     def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
         text, target = self._fields(first)
         return [self._tokens(record, text, target) for record in records], []
 
     def _tokens(self, record: CorpusRecord, name: str, target: str) -> np.ndarray:
-        fields, tokenizer = record.fields(), self.preprocessor
-        value = record.field(fields, name, "data.text")
+        fields = record.fields()
+        value = self._input(record, fields, name)
         answer = record.field(fields, target, "data.target") if target else None
-        spans: Spans | None = None
         if isinstance(value, list):
             added = [] if answer is None else answer if isinstance(answer, list) else [{"from": "gpt", "value": answer}]
-            tools = fields.get("tools") if isinstance(fields.get("tools"), list) else None
-            text, spans = render_chat(tokenizer, record, [*value, *added], tools)
-            if added:  # only the answers among these are learned
-                spans = spans[sum(role_of(message) == "assistant" for message in value) :]
-        elif answer is None:
-            text = record.text(value, name)
-        else:
-            text = (prompt := record.text(value, name)) + record.text(answer, target)
-            spans = [(len(prompt), len(text))]
+            chat = self._chat(record, fields, [*value, *added])
+            self._unused.update(chat.unused_parts())
+            return self._text_tokens(*chat.text_and_answers(len(added)), begins=False, ends=False)
+        only_for_chats = {"tools"} if self._is_alpaca(name) else {"system", "tools"} - {name, target}
+        self._unused.update(f'the field "{key}"' for key in only_for_chats if fields.get(key))
+        if answer is not None:
+            text = value + record.text(answer, target)
+            return self._text_tokens(text, [(len(value), len(text))], begins=True, ends=True)
         is_piece = self._data.source in ("text", "stdlib")
-        begins, ends = (not isinstance(value, list) and (not is_piece or fields.get(key, True)) for key in _EDGES)
+        begins, ends = (not is_piece or fields.get(key, True) for key in _EDGES)
+        texts = [value] if self._data.legacy_records else [*slices_of(value)]
+        tokens = [
+            self._text_tokens(text, None, begins=begins and number == 1, ends=ends and number == len(texts))
+            for number, text in enumerate(texts, 1)
+        ]
+        return np.concatenate(tokens)
+
+    def _text_tokens(self, text: str, spans: Spans | None, *, begins: bool, ends: bool) -> np.ndarray:
+        """`spans` are learned, or else all. `begins`, `ends`: whether the text needs the start and the end token."""
+        tokenizer = self.preprocessor
+        begins = begins and not self._has_start(text)
         encoded = tokenizer(text, add_special_tokens=begins, return_offsets_mapping=spans is not None, verbose=False)
         tokens, end = np.array(encoded["input_ids"], np.int32), tokenizer.eos_token_id
         if len(tokens) and tokens[-1] == end and not text.endswith(tokenizer.eos_token):
@@ -172,11 +253,11 @@ class CausalRecords(TextTask):
 
     def _prompt(self, record: CorpusRecord) -> list[int]:
         fields, tokenizer = record.fields(), self.preprocessor
-        name = self._data.text or next((name for name in ("prompt", "messages") if fields.get(name)), "text")
-        value = record.field(fields, name, "data.text")
-        is_chat = isinstance(value, list)
-        text = render_prompt(tokenizer, record, value, fields.get("tools")) if is_chat else record.text(value, name)
-        tokens: list[int] = tokenizer(text, add_special_tokens=not is_chat, verbose=False)["input_ids"]
+        name = self._data.text or next(filter(fields.get, ("prompt", "messages", *_TEXT_FIELDS)), "text")
+        value = self._input(record, fields, name)
+        text = self._chat(record, fields, value).prompt() if isinstance(value, list) else value
+        begins = isinstance(value, str) and not self._has_start(text)
+        tokens: list[int] = tokenizer(text, add_special_tokens=begins, verbose=False)["input_ids"]
         if tokens[-1:] == [tokenizer.eos_token_id] and not text.endswith(tokenizer.eos_token):
             tokens.pop()  # the tokenizer has added it
         most = num_positions(self.config)

@@ -20,7 +20,7 @@ from hpctrain.data.sources.encrypted import share_data_keys
 from hpctrain.data.sources.files import Place, num_bytes, parts_below, place_of
 from hpctrain.errors import DataError
 from hpctrain.pretrained.record_files import RecordFiles
-from hpctrain.pretrained.records import CorpusRecord
+from hpctrain.pretrained.records import CorpusRecord, files_below
 from hpctrain.pretrained.torch_task import Classifier
 
 _TRAIN, _TESTS = "train", ("validation", "val", "valid", "test")
@@ -108,10 +108,10 @@ class ImageClassification(Classifier):
             data = self._data = data.model_copy(update=paths)
         share_data_keys((data.path, data.test_path), ranks)
         root, test_root = ranks.each(lambda: (place_of(data.path), place_of(data.test_path or data.path)))
-        train, labels, checksum = ranks.once(lambda: _listed(root))
+        train, labels, checksum = ranks.once(lambda: _listed(root, data.legacy_records))
         test, test_labels, test_checksum = train, labels, checksum
         if data.test_path:
-            test, test_labels, test_checksum = ranks.once(lambda: _listed(test_root))
+            test, test_labels, test_checksum = ranks.once(lambda: _listed(test_root, data.legacy_records))
         numbers = self._number_classes(labels, test_labels)
         self.fingerprint["names or sizes of the images"] = checksum
         processor = self.preprocessor
@@ -190,31 +190,30 @@ def _in_rgb(image: Any, path: object) -> Any:
     return image.convert("RGB")
 
 
-def _images_below(path: Place) -> Iterator[tuple[str, int]]:
+def _images_below(path: Place, legacy: bool = False) -> Iterator[tuple[str, int]]:
     """Yield the name and the size of each image, folder by folder. Raises DataError."""
     from PIL import Image
 
     endings = {ending for ending, kind in Image.registered_extensions().items() if kind in Image.OPEN}
     endings -= {".h5", ".hdf", ".ps", ".eps", ".mpg", ".mpeg"}
+    hidden = (".", "__MACOSX")  # cameras write names such as _DSC0001.JPG
     try:
         inside: Iterable[Place] = path.iterdir()
         for entry in sorted(inside, key=lambda entry: entry.name):
-            files: Iterable[Place] = [entry]
-            if entry.is_dir():
-                files = sorted(entry.rglob("*")) if isinstance(entry, Path) else entry.files()
+            if entry.name.startswith(hidden):
+                continue
+            files = files_below(entry, hidden, legacy=legacy) if entry.is_dir() else [entry]
             for file in files:
-                name = Path(*parts_below(path, file))
-                is_hidden = any(part.startswith((".", "__MACOSX")) for part in name.parts)
-                if file.suffix.lower() in endings and not is_hidden:
-                    yield str(name), num_bytes(file)
+                if file.suffix.lower() in endings:
+                    yield "/".join(parts_below(path, file)), num_bytes(file)
     except OSError as error:
         raise DataError(f"{error.filename} cannot be read: {error.strerror}") from None
 
 
-def _listed(path: Place) -> tuple[PackedList, list[str], int]:
+def _listed(path: Place, legacy: bool) -> tuple[PackedList, list[str], int]:
     """The images with their labels, the distinct labels, and a checksum of their names and sizes."""
     files, checksum = [], 0
-    for name, size in _images_below(path):
+    for name, size in _images_below(path, legacy):
         if "/" in name:
             files.append((name, name.partition("/")[0]))
             checksum = crc32(repr((name, size)).encode(), checksum)

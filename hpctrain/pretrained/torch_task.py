@@ -116,7 +116,8 @@ class PretrainedTask(Task):
 
     def describe_data(self) -> tuple[str, tuple[str, ...], Mapping[str, int], str]:
         """Their name, and report and fingerprints of `TrainingData`. After `datasets`."""
-        return self._data.path or self._data.source, (*self.report,), self.fingerprint, self.test_fingerprint
+        name = self._data.path or " + ".join(self._data.mix) or self._data.source
+        return name, (*self.report,), self.fingerprint, self.test_fingerprint
 
     def describe_sample(self, sample: Any) -> SampleView:
         """One sample of its data sets, before collation, as `hpctrain preview` shows it."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os.path
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from hpctrain.base.url import is_url
 from hpctrain.job.record import JobRecord
@@ -25,11 +26,14 @@ def with_present_paths(record: JobRecord) -> JobRecord:
     """The record, with the paths at which its files are now; unchanged for a file that is not found."""
     run_dir = record.path.parent.resolve()
     roots = [*moved_root(record), Path.cwd(), *map(Path, filter(None, [record.working_directory]))]
-    found = {
+    found: dict[str, Any] = {
         name: present_path(path, run_dir, roots)
         for name in PATH_SETTINGS
         if isinstance(path := record.settings.get(name), str)
     }
+    if isinstance(mix := record.settings.get("data.mix"), dict):
+        moved = {present_path(path, run_dir, roots): weight for path, weight in mix.items()}
+        found["data.mix"] = moved if len(moved) == len(mix) else mix
     model = record.settings["model.pretrained"] if "model.pretrained" in found else ""
     if model and not os.path.isabs(model):  # it may be a name on the hub, like which any folder may be called
         is_there = found["model.pretrained"].endswith(model) and os.path.exists(

@@ -169,14 +169,16 @@ def release_pages(part: np.ndarray) -> None:
             base.madvise(mmap.MADV_DONTNEED, first, start - first + part.nbytes)
 
 
-def visible_files(folder: Place) -> list[Place]:
-    """All files in a folder and its subfolders, sorted; names that begin with a dot or an underscore are hidden.
+def visible_files(folder: Place, hidden: tuple[str, ...] = (".", "_")) -> list[Place]:
+    """All files in a folder and its subfolders, sorted; names that begin with one of `hidden` are left out.
 
     Links to folders are followed, except those that lead back into this folder, whose files are already included.
     Raises DataError for a folder that cannot be listed.
     """
     if isinstance(folder, RemotePath):
-        return [file for file in folder.files() if not any(part[0] in "._" for part in file.relative_to(folder).parts)]
+        return [
+            file for file in folder.files() if not any(part.startswith(hidden) for part in parts_below(folder, file))
+        ]
     root, found = folder.resolve(), []
     entered = {root}
 
@@ -194,8 +196,8 @@ def visible_files(folder: Place) -> list[Place]:
 
     for place, folders, names in os.walk(folder, onerror=refuse, followlinks=True):
         note_progress()
-        folders[:] = [name for name in sorted(folders) if name[0] not in "._" and is_new(Path(place, name))]
-        paths = (Path(place, name) for name in names if name[0] not in "._")
+        folders[:] = [name for name in sorted(folders) if not name.startswith(hidden) and is_new(Path(place, name))]
+        paths = (Path(place, name) for name in names if not name.startswith(hidden))
         found += [path for path in paths if path.is_file() or path.is_symlink()]  # reading reports broken links
     return [*sorted(found)]
 

@@ -186,15 +186,25 @@ class Data(Section):
     context: int = Field(64, ge=1, description="text: bytes in a sample; functions: maximum number of nodes of a tree")
     text: str = Field(
         "",
-        description="task.kind: the field with the text, the chat or the prompt; empty: 'text', 'messages' or 'prompt'",
+        description="task.kind: the field with the text, the chat or the prompt; empty: 'text', 'messages', 'prompt', "
+        "or those of ShareGPT or Alpaca",
     )
     max_tokens: int = Field(
         0, ge=0, le=10**8, description="task.kind: tokens in a sample at most; 0: what the model takes, up to 1,024"
     )
-    packing: Literal["auto", True, False] = Field(
+    packing: Literal["auto", True, False, "apart"] = Field(
         "auto",
         description="causal_lm: join the texts, and cut them into samples of data.max_tokens; false: each record or "
-        "line is a sample, which is padded; auto: true for plain text",
+        "line is a sample; apart: a sample has whole records, which do not see each other; auto: true for plain text",
+    )
+    mix: Annotated[
+        dict[DataPath, Annotated[float, Field(gt=0.0)]],
+        Words('a table of paths and numbers above 0, e.g. {"chats.jsonl" = 3, "books" = 1}'),
+    ] = Field({}, description="task.kind: corpora in place of data.path, each with its weight among the samples")
+    legacy_records: bool = Field(
+        False,
+        description="task.kind: read records and folders as runs did whose job.json lacks this setting; "
+        "they resume with true",
     )
     chat_template: str = Field("", description="causal_lm: a Jinja template for chats; empty: that of the tokenizer")
     cache_dir: FilePath = Field(

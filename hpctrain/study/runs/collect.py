@@ -120,7 +120,7 @@ def collect(plan: StudyPlan, out: Path, asked: ForecastOptions | None = None, da
 def _storage(plan: StudyPlan, run: FinishedRun, data: FileCount | None) -> StorageUse:
     job, folder, saves = run.job, run.run_dir.checkpoints, run.job.checkpoint
     if data is None and (job.data.path or not (plan.script or job.task.factory)):
-        data = count_data([job.data.path, job.data.test_path], plan.folder)
+        data = count_data([job.data.path, *job.data.mix, job.data.test_path], plan.folder)
     newest = sorted(folder.glob("step-*"))[-1:]
     return StorageUse(
         data,
