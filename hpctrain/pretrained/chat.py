@@ -33,6 +33,7 @@ class Chat:
         self._tokenizer = tokenizer
         self._record = record
         self._legacy = legacy
+        self._first_number = 1  # errors count the messages as the file has them
         self._messages = [as_message(record, message, legacy=legacy) for message in deepcopy(messages)]
         self._tools = fields["tools"] if isinstance(fields.get("tools"), list) else None
         if legacy:
@@ -41,6 +42,7 @@ class Chat:
         system = fields.get("system")
         if system and system not in (message["content"] for message in self._messages[:1]):
             self._messages.insert(0, {"role": "system", "content": record.text(system, "system")})
+            self._first_number = 0
         self._parse_arguments()
 
     def prompt(self) -> str:
@@ -85,7 +87,8 @@ class Chat:
                     return position, text.index(end, position) + len(end)
         start, stop = _find_content(text, message, position)
         if start == stop or has_calls:
-            raise DataError(f"{self._record.place}: message {number + 1} is not in the text of the chat template")
+            number += self._first_number
+            raise DataError(f"{self._record.place}: message {number} is not in the text of the chat template")
         ends = [token for token in self._tokenizer.added_tokens_encoder if text.startswith(token, stop)]
         return start, stop + max(map(len, ends), default=0)
 
@@ -105,7 +108,7 @@ class Chat:
 
         messages, tools = deepcopy((self._messages[:num_messages], self._tools))
         unused = set()
-        for number, message in enumerate(messages, 1):
+        for number, message in enumerate(messages, self._first_number):
             role = message["role"]
             if role not in _KNOWN_ROLES:
                 unused.add(f'the role "{role:.40}" as an answer')
