@@ -16,6 +16,7 @@ from hpctrain.checkpoint.folder import Folder
 from hpctrain.errors import AuthenticationError, CheckpointError, HpctrainError, InputError
 
 if TYPE_CHECKING:  # --help loads no NumPy
+    from hpctrain.checkpoint.frozen_base import FrozenBase
     from hpctrain.checkpoint.reader import Checkpoint
 
 _EPILOG = """\
@@ -23,7 +24,7 @@ PATH is a run directory, its checkpoints, or one checkpoint; `show` and `export`
 A PATH without a command is verified.
 
 Exit codes: 0 done; 1 a checkpoint is damaged, there is none, or the file cannot be written; 2 bad input,
-a wrong key, or an encrypted checkpoint that was changed.
+a wrong key, an encrypted checkpoint that was changed, or a frozen base that is gone or was changed.
 """
 
 
@@ -93,7 +94,15 @@ def _list(given: Namespace) -> int:
 
 
 def _verify(given: Namespace) -> int:
-    return _print_each(given, lambda checkpoint: checkpoint.verify(), "whole")
+    bases = []
+    exit_code = _print_each(given, lambda checkpoint: bases.append(checkpoint.verify().base), "whole")
+    for base in {str(base): base for base in bases if base}.values():
+        _show_base(base)
+    return exit_code
+
+
+def _show_base(base: FrozenBase) -> None:
+    say(f"the frozen base {base} has {len(base.arrays)} of the arrays, and is in {base.find(may_download=False)}")
 
 
 def _print_each(given: Namespace, check: Callable[[Checkpoint], object], good: str) -> int:
@@ -121,7 +130,7 @@ def _show(given: Namespace) -> int:
     checkpoint = _newest(given.path, given.key_file)
     say(f"{checkpoint.path}: step {checkpoint.step}, written {checkpoint.written} UTC, {checkpoint.num_bytes:,} bytes")
     for name, value in checkpoint.state.items():
-        if name in ("run", "preparation"):  # copies of identity.json, job.json and preparation.npz
+        if name in ("run", "preparation", manifest.FROZEN_BASE):  # too long for a line
             continue
         is_tracked = name == "tracked" and isinstance(value, dict)  # whole states, with those of random generators
         say(f"  {name:<13}  {', '.join(value.get('objects', ())) if is_tracked else value}")
@@ -130,6 +139,8 @@ def _show(given: Namespace) -> int:
         for name, its in checkpoint.arrays.items()
     ]
     _print_table(("array", "dtype", "shape", "bytes", "parts"), rows, numbers=(3, 4))
+    if checkpoint.base:
+        _show_base(checkpoint.base)
     return 0
 
 

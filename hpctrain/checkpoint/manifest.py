@@ -25,6 +25,8 @@ its SHA-256. Before `checksum`, the manifest has:
 
     save            a random name of this save. With step and file name, it is the context of each message
     authentication  an empty message, whose context is the SHA-256 of all fields above
+
+Formats 5 and 6 are 3 and 4 for a checkpoint with a `frozen_base`, whose files alone are not the whole model.
 """
 
 from __future__ import annotations
@@ -48,8 +50,11 @@ NAME = "manifest.json"
 STATE = "state.json"
 FORMAT = 3
 ENCRYPTED_FORMAT = 4
-READ_FORMATS = (1, 2, 3, 4)  # 1 had only whole arrays, one file for each kind; 1 and 2 list "tensors" for each file
+READ_FORMATS = (1, 2, 3, 4, 5, 6)  # 1 had only whole arrays, a file for each kind; 1 and 2 list "tensors" for each file
+FROZEN_BASE = "frozen_base"  # an entry of the state
 
+_WITH_BASE = {FORMAT: 5, ENCRYPTED_FORMAT: 6}
+_ENCRYPTED = (ENCRYPTED_FORMAT, _WITH_BASE[ENCRYPTED_FORMAT])
 _HEAD = ("format", "step", "sequence", "bytes", "head_checksum")
 _MOST_HEAD_BYTES = 256
 _END = b"\n}"  # occurs nowhere else in a manifest
@@ -71,7 +76,13 @@ def file_context(step: int, save: str, file: str) -> Context:
 
 
 def build(
-    step: int, sequence: int, files: Mapping[str, Mapping[str, Any]], key: SecretKey | None = None, save: str = ""
+    step: int,
+    sequence: int,
+    files: Mapping[str, Mapping[str, Any]],
+    key: SecretKey | None = None,
+    save: str = "",
+    *,
+    has_base: bool = False,
 ) -> dict[str, Any]:
     """The manifest of these files, each with its "bytes", its "sha256", and as "parts" its `cuts.describe_file`.
 
@@ -80,6 +91,8 @@ def build(
     from hpctrain.checkpoint import cuts  # with NumPy, which `--help` must not wait for
 
     version, listed = (ENCRYPTED_FORMAT, ["bytes"]) if key else (FORMAT, ["bytes", "sha256"])
+    if has_base:
+        version = _WITH_BASE[version]
     head = {"format": version, "step": step, "sequence": sequence, "bytes": sum(files[file]["bytes"] for file in files)}
     manifest: dict[str, Any] = {
         **head,
@@ -134,10 +147,10 @@ def authenticate(storage: Storage, name: str, manifest: Mapping[str, Any]) -> No
     """Raise AuthenticationError unless it was written with the key of the storage, or neither has a key."""
     location, fields = storage.location(name), dict(manifest)
     if storage.key is None:
-        if manifest["format"] == ENCRYPTED_FORMAT:
+        if manifest["format"] in _ENCRYPTED:
             raise AuthenticationError(f"{location} is encrypted, and needs the {WRAPPED_KEY} of its run beside it")
         return
-    if manifest["format"] != ENCRYPTED_FORMAT:
+    if manifest["format"] not in _ENCRYPTED:
         raise AuthenticationError(f"{location} is not encrypted, but its run is: the run has not written it")
     try:
         message = bytes.fromhex(fields.pop("authentication"))
@@ -215,7 +228,7 @@ def _read_head(storage: Storage, name: str) -> dict[str, Any] | None:
         with storage.open(name, NAME) as opened:
             head: dict[str, Any] = json.loads(opened.read(_MOST_HEAD_BYTES).partition(b",\n")[0] + b"}")
             own_bytes = opened.seek(-len(_END), os.SEEK_END) + len(_END)
-            is_whole = opened.read() == _END and tuple(head) == _HEAD and head["format"] in (FORMAT, ENCRYPTED_FORMAT)
+            is_whole = opened.read() == _END and tuple(head) == _HEAD and head["format"] in READ_FORMATS[2:]
     except (OSError, ValueError):
         return None
     is_valid = is_whole and head.pop("head_checksum") == _checksum(head) and all(map(_is_count, head.values()))

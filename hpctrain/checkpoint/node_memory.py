@@ -264,6 +264,7 @@ class NodeSnapshot(Checkpoint):
         first, index = next(iter(files.items()))
         self.path, self.step, self.state = first.parent, index["identity"][0], index["state"]
         self.arrays = {name: StoredArray(dtype, shape) for name, (dtype, shape, _) in listed.items()}
+        self._add_base()
         self._cipher = _PartCipher(key, index["identity"])
         self._numbers = {name: number for name, (*_, number) in listed.items() if number}
         self._on_unreadable, self._own, self._first = on_unreadable, own, first
@@ -316,6 +317,8 @@ class NodeSnapshot(Checkpoint):
 
     def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
         """See `Checkpoint.read`."""
+        if self.base and name in self.base.arrays:
+            return self.base.read(name, slices)
         if name in self._numbers:
             return np.frombuffer(self._numbers[name], self.arrays[name].dtype).reshape(()).copy()
         wanted = whole(self.arrays[name].shape) if slices is None else slices

@@ -56,7 +56,7 @@ def begin(comm: Communicator, storage: Storage, step: int, state: Mapping[str, A
     name, failure, save_name = comm.gather_objects((name, attempt.failure, "" if comm.rank else secrets.token_hex(16)))[
         0
     ]
-    return Draft(storage, name, step, encoded, comm.rank, failure, save_name)
+    return Draft(storage, name, step, encoded, comm.rank, failure, save_name, manifest.FROZEN_BASE in state)
 
 
 def publish(comm: Communicator, draft: Draft, written: Sequence[WrittenFiles], keep: int | None = None) -> Location:
@@ -120,7 +120,8 @@ def _complete(draft: Draft, entries: dict[str, dict[str, Any]]) -> WriteFailure 
     with attempt.noting_failure(draft.rank):
         with closing(storage.create(draft.name, manifest.STATE)) as file:
             entries[manifest.STATE] = draft.fill(file, manifest.STATE, [draft.state])
-        content = manifest.build(draft.step, manifest.next_sequence(storage), entries, storage.key, draft.save)
+        sequence = manifest.next_sequence(storage)
+        content = manifest.build(draft.step, sequence, entries, storage.key, draft.save, has_base=draft.has_base)
         manifest.check_sizes(storage, draft.name, content)
         with closing(storage.create(draft.name, manifest.NAME)) as file:
             file.write(manifest.encode(content))

@@ -16,6 +16,7 @@ import numpy as np
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.cuts import StoredArray, covers, files_by_kind, kind_of, stored_arrays, tensor_name
 from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.frozen_base import FrozenBase
 from hpctrain.checkpoint.storage import Location, Storage
 from hpctrain.checkpoint.tensor_file import PIECE_BYTES, find_tensors, read_box
 from hpctrain.comm.communicator import Communicator
@@ -38,9 +39,11 @@ class Checkpoint:
         arrays: by name: "model/0.weight", "optimizer/0.weight/exp_avg", "rank-0003/...".
         written: time of writing, UTC.
         num_bytes: on disk.
+        base: has those of `arrays` that stay in the files of a pretrained model; None if there are none.
     """
 
     written_by = ""  # the version of hpctrain; a snapshot in memory has none
+    base: FrozenBase | None = None
 
     def __init__(self, storage: Storage, name: str, content: Mapping[str, Any] | None = None) -> None:
         """Raises CheckpointError if a file is missing or has a wrong size, or if the manifest is invalid.
@@ -67,6 +70,12 @@ class Checkpoint:
         for array in self.arrays:
             self._arrays_of[array.partition("/")[0]].append(array)
         self.state = self._read_state()
+        self._add_base()
+
+    def _add_base(self) -> None:
+        if manifest.FROZEN_BASE in self.state:
+            self.base = FrozenBase(self.state, Path(self.path))
+            self.arrays |= self.base.arrays
 
     def _open(self, file: str) -> BinaryIO:
         opened, key = self._storage.open(self._name, file), self._storage.key
@@ -93,6 +102,8 @@ class Checkpoint:
 
         Its shape is given by `slices`. Raises CheckpointError if a file cannot be read or differs from the manifest.
         """
+        if self.base and name in self.base.arrays:
+            return self.base.read(name, slices)
         stored = self.arrays[name]
         wanted = whole(stored.shape) if slices is None else slices
         result = np.empty([cut.stop - cut.start for cut in wanted], np.dtype(stored.dtype).newbyteorder("<"))

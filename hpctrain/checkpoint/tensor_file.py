@@ -128,9 +128,11 @@ class WeightFile:
         except (AttributeError, LookupError, RecursionError, TypeError, ValueError):
             raise CheckpointError(f"{path} is no safetensors file: it has no valid header") from None
 
-    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
-        """A new array with a part of a tensor, or all of it. Raises CheckpointError."""
+    def read(self, name: str, slices: Slices | None = None, *, flat: bool = False) -> np.ndarray:
+        """A new array with a part of a tensor, or all of it. `flat`: as if it had one dim. Raises CheckpointError."""
         (code, dtype, position), shape = self._places[name], self.shapes[name]
+        if flat:
+            shape = (prod(shape),)
         box = whole(shape) if slices is None else slices
         values = np.empty([cut.stop - cut.start for cut in box], dtype)
         try:

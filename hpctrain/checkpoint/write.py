@@ -46,6 +46,7 @@ class Draft:
         rank: this rank, for messages.
         failure: why it could not be created; then nothing is written.
         save: a random name, which tells encrypted files from those of another save of the same step.
+        has_base: whether its state names a frozen base.
     """
 
     storage: Storage
@@ -55,6 +56,7 @@ class Draft:
     rank: int
     failure: WriteFailure | None
     save: str
+    has_base: bool = False
 
     def fill(self, file: NewFile, name: str, pieces: Iterable[bytes | memoryview]) -> dict[str, Any]:
         """Write the content of its file `name`, and encrypt or hash it. Returns the entry for the manifest."""

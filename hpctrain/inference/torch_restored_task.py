@@ -32,7 +32,7 @@ from hpctrain.train.tasks.torch_task_samples import TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
 from hpctrain.train.tasks.torch_trained_task import tracked_state
 from hpctrain.train.tasks.torch_user_task import UserTask
-from hpctrain.train.weights_origin import pretrained_of
+from hpctrain.train.weights_origin import with_base_folder
 
 
 class RestoredTask:
@@ -43,7 +43,8 @@ class RestoredTask:
         self._job, self._run, self._checkpoint = job, run, checkpoint
         ranks = self._ranks = run.session.world.ranks
         ranks.each(lambda: run.device)  # before the task allocates on a GPU
-        saved = pretrained_of(checkpoint) if job.task.kind else None
+        is_given = any(setting.startswith("model.pretrained") for setting in settings)
+        saved = with_base_folder(checkpoint, job.model.pretrained, ranks, is_given=is_given) if job.task.kind else None
         create = partial(create_task, job, ranks, saved, is_resumed=True)
         self.task: Any = ranks.each(lambda: seeded(run.seed, create))
         self.notes: list[str] = []

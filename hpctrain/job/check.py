@@ -197,6 +197,7 @@ def _evaluations(job: Job) -> Iterator[Problem]:
         ("training.initial_weights_key", "training.initial_weights"),
         ("model.pretrained_key", "model.pretrained"),
         ("checkpoint.best_mode", "checkpoint.keep_best"),
+        ("checkpoint.keep_base", "model.lora"),
     ):
         if is_set(job, key) and not is_set(job, needed):
             yield Problem((key, needed), f"{key} only works with {needed}, which is not set: set it, or omit both")

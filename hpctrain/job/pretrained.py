@@ -71,6 +71,9 @@ def check_pretrained(job: Job) -> Iterator[Problem]:
     for name, path in {"data.path": data.path, "data.test_path": data.test_path}.items():
         if is_url(path):
             yield Problem((name, "task.kind"), f"{name} is a URL, but task.kind reads files and folders: download it")
+    if job.checkpoint.keep_base and job.checkpoint.is_encrypted:
+        text = "checkpoint.keep_base would put an unencrypted model into an encrypted run: omit it, and keep a copy"
+        yield Problem(("checkpoint.keep_base", "checkpoint.encryption"), text)
     if job.run.stage != "none":
         text = "run.stage does not copy the data of task.kind: omit it"
         yield Problem(("run.stage", "task.kind"), text)

@@ -19,6 +19,8 @@ _WEIGHTS, _INDEX = "model.safetensors", "model.safetensors.index.json"
 _SMALL_FILES = ("*.json", "*.txt", "*.model", "*.jinja")
 _TOKENIZERS = ("tokenizer.json", "vocab.json", "vocab.txt", "*.model")
 _PROCESSORS = ("preprocessor_config.json", "processor_config.json")
+_SETTINGS = ("config.json", "generation_config.json", _INDEX, *_PROCESSORS)
+_TOKENIZER_SETTINGS = ("tokenizer_config.json", "special_tokens_map.json", "added_tokens.json", "chat_template.j*")
 
 
 def check_installed(*, lora: bool) -> None:
@@ -73,6 +75,14 @@ def weight_files(folder: Path) -> list[Path]:
     """Its safetensors files, whether they exist or not."""
     index = {} if (folder / _WEIGHTS).exists() else read_json_object(folder / _INDEX) or {}
     return [folder / name for name in sorted({*index.get("weight_map", {}).values()}) or [_WEIGHTS]]
+
+
+def model_files(folder: Path, preprocessor: Any) -> list[str]:
+    """Return the names of the files that make up the model. The user may keep others in its folder."""
+    vocabularies = getattr(preprocessor, "vocab_files_names", {}).values()
+    patterns = (*_SETTINGS, *_TOKENIZER_SETTINGS, *_TOKENIZERS, *vocabularies)
+    small = (file for pattern in patterns for file in folder.glob(pattern) if file.is_file())
+    return sorted({file.name for file in (*weight_files(folder), *small)})
 
 
 def _fetch(name: str, for_images: bool, revision: str | None) -> Path:

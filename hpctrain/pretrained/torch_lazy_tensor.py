@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from math import prod
 from typing import Any
 
 import torch
@@ -17,7 +18,11 @@ from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 Recent = dict[object, list[torch.Tensor]]
 """The results of the last operations that had several, such as the split of a weight into those of each expert."""
 
+Sources = tuple[tuple[str, int], ...]
+"""The names and sizes of stored tensors whose elements, one after the other, are those of a tensor in C order."""
+
 _MOST_RECENT = 4
+_KEEPING_ORDER = ("alias", "clone", "detach", "slice", "squeeze", "unsqueeze", "view", "_to_copy", "_unsafe_view")
 
 
 class ChangedInPlace(BaseException):
@@ -28,6 +33,7 @@ class LazyTensor(torch.Tensor):
     """It appears to be on the CPU."""
 
     _compute: Callable[[Recent], torch.Tensor]
+    sources: Sources = ()  # empty if it is computed in any other way
 
     # As for a Parameter, torch skips this method and goes on to `__torch_dispatch__`.
     __torch_function__ = torch.nn.Parameter.__torch_function__
@@ -72,7 +78,29 @@ class LazyTensor(torch.Tensor):
         options = each_tensor({name: value for name, value in kwargs.items() if name != "device"}, on_meta)
         shapes = func(*each_tensor(args, on_meta), **options)
         lazy = (cls._like(meta, partial(compute, number)) for number, meta in enumerate(tensors_in(shapes)))
-        return each_tensor(shapes, lambda _: next(lazy))
+        result = each_tensor(shapes, lambda _: next(lazy))
+        if isinstance(result, LazyTensor) and result.dtype == torch.float32:
+            operator = func.overloadpacket.__name__
+            if operator in ("cat", "stack"):
+                result.sources = _joined_sources(result.shape, *args, **kwargs)
+            elif operator in _KEEPING_ORDER and result.numel() == args[0].numel():
+                result.sources = args[0].sources
+        return result
+
+
+def _joined_sources(shape: Sequence[int], tensors: Sequence[torch.Tensor], dim: int = 0) -> Sources:
+    """For each index of the dims before `dim`, the result has a block of each tensor, such as one expert's matrix."""
+    num_blocks = prod(shape[:dim])
+    joined: list[tuple[str, int]] = []
+    for number in range(num_blocks):
+        for tensor in tensors:
+            sources = getattr(tensor, "sources", ())
+            per_block = len(sources) // num_blocks
+            block = sources[number * per_block : (number + 1) * per_block]
+            if num_blocks * sum(size for _, size in block) != tensor.numel():
+                return ()
+            joined += block
+    return tuple(joined)
 
 
 def values_of(tensor: torch.Tensor, recent: Recent | None = None) -> torch.Tensor:

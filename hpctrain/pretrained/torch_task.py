@@ -32,13 +32,14 @@ from hpctrain.pretrained.hub import (
     commit_of,
     has_transformers_4,
     loading,
+    model_files,
     model_folder,
     revision_to_load,
 )
 from hpctrain.pretrained.placements import known_placements, placements_of
 from hpctrain.pretrained.record_files import RecordFiles
 from hpctrain.pretrained.records import CorpusRecord
-from hpctrain.pretrained.torch_weights import load_unread
+from hpctrain.pretrained.torch_weights import load_unread, unchanged_weights
 from hpctrain.torch_support.torch_layer_kinds import BatchNormBase
 from hpctrain.torch_support.tracing.torch_deferred_init import defer, materialize
 from hpctrain.train.task import Task
@@ -53,6 +54,7 @@ class PretrainedTask(Task):
         fingerprint, test_fingerprint, report: see `TrainingData`; `datasets` fills them.
         column_use, class_counts: see `OpenedData`; `datasets` fills them.
         commit: of the model on the hub; empty for a folder.
+        saved_base, unchanged_weights: for `hold_constants`; `deferred_model` sets the second.
         replaced_config: the entries of the model's config that have other values in training.
     """
 
@@ -70,8 +72,13 @@ class PretrainedTask(Task):
         self._name = f'model.pretrained "{model.pretrained}"'
         ranks.each(lambda: check_installed(lora=bool(model.lora)))
         revision = ranks.once(lambda: revision_to_load(model, saved, is_resumed=is_resumed))
-        self.folder = model_folder(model.pretrained, ranks, for_images=self.reads_images, revision=revision)
-        self.commit = commit_of(model.pretrained, self.folder)
+        self.saved_base = saved.get("frozen_base")
+        if "folder" in saved:  # see `with_base_folder`
+            self.folder = saved["folder"]
+            self.commit = saved["commit"] if model.pretrained == saved["name"] else ""
+        else:
+            self.folder = model_folder(model.pretrained, ranks, for_images=self.reads_images, revision=revision)
+            self.commit = commit_of(model.pretrained, self.folder)
         self.fingerprint: dict[str, int] = {}
         self.test_fingerprint = ""
         self.report: list[str] = []
@@ -129,6 +136,10 @@ class PretrainedTask(Task):
             revision = self._saved["revision"]
         return {"name": self._settings.pretrained, "revision": revision, "commit": self.commit}
 
+    def model_files(self) -> list[str]:
+        """Return the names of the files in its folder that have weights, config and tokenizer."""
+        return model_files(self.folder, self.preprocessor)
+
     def read_data(self, path: str) -> Any:
         """All samples of labelled data, without `datasets` before. All ranks."""
         self._is_scoring = True
@@ -174,6 +185,7 @@ class PretrainedTask(Task):
         model.tensor_placements = partial(known_placements, placements, self._name)
         for parameter, read in unread.items():
             defer(parameter, read)
+        self.unchanged_weights = unchanged_weights(model)
         trainable: torch.nn.Module = model
         return trainable
 

@@ -19,6 +19,7 @@ from hpctrain.errors import CheckpointError, ModelError
 from hpctrain.pretrained.hub import has_transformers_4, weight_files
 from hpctrain.pretrained.torch_lazy_tensor import ChangedInPlace, LazyTensor, values_of
 from hpctrain.torch_support import internals
+from hpctrain.torch_support.tracing.torch_deferred_init import deferred_function
 
 _SMALL = 16 * 1024  # tensors with so many elements are read at once
 
@@ -57,6 +58,16 @@ def load_unread(auto: Any, config: Any, folder: Path) -> tuple[Any, Unread, set[
     return model, _replace_lazy(model), {*report["missing_keys"], *mismatched}
 
 
+def unchanged_weights(model: torch.nn.Module) -> dict[str, list[str]]:
+    """For each name of a frozen matrix that will be read from the files as it is there, the tensors that it has."""
+    unchanged = {}
+    for name, weights in model.state_dict(keep_vars=True).items():
+        read = deferred_function(weights)
+        if isinstance(read, partial) and read.func is values_of and weights.ndim > 1 and not weights.requires_grad:
+            unchanged[name] = [tensor for tensor, _ in getattr(read.args[0], "sources", ())]
+    return {name: tensors for name, tensors in unchanged.items() if tensors}
+
+
 def _replace_lazy(model: Any) -> Unread:
     """Give the model ordinary tensors. Buffers are read now, and so is the head of a classifier, which peft copies."""
     can_wait = {*model.base_model.parameters(), getattr(model.get_output_embeddings(), "weight", None)}
@@ -80,7 +91,12 @@ def _stored(paths: Iterable[Path]) -> Iterator[tuple[str, torch.Tensor]]:
         for name, shape in file.shapes.items():
             read = partial(_read, file, name)
             is_lazy = prod(shape) > _SMALL and file.read(name, (slice(0, 0),) * len(shape)).dtype.kind == "f"
-            yield name, LazyTensor.of(shape, torch.float32, read) if is_lazy else read()
+            if is_lazy:
+                lazy = LazyTensor.of(shape, torch.float32, read)
+                lazy.sources = ((name, prod(shape)),)
+                yield name, lazy
+            else:
+                yield name, read()
 
 
 def _read(file: WeightFile, name: str) -> torch.Tensor:

@@ -21,6 +21,7 @@
       logs/rank-0000.flight   the last calls of a rank; on a cluster node-0000.flight, those of a node's ranks
       logs/stalls.txt         reports of stalls
       checkpoints/step-00000100/
+      base-5d41402abc4b/      the pretrained model, with checkpoint.keep_base
       run-2/            the second run of a script that has got this directory from its launcher
       set-aside/1/      what a roll-back has left behind; see `set_aside.py`
       .supervised       while a supervisor would start the run again
@@ -104,6 +105,11 @@ class RunDir:
         yield from (self.job, self.identity, self.backup, *self.backed_up, self.path / ".lock")
         yield from (self.steps, self.curves, self.pipeline, self.trace, self.prometheus)
         yield from (self.checkpoints, self.stalls.parent, self.tensorboard, self.mlflow, self.wandb, self.set_aside)
+        yield from self.kept_bases()
+
+    def kept_bases(self) -> list[Path]:
+        """The copies of `checkpoint.keep_base`, without the user's links to other folders."""
+        return [path for path in sorted(self.path.glob(f"base-{'[0-9a-f]' * 12}/")) if not path.is_symlink()]
 
     def make_latest(self) -> None:
         """Point the link beside the directory to it."""

@@ -16,7 +16,7 @@ from hpctrain.checkpoint import manifest, reader
 from hpctrain.checkpoint.tensor_file import WeightFile
 from hpctrain.checkpoint.weights import describe_weights, weight_arrays
 from hpctrain.comm.communicator import Communicator
-from hpctrain.errors import CheckpointError, SettingsError
+from hpctrain.errors import CheckpointError, ModelError, SettingsError
 from hpctrain.job.settings import Training
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.shards import Slices
@@ -91,8 +91,10 @@ def _load(
     ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
     try:
         given, description, checkpoint = _open(path, world.comm, ranks)
+        if checkpoint and checkpoint.base:
+            checkpoint.base.find(ranks, state.get("pretrained", {}).get("name", ""))
         changes = ranks.once(lambda: changed_names(checkpoint, state) if checkpoint else [])
-    except CheckpointError as error:
+    except (CheckpointError, ModelError) as error:
         raise SettingsError(f"{labels[0]}: {error}") from None
     with synchronizer.state.full_state() as segments:
         own = {one.name.removeprefix("model/"): one for one in segments if one.kind == "model"}

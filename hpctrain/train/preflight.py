@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import sys
 from importlib.util import find_spec
+from pathlib import Path
 
 from hpctrain.data.open import sample_shape
 from hpctrain.errors import HpctrainError, ModelError
@@ -14,6 +15,7 @@ from hpctrain.models.build import check_shape
 from hpctrain.models.factory import check_factory
 from hpctrain.parallel.plan import Plan, check_schedule, micro_batches_of
 from hpctrain.run.reporters.exports import check_installed
+from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.train.build_model import check_sequences
 from hpctrain.train.engines.build_engine import import_library
 from hpctrain.train.forecast.strategy_candidates import Candidates
@@ -53,7 +55,8 @@ def check_packages(job: Job, on_gpus: bool) -> None:
     check_scikit_learn(job.training.metrics)
     if find_spec(job.model.engine) is None:
         import_library(job.model.engine)
-    if job.task.kind:  # this also downloads the model, which compute nodes may be unable to
+    has_copy = job.checkpoint.keep_base and RunDir(Path(job.run.dir)).kept_bases()
+    if job.task.kind and not has_copy:  # this also downloads the model, which compute nodes may be unable to
         create_task(job)
     setting, factory = ("task.factory", job.task.factory) if job.has_task else ("model.factory", job.model.factory)
     if not factory:

@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from hpctrain.checkpoint.frozen_base import keep_copy
+from hpctrain.checkpoint.manifest import FROZEN_BASE
 from hpctrain.job.record import record_content
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.job.settings import Job
@@ -82,6 +84,8 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies, task: Task | None)
         from hpctrain.train.torch_private_job import make_private
 
         make_private(trainer, run.privacy, job)
+    if job.checkpoint.keep_base and FROZEN_BASE in trainer.state:
+        keep_copy(trainer.state[FROZEN_BASE], run.dir, run.session.world.ranks)
     if job.training.ema:
         notes += (f"evaluations use the moving average (EMA) of the weights, with decay {job.training.ema}",)
     run.startup.end("resume")

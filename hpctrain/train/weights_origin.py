@@ -17,11 +17,13 @@ import numpy as np
 
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.frozen_base import ALONE
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.weights import tree_prefix
 from hpctrain.data.fingerprint import is_preparation_of
 from hpctrain.data.preparation_file import from_state, read_arrays
 from hpctrain.errors import CheckpointError, DataError
+from hpctrain.layout.rank_group import RankGroup
 from hpctrain.run.run import Run
 from hpctrain.run.saving.model_state import ArraysBelow
 from hpctrain.run.saving.state_tree import decode
@@ -84,6 +86,8 @@ def preparation_of(checkpoint: Checkpoint) -> Mapping[str, np.ndarray] | None:
 def pretrained_of(checkpoint: Checkpoint) -> Mapping[str, Any]:
     """The entry "pretrained". Of releases up to 161c021c only the classes are known, from the state of the task."""
     state = checkpoint.state
+    if checkpoint.base:
+        return {**state["pretrained"], manifest.FROZEN_BASE: checkpoint.base.entry}
     if "pretrained" in state:
         return dict(state["pretrained"])
     if "task" in state.get("tracked", {}).get("objects", {}):
@@ -91,3 +95,18 @@ def pretrained_of(checkpoint: Checkpoint) -> Mapping[str, Any]:
         if isinstance(task, dict) and isinstance(task.get("classes"), list):
             return {"classes": [*map(str, task["classes"])]}
     return {}
+
+
+def with_base_folder(
+    checkpoint: Checkpoint, pretrained: str, ranks: RankGroup = ALONE, *, is_given: bool = False
+) -> Mapping[str, Any]:
+    """Return `pretrained_of`, with the "folder" of the frozen base if there is one. All ranks; raises ModelError.
+
+    `pretrained`: the setting. `is_given`: by the user, and not by the record of the run.
+    """
+    saved = ranks.once(lambda: pretrained_of(checkpoint))
+    if checkpoint.base is None:
+        return saved
+    if is_given and pretrained != saved["name"]:
+        return {**saved, "folder": checkpoint.base.use(Path(pretrained), ranks)}
+    return {**saved, "folder": checkpoint.base.find(ranks, pretrained)}

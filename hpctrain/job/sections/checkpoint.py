@@ -36,6 +36,7 @@ class Checkpoint(Section):
     best_mode: Literal["auto", "min", "max"] = Field(
         "auto", description="keep_best: whether less or more is better; auto: by the name of the metric"
     )
+    keep_base: bool = Field(False, description="model.lora: keep a copy of model.pretrained, which checkpoints need")
     backup: Annotated[str, AfterValidator(_absolute), PlainSerializer(without_credentials)] = Field(
         "", description="a folder or an fsspec URL for verified copies, to which run.resume=auto falls back"
     )

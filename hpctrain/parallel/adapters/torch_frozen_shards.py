@@ -11,7 +11,7 @@ from hpctrain.layout.buckets import BucketParameter
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, channels_last_order, initial_bucket
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
-from hpctrain.torch_support.tracing.torch_deferred_init import is_deferred, materialize
+from hpctrain.torch_support.tracing.torch_deferred_init import future_dtype, is_deferred, materialize
 from hpctrain.torch_support.tracing.torch_init_recorder import SMALL_BYTES
 
 _WHOLE_BYTES = 32 * 2**20  # of all frozen weights of a loop: little beside the memory that torch itself takes
@@ -42,7 +42,10 @@ class FrozenShards:
         group, parameters = plan.axes["data"], [*names]
         entries = [
             BucketParameter(
-                name, p.numel(), kept_as[p].itemsize, f"{p.dtype} {kept_as[p]} {p.device} {plan.num_holders(name)}"
+                name,
+                p.numel(),
+                kept_as[p].itemsize,
+                f"{future_dtype(p)} {kept_as[p]} {p.device} {plan.num_holders(name)}",
             )
             for p, name in names.items()
         ]

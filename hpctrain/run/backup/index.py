@@ -4,6 +4,7 @@
       index.json  index-spare.json     the same twice, since not every store replaces a file atomically
       step-00000100.1f3a77c0/          the files of a checkpoint
       run.6b2e90d4/                    metrics.jsonl and other files of the run directory
+      base-5d41402abc4b.77c01f3a/      the pretrained model, with checkpoint.keep_base
 
 A copy is never changed. It is written before the index that names it, and removed after the first that does not.
 """
@@ -20,10 +21,10 @@ from typing import Any
 from hpctrain.errors import CheckpointError, SettingsError
 from hpctrain.run.backup.store import BackupStore
 
-FORMAT = 2
-"""Format 2 adds `identity` and `shared_step`."""
+FORMAT = 3
+"""Format 2 adds `identity` and `shared_step`. Format 3 adds `bases`, and is only written if there are any."""
 NAMES = ("index.json", "index-spare.json")
-COPY_FOLDER = re.compile(r"(step-\d{8,}|run)\.[0-9a-f]{8}")
+COPY_FOLDER = re.compile(r"(step-\d{8,}|run|base-[0-9a-f]{12})\.[0-9a-f]{8}")
 
 
 @dataclass(frozen=True)
@@ -60,6 +61,7 @@ class BackupIndex:
         job, best, identity: the texts of job.json, best.json and identity.json; empty if there is none.
         best_names: the checkpoints that retention leaves alone.
         wrapped_key: the text of wrapped-key.json; only the index of an encrypted run has it.
+        bases: the copies of `RunDir.kept_bases`.
     """
 
     restored_from: str = ""
@@ -71,6 +73,7 @@ class BackupIndex:
     wrapped_key: str = ""
     identity: str = ""
     shared_step: int | None = None
+    bases: list[BackupCopy] = field(default_factory=list)
 
 
 def write_index(store: BackupStore, folder: str, index: BackupIndex) -> None:
@@ -78,6 +81,9 @@ def write_index(store: BackupStore, folder: str, index: BackupIndex) -> None:
     content = {"format": FORMAT, **asdict(index)}
     if not index.wrapped_key:
         del content["wrapped_key"]
+    if not index.bases:
+        del content["bases"]
+        content["format"] = 2
     encoded = json.dumps({**content, "checksum": _checksum(content)}, indent=1).encode()
     for name in NAMES:
         store.upload(io.BytesIO(encoded), f"{folder}/{name}")
@@ -96,9 +102,10 @@ def read_index(store: BackupStore, folder: str) -> BackupIndex | None:
                     f"{store.shown}/{folder}/{name} has format {version!r}, but this version of hpctrain reads {FORMAT}"
                 )
             content["checkpoints"] = [BackupCopy(**copy) for copy in content["checkpoints"]]
-            if any(copy.name == "run" for copy in content["checkpoints"]):
+            if any(not copy.name.startswith("step-") for copy in content["checkpoints"]):
                 raise ValueError
             content["run_files"] = content["run_files"] and BackupCopy(**content["run_files"])
+            content["bases"] = [BackupCopy(**copy) for copy in content.get("bases", ())]
             return BackupIndex(**content)
         except FileNotFoundError:
             continue

@@ -56,6 +56,7 @@ def _restore(found: FoundBackup, run_dir: RunDir, step: int | None, after: int) 
     shutil.rmtree(drafts, ignore_errors=True)
     fetch = partial(_fetch_checkpoint, found, run_dir, drafts, notes)
     try:
+        notes += _fetch_bases(found, run_dir)
         newest = next(filter(fetch, wanted), None)
         if newest is None and after == NO_STEP:
             raise CheckpointError("no readable backup: " + "; ".join(notes))
@@ -106,6 +107,18 @@ def _fetch_run_files(found: FoundBackup, run_dir: RunDir) -> list[str]:
         if problem := _fetch(found, copy, path):
             notes.append(problem)
     return notes
+
+
+def _fetch_bases(found: FoundBackup, run_dir: RunDir) -> list[str]:
+    """Fetch the files of `checkpoint.keep_base` that the directory lacks. Returns notes on damaged ones."""
+    notes = []
+    for copy in found.index.bases:
+        folder = run_dir.path / copy.name
+        if folder.is_symlink():
+            continue
+        folder.mkdir(exist_ok=True)
+        notes += [_fetch(found, copy, folder / file) for file in copy.files if not (folder / file).exists()]
+    return [*filter(None, notes)]
 
 
 def _fetch_checkpoint(found: FoundBackup, run_dir: RunDir, drafts: Path, notes: list[str], copy: BackupCopy) -> bool:

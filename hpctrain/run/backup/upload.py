@@ -19,6 +19,7 @@ from hpctrain.base.text import read_text
 from hpctrain.base.whole_file import link_or_copy
 from hpctrain.checkpoint import best, manifest
 from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.frozen_base import ALONE, copy_name, file_hashes
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.errors import AuthenticationError, CheckpointError
 from hpctrain.run.backup.identity import BackupIdentity
@@ -81,12 +82,26 @@ class Uploader:
             best_names=best_names,
             wrapped_key=_text(run_dir.checkpoints / WRAPPED_KEY) or index.wrapped_key,
             identity=_text(run_dir.identity) or index.identity,
+            bases=self._copy_bases(index.bases),
         )
         write_index(self.store, self.identity.folder, index)
         self._remove_others(index)
         with suppress(OSError):
             os.utime(run_dir.backup)  # scratch file systems purge files by their age
         return kept[0].name
+
+    def _copy_bases(self, earlier: list[BackupCopy]) -> list[BackupCopy]:
+        """A base never changes, so it is uploaded once. One that is unfinished or damaged is not."""
+        copies = {copy.name: copy for copy in earlier if self._exists(copy)}
+        for folder in self.run_dir.kept_bases():
+            files = sorted(path.name for path in folder.glob("[!.]*"))
+            if folder.name in copies:
+                continue
+            if copy_name(file_hashes(folder, files, ALONE)) == folder.name:
+                copies[folder.name] = self._upload(folder.name, [folder / file for file in files])
+            else:
+                self._warn(f"not backed up: {folder} is unfinished, or was changed")
+        return [*copies.values()]
 
     def _run_files(self, earlier: BackupCopy | None, spare: Path) -> list[Path]:
         """The files of the run directory; in `spare`, those that only the earlier copy has."""
@@ -167,7 +182,7 @@ class Uploader:
 
     def _remove_others(self, index: BackupIndex) -> None:
         """Old and half-made copies. A store that forbids it still gets new ones."""
-        named = {copy.folder for copy in (*index.checkpoints, index.run_files) if copy}
+        named = {copy.folder for copy in (*index.checkpoints, *index.bases, index.run_files) if copy}
         try:
             for name in self.store.names(self.identity.folder):
                 if COPY_FOLDER.fullmatch(name) and name not in named:

@@ -9,7 +9,7 @@ The names of each further model of a run begin with its own: "critic.model/...".
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -30,10 +30,12 @@ class ModelState:
 
     Attributes:
         prefix: of the names of its arrays.
+        constants: the arrays of a frozen base, which are not saved.
     """
 
     synchronizer: Synchronizer
     prefix: str = ""
+    constants: Collection[str] = ()
 
     def layout(self) -> dict[str, Any]:
         """What must be the same for a rank to continue with its own state."""
@@ -63,7 +65,10 @@ class ModelState:
         with synchronizer.state.own_state():
             yield self._snapshot(self._own_segments(), [f"{self._own_kind}/{name}" for name in weights])
         with synchronizer.state.full_state() as segments:
-            yield self._snapshot(segments, weights)
+            yield self._snapshot(self._without_constants(segments), weights)
+
+    def _without_constants(self, segments: Iterable[Segment]) -> Iterator[Segment]:
+        return (segment for segment in segments if segment.name not in self.constants)
 
     def _snapshot(self, segments: Iterable[Segment], weights: Iterable[str]) -> CheckpointSnapshot:
         comm, prefix = self.synchronizer.plan.world.comm, self.prefix
@@ -77,7 +82,7 @@ class ModelState:
     def _own_segments(self) -> Iterator[Segment]:
         for name, array in self.synchronizer.plan.state().items():
             yield Segment(f"{self._own_kind}/strategy/{name}", array.shape, 0, array)
-        for segment in self.synchronizer.state.replica():
+        for segment in self._without_constants(self.synchronizer.state.replica()):
             yield replace(segment, name=f"{self._own_kind}/{segment.name}")
 
     def _saved_by_others(self, names: Iterable[str]) -> list[str]:
@@ -95,8 +100,9 @@ class ModelState:
         """
         synchronizer, now = self.synchronizer, self.layout()
         common = ArraysBelow(checkpoint, self.prefix)
+        of_base = checkpoint.base.arrays if checkpoint.base else {}
         if isinstance(checkpoint, NodeSnapshot):
-            checkpoint.fetch(self._saved_by_others(common.arrays), synchronizer.plan.world.comm)
+            checkpoint.fetch(self._saved_by_others(common.arrays.keys() - of_base), synchronizer.plan.world.comm)
         if not any(name.startswith("rank-") for name in common.arrays):
             synchronizer.state.load_full_state(common)
             return ()
@@ -117,7 +123,7 @@ class ModelState:
         if by_buckets and layout.get("channels_last") != now.get("channels_last"):
             synchronizer.state.load_full_state(common)
             return ("continues from the model alone: the state of single ranks is of weights in another memory format",)
-        plan, own = synchronizer.plan, ArraysBelow(checkpoint, f"{self.prefix}{self._own_kind}/")
+        plan, own = synchronizer.plan, ArraysBelow(checkpoint, f"{self.prefix}{self._own_kind}/", of_base)
         synchronizer.state.load_full_state(own if plan.weight_sync.has_replicas else common)
         kept = [name for name in own.arrays if name.startswith("strategy/")]
         plan.load_state({name.removeprefix("strategy/"): own.read(name) for name in kept}, by_rank=by_rank)
@@ -132,12 +138,13 @@ class ModelState:
 class ArraysBelow:
     """Implements `StateSource`: the arrays of a checkpoint whose names begin with a prefix, by the rest of these."""
 
-    def __init__(self, checkpoint: Checkpoint, prefix: str) -> None:
+    def __init__(self, checkpoint: Checkpoint, prefix: str, others: Collection[str] = ()) -> None:
+        """`others`: further arrays, which keep their names."""
         self._checkpoint, self._prefix = checkpoint, prefix
-        self.arrays = {
-            name.removeprefix(prefix): stored for name, stored in checkpoint.arrays.items() if name.startswith(prefix)
-        }
+        self._others = others
+        names = (name for name in checkpoint.arrays if name.startswith(prefix) or name in others)
+        self.arrays = {name.removeprefix(prefix): checkpoint.arrays[name] for name in names}
 
     def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
         """Reads from the checkpoint."""
-        return self._checkpoint.read(self._prefix + name, slices)
+        return self._checkpoint.read(name if name in self._others else self._prefix + name, slices)

@@ -93,6 +93,7 @@ class TrackedState:
     Attributes:
         objects: by their names.
         generators, metrics: the run sets them.
+        constants: see `ModelState`; a job with a frozen base sets them.
         saved_generators: those of the checkpoint, until training goes on.
     """
 
@@ -109,6 +110,7 @@ class TrackedState:
         self._saved: Mapping[str, Any] = before.get("objects", {})
         self._size_before: int = before.get("world_size", world.size)
         self.objects: dict[str, Any] = {}
+        self.constants: Collection[str] = ()
         self._models: dict[str, TrackedModel] = {}
         self.generators: TrackedGenerators | None = None
         self.metrics: TrackedMetrics | None = None
@@ -328,7 +330,7 @@ class TrackedState:
             if model := self._models.get(name):
                 entries[name]["is_model"] = True
                 if not any(self._ranks.gather(not model.has_only_arrays())):
-                    state = ModelState(model.synchronizer, f"{name}." if in_parallel else "")
+                    state = ModelState(model.synchronizer, f"{name}." if in_parallel else "", self.constants)
                     entries[name] |= {"prefix": state.prefix, "layout": state.layout()}
                     in_parallel.append(state)
                     sources[name] = model.options()

@@ -29,6 +29,7 @@ M = TypeVar("M", bound=torch.nn.Module)
 
 _WHOLE = "_made_whole"  # attribute of a module: why its weights could not be deferred
 _DEVICE = "_future_device"  # attribute of a weight without memory
+_DTYPE = "_future_dtype"  # likewise
 _MOVES = ("to", "cuda", "cpu")
 _SMALLEST_EXPERT = 16  # rows and columns of each matrix in a stack; kernels of Conv1d have fewer
 
@@ -79,7 +80,7 @@ class _DeferredValues:
 
     def give_memory(self, tensors: Sequence[torch.Tensor]) -> None:
         for tensor in tensors:
-            exchange(tensor, self.compute().to(tensor.dtype).contiguous())
+            exchange(tensor, self.compute().to(future_dtype(tensor)).contiguous())
             delattr(tensor, RECORDER)
 
 
@@ -87,6 +88,21 @@ def defer(weights: torch.Tensor, compute: Callable[[], torch.Tensor]) -> None:
     """Free a parameter: it is then like one of `deferred_init`, and gets the result of `compute` as its values."""
     exchange(weights, torch.empty(weights.shape, dtype=weights.dtype, device="meta"))
     setattr(weights, RECORDER, _DeferredValues(compute))
+
+
+def materialize_as(weights: torch.Tensor, dtype: torch.dtype) -> None:
+    """Let a parameter that was passed to `defer` get this dtype with its values. Its stand-ins keep the present one."""
+    setattr(weights, _DTYPE, dtype)
+
+
+def future_dtype(weights: torch.Tensor) -> torch.dtype:
+    """Return the dtype that a weight has once it has its values."""
+    return getattr(weights, _DTYPE, weights.dtype) if is_deferred(weights) else weights.dtype
+
+
+def deferred_function(weights: torch.Tensor) -> object:
+    """Return the function that `defer` got for a parameter that still waits for it; otherwise None."""
+    return getattr(getattr(weights, RECORDER, None), "compute", None)
 
 
 def deferred_values(weights: torch.Tensor) -> torch.Tensor:
@@ -218,7 +234,7 @@ def standing_in(module: torch.nn.Module) -> Iterator[None]:
 def leave_without_memory(tensor: torch.Tensor) -> None:
     """A weight that has no memory yet will get none: make it an ordinary tensor that repeats one number."""
     if RECORDER in vars(tensor):
-        exchange(tensor, torch.zeros((), dtype=tensor.dtype, device=_end_moves(tensor)).expand(tensor.shape))
+        exchange(tensor, torch.zeros((), dtype=future_dtype(tensor), device=_end_moves(tensor)).expand(tensor.shape))
         delattr(tensor, RECORDER)
 
 

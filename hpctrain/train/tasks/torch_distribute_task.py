@@ -20,6 +20,7 @@ from hpctrain.train.engines.torch_compile import compile_in_place
 from hpctrain.train.forecast.memory_check import agreed_room, size_check
 from hpctrain.train.forecast.pipeline_stages import num_accumulated
 from hpctrain.train.task import Task
+from hpctrain.train.tasks.torch_constant_weights import hold_constants
 from hpctrain.train.tasks.torch_task_engine import TaskModel, on_device
 from hpctrain.train.tasks.torch_task_model import checked_inputs, create_module, try_out
 from hpctrain.train.tasks.torch_task_samples import FirstSamples
@@ -56,10 +57,12 @@ def distribute_task(
         ranks.each(lambda: samples.example)  # all fail together
         with task_workload(task, job, samples, run.world) as workload:
             expected = forecast_on_rank_0(job, workload, fits)
-    deferred = is_divided or job.parallel.shard == "parameters"
+    has_base = bool(job.task.kind and job.model.lora)
+    deferred = is_divided or job.parallel.shard == "parameters" or (has_base and job.training.precision != "full")
     module = ranks.each(
         lambda: create_module(task, job.run.seed, job.training.dtype, device, deferred=deferred, size_check=fits)
     )
+    frozen_base = hold_constants(task, module, job, run, is_trial=is_trial) if has_base else None
     if not is_trial and (norms := _half_frozen_norms(module)):
         run.note(
             f'the layer "{norms[0]}" has frozen weights, but is in training mode, so its running statistics change. To '
@@ -85,7 +88,7 @@ def distribute_task(
     )
     if job.training.compile:
         ranks.each(lambda: compile_in_place([module]))
-    return TaskModel(module, optimizer, base_lr, synchronizer, terms, prepare, expected)
+    return TaskModel(module, optimizer, base_lr, synchronizer, terms, prepare, expected, frozen_base=frozen_base)
 
 
 def _half_frozen_norms(module: torch.nn.Module) -> list[str]:

@@ -54,6 +54,7 @@ class TaskModel:
         optimizer, base_lr: see `optimizer_of`.
         prepare: moves a batch to the device.
         expected: the forecast of a step, if there is one.
+        frozen_base: the result of `hold_constants`, with LoRA.
     """
 
     module: torch.nn.Module
@@ -63,6 +64,7 @@ class TaskModel:
     terms: LossTerms
     prepare: Callable[[Any], Any]
     expected: MeshStep | None
+    frozen_base: dict[str, Any] | None = None
 
 
 class TaskEngine(LoopChunks):

@@ -146,8 +146,9 @@ class TaskWorkload:
         """On the CPU, so that a GPU only needs room for the blocks that are timed."""
         job, task = self._job, self._task
         is_divided = (job.parallel.pipeline, job.parallel.tensor) != (1, 1)
+        deferred = is_divided or bool(job.model.lora and job.training.precision != "full")  # see `hold_constants`
         module = create_module(
-            task, job.run.seed, job.training.dtype, _CPU, deferred=is_divided, size_check=self._size_check
+            task, job.run.seed, job.training.dtype, _CPU, deferred=deferred, size_check=self._size_check
         )
         terms = try_out(task, module, self._prepare(self.train.example.collated, _CPU))
         self._undo.enter_context(standing_in(module))

@@ -23,6 +23,7 @@ from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.find_task import create_task
 from hpctrain.train.tasks.torch_task_engine import on_device
 from hpctrain.train.tasks.torch_task_model import seeded
+from hpctrain.train.weights_origin import with_base_folder
 
 _RECORDS_AT_ONCE = 8
 
@@ -96,7 +97,8 @@ def load_task(
 
     with generators_kept():
         try:
-            create = partial(create_task, job, saved=checkpoint.state.get("pretrained"), is_resumed=True)
+            saved = with_base_folder(checkpoint, job.model.pretrained) if job.task.kind else None
+            create = partial(create_task, job, saved=saved, is_resumed=True)
             task: Any = given or seeded(job.run.seed, create)
         except ModelError as error:
             raise ModelError(f"{error}" if job.task.kind else f"{error}; or {advice}") from None

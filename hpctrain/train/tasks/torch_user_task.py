@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 
 from hpctrain.arrays.global_generators import generators_kept
+from hpctrain.checkpoint.manifest import FROZEN_BASE
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.data.order import num_batches
@@ -45,7 +46,7 @@ from hpctrain.train.tasks.torch_task_rates import (
 from hpctrain.train.tasks.torch_task_sampler import SamplerLoader, task_sampling
 from hpctrain.train.tasks.torch_task_samples import TaskLoader, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream, task_loader
-from hpctrain.train.weights_origin import pretrained_of, read_origin
+from hpctrain.train.weights_origin import pretrained_of, read_origin, with_base_folder
 
 if TYPE_CHECKING:
     from hpctrain.costs.mesh_step import MeshStep
@@ -59,7 +60,11 @@ class UserTask:
         self._run, self._ranks, self._data = run, run.session.world.ranks, None
         self._returns_model = task is not None  # to the script that has called `fit`
         self._ranks.each(lambda: run.device)  # before the task allocates on a GPU
-        saved = read_origin(run, job.training.initial_weights, pretrained_of) if job.task.kind else None
+        saved = None
+        if job.task.kind and run.checkpoint is not None:
+            saved = with_base_folder(run.checkpoint, job.model.pretrained, self._ranks, is_given=True)
+        elif job.task.kind:
+            saved = read_origin(run, job.training.initial_weights, pretrained_of)
         create = partial(create_task, job, self._ranks, saved, is_resumed=run.checkpoint is not None)
         self._task = self._ranks.each(lambda: task or seeded(run.seed, create))
         self._ranks.each(lambda: check_methods(self._task, job))
@@ -161,6 +166,10 @@ class UserTask:
         model_name = f"{type(module).__name__} of {type(task).__name__}"
         if job.task.kind:
             model_name = job.model.pretrained + (" with LoRA" if job.model.lora else "")
+        state = {"pretrained": cast(Any, task).describe_model()} if job.task.kind else {}
+        if model.frozen_base:
+            state[FROZEN_BASE] = model.frozen_base
+            run.tracked.constants = model.frozen_base["arrays"]
         has_own_schedule = scheduler is not None
         return TaskOnRank(
             synchronizer=synchronizer,
@@ -171,7 +180,7 @@ class UserTask:
             learning_rate=partial(next_rate, optimizer, None if has_own_schedule else of_settings),
             model_name=model_name,
             numbers="float64" if job.training.dtype == "float64" else "torch",
-            state={"pretrained": cast(Any, task).describe_model()} if job.task.kind else {},
+            state=state,
             expected=model.expected,
             callbacks=callbacks,
         )
