@@ -9,12 +9,11 @@ import torch
 
 from hpctrain.layout.buckets import BucketParameter
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, channels_last_order, initial_bucket
+from hpctrain.parallel.data.strategies import WHOLE_FROZEN_BYTES
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
 from hpctrain.torch_support.tracing.torch_deferred_init import future_dtype, is_deferred, materialize
 from hpctrain.torch_support.tracing.torch_init_recorder import SMALL_BYTES
-
-_WHOLE_BYTES = 32 * 2**20  # of all frozen weights of a loop: little beside the memory that torch itself takes
 
 
 class FrozenShards:
@@ -75,7 +74,8 @@ class FrozenShards:
 def _stay_whole(frozen: Sequence[torch.Tensor], plan: Plan) -> bool:
     """Whether every rank keeps these weights, so that a user's loop can read them on one rank alone."""
     if plan.loop_parts == "whole":
-        return sum(parameter.nbytes for parameter in frozen) <= _WHOLE_BYTES and not any(map(is_deferred, frozen))
+        is_small = sum(parameter.nbytes for parameter in frozen) <= WHOLE_FROZEN_BYTES
+        return is_small and not any(map(is_deferred, frozen))
     return plan.loop_parts == "local"
 
 

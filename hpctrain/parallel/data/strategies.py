@@ -81,6 +81,7 @@ if TYPE_CHECKING:
     from hpctrain.parallel.data.weight_sync.local_steps import Anchor
 
 # Small arrays cut up the memory of freed buckets, so a heap that keeps it may grow to the size of the whole model.
+WHOLE_FROZEN_BYTES = 32 * 2**20  # of all frozen weights of a loop: little beside the memory that torch itself takes
 _MOST_FRAGMENTED_BYTES = 64 * 2**20
 
 
@@ -101,6 +102,7 @@ class StrategyInputs:
         transport: of `group`, for the arrays of the model; None if they go over MPI.
         like: an empty array with the library and device of the model; not None if there is a transport.
         hybrid: the transports of shard groups, if there are several.
+        loop_parts: see `Plan`.
     """
 
     group: Group
@@ -116,6 +118,7 @@ class StrategyInputs:
     transport: DeviceTransport | None = None
     like: Any = None
     hybrid: HybridTransport | None = None
+    loop_parts: str | None = None
 
     @property
     def route(self) -> Route:
@@ -266,6 +269,9 @@ def _needs_own_shards(inputs: StrategyInputs) -> bool:
     weights = [*inputs.model.parameters()]
     trained = sum(p.nbytes for p in weights if p.requires_grad)
     frozen = sum(p.nbytes for p in weights if not p.requires_grad and is_deferred(p))
+    loaded = sum(p.nbytes for p in weights if not p.requires_grad) - frozen
+    if loaded > WHOLE_FROZEN_BYTES and inputs.loop_parts != "local":
+        frozen += loaded
     mapped = 4 * trained + frozen  # two views of the weights, and Adam's state
     is_needed = (frozen > trained and not inputs.in_stages) or mapped > left_by_ulimit() / 2
     return any(inputs.group.comm.gather_objects(is_needed))

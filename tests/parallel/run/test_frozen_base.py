@@ -76,7 +76,7 @@ def tensor_bytes():
 @pytest.mark.parametrize(
     ("kind", "settings"),
     [
-        ("gpt2", [MIXED, "training.ema=0.5"]),
+        ("gpt2", [MIXED, "training.ema=0.5", "run.forecast=true"]),
         ("gpt2", [MIXED, "parallel.pipeline=2"]),
         ("llama", [MIXED, "parallel.tensor=2"]),
         ("llama", [MIXED, "parallel.domain=2"]),
@@ -137,6 +137,7 @@ def test_every_reader_refuses_a_lost_base_and_takes_a_moved_one(world, folder):
         for read in (
             lambda: project.train("run", 3),
             lambda: hpctrain.load_model(run),
+            lambda: command(world, "evaluate", run),
             lambda: hpctrain.load_weights(module, run),
         ):
             with pytest.raises(InputError, match=cause):
@@ -144,7 +145,6 @@ def test_every_reader_refuses_a_lost_base_and_takes_a_moved_one(world, folder):
         out = folder / "out"
         for name, *words in (["show"], ["verify"], ["export", out], ["export", out, "--format=pretrained"]):
             assert project.checkpoint(name, run, *words) == 2
-        assert command(world, "evaluate", run) == 2
         assert not out.exists()
         assert project.checkpoint("list", run) == 0
 
@@ -203,3 +203,12 @@ def test_an_encrypted_run(world, folder):
     assert_same(project.weights("run", "--key-file", key), project.weights("whole"))
     with pytest.raises(SettingsError, match="unencrypted"):
         project.train("run", 4, "checkpoint.keep_base=true")
+
+
+@pytest.mark.parametrize("parts", ["whole", "local"])
+def test_a_loop_shards_large_frozen_weights_that_it_has_loaded(world, parts):
+    before = tensor_bytes()
+    model = torch.nn.Sequential(torch.nn.Linear(3000, 3000).requires_grad_(False), torch.nn.Linear(3000, 1))
+    hpctrain.distribute(model, torch.optim.AdamW(model[1].parameters()), shard="parameters", parts=parts)
+    num_shards = world.group.size if parts == "whole" else 1
+    assert tensor_bytes() - before == pytest.approx(4 * 3000**2 / num_shards, rel=0.05)
