@@ -121,6 +121,7 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     *("train.forecast.workload", "train.tasks.torch_task_workload"),  # create its model
     *("inference.torch_restored_task", "inference.settings"),  # read one from its record
     "train.tasks.torch_trained_task",  # creates it again
+    "train.tasks.torch_constant_weights",  # its model, precision and initial weights decide what checkpoints hold
     *("inference.file_data", "inference.file_inputs"),  # open new data for its model
     *("train.forecast.step_forecast", "costs.strategy_of"),  # forecast one
     *("train.forecast.choose_strategy", "train.forecast.strategy_candidates"),  # choose among several

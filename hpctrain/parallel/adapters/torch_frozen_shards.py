@@ -9,7 +9,7 @@ import torch
 
 from hpctrain.layout.buckets import BucketParameter
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, channels_last_order, initial_bucket
-from hpctrain.parallel.data.strategies import WHOLE_FROZEN_BYTES
+from hpctrain.parallel.memory import WHOLE_FROZEN_BYTES
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
 from hpctrain.torch_support.tracing.torch_deferred_init import future_dtype, is_deferred, materialize

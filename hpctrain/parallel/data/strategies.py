@@ -71,7 +71,7 @@ from hpctrain.parallel.data.weight_partition import (
 from hpctrain.parallel.data.weight_sync.node_shared import NodeGatheredWeights, NodeSharedWeights
 from hpctrain.parallel.data.weight_sync.replicated import GatheredWeights, ReplicatedWeights, WeightsFromRoot
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightSync
-from hpctrain.parallel.memory import is_on_gpu, is_torch, why_not_shared, why_not_standard
+from hpctrain.parallel.memory import WHOLE_FROZEN_BYTES, is_on_gpu, is_torch, why_not_shared, why_not_standard
 from hpctrain.parallel.optimizers.divisions import check_central, check_shards
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.trainable import one_or_more
@@ -81,7 +81,6 @@ if TYPE_CHECKING:
     from hpctrain.parallel.data.weight_sync.local_steps import Anchor
 
 # Small arrays cut up the memory of freed buckets, so a heap that keeps it may grow to the size of the whole model.
-WHOLE_FROZEN_BYTES = 32 * 2**20  # of all frozen weights of a loop: little beside the memory that torch itself takes
 _MOST_FRAGMENTED_BYTES = 64 * 2**20
 
 
