@@ -56,6 +56,7 @@ class TaskModel:
         prepare: moves a batch to the device.
         expected: the forecast of a step, if there is one.
         levers: for the header; empty for a task that has none.
+        frozen_base: the result of `hold_constants`, with LoRA.
     """
 
     module: torch.nn.Module
@@ -66,6 +67,7 @@ class TaskModel:
     prepare: Callable[[Any], Any]
     expected: MeshStep | None
     levers: str = ""
+    frozen_base: dict[str, Any] | None = None
 
 
 class TaskEngine(LoopChunks):
