@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from argparse import ArgumentParser, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Callable, Iterable, Sequence
@@ -56,9 +57,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--format",
         choices=("safetensors", "pretrained"),
         default="safetensors",
-        help="pretrained: for a run with task.kind, a folder for from_pretrained() of transformers",
+        help="pretrained: for a task with a model of transformers or peft, a folder for from_pretrained()",
     )
     its.add_argument("--adapter", action="store_true", help="pretrained: only the adapter of LoRA, not merged")
+    its.add_argument(
+        "--dtype",
+        choices=("float32", "bfloat16", "float16", "stored"),
+        default="",
+        help="pretrained: of the weights; stored: that of model.pretrained; default: as trained, usually float32",
+    )
+    its.add_argument("--max-shard-size", default="", metavar="SIZE", help="pretrained: of each file, such as 5GB")
+    its.add_argument("settings", nargs="*", default=[], metavar="SETTING", help="pretrained: task.options.NAME=VALUE")
     its.add_argument("--sign", type=Path, metavar="KEY", help="with this private key: see hpctrain signature --help")
     its.add_argument("--best", action="store_true", help="the checkpoint that checkpoint.keep_best has kept")
     its.add_argument("--no-ema", dest="ema", action="store_false", help="the weights, not their moving average")
@@ -72,6 +81,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if len(arguments) == 1 and arguments[0][:1] != "-" and arguments[0] not in commands.choices:
         arguments = ["verify", *arguments]
     given, unknown = parser.parse_known_args(arguments)
+    if given.command is _export:  # argparse takes no further positional arguments after an option
+        given.settings += [word for word in unknown if not word.startswith("-")]
+        unknown = [word for word in unknown if word.startswith("-")]
     if unknown:  # argparse would print them as they are
         parser.error(one_line(f"unrecognized arguments: {' '.join(unknown)}"))
     try:
@@ -154,8 +166,7 @@ def _export(given: Namespace) -> int:
 
     if given.file.exists():
         raise InputError(f"{given.file} already exists: use another name, or remove it")
-    if given.adapter and given.format != "pretrained":
-        raise InputError("--adapter needs --format pretrained")
+    _check_export_options(given)
     checkpoint = _newest(_best(given.path) if given.best else given.path, given.key_file).verify()
     with exporting(Path(str(checkpoint.path)), given.file, given.sign) as draft:
         if given.format == "pretrained":
@@ -168,14 +179,41 @@ def _export(given: Namespace) -> int:
     return 0
 
 
+def _check_export_options(given: Namespace) -> None:
+    of_weights = given.dtype or given.max_shard_size
+    for setting in given.settings:
+        if not re.match(r"(task\.options[^=]*|task\.factory|model\.pretrained)=", setting):
+            raise InputError(f'"{setting}" is none of task.options.NAME=..., task.factory=... and model.pretrained=...')
+    if given.adapter and given.format != "pretrained":
+        raise InputError("--adapter needs --format pretrained")
+    if (of_weights or given.settings) and given.format != "pretrained":
+        raise InputError("--dtype, --max-shard-size and settings need --format pretrained")
+    if of_weights and given.adapter:
+        raise InputError("an adapter is written to one file, as it was trained: omit --dtype and --max-shard-size")
+    if not re.fullmatch(r"([1-9]\d{0,8}(\.\d+)?[KMGT]B)?", given.max_shard_size.upper()):
+        raise InputError(f'--max-shard-size is "{given.max_shard_size}", but must be a size such as 500MB or 5GB')
+
+
 def _export_pretrained(checkpoint: Checkpoint, folder: Path, given: Namespace) -> str:
     from hpctrain.checkpoint.weights import describe_weights
+    from hpctrain.inference.settings import restored_job
+    from hpctrain.job.record import read_record
+    from hpctrain.run_dir.moved_paths import with_present_paths
+    from hpctrain.run_dir.run_dir import RunDir
 
-    if find_spec("torch") is None:
+    run_dir = RunDir(Path(str(checkpoint.path)).resolve().parents[1])
+    if not run_dir.job.exists():
+        raise InputError(f"{checkpoint.path} is not in its run directory, whose {run_dir.job.name} names the model")
+    record = with_present_paths(read_record(run_dir.job))
+    if not record.job().has_task:
+        raise InputError(f"--format pretrained needs a run with task.kind or a Task, unlike {run_dir.path}: omit it")
+    if find_spec("torch") is None or find_spec("transformers") is None:
         raise InputError('--format pretrained needs torch and transformers: pip install "hpctrain[pretrained]"')
     from hpctrain.pretrained.torch_export import export_pretrained
 
-    what = export_pretrained(checkpoint, folder, adapter=given.adapter, ema=given.ema)
+    job = restored_job(record, given.settings, "") if given.settings else record.job()
+    options = {name: getattr(given, name) for name in ("settings", "adapter", "ema", "dtype", "max_shard_size")}
+    what = export_pretrained(job, checkpoint, folder, **options)
     return f"{what}, with {describe_weights(checkpoint, ema=given.ema)}"
 
 

@@ -45,12 +45,14 @@ class Values(Protocol):
 
 
 def encode_tensors(
-    tensors: Mapping[str, Values], on_piece: Callable[[str, np.ndarray], None] = lambda name, piece: None
+    tensors: Mapping[str, Values],
+    on_piece: Callable[[str, np.ndarray], None] = lambda name, piece: None,
+    codes: Mapping[str, str] | None = None,
 ) -> Iterator[memoryview]:
     """The bytes of a file with these arrays, by their names, in pieces.
 
     `on_piece` is called with each part of an array before it is yielded. Raises CheckpointError, before the first
-    piece, for a dtype or a name that the format does not support.
+    piece, for a dtype or a name that the format does not support. `codes`: "BF16" for arrays with its bits.
     """
     if _METADATA in tensors:
         raise CheckpointError(f'a tensor cannot be called "{_METADATA}": safetensors reserves this name')
@@ -61,7 +63,8 @@ def encode_tensors(
     for name in names:
         array = tensors[name]
         end = offset + num_bytes(array)
-        header[name] = {"dtype": code_of(array.dtype), "shape": array.shape, "data_offsets": [offset, end]}
+        code = (codes or {}).get(name) or code_of(array.dtype)
+        header[name] = {"dtype": code, "shape": array.shape, "data_offsets": [offset, end]}
         offset = end
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)

@@ -15,7 +15,7 @@ import torch
 
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.weights import EMA
-from hpctrain.errors import DataError, ModelError
+from hpctrain.errors import DataError
 from hpctrain.inference.file_digest import files_digest
 from hpctrain.inference.torch_task_inputs import RecordInputs, TaskInputs, collate_inputs
 from hpctrain.job.settings import Job
@@ -23,8 +23,7 @@ from hpctrain.layout.mesh import Mesh
 from hpctrain.pretrained.record_files import RecordCursor
 from hpctrain.run.loading.torch_same_data import check_same_data
 from hpctrain.run.run import Run
-from hpctrain.train.task import arguments_of
-from hpctrain.train.tasks.find_task import create_task
+from hpctrain.train.tasks.find_task import check_arguments, create_task
 from hpctrain.train.tasks.torch_task_data import TaskData, task_samples
 from hpctrain.train.tasks.torch_task_digest import samples_digest
 from hpctrain.train.tasks.torch_task_model import seeded
@@ -46,29 +45,11 @@ class RestoredTask:
         saved = pretrained_of(checkpoint) if job.task.kind else None
         create = partial(create_task, job, ranks, saved, is_resumed=True)
         self.task: Any = ranks.each(lambda: seeded(run.seed, create))
-        self.notes: list[str] = []
-        if not any(setting.startswith("task.factory") for setting in settings):
-            self._check_arguments()
+        self.notes = check_arguments(self.task, job, checkpoint.state, settings)
         self.job_task = UserTask(job, run, self.task)
         self._samples = partial(
             task_samples, seed=run.seed, rank=run.world.rank, workers=job.data.workers, prefetch=job.data.prefetch
         )
-
-    def _check_arguments(self) -> None:
-        """A script may have passed `fit` a task with other arguments than the defaults, such as another fold."""
-        identity = self._checkpoint.state.get("run", {}).get("identity", {})
-        trained = identity.get("statement", {}).get("arguments", {})
-        for name, value in arguments_of(self.task).items():
-            if trained.get(name, value) == value:
-                continue
-            if name in self._job.task.options:
-                self.notes.append(f'task.options.{name} differs from the "{name}" with which the task was trained')
-            else:
-                example = "VALUE" if " " in trained[name] else trained[name].lower()  # only numbers are recorded
-                raise ModelError(
-                    f'the task {type(self.task).__name__} was trained with another "{name}" than its default: add '
-                    f"task.options.{name}={example}, or task.factory=MODULE:FUNCTION for a function that creates it"
-                )
 
     def load_state(self) -> None:
         """Give the task the state that it had in the checkpoint."""

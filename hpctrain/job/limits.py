@@ -105,6 +105,7 @@ LENGTHS: Mapping[str, int] = {
     "task.options": 10_000,
     "model.options": 10_000,
     "model.lora": 4,
+    "model.added_tokens": 10_000,
     "model.channels": LAYERS,
     "model.hidden": LAYERS,
     "training.metrics": 100,

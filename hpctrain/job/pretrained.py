@@ -16,6 +16,7 @@ OF_PRETRAINED = frozenset(
         *(f"data.{key}" for key in ("max_tokens", "packing", "chat_template", "cache_dir", "augment", "encoding")),
         *("data.split", "data.split_column", "data.time_format"),
         *("model.pretrained", "model.revision", "model.pretrained_key", "model.lora", "model.options"),
+        *("model.from_config", "model.added_tokens"),
     }
 )
 ENDINGS: Mapping[str, tuple[str, ...]] = {
@@ -50,7 +51,7 @@ def defaults_of_kind(value_of: Callable[[str], Any]) -> dict[str, Any]:
     return {
         "data.source": next((source for source in sources if endings & {*ENDINGS.get(source, ())}), sources[0]),
         "optimizer.name": "adamw",
-        "optimizer.lr": 5e-4 if value_of("model.lora") else 5e-5,
+        "optimizer.lr": 5e-4 if value_of("model.lora") or value_of("model.from_config") else 5e-5,
         **({} if value_of("training.batch_per_rank") else {"training.batch_size": 8}),
     }
 
@@ -74,6 +75,11 @@ def check_pretrained(job: Job) -> Iterator[Problem]:
     if job.run.stage != "none":
         text = "run.stage does not copy the data of task.kind: omit it"
         yield Problem(("run.stage", "task.kind"), text)
+    if job.model.from_config and job.model.lora:
+        text = "model.lora would freeze the random weights of model.from_config: omit one of them"
+        yield Problem(("model.lora", "model.from_config"), text)
+    if "" in job.model.added_tokens:
+        yield Problem(("model.added_tokens",), "model.added_tokens has an empty text: remove it")
     for key, value in job.model.lora.items():
         if key not in _LORA:
             yield Problem(("model.lora",), f'model.lora has no entry "{key}": it takes {", ".join(_LORA)}')

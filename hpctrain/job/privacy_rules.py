@@ -28,7 +28,7 @@ _SAFE_KEYS = {
     "prefetch workers retries timeout_seconds grid context text max_tokens chat_template cache_dir "
     "augment ignore split_column time_format",
     "model": "factory pretrained pretrained_key lora options channels kernel_size norm hidden layers width heads "
-    "kv_heads tied dropout noise capacity revision",
+    "kv_heads tied dropout noise capacity revision from_config added_tokens",
     "training": "epochs max_steps batch_size batch_per_rank accumulate dtype loss label_smoothing class_weights "
     "clip_norm checkpoint_activations channels_last micro_batches evaluate_every evaluate_every_steps "
     "evaluate_at_start metrics positive_class early_stopping ema initial_weights initial_weights_key new_weights",

@@ -48,6 +48,8 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "model.pretrained_key": {"task.kind": (*_TEXT_TASKS, "image_classification")},
     "model.revision": {"task.kind": (*_TEXT_TASKS, "image_classification")},
     "model.lora": {"task.kind": (*_TEXT_TASKS, "image_classification")},
+    "model.from_config": {"task.kind": (*_TEXT_TASKS, "image_classification")},
+    "model.added_tokens": {"task.kind": _TEXT_TASKS},
     "model.channels": _of_model("cnn", "unet"),
     "model.kernel_size": _of_model("cnn", "unet"),
     "model.norm": _of_model("cnn", "unet"),

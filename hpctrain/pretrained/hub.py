@@ -35,14 +35,18 @@ def has_transformers_4() -> bool:
     return transformers.__version__.startswith("4.")
 
 
-def model_folder(name: str, ranks: RankGroup, *, for_images: bool, revision: str = "") -> Path:
+def model_folder(
+    name: str, ranks: RankGroup, *, for_images: bool, revision: str = "", with_weights: bool = True
+) -> Path:
     """Rank 0 downloads what its cache lacks; then one rank of each host that does not see that cache. All ranks."""
-    folder = ranks.collect(lambda: "" if ranks.rank else str(_fetch(name, for_images, revision or None)))[0]
+    folder = ranks.collect(lambda: "" if ranks.rank else str(_fetch(name, for_images, with_weights, revision or None)))[
+        0
+    ]
     hosts = ranks.gather("" if Path(folder).is_dir() else socket.gethostname())
     host = hosts[ranks.rank]
     commit = commit_of(name, Path(folder)) or None
     is_first = bool(host) and hosts.index(host) == ranks.rank
-    found = ranks.collect(lambda: str(_fetch(name, for_images, commit)) if is_first else "")
+    found = ranks.collect(lambda: str(_fetch(name, for_images, with_weights, commit)) if is_first else "")
     return Path(found[hosts.index(host)] if host else folder)
 
 
@@ -75,31 +79,33 @@ def weight_files(folder: Path) -> list[Path]:
     return [folder / name for name in sorted({*index.get("weight_map", {}).values()}) or [_WEIGHTS]]
 
 
-def _fetch(name: str, for_images: bool, revision: str | None) -> Path:
+def _fetch(name: str, for_images: bool, with_weights: bool, revision: str | None) -> Path:
     if revision and Path(name).is_dir():
         raise SettingsError(
             f'model.revision is "{revision}", but model.pretrained "{name}" is a folder, which has no revisions: omit '
             "it, or rename the folder if the model of the hub is meant"
         )
-    folder = Path(name) if Path(name).is_dir() else _from_hub(name, for_images, revision)
-    if lack := _lack(folder, for_images):
+    folder = Path(name) if Path(name).is_dir() else _from_hub(name, for_images, with_weights, revision)
+    if lack := _lack(folder, for_images, with_weights):
         raise ModelError(f'model.pretrained "{name}" {lack}')
     return folder
 
 
-def _from_hub(name: str, for_images: bool, revision: str | None) -> Path:
+def _from_hub(name: str, for_images: bool, with_weights: bool, revision: str | None) -> Path:
     """A complete copy in the cache is used without a request: nodes may be offline, and the model must not change."""
     from huggingface_hub import constants, snapshot_download, try_to_load_from_cache
 
     with suppress(ValueError):  # not the form of a name
         cached = try_to_load_from_cache(name, "config.json", revision=revision)
-        if isinstance(cached, str) and not _lack(Path(cached).parent, for_images):
+        if isinstance(cached, str) and not _lack(Path(cached).parent, for_images, with_weights):
             return Path(cached).parent
     try:
         with quiet():
             folder = Path(
                 snapshot_download(name, revision=revision, allow_patterns=[*_SMALL_FILES], ignore_patterns="*/*")
             )
+            if not with_weights:
+                return folder
             snapshot_download(name, revision=folder.name, allow_patterns=[file.name for file in weight_files(folder)])
     except Exception as error:  # those of the hub, of its HTTP client, and of the disk
         model, download = f'model.pretrained "{without_credentials(name)}"', "hf download NAME"
@@ -115,12 +121,12 @@ def _from_hub(name: str, for_images: bool, revision: str | None) -> Path:
     return folder
 
 
-def _lack(folder: Path, for_images: bool) -> str:
+def _lack(folder: Path, for_images: bool, with_weights: bool) -> str:
     if (folder / "adapter_config.json").exists():
         return "is an adapter: name a whole model, such as one that was exported with its adapter merged"
     if not (folder / "config.json").exists():
         return "has no config.json: name a folder that save_pretrained() has written"
-    if missing := [file.name for file in weight_files(folder) if not file.exists()]:
+    if missing := [file.name for file in weight_files(folder) if with_weights and not file.exists()]:
         return f"has no {missing[0]}; pickled weights (.bin) are not read: convert them with save_pretrained()"
     if not any(any(folder.glob(pattern)) for pattern in (_PROCESSORS if for_images else _TOKENIZERS)):
         what = "image processor" if for_images else "tokenizer"

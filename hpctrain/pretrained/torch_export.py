@@ -1,130 +1,139 @@
-"""Exports a tuned model as a folder for `from_pretrained`, with one weight in memory at a time."""
+"""Exports the model of a task as a folder for `from_pretrained` of transformers or peft."""
 
 from __future__ import annotations
 
 import json
 import os
 import shutil
-from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 
-from hpctrain.arrays.freed_memory import returning_freed_memory
-from hpctrain.arrays.library import dtype_name
-from hpctrain.base.whole_file import why_not_written
+from hpctrain.base.printable import say
+from hpctrain.base.whole_file import read_json_object, why_not_written
 from hpctrain.checkpoint.reader import Checkpoint
-from hpctrain.checkpoint.tensor_file import encode_tensors
-from hpctrain.errors import CheckpointError, InputError
-from hpctrain.job.record import read_record
-from hpctrain.pretrained.hub import has_transformers_4, quiet
-from hpctrain.pretrained.torch_lazy_tensor import LazyTensor, Recent, values_of
+from hpctrain.errors import CheckpointError, DataError, InputError
+from hpctrain.job.settings import Job
+from hpctrain.pretrained.hub import quiet
+from hpctrain.pretrained.torch_export_weights import save_merged
+from hpctrain.pretrained.torch_generate import end_tokens
 from hpctrain.pretrained.torch_task import Classifier
-from hpctrain.run_dir.moved_paths import with_present_paths
-from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.torch_support.tracing.torch_deferred_init import deferred_values, is_deferred
+from hpctrain.train.task import Task
+from hpctrain.train.tasks.find_task import check_arguments, create_task
+from hpctrain.train.tasks.torch_task_model import seeded
 from hpctrain.train.tasks.torch_trained_task import load_task
 
+_PREPROCESSORS = ("preprocessor", "processor", "image_processor", "tokenizer")  # attributes of a task
 
-def export_pretrained(checkpoint: Checkpoint, folder: Path, *, adapter: bool, ema: bool) -> str:
-    """Write a new folder; returns what it holds. Raises InputError and CheckpointError.
 
-    `adapter`: only that of LoRA, which is otherwise merged into the weights. `ema`: see `weight_arrays`.
-    """
-    run_dir = RunDir(Path(str(checkpoint.path)).resolve().parents[1])
-    if not run_dir.job.exists():
-        raise InputError(f"{checkpoint.path} is not in its run directory, whose {run_dir.job.name} names the model")
-    job = with_present_paths(read_record(run_dir.job)).job()
-    if not job.task.kind:
-        raise InputError(f"--format pretrained needs a run with task.kind, which {run_dir.path} is not: omit it")
-    if adapter and not job.model.lora:
-        raise InputError(f"{run_dir.path} was trained without model.lora, so it has no adapter: omit --adapter")
-    trained = load_task(job, checkpoint, None, ema=ema, deferred=True)
-    model: Any = trained.module
+def export_pretrained(
+    job: Job,
+    checkpoint: Checkpoint,
+    folder: Path,
+    *,
+    settings: Sequence[str],
+    adapter: bool,
+    ema: bool,
+    dtype: str,
+    max_shard_size: str,
+) -> str:
+    """Write a new folder, with the options of the command; returns what it holds. Raises HpctrainError."""
+    user_task = None if job.task.kind else _user_task(job, checkpoint, settings)
+    trained = load_task(job, checkpoint, user_task, ema=ema, deferred=user_task is None)
+    model: Any = getattr(trained.module, "_orig_mod", trained.module)  # inside torch.compile
     task: Any = trained.task
-    with quiet():
-        model.config.update(task.replaced_config)
-        save = partial(model.save_pretrained, save_embedding_layers=False) if adapter else partial(_save_merged, model)
-        _write(folder, save, task, adapter=adapter)
-    what = "the adapter" if adapter else "the model with its adapter merged" if job.model.lora else "the model"
-    return f"{what}, and its {'image processor' if task.reads_images else 'tokenizer'}"
+    _check_model(model, adapter=adapter)
+    what = "the model with its adapter merged" if hasattr(model, "peft_type") else "the model"
+    if dtype == "stored":
+        dtype = _stored_dtype(task.folder) if job.task.kind else ""
+    with quiet(), _new_folder(folder) as draft:
+        if job.task.kind:
+            model.config.update(task.replaced_config)
+        if adapter:
+            what = "the adapter"
+            model.save_pretrained(draft, save_embedding_layers=False if job.task.kind else "auto")
+        else:
+            what += f" in {dtype}" * bool(dtype)
+            save_merged(model, draft, getattr(torch, dtype, None), max_shard_size)
+        for name in _PREPROCESSORS:
+            preprocessor: Any = getattr(task, name, None)
+            if hasattr(preprocessor, "save_pretrained"):
+                preprocessor.save_pretrained(draft)
+                what += f", and its {'tokenizer' if hasattr(preprocessor, 'get_vocab') else 'processor'}"
+        if adapter and isinstance(task, Classifier):  # an adapter has no config of the model
+            (draft / "labels.json").write_text(json.dumps(task.state_dict()["classes"]))
+        if job.task.kind and model.can_generate():
+            _write_generation_config(task, model, draft / "generation_config.json")
+    return what
 
 
-@returning_freed_memory()
-def _save_merged(model: Any, folder: Path) -> None:
-    """Like `merge_and_unload` and `save_pretrained`, which need all weights in memory."""
-    adapters: Mapping[torch.Tensor, list[Any]] = defaultdict(list)
-    if hasattr(model, "peft_type"):
-        for layer in model.modules():
-            if hasattr(type(layer), "get_delta_weight"):
-                adapters[layer.get_base_layer().weight].append(layer)
-                layer.merge = lambda **_: None  # left to `merged`
-        model = model.merge_and_unload()  # unload() would drop a trained head
-
-    @torch.no_grad()
-    def merged(weights: torch.Tensor) -> torch.Tensor:
-        values = deferred_values(weights) if is_deferred(weights) else weights.detach()
-        return sum((layer.get_delta_weight("default") for layer in adapters[weights]), values)
-
-    names = _untied_names(model).difference(model._keys_to_ignore_on_save or ())
-    lazy: dict[str, torch.Tensor] = {
-        name: LazyTensor.of(weights.shape, weights.dtype, partial(merged, weights))
-        for name, weights in model.state_dict(keep_vars=True).items()
-        if name in names
-    }
-    model.save_pretrained(folder, state_dict={})
-    if not has_transformers_4():  # whose models have their weights as the files have them
-        from transformers.core_model_loading import revert_weight_conversion
-
-        lazy = revert_weight_conversion(model, lazy)
-    recent: Recent = {}
-    arrays = {name: _LazyValues(tensor, recent) for name, tensor in lazy.items()}
-    with (folder / "model.safetensors").open("wb") as file:
-        file.writelines(encode_tensors(arrays))
+def _user_task(job: Job, checkpoint: Checkpoint, settings: Sequence[str]) -> Task:
+    task: Task = seeded(job.run.seed, partial(create_task, job))
+    for note in check_arguments(task, job, checkpoint.state, settings):
+        say(f"note: {note}")
+    try:
+        seeded(job.run.seed, task.datasets)  # tasks find their classes and their vocabulary there
+    except OSError as error:
+        raise DataError(f"datasets() of the task runs before model(), and cannot read its data: {error}") from error
+    return task
 
 
-def _untied_names(model: Any) -> set[str]:
-    """The keys of the model's `state_dict`, with only one for each tied weight."""
-    if has_transformers_4():
-        every_name = dict(model.named_parameters(remove_duplicate=False)).keys()
-        repeated = every_name - dict(model.named_parameters()).keys()
-        return set(model.state_dict()) - repeated
-    from transformers.modeling_utils import remove_tied_weights_from_state_dict
+def _check_model(model: Any, *, adapter: bool) -> None:
+    """Raise InputError if the folder would not hold what was trained."""
+    from transformers import PreTrainedModel
 
-    return set(remove_tied_weights_from_state_dict(model.state_dict(), model))
+    is_adapted = hasattr(model, "peft_type")
+    base = model.get_base_model() if is_adapted else model
+    if not isinstance(base, PreTrainedModel) or getattr(base, "_hf_peft_config_loaded", False):
+        raise InputError(
+            "--format pretrained needs a plain model of transformers, or the result of get_peft_model() for one, which "
+            f"this {type(base).__name__} is not: omit it"
+        )
+    if adapter and not is_adapted:
+        raise InputError("the run was trained without model.lora or peft, so it has no adapter: omit --adapter")
+    if not is_adapted:
+        return
+    from peft import get_peft_model_state_dict
+
+    if model.active_peft_config.is_prompt_learning or not hasattr(model, "merge_and_unload"):
+        if not adapter:
+            raise InputError("peft cannot merge this kind of adapter into the weights: use --adapter")
+    elif adapter:
+        saved = get_peft_model_state_dict(model, adapter_name=model.active_adapter, save_embedding_layers=False)
+        addresses = {tensor.data_ptr() for tensor in saved.values()}
+        for name, weights in model.named_parameters():
+            if weights.requires_grad and weights.data_ptr() not in addresses and model.active_adapter not in name:
+                raise InputError(f"{name} was trained, but is no part of the adapter: omit --adapter")
 
 
-class _LazyValues:
-    """Implements `Values`: they are in memory from the request for their first rows to that for their last ones."""
-
-    def __init__(self, tensor: torch.Tensor, recent: Recent) -> None:
-        self.shape, self.dtype = tuple(tensor.shape), np.dtype(dtype_name(tensor.dtype))
-        self._compute = partial(values_of, tensor, recent)
-        self._values: np.ndarray | None = None
-
-    def __getitem__(self, rows: Any) -> np.ndarray:
-        values = self._compute().numpy() if self._values is None else self._values
-        self._values = values if self.shape and rows.stop < self.shape[0] else None
-        return np.asarray(values[rows])
+def _stored_dtype(folder: Path) -> str:
+    config = read_json_object(folder / "config.json") or {}
+    dtype = config.get("dtype") or config.get("torch_dtype")
+    return str(dtype) if dtype in ("bfloat16", "float16") else "float32"
 
 
-def _write(folder: Path, save: Callable[[Path], None], task: Any, *, adapter: bool) -> None:
-    """The folder is complete, or does not exist."""
+def _write_generation_config(task: Any, model: Any, path: Path) -> None:
+    """Keep the settings of the pretrained model, and stop at the tokens with which training has ended its answers."""
+    config = read_json_object(task.folder / path.name) or {**model.generation_config.to_diff_dict(), "use_cache": True}
+    config.pop("_from_model_config", None)  # with it, transformers may take the end token from config.json again
+    if ends := end_tokens(task.preprocessor, task.folder):
+        config["eos_token_id"] = ends if len(ends) > 1 else ends[0]
+    path.write_text(json.dumps(config, indent=2))
+
+
+@contextmanager
+def _new_folder(folder: Path) -> Iterator[Path]:
+    """Context with a draft of the folder, which afterwards is complete, or does not exist."""
     from safetensors import SafetensorError
 
     unfinished = folder.with_name(f".{folder.name}.{os.getpid()}.partial")
     try:
         unfinished.mkdir(parents=True)
-        save(unfinished)
-        task.preprocessor.save_pretrained(unfinished)
-        if adapter and isinstance(task, Classifier):  # an adapter has no config of the model
-            (unfinished / "labels.json").write_text(json.dumps(task.state_dict()["classes"]))
-        if (generation := task.folder / "generation_config.json").exists() and not isinstance(task, Classifier):
-            shutil.copyfile(generation, unfinished / generation.name)
+        yield unfinished
         unfinished.rename(folder)
     except (OSError, SafetensorError) as error:
         why = why_not_written(error, folder) if isinstance(error, OSError) else error

@@ -20,10 +20,27 @@ def num_positions(config: Any) -> int:
     return getattr(config.get_text_config(), "max_position_embeddings", None) or 10**8
 
 
+def end_of_turn(tokenizer: Any) -> int | None:
+    """Return the token with which the chat template ends an answer, if it has one."""
+    chat = [{"role": "user", "content": "Question"}, {"role": "assistant", "content": "The answer"}]
+    try:
+        ending = tokenizer.apply_chat_template(chat, tokenize=False).partition("The answer")[2].strip()
+    except Exception:  # there is no template, or it refuses this chat
+        return None
+    tokens: list[int] = tokenizer(ending, add_special_tokens=False)["input_ids"]
+    for token in tokens:
+        text = tokenizer.decode([token]).strip()
+        # An ordinary token that is only a part of the marker, or one character, also occurs inside answers.
+        if len(text) > 1 and (text == ending or (text in ending and token in tokenizer.added_tokens_decoder)):
+            return token
+    return None
+
+
 def end_tokens(tokenizer: Any, folder: Path) -> list[int]:
-    """Return the tokens that end a text or an answer, by the tokenizer and by the model in `folder`."""
-    stated = (read_json_object(folder / "generation_config.json") or {}).get("eos_token_id")
-    tokens = [tokenizer.eos_token_id, *(stated if isinstance(stated, list) else [stated])]
+    """Return the tokens that end a text or an answer, by the tokenizer, its template and the model in `folder`."""
+    config = read_json_object(folder / "generation_config.json") or read_json_object(folder / "config.json") or {}
+    stated = config.get("eos_token_id")
+    tokens = [tokenizer.eos_token_id, *(stated if isinstance(stated, list) else [stated]), end_of_turn(tokenizer)]
     return [token for token in dict.fromkeys(tokens) if token is not None]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from functools import cached_property, partial
+from itertools import cycle, islice
 from typing import Any
 from zlib import crc32
 
@@ -38,9 +39,11 @@ from hpctrain.pretrained.hub import (
 from hpctrain.pretrained.placements import known_placements, placements_of
 from hpctrain.pretrained.record_files import RecordFiles
 from hpctrain.pretrained.records import CorpusRecord
+from hpctrain.pretrained.torch_added_tokens import add_tokens, grow_embeddings, token_layers, trainable_rows
+from hpctrain.pretrained.torch_generate import end_of_turn
+from hpctrain.pretrained.torch_lora import head_layers, lora_notes, with_lora
 from hpctrain.pretrained.torch_weights import load_unread
-from hpctrain.torch_support.torch_layer_kinds import BatchNormBase
-from hpctrain.torch_support.tracing.torch_deferred_init import defer, materialize
+from hpctrain.torch_support.tracing.torch_deferred_init import defer, deferred_init, materialize
 from hpctrain.train.task import Task
 
 _ATTENTION_DROPOUT = ("attn_pdrop", "attention_dropout", "attention_probs_dropout_prob")
@@ -54,6 +57,7 @@ class PretrainedTask(Task):
         column_use, class_counts: see `OpenedData`; `datasets` fills them.
         commit: of the model on the hub; empty for a folder.
         replaced_config: the entries of the model's config that have other values in training.
+        model_notes: for the user; `model` fills them.
     """
 
     auto_class = ""
@@ -70,7 +74,9 @@ class PretrainedTask(Task):
         self._name = f'model.pretrained "{model.pretrained}"'
         ranks.each(lambda: check_installed(lora=bool(model.lora)))
         revision = ranks.once(lambda: revision_to_load(model, saved, is_resumed=is_resumed))
-        self.folder = model_folder(model.pretrained, ranks, for_images=self.reads_images, revision=revision)
+        self.folder = model_folder(
+            model.pretrained, ranks, for_images=self.reads_images, revision=revision, with_weights=not model.from_config
+        )
         self.commit = commit_of(model.pretrained, self.folder)
         self.fingerprint: dict[str, int] = {}
         self.test_fingerprint = ""
@@ -78,6 +84,21 @@ class PretrainedTask(Task):
         self.replaced_config: dict[str, Any] = {}
         self.config = ranks.each(self._config)
         ranks.each(lambda: self.preprocessor)
+        self.model_notes: list[str] = []
+        self._lora_by_peft = bool(saved.get("lora_by_peft", not (saved or is_resumed)))
+        if model.added_tokens:
+            add_tokens(self.preprocessor, model.added_tokens, str(self.preprocessor.chat_template))
+        if data.chat_template and end_of_turn(self.preprocessor) is None:
+            self.report.append(
+                "data.chat_template has no single end token after an answer, so generation may not stop: write "
+                "{{ eos_token }} there, or list its marker in model.added_tokens"
+            )
+
+    @property
+    def vocab_size(self) -> int:
+        """The number of rows in the embedding, with those for `model.added_tokens`."""
+        stored: int = self.config.get_text_config().vocab_size
+        return max(stored, len(self.preprocessor)) if self._settings.added_tokens else stored
 
     @cached_property
     def preprocessor(self) -> Any:
@@ -112,6 +133,11 @@ class PretrainedTask(Task):
                 raise SettingsError(f'model.options has "{name}", which is not in the config of {self._name}')
             with loading(f"{self._name} with model.options.{name}"):
                 setattr(config, name, value)
+        if self._settings.from_config:
+            if vars(config).get("layer_types"):  # their pattern continues for another number of layers
+                config.layer_types = [*islice(cycle(config.layer_types), config.num_hidden_layers)]
+            with loading(f"{self._name} with model.options"):
+                type(config).from_dict(config.to_dict())  # otherwise only the export would be refused
         return config
 
     def describe_data(self) -> tuple[str, tuple[str, ...], Mapping[str, int], str]:
@@ -127,7 +153,8 @@ class PretrainedTask(Task):
         revision = self._settings.revision or "main"
         if self.commit == self._saved.get("commit") and self._settings.revision in ("", self.commit):
             revision = self._saved["revision"]
-        return {"name": self._settings.pretrained, "revision": revision, "commit": self.commit}
+        entry = {"name": self._settings.pretrained, "revision": revision, "commit": self.commit}
+        return {**entry, "lora_by_peft": self._lora_by_peft}
 
     def read_data(self, path: str) -> Any:
         """All samples of labelled data, without `datasets` before. All ranks."""
@@ -157,6 +184,8 @@ class PretrainedTask(Task):
 
     def model(self) -> torch.nn.Module:
         """With all its weights."""
+        if self._settings.from_config:
+            return self._random_model()
         model = self.deferred_model()
         materialize(model.parameters())
         return model
@@ -165,16 +194,35 @@ class PretrainedTask(Task):
         """The same, as `deferred_init` would return it."""
         import transformers
 
+        if self._settings.from_config:
+            return deferred_init(self._random_model)
         with loading(self._name):
             model, unread, new = load_unread(getattr(transformers, self.auto_class), self.config, self.folder)
         self._check_new(model, new)
         model.config.get_text_config().use_cache = False
         placements = placements_of(model)
+        if self._settings.added_tokens:
+            with loading(f"{self._name} with model.added_tokens"):
+                grow_embeddings(model, unread, self.vocab_size)
+            if self._settings.lora:  # peft replaces rows in the whole weight
+                placements = {name: how for name, how in placements.items() if name not in token_layers(model)}
         model = self._with_lora(model.train(), new) if self._settings.lora else model.train()
         model.tensor_placements = partial(known_placements, placements, self._name)
         for parameter, read in unread.items():
             defer(parameter, read)
         trainable: torch.nn.Module = model
+        return trainable
+
+    def _random_model(self) -> torch.nn.Module:
+        import transformers
+
+        if self._settings.added_tokens:
+            self.config.get_text_config().vocab_size = self.vocab_size
+        with loading(self._name):
+            model = getattr(transformers, self.auto_class).from_config(self.config, dtype=torch.float32)
+        model.config.get_text_config().use_cache = False
+        model.tensor_placements = partial(known_placements, placements_of(model), self._name)
+        trainable: torch.nn.Module = model.train()
         return trainable
 
     def _check_new(self, model: Any, new: set[str]) -> None:
@@ -190,43 +238,16 @@ class PretrainedTask(Task):
             )
 
     def _with_lora(self, model: Any, new: set[str]) -> Any:
-        from peft import LoraConfig, get_peft_model
-        from transformers.pytorch_utils import Conv1D
-
-        lora = self._settings.lora
-        heads = [
-            name for name, layer in model.named_children() if layer is not model.base_model and [*layer.parameters()]
-        ]
-        trained = [*heads, *{name.rpartition(".")[0] for name in new if name.partition(".")[0] not in heads}]
-        trained = sorted(trained) if isinstance(self, Classifier) else []
-        layers = {
-            name: layer
-            for name, layer in model.named_modules()
-            if isinstance(layer, torch.nn.Linear | Conv1D | torch.nn.Conv2d | torch.nn.Embedding)
-            if not any(f"{name}.".startswith(f"{head}.") for head in (*heads, *trained))
-        }
-        targets = lora.get("targets", "all-linear")
-        if targets == "all-linear":
-            targets = [name for name, layer in layers.items() if isinstance(layer, torch.nn.Linear | Conv1D)]
-        for target in targets or ["all-linear"]:
-            if not any(f".{name}".endswith(f".{target}") for name in layers):
-                names = ", ".join(sorted({name.rpartition(".")[2] for name in layers}))
-                raise ModelError(f'model.lora.targets has "{target}", but the layers of {self._name} are {names}')
-        config = LoraConfig(
-            r=lora.get("r", 8),
-            lora_alpha=lora.get("alpha", lora.get("r", 8)),
-            lora_dropout=lora.get("dropout", 0.0),
-            target_modules=[name for name in layers if any(f".{name}".endswith(f".{target}") for target in targets)],
-            modules_to_save=trained or None,
-            fan_in_fan_out=any(isinstance(layer, Conv1D) for layer in layers.values()),
-            task_type=self.peft_type,
-        )
-        model.name_or_path = model.config.name_or_path = self._settings.pretrained  # the adapter names its base
+        settings = self._settings
+        trained = head_layers(model, new) if isinstance(self, Classifier) else []
+        options: dict[str, Any] = {"task_type": self.peft_type, "revision": self.commit or None}
+        if settings.added_tokens:
+            numbers = sorted({*self.preprocessor.convert_tokens_to_ids(settings.added_tokens)})
+            options["trainable_token_indices"] = trainable_rows(model, numbers)
+        model.name_or_path = model.config.name_or_path = settings.pretrained  # the adapter names its base
         with loading(f"model.lora for {self._name}"):
-            adapted = get_peft_model(model, config, revision=self.commit or None).train()
-        for layer in model.base_model.modules():
-            if isinstance(layer, BatchNormBase):
-                layer.eval()  # an adapter does not hold their statistics
+            adapted = with_lora(model, settings.lora, trained, by_peft=self._lora_by_peft, **options)
+        self.model_notes = lora_notes(adapted, settings.lora)
         return adapted
 
     def _split(self, train: Any, test: Any, test_checksum: int) -> tuple[Any, Any]:

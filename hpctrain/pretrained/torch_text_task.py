@@ -143,7 +143,7 @@ class TextTask(PretrainedTask):
 
         def encode(block: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
             records, labels = self._encode(block, first)
-            known = self.config.get_text_config().vocab_size
+            known = self.vocab_size
             for record, tokens in zip(block, records, strict=True) if len(tokenizer) > known else ():
                 if any(not -known <= token < known for token in tokens):
                     raise DataError(f"{record.place} has a token that is not among the {known:,} of {self._name}")

@@ -77,7 +77,7 @@ MAY_IMPORT["compat"] = {
     "resilience",
     "launch",
 }
-COMMAND_MAY_IMPORT = {"hpctrain.checkpoint.__main__": {"pretrained", "run", "launch", "run_dir"}}
+COMMAND_MAY_IMPORT = {"hpctrain.checkpoint.__main__": {"pretrained", "inference", "job", "run", "launch", "run_dir"}}
 
 # Slow to import, or not always installed. A module-level import stands only in a file named after the library
 # (torch_engine.py), and such a file is itself imported inside functions.

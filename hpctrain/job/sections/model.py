@@ -38,6 +38,12 @@ class Model(Section):
         "", description="branch, tag or commit of model.pretrained on the hub; a run keeps the commit it began with"
     )
     pretrained_key: FilePath = Field("", description="public key whose signature the folder model.pretrained must have")
+    from_config: bool = Field(
+        False, description="task.kind: take only the config and tokenizer of model.pretrained, with random weights"
+    )
+    added_tokens: list[str] = Field(
+        [], description="task.kind: texts that each become one token, whose embedding is learned also with model.lora"
+    )
     lora: dict[str, Any] = Field(
         {}, description='task.kind: train only adapters, {r = 8, targets = ["q_proj"], alpha = 8, dropout = 0.0}'
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
 
 from hpctrain.errors import ModelError, SettingsError
@@ -11,7 +11,7 @@ from hpctrain.job import settings as job
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.models.factory import find_function
 from hpctrain.security.signing import verify_signature
-from hpctrain.train.task import Task, overrides
+from hpctrain.train.task import Task, arguments_of, overrides
 from hpctrain.train.task_arguments import constructor_signature
 
 _KINDS = {
@@ -61,6 +61,30 @@ def create_task(
             f'task.factory "{settings.factory}" returned a {type(task).__name__}: derive your class from hpctrain.Task'
         )
     return task
+
+
+def check_arguments(task: Task, whole: job.Job, state: Mapping[str, Any], settings: Sequence[str]) -> list[str]:
+    """A script may have passed `fit` a task with other arguments than the defaults, such as another fold.
+
+    `state`: of a checkpoint. `settings`: of the command line. Returns notes, and raises ModelError.
+    """
+    if any(setting.startswith("task.factory") for setting in settings):
+        return []
+    notes = []
+    identity = state.get("run", {}).get("identity", {})
+    trained = identity.get("statement", {}).get("arguments", {})
+    for name, value in arguments_of(task).items():
+        if trained.get(name, value) == value:
+            continue
+        if name in whole.task.options:
+            notes.append(f'task.options.{name} differs from the "{name}" with which the task was trained')
+        else:
+            example = "VALUE" if " " in trained[name] else trained[name].lower()  # only numbers are recorded
+            raise ModelError(
+                f'the task {type(task).__name__} was trained with another "{name}" than its default: add '
+                f"task.options.{name}={example}, or task.factory=MODULE:FUNCTION for a function that creates it"
+            )
+    return notes
 
 
 def check_methods(task: Task | type[Task], settings: job.Job) -> None:

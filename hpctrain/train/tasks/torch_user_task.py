@@ -161,6 +161,9 @@ class UserTask:
         model_name = f"{type(module).__name__} of {type(task).__name__}"
         if job.task.kind:
             model_name = job.model.pretrained + (" with LoRA" if job.model.lora else "")
+            if not is_trial:
+                for note in cast(Any, task).model_notes:
+                    run.note(note)
         has_own_schedule = scheduler is not None
         return TaskOnRank(
             synchronizer=synchronizer,
