@@ -15,6 +15,7 @@ from hpctrain.checkpoint.__main__ import main as checkpoint_command
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.pretrained import torch_task
 from hpctrain.pretrained.hub import model_folder
+from hpctrain.pretrained.torch_export_weights import save_merged
 from hpctrain.pretrained.torch_generate import end_of_turn
 from hpctrain.run.start.load import load_continued
 from hpctrain.torch_support.tracing.torch_deferred_init import is_deferred
@@ -250,6 +251,32 @@ def test_a_model_from_a_config_is_deferred_and_downloads_no_weights(group, folde
     monkeypatch.setattr("huggingface_hub.snapshot_download", download)
     model_folder("lab/tiny", fit.joined_world().ranks, for_images=False, with_weights=False)
     assert "safetensors" not in str(patterns)
+
+
+@pytest.mark.parametrize("settings", [[TOKENS], [TOKENS, LORA], [LORA]], ids=["tokens", "both", "lora"])
+@pytest.mark.parametrize("kind", ["MaskedLM", "Seq2SeqLM"])
+def test_models_with_more_tied_weights_are_merged(group, tmp_path, kind, settings):
+    import transformers
+
+    class Tuning(torch_task.PretrainedTask):
+        auto_class = f"AutoModelFor{kind}"
+
+    save_model(tmp_path / "model", "bert")
+    if kind == "Seq2SeqLM":
+        config = transformers.T5Config(vocab_size=608, d_model=32, d_ff=8, num_layers=1, decoder_start_token_id=0)
+        transformers.T5ForConditionalGeneration(config).save_pretrained(tmp_path / "model")
+    write_jsonl(tmp_path / "a.jsonl", RECORDS)
+    job = hpctrain.load_job(None, [*settings_in(tmp_path), *settings])
+    task = Tuning(job.data, job.model, fit.joined_world().ranks, {}, False)
+    model = task.model().eval()
+    tokens = torch.tensor([[5, 10, task.vocab_size - 1, 9]])
+    model(input_ids=tokens, labels=tokens).loss.backward()
+    torch.optim.SGD(model.parameters(), lr=0.05).step()
+    expected = model(input_ids=tokens, labels=tokens).logits
+    save_merged(model, tmp_path / "out", None, "")
+    loaded = getattr(transformers, task.auto_class).from_pretrained(tmp_path / "out")
+    torch.testing.assert_close(loaded(input_ids=tokens, labels=tokens).logits, expected, atol=1e-4, rtol=0)
+    group.comm.idle_barrier()
 
 
 USER_TASK = """
