@@ -57,6 +57,16 @@ def _with_rows(read: Callable[[], torch.Tensor], rows: torch.Tensor) -> torch.Te
     return torch.cat([read(), rows])
 
 
+@torch.no_grad()
+def token_outputs(model: Any) -> torch.Tensor:
+    """Pass two tokens through embedding and output layer alone. peft 0.15 drops their scale and their bias."""
+    outputs = [model.get_input_embeddings()(torch.arange(2))]
+    head = model.get_output_embeddings()
+    if head is not None:
+        outputs.append(head(torch.zeros(2, head.weight.shape[1])))
+    return torch.cat(outputs, 1)
+
+
 def trainable_rows(model: Any, numbers: list[int]) -> dict[str, list[int]]:
     """Return peft's `trainable_token_indices`. peft itself extends them to layers that are tied to the embedding."""
     embedding = model.get_input_embeddings()

@@ -40,7 +40,13 @@ from hpctrain.pretrained.hub import (
 from hpctrain.pretrained.placements import known_placements, placements_of
 from hpctrain.pretrained.record_files import RecordFiles
 from hpctrain.pretrained.records import CorpusRecord
-from hpctrain.pretrained.torch_added_tokens import add_tokens, grow_embeddings, token_layers, trainable_rows
+from hpctrain.pretrained.torch_added_tokens import (
+    add_tokens,
+    grow_embeddings,
+    token_layers,
+    token_outputs,
+    trainable_rows,
+)
 from hpctrain.pretrained.torch_generate import end_of_turn
 from hpctrain.pretrained.torch_lora import head_layers, lora_notes, with_lora
 from hpctrain.pretrained.torch_weights import load_unread, unchanged_weights
@@ -260,9 +266,12 @@ class PretrainedTask(Task):
         if settings.added_tokens:
             numbers = sorted({*self.preprocessor.convert_tokens_to_ids(settings.added_tokens)})
             options["trainable_token_indices"] = trainable_rows(model, numbers)
+            expected = token_outputs(model)
         model.name_or_path = model.config.name_or_path = settings.pretrained  # the adapter names its base
         with loading(f"model.lora for {self._name}"):
             adapted = with_lora(model, settings.lora, trained, by_peft=self._lora_by_peft, **options)
+        if settings.added_tokens and not torch.allclose(token_outputs(model), expected):
+            raise ModelError(f"with model.added_tokens, peft changes what {self._name} computes: pip install -U peft")
         self.model_notes = lora_notes(adapted, settings.lora)
         return adapted
 

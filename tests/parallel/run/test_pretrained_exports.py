@@ -18,10 +18,11 @@ from hpctrain.pretrained.hub import model_folder
 from hpctrain.pretrained.torch_export_weights import save_merged
 from hpctrain.pretrained.torch_generate import end_of_turn
 from hpctrain.run.start.load import load_continued
-from hpctrain.torch_support.tracing.torch_deferred_init import is_deferred
+from hpctrain.torch_support.tracing.torch_deferred_init import is_deferred, materialize
 from hpctrain.train import fit
 from hpctrain.train.run import run_job, run_of
 from hpctrain.train.tasks.find_task import create_task
+from hpctrain.train.tasks.torch_task_model import seeded
 
 pytestmark = pytest.mark.slow
 
@@ -139,6 +140,8 @@ def test_meshes_train_and_export_the_same(group, folder, name):
     prepare(folder, kind, **options)
     expected = train(folder / "run", *settings)
     for mesh in ["shard=parameters", *["pipeline=2", "tensor=2"] * (group.size % 2 == 0)]:
+        if kind == "mixtral" and mesh == "tensor=2":
+            continue  # placements are checked in float64, which grouped_mm refuses
         run = folder / mesh[:5]
         train(run, *settings, f"parallel.{mesh}", "training.max_steps=2")
         reported = train(run, *settings, f"parallel.{mesh}")
@@ -199,10 +202,11 @@ def test_experts_get_adapters_unless_the_run_began_without(group, folder, monkey
     prepare(folder, "mixtral")
     train(folder / "new", LORA)
     assert has_adapted_experts(folder / "new")
+    entry = {"name": str(folder / "model"), "revision": "main", "commit": ""}
     with_lora = torch_task.with_lora
     with monkeypatch.context() as released:
         released.setattr(torch_task, "with_lora", lambda *given, **_: with_lora(*given, by_peft=False))
-        released.setattr(torch_task.PretrainedTask, "describe_model", lambda _: {"revision": "main", "commit": ""})
+        released.setattr(torch_task.PretrainedTask, "describe_model", lambda _: entry)
         train(folder / "old", LORA, "training.max_steps=1")
     for name, lora in {"old": LORA, "dropout": "model.lora={dropout=0.1}"}.items():
         capsys.readouterr()
@@ -238,7 +242,11 @@ def test_a_model_from_a_config_is_deferred_and_downloads_no_weights(group, folde
     prepare(folder, "llama")
     job = hpctrain.load_job(None, [*settings_in(folder), NEW, "model.options.vocab_size=40000"])
     assert job.optimizer.lr == 5e-4
-    assert is_deferred(create_task(job).deferred_model().lm_head.weight)
+    task = create_task(job)
+    deferred = seeded(1, task.deferred_model)
+    assert is_deferred(deferred.lm_head.weight)
+    materialize(deferred.parameters())
+    torch.testing.assert_close(deferred.state_dict(), seeded(1, task.model).state_dict(), atol=0, rtol=0)
     assert train(folder / "a", NEW) != train(folder / "b", NEW, "run.seed=7")
     with pytest.raises(SettingsError, match="would freeze the random weights"):
         train(folder / "wrong", NEW, LORA)
@@ -268,6 +276,7 @@ def test_models_with_more_tied_weights_are_merged(group, tmp_path, kind, setting
     write_jsonl(tmp_path / "a.jsonl", RECORDS)
     job = hpctrain.load_job(None, [*settings_in(tmp_path), *settings])
     task = Tuning(job.data, job.model, fit.joined_world().ranks, {}, False)
+    task.deferred_model()  # a large model is created several times
     model = task.model().eval()
     tokens = torch.tensor([[5, 10, task.vocab_size - 1, 9]])
     model(input_ids=tokens, labels=tokens).loss.backward()
