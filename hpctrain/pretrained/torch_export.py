@@ -88,7 +88,7 @@ def _check_model(model: Any, *, adapter: bool) -> None:
 
     is_adapted = hasattr(model, "peft_type")
     base = model.get_base_model() if is_adapted else model
-    if not isinstance(base, PreTrainedModel) or getattr(base, "_hf_peft_config_loaded", False):
+    if not isinstance(base, PreTrainedModel) or (hasattr(base, "peft_config") and not is_adapted):
         raise InputError(
             "--format pretrained needs a plain model of transformers, or the result of get_peft_model() for one, which "
             f"this {type(base).__name__} is not: omit it"

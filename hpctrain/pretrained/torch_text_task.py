@@ -64,7 +64,10 @@ class TextTask(PretrainedTask):
         short = {name: tensor[:, :_CHECKED_TOKENS].contiguous() for name, tensor in inputs.items()}
         tokens, known = short["input_ids"], self.config.get_text_config().vocab_size
         numbers = torch.arange(tokens.numel(), device=tokens.device).view_as(tokens)
-        return {**short, "input_ids": (known // 2 + numbers) % known}
+        tokens = (known // 2 + numbers) % known
+        if self._settings.added_tokens:  # the check needs a gradient for their rows
+            tokens[0, 0] = self.preprocessor.convert_tokens_to_ids(self._settings.added_tokens[0])
+        return {**short, "input_ids": tokens}
 
     def read_records(self, path: str) -> RecordFiles:
         """Each line of a plain text is a record."""

@@ -122,6 +122,7 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     *("inference.torch_restored_task", "inference.settings"),  # read one from its record
     "train.tasks.torch_trained_task",  # creates it again
     *("inference.file_data", "inference.file_inputs"),  # open new data for its model
+    "pretrained.torch_export",  # creates its task again
     *("train.forecast.step_forecast", "costs.strategy_of"),  # forecast one
     *("train.forecast.choose_strategy", "train.forecast.strategy_candidates"),  # choose among several
     "train.scores.score",  # finds the metrics that fit one

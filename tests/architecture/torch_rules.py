@@ -13,6 +13,7 @@ PATCHES = "hpctrain.torch_support.patches"
 DOOR = {f"hpctrain.torch_support.{name}" for name in ("internals", "substitutes", "torch_frames", "torch_layer_kinds")}
 OF_PYTHON = {"_replace", "_asdict", "_fields", "_make", "_getframe", "_exit", "_DummyThread", "_run_exitfuncs"}
 OF_TRANSFORMERS = {"_model_mapping", "_keys_to_ignore_on_save", "_inner_training_loop", "_eval_dataloaders"}
+OF_TRANSFORMERS |= {"_keep_in_fp32_modules", "_keep_in_fp32_modules_strict"}
 PRIVATE = re.compile(r"_[A-Za-z]")
 CHANGING = re.compile(r"append|extend|insert|update|setdefault|pop|remove|clear|Library|register_\w+|add_safe_globals")
 OF_LIGHTNING = {
