@@ -71,7 +71,10 @@ class TextTask(PretrainedTask):
         short = {name: tensor[:, :_CHECKED_TOKENS].contiguous() for name, tensor in inputs.items()}
         tokens, known = short["input_ids"], self.config.get_text_config().vocab_size
         numbers = torch.arange(tokens.numel(), device=tokens.device).view_as(tokens)
-        return {**short, "input_ids": (known // 2 + numbers) % known}
+        tokens = (known // 2 + numbers) % known
+        if self._settings.added_tokens:  # the check needs a gradient for their rows
+            tokens[0, 0] = self.preprocessor.convert_tokens_to_ids(self._settings.added_tokens[0])
+        return {**short, "input_ids": tokens}
 
     def datasets(self) -> tuple[Any, Any]:
         """All ranks. Each corpus of a mix is read and split on its own, so no repeated sample is on both sides."""
@@ -224,7 +227,7 @@ class TextTask(PretrainedTask):
                 for record in block:
                     filled = {name for name, value in record.fields().items() if value not in (None, "", [])}
                     self._unused.update(f'the field "{name:.40}"' for name in filled - used)
-            known = self.config.get_text_config().vocab_size
+            known = self.vocab_size
             for record, tokens in zip(block, records, strict=True) if len(tokenizer) > known else ():
                 if any(not -known <= token < known for token in tokens):
                     raise DataError(f"{record.place} has a token that is not among the {known:,} of {self._name}")

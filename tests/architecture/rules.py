@@ -77,7 +77,7 @@ MAY_IMPORT["compat"] = {
     "resilience",
     "launch",
 }
-COMMAND_MAY_IMPORT = {"hpctrain.checkpoint.__main__": {"pretrained", "run", "launch", "run_dir"}}
+COMMAND_MAY_IMPORT = {"hpctrain.checkpoint.__main__": {"pretrained", "inference", "job", "run", "launch", "run_dir"}}
 
 # Slow to import, or not always installed. A module-level import stands only in a file named after the library
 # (torch_engine.py), and such a file is itself imported inside functions.
@@ -123,6 +123,7 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     "train.tasks.torch_trained_task",  # creates it again
     "train.tasks.torch_constant_weights",  # its model, precision and initial weights decide what checkpoints hold
     *("inference.file_data", "inference.file_inputs"),  # open new data for its model
+    "pretrained.torch_export",  # creates its task again
     *("train.forecast.step_forecast", "costs.strategy_of"),  # forecast one
     *("train.forecast.choose_strategy", "train.forecast.strategy_candidates"),  # choose among several
     *("pretrained.torch_task", "pretrained.torch_causal_lm"),  # find the levers that fit one

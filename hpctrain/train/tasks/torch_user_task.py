@@ -169,6 +169,9 @@ class UserTask:
         model_name = f"{type(module).__name__} of {type(task).__name__}"
         if job.task.kind:
             model_name = job.model.pretrained + (" with LoRA" if job.model.lora else "")
+            if not is_trial:
+                for note in cast(Any, task).model_notes:
+                    run.note(note)
         state = {"pretrained": cast(Any, task).describe_model()} if job.task.kind else {}
         if model.frozen_base:
             state[FROZEN_BASE] = model.frozen_base
