@@ -76,7 +76,8 @@ class TaskInputs:
             columns = {"prediction": columns}
         columns = {str(name): _on_host(column) for name, column in columns.items() if column is not None}
         for name, column in columns.items():
-            shape = (len(column),) if isinstance(column, list) else getattr(column, "shape", ())
+            is_list = isinstance(column, list) or hasattr(column, "to_pylist")  # an array of Arrow
+            shape = (len(column),) if is_list else getattr(column, "shape", ())
             if shape[:1] != (len(computed.ids),):
                 raise ModelError(
                     f'the task {type(task).__name__} predicts "{name}" of shape {shape} for {len(computed.ids)} '

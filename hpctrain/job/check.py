@@ -31,6 +31,7 @@ _SOURCES_BY_ENDING = {
     ".txt": "text",
     ".jsonl": "jsonl",
 }
+_WITHOUT_CLASS = ("causal_lm", "masked_lm", "seq2seq", "token_classification")
 _REPLACED_BY_TASK = (
     *(f"data.{key}" for key in Data.model_fields if key not in ("shuffle", "order", "workers", "prefetch", "changed")),
     *(f"model.{key}" for key in Model.model_fields),
@@ -98,7 +99,7 @@ def _split(job: Job) -> Iterator[Problem]:
         return
     if data.test_path or not data.test_fraction:
         reason = "nothing is held out with data.test_path or data.test_fraction=0: omit one of them"
-    elif data.split == "stratified" and (job.task.kind == "causal_lm" or data.source == "functions"):
+    elif data.split == "stratified" and (job.task.kind in _WITHOUT_CLASS or data.source == "functions"):
         reason = "these texts cannot be split by class: omit it"
     elif data.split != "stratified" and not data.split_column:
         reason = f"data.split_column is not set: name the column with the {data.split} of each sample"

@@ -9,9 +9,11 @@ from typing import Any
 from hpctrain.base.url import is_url
 from hpctrain.job.problem import Problem
 from hpctrain.job.settings import Job
+from hpctrain.job.unused import is_set
 
 OF_PRETRAINED = frozenset(
     {
+        *("data.text_pair", "data.mask_fraction", "training.loss", "training.class_weights"),
         *(f"data.{key}" for key in ("source", "path", "test_path", "test_fraction", "split_seed", "text", "target")),
         *(f"data.{key}" for key in ("max_tokens", "packing", "chat_template", "cache_dir", "augment", "encoding")),
         *("data.split", "data.split_column", "data.time_format"),
@@ -29,7 +31,21 @@ ENDINGS: Mapping[str, tuple[str, ...]] = {
 _SOURCES = {
     "causal_lm": ("jsonl", "parquet", "csv", "text", "stdlib"),
     "text_classification": ("jsonl", "parquet", "csv"),
+    "masked_lm": ("jsonl", "parquet", "csv", "text"),
+    "seq2seq": ("jsonl", "parquet", "csv"),
+    "token_classification": ("jsonl", "parquet", "csv"),
     "image_classification": ("images",),
+}
+LOSSES_OF_CLASSIFIERS = {
+    "text_classification": ("cross_entropy", "binary_cross_entropy", "mse"),
+    "token_classification": ("cross_entropy",),
+    "image_classification": ("cross_entropy",),
+}
+_NOT_WITH = {
+    "causal_lm": ("training.class_weights",),
+    "masked_lm": ("training.class_weights", "parallel.domain", "data.target"),
+    "seq2seq": ("training.class_weights", "parallel.domain", "parallel.tensor", "parallel.pipeline"),
+    "token_classification": ("training.class_weights", "parallel.domain"),
 }
 _LORA = {
     "r": "a whole number from 1 to 65,536",
@@ -66,6 +82,12 @@ def check_pretrained(job: Job) -> Iterator[Problem]:
     if data.source not in _SOURCES[kind]:
         text = f'data.source is "{data.source}", but task.kind "{kind}" reads {" or ".join(_SOURCES[kind])}'
         yield Problem(("data.source", "task.kind"), text)
+    if job.training.loss not in (losses := ("auto", *LOSSES_OF_CLASSIFIERS.get(kind, ()))):
+        text = f'training.loss is "{job.training.loss}", but task.kind "{kind}" takes {" or ".join(losses)}'
+        yield Problem(("training.loss", "task.kind"), text)
+    for name in _NOT_WITH.get(kind, ()):
+        if is_set(job, name):
+            yield Problem((name, "task.kind"), f'{name} does not work with task.kind "{kind}": omit it')
     if data.max_tokens == 1:
         yield Problem(("data.max_tokens",), "data.max_tokens is 1, but a sample needs at least 2")
     for name, path in {"data.path": data.path, "data.test_path": data.test_path}.items():

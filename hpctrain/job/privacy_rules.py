@@ -26,7 +26,7 @@ _SAFE_KEYS = {
     "data": "path test_path test_fraction test_split split_seed features target categories header delimiter "
     "decimal encoding skip_lines netcdf shape channels scale normalize_per partition order changed "
     "prefetch workers retries timeout_seconds grid context text max_tokens chat_template cache_dir "
-    "augment ignore split_column time_format",
+    "text_pair mask_fraction augment ignore split_column time_format",
     "model": "factory pretrained pretrained_key lora options channels kernel_size norm hidden layers width heads "
     "kv_heads tied dropout noise capacity revision",
     "training": "epochs max_steps batch_size batch_per_rank accumulate dtype loss label_smoothing class_weights "
@@ -64,11 +64,22 @@ RESTRICTED: Mapping[str, SafeValues] = {
     "run.forecast": SafeValues(
         (False,), "its report has the sizes of a task's first samples; omit it", lambda job: not job.has_task
     ),
-    "task.kind": SafeValues(("", "causal_lm", "text_classification", "image_classification"), _UNKNOWN),
+    "task.kind": SafeValues(
+        (
+            "",
+            "causal_lm",
+            "masked_lm",
+            "seq2seq",
+            "text_classification",
+            "token_classification",
+            "image_classification",
+        ),
+        _UNKNOWN,
+    ),
     "data.source": SafeValues(
         (*_OF_RECORDS, *INCLUDED_SOURCES),
         f"{_JOINED}; use task.kind=causal_lm with data.packing=false, or a task with a sample for each record",
-        lambda job: job.data.source == "text" and job.task.kind == "causal_lm",
+        lambda job: job.data.source == "text" and job.task.kind in ("causal_lm", "masked_lm"),
     ),
     "data.packing": SafeValues(
         (False,),

@@ -14,7 +14,7 @@ from hpctrain.job.strategies import STRATEGY_FACTS, having
 _MANY = 2**62
 _TABLES, _ARRAYS, _TOKENS = ("csv", "parquet"), ("npy", "hdf5"), ("text", "stdlib", "functions")
 _NUMBERS = (*_TABLES, *_ARRAYS, "idx", "cifar", "images", "digits", "burgers")
-_TEXT_TASKS = ("causal_lm", "text_classification")
+_TEXT_TASKS = ("causal_lm", "masked_lm", "seq2seq", "text_classification", "token_classification")
 _COMPRESSED = ("fp16", "bf16", "int8", "sign", "top_k", "random_k", "powersgd")
 
 
@@ -39,6 +39,8 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "data.grid": {"data.source": ("burgers",)},
     "data.context": {"data.source": _TOKENS},
     "data.text": {"task.kind": _TEXT_TASKS, "data.source": (*_TABLES, "jsonl")},
+    "data.text_pair": {"task.kind": ("text_classification",)},
+    "data.mask_fraction": {"task.kind": ("masked_lm",)},
     "data.max_tokens": {"task.kind": _TEXT_TASKS},
     "data.cache_dir": {"task.kind": _TEXT_TASKS},
     "data.packing": {"task.kind": ("causal_lm",)},

@@ -5,7 +5,7 @@ written under another name, and renamed when it is complete: so it needs no lock
 
 tokens.int32   the tokens of all records; ~token for one that is not predicted
 ends.int64     where each record ends
-labels.int32   the class of each record, if they have one
+labels.int32   the label of each record, or of each token, if they have one
 index.json     format, classes, and a checksum of these files
 
 If the data or the run are encrypted, so are these files and all temporary ones, and the name is a keyed hash.

@@ -57,3 +57,26 @@ def _new_tokens(model: Any, prompts: Sequence[torch.Tensor], ends: Sequence[int]
             use_cache=True,
         )
     return list(generated[:, tokens.shape[1] :].tolist())
+
+
+def generate_with_decoder(
+    model: Any, tokenizer: Any, inputs: dict[str, torch.Tensor], ends: Sequence[int], max_new_tokens: int
+) -> dict[str, list[Any]]:
+    """Return the columns of `generate` for a model whose encoder gets `inputs`."""
+    with quiet():
+        generated = model.generate(
+            **inputs,
+            max_new_tokens=min(max_new_tokens, num_positions(model.config) - 1),
+            eos_token_id=[*ends] or None,
+            forced_eos_token_id=None,  # BART would seem to have ended every answer itself
+            do_sample=False,
+            num_beams=1,
+            use_cache=True,
+        )
+    answers = generated[:, 1:].tolist()  # BART's decoder starts with the end token
+    frame = {*ends, tokenizer.bos_token_id, tokenizer.pad_token_id}
+    texts = [[token for token in answer if token not in frame] for answer in answers]
+    return {
+        "prediction": [tokenizer.decode(text, clean_up_tokenization_spaces=False) for text in texts],
+        "finished": [any(token in ends for token in answer) for answer in answers],
+    }

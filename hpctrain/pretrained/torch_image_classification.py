@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property, partial
-from math import exp, log, sqrt
+from math import ceil, exp, floor, log, sqrt
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -18,7 +18,7 @@ from hpctrain.data.sample_view import LEARNED, SampleView
 from hpctrain.data.sources.catalog import PackedList
 from hpctrain.data.sources.encrypted import share_data_keys
 from hpctrain.data.sources.files import Place, num_bytes, parts_below, place_of
-from hpctrain.errors import DataError
+from hpctrain.errors import DataError, ModelError
 from hpctrain.pretrained.record_files import RecordFiles
 from hpctrain.pretrained.records import CorpusRecord
 from hpctrain.pretrained.torch_task import Classifier
@@ -35,8 +35,11 @@ class ImageInputs:
         from PIL import Image
 
         self._processor, self._augment = processor, augment
+        if "pixel_values" not in processor.model_input_names:
+            raise ModelError(f"a {type(processor).__name__} returns no pixel_values: write a hpctrain.Task for it")
         square, wide = (self._pixels(Image.new("RGB", (width, 64))).shape for width in (64, 96))
-        self._size, self._keeps_aspect = (square[2], square[1]), square != wide
+        self._size, self._keeps_aspect = (square[-1], square[-2]), square != wide
+        self._makes_patches = len(square) != 3
 
     def __call__(self, image: Any) -> dict[str, torch.Tensor]:
         from PIL import Image, ImageOps
@@ -44,6 +47,11 @@ class ImageInputs:
         options = {}
         if "flip" in self._augment and random.random() < 0.5:
             image = ImageOps.mirror(image)
+        if self._makes_patches:  # as for SigLIP 2, which also needs their mask and the shape of the image
+            if "crop" in self._augment:
+                left, top, right, bottom = _random_box(*image.size)
+                image = image.crop((floor(left), floor(top), ceil(right), ceil(bottom)))
+            return {name: values[0] for name, values in self._processor(image, return_tensors="pt").items()}
         if "crop" in self._augment:
             image = image.resize(self._size, Image.Resampling.BILINEAR, _random_box(*image.size))
             options = {"do_resize": False, "do_center_crop": False}
@@ -88,6 +96,8 @@ class ImageClassification(Classifier):
         inputs, number = sample
         processor = self.preprocessor
         image = inputs["pixel_values"].numpy()
+        if image.ndim != 3:
+            return SampleView([("given", f"patches {list(image.shape)}"), (LEARNED, self.config.id2label[number])])
         given = f"an image {list(image.shape)}, from {image.min():.3g} to {image.max():.3g}"
         if getattr(processor, "do_normalize", False):
             image = image * np.reshape(processor.image_std, (-1, 1, 1)) + np.reshape(processor.image_mean, (-1, 1, 1))

@@ -22,6 +22,10 @@ from hpctrain.layout.rank_group import RankGroup
 
 _READ_AT_ONCE = 256  # samples
 _FRACTION = "a target that is no whole number"
+_GUESSED_TARGETS = (
+    "with privacy, one record must not decide whether the targets are classes or values: set training.loss to "
+    "cross_entropy or mse"
+)
 
 
 def is_held_out(data: Any) -> bool:
@@ -41,7 +45,7 @@ def check_records(data: Any, source: str, predicts: str, ranks: RankGroup) -> No
     if isinstance(data, OpenedData):
         counts = _count_in_arrays(data, source, predicts, ranks)
     else:
-        counts = _count_in_task(data, ranks)
+        counts = _count_in_task(data, predicts, ranks)
     if rare := sorted(name for name, count in counts.items() if count == 1):
         raise DataError(
             f"only one record has {rare[0]}, which the model would reveal in spite of privacy: remove or merge the "
@@ -49,7 +53,7 @@ def check_records(data: Any, source: str, predicts: str, ranks: RankGroup) -> No
         )
 
 
-def _count_in_task(data: Any, ranks: RankGroup) -> Counter[str]:
+def _count_in_task(data: Any, predicts: str, ranks: RankGroup) -> Counter[str]:
     records = data.train.reader.dataset
     if isinstance(records, Subset):
         records = records.dataset
@@ -60,8 +64,21 @@ def _count_in_task(data: Any, ranks: RankGroup) -> Counter[str]:
         )
     if not hasattr(data.task, "state_dict"):  # it has no classes
         return Counter()
+    if data.task.problem == "multi_label_classification":
+        raise DataError(
+            "multi-label data cannot be combined with privacy, because one record can decide whether the lists of the "
+            "others are names or flags: write a hpctrain.Task with fixed labels"
+        )
+    if data.task.predicts_values:
+        if predicts == "auto":
+            raise DataError(_GUESSED_TARGETS)
+        return Counter()
     classes = [f'the class "{name}"' for name in data.task.state_dict()["classes"]]
-    return _count(classes, lambda ids: (classes[records[int(one)][1]] for one in ids), len(records), None, ranks)
+
+    def read(ids: Indices) -> Iterable[str]:
+        return (classes[number] for row in ids.tolist() for number in data.task.classes_of(records[row]))
+
+    return _count(classes, read, len(records), None, ranks)
 
 
 def _count_in_arrays(data: OpenedData, source: str, predicts: str, ranks: RankGroup) -> Counter[str]:
@@ -89,10 +106,7 @@ def _count_in_arrays(data: OpenedData, source: str, predicts: str, ranks: RankGr
         if samples is data.test and data.has_test_source:  # what occurs there is public
             counts += more
     if is_guessed and counts[_FRACTION] < 2:
-        raise DataError(
-            "with privacy, one record must not decide whether the targets are classes or values: set training.loss to "
-            "cross_entropy or mse"
-        )
+        raise DataError(_GUESSED_TARGETS)
     return counts
 
 

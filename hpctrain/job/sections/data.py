@@ -200,6 +200,8 @@ class Data(Section):
     cache_dir: FilePath = Field(
         "", description="task.kind: a folder for tokenised texts that all nodes see; empty: hpctrain in HF_HOME"
     )
+    text_pair: str = Field("", description="text_classification: the field with the second text of a pair")
+    mask_fraction: float = Field(0.15, gt=0.0, le=1.0, description="masked_lm: the fraction of tokens to predict")
     augment: Literal["crop_flip", "crop", "flip", "none"] = Field(
         "crop_flip", description="image_classification: random changes of training images; flip: left and right"
     )

@@ -13,8 +13,11 @@ from hpctrain.job.sections.section import Section
 class Task(Section):
     """Your own model, data and loss, in place of the sections model and data; or what a pretrained model learns."""
 
-    kind: Literal["", "causal_lm", "text_classification", "image_classification"] = Field(
-        "", description="tune model.pretrained to continue texts, or to classify texts or images"
+    kind: Literal[
+        "", "causal_lm", "masked_lm", "seq2seq", "text_classification", "token_classification", "image_classification"
+    ] = Field(
+        "",
+        description="tune model.pretrained to continue, fill in or answer texts, or to classify texts, words or images",
     )
     factory: FactoryPath = Field("", description="your subclass of hpctrain.Task, or a function that returns a task")
     options: dict[str, Any] = Field({}, description="keyword arguments for task.factory")

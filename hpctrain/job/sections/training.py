@@ -67,7 +67,8 @@ class Training(Section):
     )
     class_weights: list[Annotated[float, Field(ge=0.0)]] = Field(
         [],
-        description="cross_entropy: how much each class counts, in the order of the sorted labels; "
+        description="cross_entropy: how much each class counts, in the order of the sorted labels (task.kind: "
+        "as the job lists them); "
         "binary_cross_entropy: for each label, how much a 1 counts against a 0",
     )
     clip_norm: float = Field(0.0, ge=0.0, description="largest global norm of the gradient; 0: no clipping")

@@ -110,7 +110,7 @@ class Scorer:
         try:
             form = self._format(data, job)
             has_vocabulary = form.rows_per_sample > 1 and (job.reads_text or form.width > MOST_IN_MATRIX)
-            if has_vocabulary or job.task.kind == "causal_lm":
+            if has_vocabulary or job.task.kind in ("causal_lm", "masked_lm", "seq2seq"):
                 adds_others = False
             if adds_others and form.kind != "values" and find_spec("sklearn") is None:
                 self._note('figures by class need scikit-learn: pip install "hpctrain[report]"')
@@ -126,7 +126,10 @@ class Scorer:
         if self._task is None:
             return format_of_data(data, "adversarial" if job.draws else job.loss, reads_text=job.reads_text)
         asked = job.training.metrics
-        form: OutputFormat = self._engine.output_format(wants_values=asked[0] in OF_VALUES if asked else None)
+        wants_values = asked[0] in OF_VALUES if asked else None
+        if job.task.kind == "text_classification":
+            wants_values = self._task.predicts_values
+        form: OutputFormat = self._engine.output_format(wants_values=wants_values)
         return form
 
     def means(self, sums: MetricSums) -> dict[str, float]:

@@ -8,6 +8,7 @@ from typing import Any, cast
 
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job import settings as job
+from hpctrain.job.pretrained import LOSSES_OF_CLASSIFIERS
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.models.factory import find_function
 from hpctrain.security.signing import verify_signature
@@ -16,6 +17,9 @@ from hpctrain.train.task_arguments import constructor_signature
 
 _KINDS = {
     "causal_lm": "hpctrain.pretrained.torch_causal_lm:CausalLM",
+    "masked_lm": "hpctrain.pretrained.torch_masked_lm:MaskedLM",
+    "seq2seq": "hpctrain.pretrained.torch_seq2seq:Seq2Seq",
+    "token_classification": "hpctrain.pretrained.torch_token_classification:TokenClassification",
     "text_classification": "hpctrain.pretrained.torch_text_classification:TextClassification",
     "image_classification": "hpctrain.pretrained.torch_image_classification:ImageClassification",
 }
@@ -54,6 +58,8 @@ def create_task(
             whole.data, whole.model, ranks, saved, is_resumed
         )
         pretrained.access = whole.run.access
+        if settings.kind in LOSSES_OF_CLASSIFIERS:
+            pretrained.choose_loss(whole.training.loss, whole.training.class_weights)
         return cast(Task, pretrained)
     task = task_factory(settings)(**settings.options)
     if not isinstance(task, Task):

@@ -68,7 +68,8 @@ class TrainedTask:
     def _predicted(self, batch: Any) -> Any:
         with torch.no_grad():
             columns = self.task.prediction_step(self.module, self._prepared(batch))
-        return columns.get("prediction", columns) if isinstance(columns, Mapping) else columns
+        column = columns.get("prediction", columns) if isinstance(columns, Mapping) else columns
+        return column.to_pylist() if hasattr(column, "to_pylist") else column
 
     def _prepared(self, batch: Any) -> Any:
         return on_device(batch, next(self.module.parameters()).device, in_float64=self._in_float64)
