@@ -31,8 +31,9 @@ class MaskedTexts(CorpusSamples):
         tokens = self._record(index)
         if self._is_fixed:
             self._collator.generator = torch.Generator().manual_seed(crc32(tokens.numpy().tobytes()))
-        masked, labels = self._collator.torch_mask_tokens(tokens[None])
-        return masked[0] % self._vocab_size, labels[0]  # a random token may be one that only the tokenizer has
+        masked, labels = self._collator.torch_mask_tokens(tokens[None].clone())
+        # A random token may be one that only the tokenizer has.
+        return masked[0].where(masked[0] < self._vocab_size, tokens), labels[0]
 
 
 class MaskedLM(TokenLabelTask):

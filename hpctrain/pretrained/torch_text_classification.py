@@ -61,7 +61,7 @@ class TextClassification(PaddedTask, Classifier):
         pair = self._data.text_pair
         pair_settings = (pair, self._has_types) if pair else ()
         train, test = self._corpora(self.max_tokens, *pair_settings)
-        if pair and (use := self.column_use):
+        if pair and (use := self.column_use) and pair in use.unused:
             self.column_use = replace(use, inputs=(*use.inputs, pair), unused=(*not_among(use.unused, [pair]),))
         self.problem = self._choose_problem(train.classes)
         read = {ONE_CLASS: self._number_classes, MULTI_LABEL: self._number_sets, REGRESSION: self._read_values}
@@ -127,6 +127,9 @@ class TextClassification(PaddedTask, Classifier):
 
     def _fields(self, first: Sequence[str]) -> tuple[str, str]:
         return self._data.text or "text", self._data.target or first_among(first, "label", "labels", "target")
+
+    def _further_inputs(self, first: Sequence[str]) -> tuple[str, ...]:
+        return (self._data.text_pair,) if self._data.text_pair else ()
 
     def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
         _, target = self._fields(first)

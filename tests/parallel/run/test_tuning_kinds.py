@@ -55,7 +55,6 @@ def run_trainer(root):
     subprocess.run(words, env=without_launcher(), check=True, stdout=subprocess.DEVNULL)
 
 
-@pytest.mark.timeout(600)
 def test_losses_are_those_of_trainer(world, folder):
     world.ranks.once(lambda: run_trainer(folder))
     for case in CASES:
