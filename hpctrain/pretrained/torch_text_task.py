@@ -56,6 +56,16 @@ class TextTask(PretrainedTask):
             )
         return self._data.max_tokens or min(most, _DEFAULT_TOKENS)
 
+    def num_tokens(self, sample: Any) -> int:
+        """Return the number of tokens in a sample, without padding."""
+        if isinstance(sample, Mapping):
+            return len(sample["input_ids"])
+        if not isinstance(sample, tuple):
+            return len(sample)
+        # Records that are packed together, or a text and its target, which is one number or has real ones.
+        texts = (part for part in sample[1:] if torch.is_tensor(part) and part.ndim and not part.is_floating_point())
+        return self.num_tokens(sample[0]) + sum(map(len, texts))
+
     def shortened(self, inputs: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Inputs for the check of placements, which keeps all activations and logits several times, in float64.
 
