@@ -29,6 +29,8 @@ class Batch:
         index: the position of the global batch in its epoch, from 0.
         is_array: which values in the nests have samples; each micro-batch gets the others unchanged.
         is_placeholder: whether the samples are zeros; see `placeholder`.
+        num_tokens: in this rank's part of a global batch, without padding; 0 if they are not counted.
+        is_cut_by_tokens: whether a step computes it in its `num_parts`, which differ in size and from batch to batch.
     """
 
     inputs: Any
@@ -39,6 +41,8 @@ class Batch:
     index: int
     is_array: IsArray = field(default=has_axes, kw_only=True, repr=False)
     is_placeholder: bool = field(default=False, kw_only=True, repr=False)
+    num_tokens: int = field(default=0, kw_only=True, repr=False)
+    is_cut_by_tokens: bool = field(default=False, kw_only=True, repr=False)
 
     def __len__(self) -> int:
         return len(self.ids)

@@ -130,6 +130,8 @@ class RestoredRun:
         state = self.checkpoint.state
         num_passes = state.get("world_size", 1) * self._record.settings.get("training.accumulate", 1)
         trained = -(-int(state.get("batch_size", 1)) // int(num_passes))
+        if limit := self._record.settings.get("training.micro_batch_tokens"):
+            return min(trained, max(int(limit // self.task.task.max_tokens), 1))
         shape = data.train.sample_shape
         if len(shape) != 1 or self.job.reads_text:
             return trained

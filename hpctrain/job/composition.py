@@ -80,6 +80,21 @@ RULES: tuple[Rule, ...] = (
         "reproducible training already divides the batch, into training.micro_batches: omit training.accumulate",
     ),
     Rule(
+        ("training.reproducible", "training.micro_batch_tokens"),
+        lambda job: job.training.reproducible and job.training.micro_batch_tokens > 0,
+        "micro-batches must be the same at any world size: use training.micro_batches",
+    ),
+    Rule(
+        ("parallel.strategy", "training.micro_batch_tokens"),
+        lambda job: job.parallel.strategy == "auto" and job.training.micro_batch_tokens > 0,
+        "strategies are timed with a fixed number of micro-batches: name one, or use training.accumulate",
+    ),
+    Rule(
+        ("run.forecast", "training.micro_batch_tokens"),
+        lambda job: job.run.forecast and job.training.micro_batch_tokens > 0,
+        "a forecast needs a fixed number of micro-batches: omit it, or use training.accumulate",
+    ),
+    Rule(
         ("training.reproducible", "training.batch_per_rank"),
         lambda job: job.training.reproducible and job.training.batch_per_rank > 0,
         "the batch must be the same at any world size: use training.batch_size",

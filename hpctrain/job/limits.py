@@ -54,6 +54,7 @@ SETTINGS: Mapping[str, float] = {
     "training.batch_size": ANY,
     "training.batch_per_rank": ANY,
     "training.accumulate": MICRO_BATCHES,
+    "training.micro_batch_tokens": ANY,
     "training.class_weights": 1e30,
     "training.clip_norm": inf,
     "training.micro_batches": MICRO_BATCHES,

@@ -99,6 +99,9 @@ RESTRICTED: Mapping[str, SafeValues] = {
     "model.engine": SafeValues(("torch",), "Opacus needs model.engine=torch"),
     "model.experts": SafeValues((1,), "the samples of a batch compete for experts; omit it"),
     "training.precision": SafeValues(("full",), f"{_EXACT}, not one that is rounded to 16 bits; omit it"),
+    "training.micro_batch_tokens": SafeValues(
+        (0,), "the number of passes would reveal the lengths of the samples; use training.accumulate"
+    ),
     "training.compile": SafeValues((False,), "clipping needs the inputs of each layer; omit it"),
     "training.reproducible": SafeValues((False,), "samples and noise are secret; tests have privacy.test_key"),
     "training.on_nan": SafeValues(("stop",), "skipped steps would reveal when a sample is drawn; omit it"),

@@ -62,6 +62,7 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "model.experts": _of_model("transformer"),
     "model.capacity": {**_of_model("transformer"), "model.experts": range(2, _MANY)},
     "training.micro_batches": {"training.reproducible": (True,)},
+    "training.micro_batch_tokens": {"task.kind": _TEXT_TASKS},
     "training.label_smoothing": {"training.loss": ("auto", "cross_entropy")},
     "training.class_weights": {"training.loss": ("auto", "cross_entropy", "binary_cross_entropy")},
     "optimizer.momentum": {"optimizer.name": ("momentum", "nesterov", "muon")},

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
-from functools import cached_property
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property, lru_cache, partial
 from math import gcd
 from typing import Any
 from zlib import crc32
@@ -88,6 +88,7 @@ class Plan:
             buckets; the padding holds zeros.
         device_array: an empty array on this rank's device, if every stage has its weights on one; otherwise None.
         loop_parts: the argument `parts` of `distribute`, "whole" or "local"; None in a job.
+        schedule_for: returns the schedule of all stages for a number of micro-batches.
     """
 
     world: Group
@@ -114,6 +115,7 @@ class Plan:
     device_array: Any = None
     hybrid: HybridTransport | None = None
     loop_parts: str | None = None
+    schedule_for: Callable[[int], Schedule] = accumulate
 
     group = RenamedAttribute("world")
     pace = RenamedAttribute("execution_mode")
@@ -325,7 +327,13 @@ class Plan:
             hybrid=hybrid,
             is_on_device=is_on_device,
             device_array=device_array,
+            schedule_for=lru_cache(partial(schedule_of, settings, stages)),
         )
+
+    def with_micro_batches(self, number: int) -> Plan:
+        """Return the plan of a step with another number of micro-batches. It shares all state with this one."""
+        schedule = self.schedule_for(number).instructions[self.axes["pipeline"].rank]
+        return replace(self, schedule=schedule, accumulation=InPlaceAccumulation(number, self.accumulation.loss_scale))
 
     def cut_buckets(self, parameters: Sequence[BucketParameter]) -> list[list[Slot]]:
         """The slots of each bucket."""

@@ -34,6 +34,9 @@ class StepPasses:
 
         `divisor`: of the summed loss of the global batch; 0: its number of samples.
         """
+        if batch.is_cut_by_tokens and num_micro_batches is None:
+            plan = plan.with_micro_batches(batch.num_parts)
+        self._batch = batch
         self._plan, self._model, self._names = plan, model, model.metrics
         if num_micro_batches is None:
             num_micro_batches = plan.accumulation.num_micro_batches
@@ -50,8 +53,12 @@ class StepPasses:
             loss = synchronizer.privacy.backward(self.micro_batches, self._summed_loss)
             self._executor.metrics[0] = [loss, *[nan] * (len(self._names) - 1)]
             return
-        on_device = self._plan.messages.on_device
-        self._executor.run(timed(on_device.training if on_device else self._plan.schedule), synchronizer.reduce)
+        if self._batch.is_cut_by_tokens:
+            synchronizer.expect_schedule(self._plan)
+        schedule = self._plan.schedule
+        if on_device := self._plan.messages.on_device:
+            schedule = on_device.training(len(self.micro_batches), self._plan.schedule_for)
+        self._executor.run(timed(schedule), synchronizer.reduce)
         num_empty = sum(not len(batch) for batch in self.micro_batches)
         synchronizer.skip_passes(0 if self._plan.passes_are_collective else num_empty)
 
@@ -92,7 +99,10 @@ class StepPasses:
                 totals = [total + more for total, more in zip(totals, sums, strict=True)]
                 num_samples += len(self.micro_batches[number])
         # Ranks that divide samples each have a part of their metrics, and the first one counts them.
-        return MetricSums(dict(zip(self._names, totals, strict=True)), 0 if axes["domain"].rank else num_samples)
+        if axes["domain"].rank:
+            num_samples = 0
+        num_tokens = self._batch.num_tokens if num_samples else 0
+        return MetricSums(dict(zip(self._names, totals, strict=True)), num_samples, num_tokens)
 
 
 @dataclass(frozen=True)
@@ -103,10 +113,12 @@ class MetricSums:
         metrics: the sum of each metric by its name: "loss" is the training loss, "accuracy" counts correct predictions.
             A sample with several predictions counts with their mean.
         samples: number of samples.
+        tokens: number of their tokens, if these are counted.
     """
 
     metrics: Mapping[str, float]
     samples: int
+    tokens: int = 0
 
     @classmethod
     def zero(cls, names: Sequence[str]) -> MetricSums:
@@ -115,17 +127,17 @@ class MetricSums:
 
     def __add__(self, other: MetricSums) -> MetricSums:
         added = {name: total + other.metrics[name] for name, total in self.metrics.items()}
-        return MetricSums(added, self.samples + other.samples)
+        return MetricSums(added, self.samples + other.samples, self.tokens + other.tokens)
 
     def means(self) -> dict[str, float]:
         """The mean of each metric over samples; nan if there are none."""
         return {name: total / self.samples if self.samples else nan for name, total in self.metrics.items()}
 
     def array(self) -> np.ndarray:
-        """The metrics and the number of samples as float64, (metrics + 1,), for sums over ranks."""
-        return np.array([*self.metrics.values(), self.samples], np.float64)
+        """The metrics and the numbers of samples and tokens as float64, (metrics + 2,), for sums over ranks."""
+        return np.array([*self.metrics.values(), self.samples, self.tokens], np.float64)
 
     def with_totals(self, array: np.ndarray) -> MetricSums:
-        """The same metrics with the numbers of `array`, (metrics + 1,) float64, in the form of `self.array`."""
-        *totals, samples = array.tolist()
-        return MetricSums(dict(zip(self.metrics, totals, strict=True)), int(samples))
+        """The same metrics with the numbers of `array`, (metrics + 2,) float64, in the form of `self.array`."""
+        *totals, samples, tokens = array.tolist()
+        return MetricSums(dict(zip(self.metrics, totals, strict=True)), int(samples), int(tokens))

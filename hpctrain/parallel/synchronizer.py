@@ -145,10 +145,7 @@ class Synchronizer:
         self.layers: SplitLayers | None = None
         self.stage: LoopStage | None = None
         self._passes = 0  # number of backward passes since the last step
-        # Without a pipeline, gradients are sent during the last backward pass or in the step, depending on the
-        # strategy.
-        reduces = [its.chunk for its in plan.schedule if isinstance(its, Reduce) and plan.placement.num_stages > 1]
-        self._last_reduced = reduces[-1] if reduces else None
+        self.expect_schedule(plan)
         self._started = False  # whether some gradient buffer is being averaged
         self._has_raised = False  # whether a backward pass has raised, and its gradients are not discarded yet
         self._to_step: set[int] = set()  # optimizers that have not used the current averages yet
@@ -175,6 +172,14 @@ class Synchronizer:
         self._handles: list[Any] = []  # hooks
         for number in range(len(self.optimizers)):
             self._hook_optimizer(number)
+
+    def expect_schedule(self, plan: Plan) -> None:
+        """Say which passes the next steps make: those of its own plan, or of `Plan.with_micro_batches`."""
+        self._passes_of_step = plan.num_passes
+        # Without a pipeline, gradients are sent during the last backward pass or in the step, depending on the
+        # strategy.
+        reduces = [its.chunk for its in plan.schedule if isinstance(its, Reduce) and plan.placement.num_stages > 1]
+        self._last_reduced = reduces[-1] if reduces else None
 
     def _hook_optimizer(self, number: int) -> None:
         optimizer = self.optimizers[number]
@@ -338,11 +343,11 @@ class Synchronizer:
         self._check_turns()
         if self._started:
             can_read = not (self.plan.parts or self.plan.gradient_sync.temporary_buffers)
-            refuse_pass(self._passes + 1, self.plan.num_passes, can_read=can_read)
+            refuse_pass(self._passes + 1, self._passes_of_step, can_read=can_read)
 
     def _fill(self, number: int) -> bool:
         """Buckets are sent in the last pass of a step, when gradients are complete; temporary buffers in every pass."""
-        is_last = self._passes == self.plan.num_passes - 1
+        is_last = self._passes == self._passes_of_step - 1
         if self._loop_gradients and self.plan.placement.num_stages > 1 and not self._is_in_batch:
             is_last = False  # other stages may not make this pass
         self._started = self._started or self._read_gradients or is_last
@@ -364,7 +369,7 @@ class Synchronizer:
             self._average()
             self.plan.gradient_sync.skip_step_unless_finite(self._buffers)
         elif self._loop_gradients:
-            if self._passes == self.plan.num_passes:
+            if self._passes == self._passes_of_step:
                 self._start_the_rest()
             self._loop_gradients.end_pass()
 
@@ -475,7 +480,7 @@ class Synchronizer:
 
     def _finish(self, notes: Notes) -> None:
         """Also makes up for passes that a rank without samples has not made."""
-        for _ in range(self._passes, self.plan.num_passes):
+        for _ in range(self._passes, self._passes_of_step):
             self.plan.gradient_sync.end_round()
         self.plan.gradient_sync.finish(notes)
 
@@ -493,7 +498,7 @@ class Synchronizer:
         """
         if chunk == self._last_reduced:
             self._average()
-            self._passes = self.plan.num_passes  # also without samples for some: no later pass is the last one
+            self._passes = self._passes_of_step  # also without samples for some: no later pass is the last one
 
     @record_phase("backward()")
     def skip_passes(self, number: int) -> None:
@@ -502,12 +507,12 @@ class Synchronizer:
         All ranks, if they wait for each other after backward passes and before the optimizer's step.
         """
         if self._read_gradients:
-            for num_earlier in range(self.plan.num_passes - number, self.plan.num_passes):
+            for num_earlier in range(self._passes_of_step - number, self._passes_of_step):
                 self._average(adds_to_means=num_earlier > 0 or self._has_unused_means)
         elif self.plan.gradient_sync.temporary_buffers:
-            for _ in range(self._passes, self.plan.num_passes):
+            for _ in range(self._passes, self._passes_of_step):
                 self.plan.gradient_sync.end_round()
-            self._passes = self.plan.num_passes
+            self._passes = self._passes_of_step
         elif number and self._loop_gradients:
             self._start_the_rest()
 

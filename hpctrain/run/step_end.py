@@ -93,14 +93,22 @@ class StepEnd:
             self.epoch_sums[name] = [total + more, samples + sums.samples]
 
     def record_step(
-        self, means: Mapping[str, float], *, epoch: int, samples: int, local_samples: int, seconds: Mapping[str, float]
+        self,
+        means: Mapping[str, float],
+        *,
+        epoch: int,
+        samples: int,
+        local_samples: int,
+        seconds: Mapping[str, float],
+        tokens: int = 0,
     ) -> StepRecord:
         """Keep the figures of the step that `run.num_steps` has just counted.
 
-        `means` and `samples` are those of the global batch. The `local_samples` of all ranks add up to it.
+        `means`, `samples` and `tokens` are those of the global batch. The `local_samples` of all ranks add up to it.
         """
         run = self._run
         self.add_step(seconds, local_samples)
+        run.statistics.tokens += tokens
         more = dict(means)
         record = StepRecord(
             step=run.num_steps,
@@ -110,6 +118,7 @@ class StepEnd:
             accuracy=more.pop("accuracy", None),
             learning_rate=more.pop("learning_rate"),
             samples=samples,
+            tokens=tokens,
             seconds=seconds,
             bytes_sent=None if run.is_adopted else run.world.traffic.bytes_sent,
             more=more,

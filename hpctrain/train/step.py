@@ -143,6 +143,8 @@ def name_non_finite(engine: Engine, plan: Plan, batch: Batch, step: int) -> NonF
     All ranks that step together.
     """
     most = max(plan.execution_mode.gather(len(batch)).values())  # all ranks make the same number of passes: see `Plan`
+    if batch.is_cut_by_tokens and most == batch.num_parts:
+        most += 1  # it would keep its micro-batches, some of which have several samples
     metrics = _evaluate(engine, plan, batch, most).metrics()
     is_finite = {
         number: are_losses_finite(dict(zip(engine.metrics, sums, strict=False))) for number, sums in metrics.items()

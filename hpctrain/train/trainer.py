@@ -457,6 +457,7 @@ class Trainer:
             epoch=batch.epoch,
             samples=privacy.batch_size if privacy else sums.samples,
             local_samples=own,
+            tokens=sums.tokens,
             seconds=seconds,
         )
 

@@ -184,6 +184,8 @@ def _speed(snapshot: RunSnapshot) -> list[Text]:
     newest = snapshot.steps[-1]
     rate = newest["samples_per_second"]  # a script without a loader has none
     parts = [f"{formatting.rate(rate)} samples/s"] if rate else []
+    if isinstance(tokens := newest.get("real_tokens_per_second"), float):
+        parts.insert(0, f"{formatting.rate(tokens)} tokens/s")
     parts.append(f"{formatting.duration(sum(snapshot.seconds.values()))} a step")
     if newest.get("learning_rate") is not None:
         parts.append(f"learning rate {newest['learning_rate']:.3g}")

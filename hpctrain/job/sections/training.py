@@ -51,6 +51,12 @@ class Training(Section):
     accumulate: int = Field(
         1, ge=1, description="number of micro-batches into which a rank divides its part of a batch"
     )
+    micro_batch_tokens: int = Field(
+        0,
+        ge=0,
+        description="task.kind with texts: a rank makes as many micro-batches as keep each within this many tokens, "
+        "including padding; 0: no limit",
+    )
     dtype: Literal["float32", "float64"] = Field("float32", description="type of weights, gradients and inputs")
     loss: Literal["auto", "cross_entropy", "binary_cross_entropy", "mse", "reconstruction"] = Field(
         "auto",

@@ -10,7 +10,8 @@ and after an exception no GPU is left waiting for a message. A host never waits 
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
@@ -22,7 +23,7 @@ from hpctrain.collectives.device.transport import DeviceTransport, DeviceWork
 from hpctrain.comm.communicator import Communicator, Request, wait_for
 from hpctrain.errors import CommunicationError
 from hpctrain.layout.schedules.exchanges import with_exchanges
-from hpctrain.layout.schedules.instructions import Instruction
+from hpctrain.layout.schedules.instructions import Compute, Instruction
 from hpctrain.layout.schedules.schedule import Schedule, forward_only
 from hpctrain.parallel.passes.payload import KIND, Empty, Kind, NoGradient
 
@@ -47,8 +48,7 @@ class DeviceMessages:
     """The messages of one stage.
 
     Attributes:
-        training: its instructions in a step.
-        evaluation: returns those for the evaluation of a number of micro-batches.
+        evaluation: returns its instructions for the evaluation of a number of micro-batches.
     """
 
     def __init__(self, comm: Communicator, transport: DeviceTransport, schedule: Schedule) -> None:
@@ -58,11 +58,20 @@ class DeviceMessages:
         def evaluation(num_micro_batches: int) -> tuple[Instruction, ...]:
             return with_exchanges(forward_only(schedule.placement, num_micro_batches)).instructions[comm.rank]
 
-        self.training = with_exchanges(schedule).instructions[comm.rank]
+        self._training = {schedule.micro_batches: with_exchanges(schedule).instructions[comm.rank]}
         self.evaluation = lru_cache(evaluation)
         self._queued: deque[DeviceWork] = deque()
         self._cancellation = _header(_CANCELLED).view(np.uint8)
         self._cancelling: list[Request] = []
+
+    def training(self, num_micro_batches: int, schedule_for: Callable[[int], Schedule]) -> tuple[Instruction, ...]:
+        """Return its instructions in a step; see `Plan.schedule_for`."""
+        if num_micro_batches not in self._training:
+            schedule = schedule_for(num_micro_batches)
+            programs = tuple(tuple(x for x in program if isinstance(x, Compute)) for program in schedule.instructions)
+            schedule = with_exchanges(replace(schedule, instructions=programs))
+            self._training[num_micro_batches] = schedule.instructions[self._comm.rank]
+        return self._training[num_micro_batches]
 
     def exchange(self, peer: int, array: Any, empty: Empty) -> QueuedArrival:
         """Send an array or None to the stage `peer`, and receive what that one passes to this call.

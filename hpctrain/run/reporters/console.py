@@ -158,7 +158,9 @@ def results(summary: Mapping[str, Any], *, has_epochs: bool = True) -> Rows:
     if summary.get("samples_per_second"):
         flops = summary.get("model_flops_per_second")
         of_model = f", {formatting.flops(flops)} of the model" if flops else ""
-        yield "speed", f"{formatting.rate(summary['samples_per_second'])} samples/s{of_model}"
+        tokens = summary.get("real_tokens_per_second")
+        of_texts = f"{formatting.rate(tokens)} tokens/s, " if tokens else ""
+        yield "speed", f"{of_texts}{formatting.rate(summary['samples_per_second'])} samples/s{of_model}"
     if energy := summary.get("energy"):
         each = f", {formatting.energy(energy['joules_per_sample'])} a sample" if energy["joules_per_sample"] else ""
         yield "energy", f"{formatting.energy(energy['joules'])}{each} ({energy['source']})"

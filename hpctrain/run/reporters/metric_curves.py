@@ -10,7 +10,9 @@ from hpctrain.base import formatting
 
 Points = list[tuple[float, float]]
 
-OF_EVERY_STEP = frozenset({"step", "epoch", "learning_rate", "samples_per_second", "seconds", "bytes_sent"})
+OF_EVERY_STEP = frozenset(
+    {"step", "epoch", "learning_rate", "samples_per_second", "real_tokens_per_second", "seconds", "bytes_sent"}
+)
 """The keys of a line that are no metrics."""
 
 

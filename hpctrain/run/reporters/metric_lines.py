@@ -75,6 +75,7 @@ class MetricLines(Reporter):
                 **record.more,
                 "learning_rate": None if isnan(record.learning_rate) else record.learning_rate,
                 "samples_per_second": since.samples_per_second() if since.samples else None,
+                **({"real_tokens_per_second": since.tokens_per_second()} if since.tokens else {}),
                 "seconds": since.mean_seconds(),
                 "bytes_sent": record.bytes_sent,
             }

@@ -7,6 +7,8 @@ since the run began; epochs count from 0):
      "seconds": {"compute": 0.021, "communication": 0.004, "optimizer": 0.002, "data": 0.001, "other": 0.001},
      "bytes_sent": 18374656}
 
+A `task.kind` with texts adds "real_tokens_per_second": the tokens of all ranks, without padding.
+
 An evaluation:
 
     {"step": 138, "epoch": 5, "test_loss": 0.0912, "test_accuracy": 0.967}

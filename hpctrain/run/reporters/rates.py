@@ -19,12 +19,14 @@ class Totals:
     def __init__(self) -> None:
         self.steps = 0
         self.samples = 0
+        self.tokens = 0
         self._seconds: dict[str, float] = {}
 
     def add(self, record: StepRecord, times: int = 1) -> None:
         """Add a step; with `times` of -1 subtract it."""
         self.steps += times
         self.samples += times * record.samples
+        self.tokens += times * record.tokens
         for name, seconds in record.seconds.items():
             self._seconds[name] = self._seconds.get(name, 0.0) + times * seconds
 
@@ -40,6 +42,10 @@ class Totals:
     def samples_per_second(self) -> float:
         """Samples of all ranks divided by the seconds of the steps; 0 if no time has passed."""
         return self.samples / self.seconds if self.seconds > 0 else 0.0
+
+    def tokens_per_second(self) -> float:
+        """Tokens of all ranks, without padding, divided by the seconds of the steps; 0 if no time has passed."""
+        return self.tokens / self.seconds if self.seconds > 0 else 0.0
 
     def share(self, name: str) -> float:
         """Fraction of the time spent on `name`; 0 if no time has passed."""
@@ -79,7 +85,9 @@ class RecentSteps:
             parts.append(f"accuracy {metric_text('accuracy', accuracy, 1):>5}")
         parts += [f"{name} {metric_text(name, mean, 1)}" for name, mean in further_means(newest).items()]
         parts += [f"epsilon {record.epsilon:.3f}" for record in newest[-1:] if record.epsilon is not None]
-        if totals.samples or not totals.seconds:
+        if totals.tokens:
+            parts.append(f"{formatting.rate(totals.tokens_per_second())} tokens/s")
+        elif totals.samples or not totals.seconds:
             parts.append(f"{formatting.rate(totals.samples_per_second())} samples/s")
         else:
             parts.append(f"{formatting.rate(totals.steps / totals.seconds)} steps/s")

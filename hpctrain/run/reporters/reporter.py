@@ -60,6 +60,7 @@ class StepRecord:
     more: Mapping[str, float] = field(default_factory=dict)  # means of other metrics over the global batch, by name
     has_loss: bool = True  # a script need not report one; `loss` is then NaN
     epsilon: float | None = None  # the privacy budget that is spent
+    tokens: int = 0  # in the global batch, without padding; 0 if they are not counted
 
     @property
     def metrics(self) -> dict[str, float]:

@@ -63,7 +63,8 @@ def find_bubble(plan: Plan, settings: Parallel, passes: PassLog) -> Bubble | Non
             for stage, offset in zip(stages, offsets, strict=True)
         )
     )
-    schedule = schedule_of(settings, pipeline.size, plan.accumulation.num_micro_batches)
+    num_micro_batches = 1 + max(instruction.micro_batch for instruction, _, _ in stages[0])  # steps may differ
+    schedule = schedule_of(settings, pipeline.size, num_micro_batches)
     return Bubble(
         measured=waited / seconds,
         seconds=waited,

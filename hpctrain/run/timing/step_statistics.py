@@ -30,6 +30,7 @@ class StepStatistics:
         self._step_seconds: deque[float] = deque(maxlen=_MOST_STEPS)  # seconds of each step after the first
         self._section_seconds = dict.fromkeys(SECTIONS, 0.0)
         self._samples = 0
+        self.tokens = 0  # of all ranks; if they do not step together, only rank 0 knows all
         self._newest: deque[list[float]] = deque(maxlen=KEPT_STEPS)  # seconds of each section
 
     def add(self, seconds: Mapping[str, float], samples: int) -> None:
@@ -67,9 +68,10 @@ class StepStatistics:
         group.all_reduce(sections, Op.MEAN)
         per_rank = group.comm.gather_objects((peak_rss_bytes(), group.traffic.bytes_sent))
         samples = int(group.all_reduce(np.array([self._samples], np.int64))[0])
-        seconds = float(group.all_reduce(np.array([self._all_seconds]), Op.MAX)[0])
+        seconds, tokens = group.all_reduce(np.array([self._all_seconds, self.tokens]), Op.MAX).tolist()
         return {
             "samples_per_second": samples / seconds if seconds else 0.0,
+            **({"real_tokens_per_second": tokens / seconds} if tokens else {}),
             "train_seconds": seconds,
             "step_seconds": {"median": float(np.median(steps)), "p90": float(np.quantile(steps, 0.9))},
             "breakdown_seconds": dict(zip(SECTIONS, sections.tolist(), strict=True)),

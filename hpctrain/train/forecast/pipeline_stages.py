@@ -115,6 +115,8 @@ def cut_model(
 
 def num_accumulated(training: Training, most_replicas: int, num_samples: float = inf) -> int:
     """`training.accumulate`, without micro-batches that are always empty, because no batch has that many samples."""
+    if training.micro_batch_tokens and training.accumulate == 1:
+        return 2  # a step may have several, so the plan must sum 16-bit gradients in float32
     largest_batch = min(training.batch_per_rank * most_replicas or training.batch_size, num_samples)
     return int(min(training.accumulate, max(largest_batch, 2)))  # with one, strategies would sum in another way
 

@@ -21,6 +21,7 @@ from hpctrain.layout.blocks import blocks
 from hpctrain.run.loading.sample_costs import SampleCosts
 from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
 from hpctrain.train.forecast.workload import SampleSizes
+from hpctrain.train.tasks.token_batches import TokenBatches
 
 
 class FirstSamples(SampleSizes, Protocol):
@@ -118,6 +119,8 @@ class TaskBatch(CollatedBatch):
 
     def placeholder(self, length: int = 2) -> Batch:
         """Real samples: zeros may not be valid ones."""
+        if self.is_cut_by_tokens:  # two samples may have too many
+            return replace(self.samples.first(1), is_placeholder=True)
         return replace(self.samples.example, is_placeholder=True)
 
 
@@ -125,12 +128,19 @@ class TaskLoader(Loader):
     """Reads in this thread or in workers: the user's code draws from the generators of its process."""
 
     def __init__(
-        self, dataset: TaskSamples, *, num_micro_batches: int, costs: SampleCosts | None = None, **settings: Any
+        self,
+        dataset: TaskSamples,
+        *,
+        num_micro_batches: int,
+        costs: SampleCosts | None = None,
+        tokens: TokenBatches | None = None,
+        **settings: Any,
     ) -> None:
-        """Each batch has so many `parts`."""
+        """Each batch has so many `parts`, unless `tokens` has a limit."""
         super().__init__(dataset, prefetch=0, **settings)
         self._samples, self._number = dataset, num_micro_batches
         self._costs = costs
+        self._tokens = tokens
         self._pass_key: tuple[int, ...] = ()  # not the epoch of a `BatchPlace`, which is a secret in a private run
 
     def epoch(self, number: int, start: int = 0, stop: int | None = None) -> Generator[Batch]:
@@ -161,19 +171,33 @@ class TaskLoader(Loader):
         return ids[self._costs.places(ids.tolist(), self._rank, self._num_parts)]
 
     def _read_all(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
-        ahead, current = tee(places)  # workers read ahead
+        ahead, current = tee(map(self._unread, places))  # workers read ahead
         requests = (
-            SampleRequest([ids for ids in self._parts_of(place) if len(ids)], place.epoch, place.indices)
-            for place in ahead
+            SampleRequest([part.ids for part in batch.parts if len(part)], batch.epoch, batch.indices)
+            for batch in ahead
         )
         with closing(self._samples.reader.read(requests, (*self._pass_key, self._rank))) as results:
-            for place, collated in zip(current, results, strict=True):
-                data, common = iter(collated), (place.global_size, place.epoch, place.index)
-                whole = TaskBatch(None, None, place.ids, *common, samples=self._samples, indices=place.indices)
-                parts = [
-                    replace(whole, ids=ids, collated=next(data) if len(ids) else None) for ids in self._parts_of(place)
-                ]
-                yield replace(whole, parts=parts)
+            for batch, collated in zip(current, results, strict=True):
+                data = iter(collated)
+                parts = [replace(part, collated=next(data)) if len(part) else part for part in batch.parts]
+                if self._tokens and self._tokens.limit:
+                    empty = replace(batch, ids=batch.ids[:0], parts=(), num_tokens=0)
+                    parts += [empty] * (self._tokens.agreed_number(len(parts)) - len(parts))
+                yield replace(batch, parts=parts)
+
+    def _unread(self, place: BatchPlace) -> TaskBatch:
+        """Return a batch with its micro-batches, of which none is collated yet."""
+        common = place.global_size, place.epoch, place.index
+        whole = TaskBatch(None, None, place.ids, *common, samples=self._samples, indices=place.indices)
+        parts = self._parts_of(place)
+        lengths = []
+        if self._tokens:
+            indices = (place.indices[number] if place.indices else number for number in place.ids.tolist())
+            lengths = [self._tokens.num_tokens(self._samples.reader.dataset[index]) for index in indices]
+            if self._tokens.limit:
+                parts = [place.ids[places] for places in self._tokens.cut(lengths)]
+                whole = replace(whole, is_cut_by_tokens=True)
+        return replace(whole, parts=[replace(whole, ids=ids) for ids in parts], num_tokens=sum(lengths))
 
     def _parts_of(self, place: BatchPlace) -> list[Indices]:
         return [place.ids[cut] for cut in blocks(len(place.ids), self._number)]

@@ -30,6 +30,7 @@ from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.task import Callback, Task, overrides
 from hpctrain.train.tasks.find_task import check_methods, create_task
+from hpctrain.train.tasks.token_batches import TokenBatches
 from hpctrain.train.tasks.torch_distribute_task import distribute_task
 from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_digest import samples_digest
@@ -153,6 +154,7 @@ class UserTask:
             order=job.data.order,
             num_parts=job.training.micro_batches if job.training.reproducible else 0,
             num_micro_batches=plan.accumulation.num_micro_batches,
+            tokens=ranks.each(lambda: TokenBatches.of(task, job, plan)),
         )
         train_loader: Callable[..., TaskLoader] = partial(loader, costs=costs)
         if passes:
