@@ -62,9 +62,12 @@ class TextTask(PretrainedTask):
             return len(sample["input_ids"])
         if not isinstance(sample, tuple):
             return len(sample)
-        # Records that are packed together, or a text and its target, which is one number or has real ones.
-        texts = (part for part in sample[1:] if torch.is_tensor(part) and part.ndim and not part.is_floating_point())
-        return self.num_tokens(sample[0]) + sum(map(len, texts))
+        if self._data.packing == "apart":
+            return sum(map(len, sample))
+        text, target = sample
+        if torch.is_tensor(target) and target.ndim and not target.is_floating_point():
+            return max(len(text), len(target))  # a label for each token, or the answer of a decoder
+        return self.num_tokens(text)
 
     def shortened(self, inputs: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Inputs for the check of placements, which keeps all activations and logits several times, in float64.

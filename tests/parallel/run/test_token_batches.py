@@ -47,7 +47,7 @@ def train(group, folder):
     """A function that trains, and returns the lines of metrics.jsonl."""
     data = folder / "a.jsonl"
     if group.rank == 0:
-        save_model(folder / "model", "llama", num_hidden_layers=4)
+        save_model(folder / "model", "llama", num_hidden_layers=4, intermediate_size=32)
         write_jsonl(data, [{"text": text, "label": len(text) % 3} for text in TEXTS])
         write_jsonl(folder / "b.jsonl", [{"text": text, "label": 0} for text in texts(38)[25:]])
     group.comm.idle_barrier()
@@ -75,19 +75,22 @@ def tokens_of_steps(lines):
 
 
 def test_every_mesh_keeps_the_limit_and_the_results(group, train, monkeypatch):
-    expected = train("whole", "")
+    expected = train("whole", "training.dtype=float64")
     assert sum(tokens_of_steps(expected)[:3]) == sum(len(text.split()) + 2 for text in TEXTS)
     positions = []
     forward = TaskEngine.forward
 
     def counting(engine, batch, *args):
-        positions.append(batch.collated[0]["input_ids"].numel())
+        if getattr(engine.task, "pads", True):
+            positions.append(batch.collated[0]["input_ids"].numel())
+        else:  # all tokens of these texts are learned
+            positions.append(int(engine.task.weights(batch.collated).sum()))
         return forward(engine, batch, *args)
 
     monkeypatch.setattr(TaskEngine, "forward", counting)
     for number, mesh in enumerate(MESHES + MESHES_OF_PAIRS * (group.size % 2 == 0)):
-        lines = train(f"run{number}", f"{BOUNDED} {mesh}")
-        assert results(lines) == pytest.approx(results(expected), rel=1e-5), mesh
+        lines = train(f"run{number}", f"training.dtype=float64 {BOUNDED} {mesh}")
+        assert results(lines) == pytest.approx(results(expected), rel=1e-6), mesh
         assert tokens_of_steps(lines) == tokens_of_steps(expected), mesh
         assert max(positions) <= LIMIT, mesh
 

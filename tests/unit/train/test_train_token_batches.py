@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -34,8 +35,12 @@ def test_short_samples_fill_the_gaps_unless_they_are_padded():
 
 def test_the_tokens_of_each_form_of_sample_are_counted():
     tokens = torch.arange(5)
-    samples = [tokens, (tokens[:2], tokens[2:]), (tokens, 3), (tokens, torch.ones(4)), {"input_ids": tokens.tolist()}]
-    assert [*map(object.__new__(TextTask).num_tokens, samples)] == [5] * 5
+    samples = [tokens, (tokens, tokens), (tokens, 3), (tokens, torch.ones(9)), {"input_ids": tokens.tolist()}]
+    task = object.__new__(TextTask)
+    task._data = SimpleNamespace(packing="auto")
+    assert [*map(task.num_tokens, samples)] == [5] * 5
+    task._data.packing = "apart"
+    assert task.num_tokens((tokens, tokens[:2])) == 7
 
 
 @pytest.mark.parametrize(
