@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
+from support.result_tasks import command
 from support.tiny_pretrained import save_model, texts, write_jsonl
 
 from hpctrain.errors import SettingsError
@@ -65,18 +66,9 @@ def train(group, folder):
     return run
 
 
-def results(lines):
-    names = "loss", "test_loss", "gradient_norm"
-    return {(line["step"], name): line[name] for line in lines for name in names if name in line}
-
-
-def tokens_of_steps(lines):
-    return [round(line["real_tokens_per_second"] * sum(line["seconds"].values())) for line in lines if "loss" in line]
-
-
-def test_every_mesh_keeps_the_limit_and_the_results(group, train, monkeypatch):
-    expected = train("whole", "training.dtype=float64")
-    assert sum(tokens_of_steps(expected)[:3]) == sum(len(text.split()) + 2 for text in TEXTS)
+@pytest.fixture
+def positions(monkeypatch):
+    """A list that gets the number of positions of each pass."""
     positions = []
     forward = TaskEngine.forward
 
@@ -88,6 +80,22 @@ def test_every_mesh_keeps_the_limit_and_the_results(group, train, monkeypatch):
         return forward(engine, batch, *args)
 
     monkeypatch.setattr(TaskEngine, "forward", counting)
+    return positions
+
+
+def results(lines):
+    names = "loss", "test_loss", "gradient_norm"
+    return {(line["step"], name): line[name] for line in lines for name in names if name in line}
+
+
+def tokens_of_steps(lines):
+    return [round(line["real_tokens_per_second"] * sum(line["seconds"].values())) for line in lines if "loss" in line]
+
+
+def test_every_mesh_keeps_the_limit_and_the_results(group, train, positions):
+    expected = train("whole", "training.dtype=float64")
+    assert sum(tokens_of_steps(expected)[:3]) == sum(len(text.split()) + 2 for text in TEXTS)
+    positions.clear()
     for number, mesh in enumerate(MESHES + MESHES_OF_PAIRS * (group.size % 2 == 0)):
         lines = train(f"run{number}", f"training.dtype=float64 {BOUNDED} {mesh}")
         assert results(lines) == pytest.approx(results(expected), rel=1e-6), mesh
@@ -109,6 +117,14 @@ def test_sixteen_bits_have_the_results_of_whole_batches(train):
     expected = train("whole", "training.precision=bf16_mixed")
     lines = train("parts", f"training.precision=bf16_mixed {BOUNDED}")
     assert results(lines) == pytest.approx(results(expected), rel=2**-7)
+
+
+def test_evaluate_keeps_the_limit_of_the_run(folder, train, positions):
+    lines = train("run", BOUNDED)
+    words = folder / "run", "--data", folder / "b.jsonl", "--out", folder / "scores.json"
+    assert command(fit.joined_world(), "evaluate", *words) == 0
+    assert json.loads((folder / "scores.json").read_text())["loss"] == pytest.approx(lines[-1]["test_loss"])
+    assert max(positions) <= LIMIT
 
 
 def test_a_private_run_counts_no_tokens(folder, train):
