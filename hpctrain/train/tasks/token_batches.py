@@ -11,7 +11,7 @@ import numpy as np
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import SettingsError
-from hpctrain.job.settings import Job
+from hpctrain.job.settings import Training
 from hpctrain.parallel.plan import Plan
 
 
@@ -34,11 +34,9 @@ class TokenBatches:
     lockstep: Group | None = None
 
     @classmethod
-    def of(cls, task: Any, job: Job, plan: Plan) -> TokenBatches | None:
-        """Return None unless the job has a `task.kind` with texts whose lengths are no secret. Raises SettingsError."""
-        if not job.task.kind or not hasattr(task, "num_tokens") or job.privacy.is_on:
-            return None
-        limit = job.training.micro_batch_tokens
+    def of(cls, task: Any, training: Training, plan: Plan) -> TokenBatches:
+        """`task` is a `TextTask` whose model is distributed. Raises SettingsError."""
+        limit = training.micro_batch_tokens
         if not limit:
             return cls(task.num_tokens)
         if limit < task.max_tokens:
@@ -48,7 +46,7 @@ class TokenBatches:
             )
         fewest = plan.accumulation.num_micro_batches
         if plan.placement.num_stages == 1:
-            fewest = min(fewest, job.training.accumulate)  # see `num_accumulated`
+            fewest = min(fewest, training.accumulate)  # see `num_accumulated`
         is_lockstep = plan.passes_are_collective or plan.gradient_sync.temporary_buffers is not None
         lockstep = plan.axes["data"] if is_lockstep else None
         return cls(task.num_tokens, limit, getattr(task, "pads", True), fewest, lockstep)

@@ -143,6 +143,9 @@ class UserTask:
         if not is_trial:
             self._track(module, optimizer, callbacks, keeps_options=scheduler is None)
 
+        tokens = None
+        if job.task.kind and hasattr(task, "num_tokens") and not job.privacy.is_on:  # lengths would reveal samples
+            tokens = ranks.each(lambda: TokenBatches.of(task, job.training, plan))
         loader = partial(
             task_loader,
             run=run,
@@ -154,7 +157,7 @@ class UserTask:
             order=job.data.order,
             num_parts=job.training.micro_batches if job.training.reproducible else 0,
             num_micro_batches=plan.accumulation.num_micro_batches,
-            tokens=ranks.each(lambda: TokenBatches.of(task, job, plan)),
+            tokens=tokens,
         )
         train_loader: Callable[..., TaskLoader] = partial(loader, costs=costs)
         if passes:
