@@ -36,7 +36,7 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "data.channels": {"data.source": (*_ARRAYS, *_TABLES, "idx")},
     "data.scale": {"data.source": _NUMBERS},
     "data.normalize_per": {"data.source": _NUMBERS, "data.normalize": ("standard",)},
-    "data.mix": {"task.kind": ("causal_lm",)},
+    "data.mix": {"task.kind": ("causal_lm", "masked_lm", "seq2seq")},
     "data.grid": {"data.source": ("burgers",)},
     "data.context": {"data.source": _TOKENS},
     "data.text": {"task.kind": _TEXT_TASKS, "data.source": (*_TABLES, "jsonl")},

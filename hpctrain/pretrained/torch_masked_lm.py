@@ -49,12 +49,12 @@ class MaskedLM(TokenLabelTask):
             raise ModelError(f"the tokenizer of {self._name} lacks a mask token or a padding token: check task.kind")
         return config
 
-    def datasets(self) -> tuple[Any, Any]:
+    def _corpus_datasets(self) -> tuple[Any, Any]:
         """All ranks."""
         train, test = self._corpora(self.max_tokens)
         self._report_full(train, self.max_tokens)
         fraction = self._data.mask_fraction
-        masking = self.preprocessor, fraction, self.config.get_text_config().vocab_size
+        masking = self.preprocessor, fraction, self.vocab_size
         checksum = crc32(repr(fraction).encode(), test.checksum)
         return self._split(
             MaskedTexts(train, *masking, is_fixed=False), MaskedTexts(test, *masking, is_fixed=True), checksum

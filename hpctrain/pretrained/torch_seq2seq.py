@@ -41,7 +41,7 @@ class Seq2Seq(TokenLabelTask):
             raise ModelError(f"{self._name} lacks a decoder_start_token_id or a padding token, which seq2seq needs")
         return config
 
-    def datasets(self) -> tuple[Any, Any]:
+    def _corpus_datasets(self) -> tuple[Any, Any]:
         """All ranks."""
         train, test = self._corpora(self.max_tokens)
         self._report_cut(train, lambda rows: np.take(train.classes, train.arrays[2][rows]) == _CUT)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 from zlib import crc32
 
@@ -13,7 +12,6 @@ from torch.nn.functional import binary_cross_entropy_with_logits
 from torch.nn.utils.rnn import pad_sequence
 
 from hpctrain.data.sample_view import LEARNED, SampleView
-from hpctrain.data.sources.names import not_among
 from hpctrain.errors import DataError, SettingsError
 from hpctrain.pretrained import labels
 from hpctrain.pretrained.labels import MULTI_LABEL, ONE_CLASS, REGRESSION
@@ -61,8 +59,6 @@ class TextClassification(PaddedTask, Classifier):
         pair = self._data.text_pair
         pair_settings = (pair, self._has_types) if pair else ()
         train, test = self._corpora(self.max_tokens, *pair_settings)
-        if pair and (use := self.column_use) and pair in use.unused:
-            self.column_use = replace(use, inputs=(*use.inputs, pair), unused=(*not_among(use.unused, [pair]),))
         self.problem = self._choose_problem(train.classes)
         read = {ONE_CLASS: self._number_classes, MULTI_LABEL: self._number_sets, REGRESSION: self._read_values}
         targets = read[self.problem](train.classes, test.classes)
