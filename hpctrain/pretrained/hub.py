@@ -41,9 +41,7 @@ def model_folder(
     name: str, ranks: RankGroup, *, for_images: bool, revision: str = "", with_weights: bool = True
 ) -> Path:
     """Rank 0 downloads what its cache lacks; then one rank of each host that does not see that cache. All ranks."""
-    folder = ranks.collect(lambda: "" if ranks.rank else str(_fetch(name, for_images, with_weights, revision or None)))[
-        0
-    ]
+    folder = ranks.once(lambda: str(_fetch(name, for_images, with_weights, revision or None)))
     hosts = ranks.gather("" if Path(folder).is_dir() else socket.gethostname())
     host = hosts[ranks.rank]
     commit = commit_of(name, Path(folder)) or None

@@ -81,6 +81,10 @@ class CausalLM(CausalRecords):
         if error and compare({**batch[0], "labels": targets}):
             raise error
 
+    def num_tokens(self, sample: Any) -> int:
+        """See `TextTask`."""
+        return sum(map(len, _records_of(sample)))
+
     def sample_cost(self, sample: Any) -> float:
         """Return a number in proportion to the arithmetic for a sample, for the lever "balanced"."""
         return sum(len(record) + self._label_cost * int((record >= 0).sum()) for record in _records_of(sample))

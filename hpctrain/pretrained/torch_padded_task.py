@@ -97,6 +97,10 @@ class TokenLabelTask(PaddedTask):
         labels = inputs.pop("labels")
         return inputs, labels
 
+    def num_tokens(self, sample: Any) -> int:
+        """Of a text and the answer of a decoder, the longer one counts."""
+        return max(map(len, sample))
+
     def example(self) -> Any:
         """See `PretrainedTask`."""
         tokens = torch.arange(min(8, self.max_tokens))

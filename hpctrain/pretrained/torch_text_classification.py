@@ -106,6 +106,10 @@ class TextClassification(PaddedTask, Classifier):
         self.report.append("regression: the labels are values; training.loss=cross_entropy would make them classes")
         return values
 
+    def num_tokens(self, sample: Any) -> int:
+        """See `TextTask`."""
+        return len(sample[0]) // 2 if self._has_types else len(sample[0])
+
     def classes_of(self, sample: Any) -> list[int]:
         """See `Classifier`."""
         return sample[1] if self.problem == MULTI_LABEL else super().classes_of(sample)

@@ -65,16 +65,7 @@ class TextTask(PretrainedTask):
 
     def num_tokens(self, sample: Any) -> int:
         """Return the number of tokens in a sample, without padding."""
-        if isinstance(sample, Mapping):
-            return len(sample["input_ids"])
-        if not isinstance(sample, tuple):
-            return len(sample)
-        if self._data.packing == "apart":
-            return sum(map(len, sample))
-        text, target = sample
-        if torch.is_tensor(target) and target.ndim and not target.is_floating_point():
-            return max(len(text), len(target))  # a label for each token, or the answer of a decoder
-        return self.num_tokens(text)
+        raise NotImplementedError
 
     def shortened(self, inputs: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Inputs for the check of placements, which keeps all activations and logits several times, in float64.

@@ -208,6 +208,10 @@ class TaskEngine(LoopChunks):
         self._seeded[id(made)] = self._current
         return made
 
+    def _with_one_more(self, batch: Batch, chunk: int, inputs: torch.Tensor | None) -> None:
+        if not self.joins_samples:  # their row has no axis of samples, and only dropout draws for it
+            super()._with_one_more(batch, chunk, inputs)
+
     def _counted(self, batch: Batch) -> CountedSamples:
         return CountedSamples(count=not batch.is_placeholder and self._synchronizer.plan.axes["tensor"].rank == 0)
 
