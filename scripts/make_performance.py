@@ -24,6 +24,9 @@ NAMES = {
     "memory": "one node",
     "1gbit": "1 Gbit/s",
     "100mbit": "100 Mbit/s",
+    "parquet": "Parquet",
+    "csv": "CSV",
+    "bare": "bare loop",
     "ddp": "DDP",
     "ddp_gloo": "Gloo",
     "fsdp2_gloo": "Gloo",
@@ -160,6 +163,12 @@ TABLES: Mapping[str, Callable[[], str]] = {
         Pair("finetune/result", "distilgpt2", "hpctrain", ["trainer"]),
         Pair("finetune/result-memory", "distilgpt2, total memory", "hpctrain", ["trainer"], unit="MiB"),
     ),
+    "predict": partial(
+        compare,
+        Pair("predict/result", "{format}, {rows:,} rows", "hpctrain", ["bare"], unit="s"),
+        Pair("predict/result-memory", "{format}, {rows:,} rows, memory", "hpctrain", ["bare"], unit="MiB"),
+    ),
+    "sweep": partial(excerpt, "sweep/result", "Medians", "runs", "training", "sweep"),
     "drop_ins": partial(
         compare,
         Pair("drop_ins/result-ddp", "DDP", "ddp_hpctrain", ["ddp_gloo"], TWO),

@@ -139,6 +139,17 @@ def shared_segments(
     raise SharedMemoryError(f"the ranks of this node cannot share memory for {purpose}: {reasons}")
 
 
+def copy_on_write(comm: Gathering, content: np.ndarray, purpose: str) -> np.ndarray:
+    """Return the bytes of rank 0, which the node holds once until a rank writes to them. See `shared_segments`."""
+
+    def map_private(descriptor: int, num_bytes: int) -> np.ndarray:
+        if comm.rank == 0:
+            map_shared(descriptor, num_bytes)[: len(content)] = content
+        return np.asarray(FileMapping(descriptor, num_bytes, mmap.MAP_PRIVATE))
+
+    return shared_segments(comm, 0 if comm.rank else len(content), purpose, mapping=map_private)[0]
+
+
 class _Offer(NamedTuple):
     """The message of rank 0 about the file that it has created, or the reason why it could not."""
 

@@ -15,8 +15,6 @@ from hpctrain.comm.shared_memory import Mapping, joined, map_shared, shared_segm
 from hpctrain.parallel.data.weight_partition import NodeSlices
 from hpctrain.parallel.trainable import one_or_more
 
-WHOLE_FROZEN_BYTES = 32 * 2**20  # of all frozen weights of a loop: little beside the memory that torch itself takes
-
 
 def private(like: Any, length: int) -> Any:
     """Private memory: a 1-D array of zeros, with the library, dtype and device of `like`."""

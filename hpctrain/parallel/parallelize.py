@@ -93,7 +93,6 @@ def parallelize(
             bucket_bytes=None if comm.bucket_bytes == DEFAULT_BUCKET_BYTES else comm.bucket_bytes,
             verify_every=comm.verify_every,
             verify_action=comm.verify_action,
-            loop_parts=loop_parts,
         )
     plan = replace(plan, notes=(*plan.notes, *model.notes), loop_parts=loop_parts)
     try:

@@ -233,7 +233,6 @@ class Plan:
         verify_every: int = 0,
         verify_action: str = "stop",
         parts: Mapping[str, Parts] | None = None,
-        loop_parts: str | None = None,
     ) -> Plan:
         """Create the plan for these settings: the only place where a strategy is chosen. All ranks, alike.
 
@@ -253,7 +252,7 @@ class Plan:
                 summed over samples, and divided by the number of samples of the global batch. Each parameter is then
                 sent separately. 0: any order.
             precision: "full", or "bf16_mixed" or "fp16_mixed" for a float32 torch model.
-            verify_every, verify_action, loop_parts: see `Plan`.
+            verify_every, verify_action: see `Plan`.
             parts: see `Plan`; default: parameters are not divided.
 
         Raises SettingsError for what these ranks cannot do, MeshError if `settings.data` does not fit their number.
@@ -287,7 +286,6 @@ class Plan:
             transport=transport,
             like=like,
             hybrid=hybrid,
-            loop_parts=loop_parts,
         )
         components = STRATEGIES[settings.strategy](inputs)
         is_sliced = isinstance(components.partition, NodeSlices) and settings.compression == "none"

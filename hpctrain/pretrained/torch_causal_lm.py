@@ -38,7 +38,7 @@ class CausalLM(CausalRecords):
     def _router_factor(self) -> float:
         """The weight of the loss that balances the load of experts; 0 if the model does not compute it."""
         config = self.config.get_text_config()
-        factor = getattr(config, "router_aux_loss_coef", None) or getattr(config, "aux_loss_coef", 0.0)
+        factor: float = getattr(config, "router_aux_loss_coef", 0.0) or getattr(config, "aux_loss_coef", 0.0)
         return factor if getattr(config, "output_router_logits", False) else 0.0
 
     def prepare_model(self, model: Any, example: Any, job: Job) -> str:

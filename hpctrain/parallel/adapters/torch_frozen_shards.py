@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 import torch
 
+from hpctrain.comm.shared_memory import copy_on_write
+from hpctrain.errors import SharedMemoryError
 from hpctrain.layout.buckets import BucketParameter
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, channels_last_order, initial_bucket
-from hpctrain.parallel.memory import WHOLE_FROZEN_BYTES
+from hpctrain.parallel.data.weight_partition import NodeSlices
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
 from hpctrain.torch_support.tracing.torch_deferred_init import future_dtype, is_deferred, materialize
 from hpctrain.torch_support.tracing.torch_init_recorder import SMALL_BYTES
+
+_WHOLE_BYTES = 32 * 2**20  # of all frozen weights of a loop: little beside the memory that torch itself takes
 
 
 class FrozenShards:
@@ -37,6 +42,8 @@ class FrozenShards:
         if waiting := [*filter(is_deferred, self.whole)]:
             materialize(waiting)
         if not names:
+            shared = _share_on_node(self.whole, plan)
+            self.whole = [p for p in self.whole if p not in shared]
             return
         group, parameters = plan.axes["data"], [*names]
         entries = [
@@ -74,9 +81,28 @@ class FrozenShards:
 def _stay_whole(frozen: Sequence[torch.Tensor], plan: Plan) -> bool:
     """Whether every rank keeps these weights, so that a user's loop can read them on one rank alone."""
     if plan.loop_parts == "whole":
-        is_small = sum(parameter.nbytes for parameter in frozen) <= WHOLE_FROZEN_BYTES
+        is_small = sum(parameter.nbytes for parameter in frozen) <= _WHOLE_BYTES
         return is_small and not any(map(is_deferred, frozen))
     return plan.loop_parts == "local"
+
+
+def _share_on_node(frozen: Sequence[torch.Tensor], plan: Plan) -> set[torch.Tensor]:
+    """Where one copy for the node stands for shards, keep large frozen weights once too. Returns them. All ranks."""
+    group = plan.axes["data"]
+    has_one_copy = isinstance(plan.partition, NodeSlices) and plan.gradient_sync.temporary_buffers is not None
+    if not has_one_copy or group.size == 1 or group.num_nodes > 1 or plan.precision.sixteen_bits:
+        return set()
+    large = [p for p in frozen if _is_shardable(p) and p.is_cpu and p.is_contiguous()]
+    sizes = [parameter.nbytes for parameter in large]
+    if any(other != sizes for other in group.comm.gather_objects(sizes)) or sum(sizes) <= _WHOLE_BYTES:
+        return set()
+    shared = set()
+    with suppress(SharedMemoryError):  # then the ranks keep the copies that they have
+        for parameter in large:
+            memory = copy_on_write(group.comm, parameter.detach().flatten().view(torch.uint8).numpy(), "frozen weights")
+            parameter.data = torch.from_numpy(memory).view(parameter.dtype).view(parameter.shape)
+            shared.add(parameter)
+    return shared
 
 
 def _is_shardable(parameter: torch.Tensor) -> bool:

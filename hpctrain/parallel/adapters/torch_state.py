@@ -197,7 +197,11 @@ class TorchState:
             loaded.add(id(tensor))
             if place is None:
                 own = self._own(tensor)
-                own.copy_(from_host(source.read(f"model/{name}"), own))
+                values = from_host(source.read(f"model/{name}"), own)
+                is_frozen_weight = own is tensor and type(own) is torch.nn.Parameter and own.dtype == values.dtype
+                if is_frozen_weight and own.is_cpu and own.equal(values):
+                    continue  # a write would end its sharing on the node
+                own.copy_(values)
                 tensor.copy_(own)
             else:
                 self._load_weights(source, f"model/{name}", place)

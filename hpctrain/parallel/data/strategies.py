@@ -71,7 +71,7 @@ from hpctrain.parallel.data.weight_partition import (
 from hpctrain.parallel.data.weight_sync.node_shared import NodeGatheredWeights, NodeSharedWeights
 from hpctrain.parallel.data.weight_sync.replicated import GatheredWeights, ReplicatedWeights, WeightsFromRoot
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightSync
-from hpctrain.parallel.memory import WHOLE_FROZEN_BYTES, is_on_gpu, is_torch, why_not_shared, why_not_standard
+from hpctrain.parallel.memory import is_on_gpu, is_torch, why_not_shared, why_not_standard
 from hpctrain.parallel.optimizers.divisions import check_central, check_shards
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.trainable import one_or_more
@@ -101,7 +101,6 @@ class StrategyInputs:
         transport: of `group`, for the arrays of the model; None if they go over MPI.
         like: an empty array with the library and device of the model; not None if there is a transport.
         hybrid: the transports of shard groups, if there are several.
-        loop_parts: see `Plan`.
     """
 
     group: Group
@@ -117,7 +116,6 @@ class StrategyInputs:
     transport: DeviceTransport | None = None
     like: Any = None
     hybrid: HybridTransport | None = None
-    loop_parts: str | None = None
 
     @property
     def route(self) -> Route:
@@ -268,9 +266,6 @@ def _needs_own_shards(inputs: StrategyInputs) -> bool:
     weights = [*inputs.model.parameters()]
     trained = sum(p.nbytes for p in weights if p.requires_grad)
     frozen = sum(p.nbytes for p in weights if not p.requires_grad and is_deferred(p))
-    loaded = sum(p.nbytes for p in weights if not p.requires_grad) - frozen
-    if loaded > WHOLE_FROZEN_BYTES and inputs.loop_parts != "local":
-        frozen += loaded
     mapped = 4 * trained + frozen  # two views of the weights, and Adam's state
     is_needed = (frozen > trained and not inputs.in_stages) or mapped > left_by_ulimit() / 2
     return any(inputs.group.comm.gather_objects(is_needed))

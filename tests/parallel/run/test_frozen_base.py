@@ -2,7 +2,9 @@
 
 import gc
 import json
+import re
 import shutil
+from pathlib import Path
 
 import pytest
 import torch
@@ -11,6 +13,7 @@ from support.result_tasks import command
 from support.tiny_pretrained import save_model, texts, write_jsonl
 
 import hpctrain
+from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.checkpoint.__main__ import main as checkpoint_command
 from hpctrain.checkpoint.node_memory import NodeSnapshots
 from hpctrain.errors import InputError, ModelError, SettingsError
@@ -205,10 +208,20 @@ def test_an_encrypted_run(world, folder):
         project.train("run", 4, "checkpoint.keep_base=true")
 
 
-@pytest.mark.parametrize("parts", ["whole", "local"])
-def test_a_loop_shards_large_frozen_weights_that_it_has_loaded(world, parts):
-    before = tensor_bytes()
-    model = torch.nn.Sequential(torch.nn.Linear(3000, 3000).requires_grad_(False), torch.nn.Linear(3000, 1))
-    hpctrain.distribute(model, torch.optim.AdamW(model[1].parameters()), shard="parameters", parts=parts)
-    num_shards = world.group.size if parts == "whole" else 1
-    assert tensor_bytes() - before == pytest.approx(4 * 3000**2 / num_shards, rel=0.05)
+def private_bytes():
+    return 1024 * int(re.search(r"RssAnon:\s+(\d+)", Path("/proc/self/status").read_text())[1])
+
+
+def test_a_node_holds_loaded_frozen_weights_once_and_each_rank_may_use_them(world):
+    group = world.group
+    model = torch.nn.Sequential(torch.nn.Linear(5000, 5000).requires_grad_(False), torch.nn.Linear(5000, 1))
+    weights = model[0].weight.fill_(1 + group.rank)
+    optimizer = torch.optim.AdamW(model[1].parameters())
+    with returning_freed_memory():
+        before = private_bytes()
+        hpctrain.distribute(model, optimizer, shard="parameters")
+        hpctrain.load_state_dict(model, optimizer, hpctrain.state_dict(model, optimizer))
+    assert group.size == 1 or before - private_bytes() > 0.8 * weights.nbytes
+    weights += group.rank
+    world.comm.idle_barrier()
+    assert (weights == 1 + group.rank).all()

@@ -123,7 +123,11 @@ def test_sixteen_bits_keep_the_levers(jobs, settings):
 @pytest.mark.parametrize(
     ("kind", "options", "levers"),
     [
-        ("gemma3_text", {**HEADS, "sliding_window": 9, "final_logit_softcapping": 30.0}, "unpadded, labelled, balanced"),
+        (
+            "gemma3_text",
+            {**HEADS, "sliding_window": 9, "final_logit_softcapping": 30.0},
+            "unpadded, labelled, balanced",
+        ),
         ("mamba", {}, "labelled, chunked"),
         ("bloom", {"n_head": 4}, "labelled, chunked"),
         ("lfm2", {**HEADS, "layer_types": ["conv", "full_attention"]}, "labelled, chunked"),

@@ -11,7 +11,9 @@ import torch
 from hpctrain.errors import SettingsError
 from hpctrain.job.load import job_of
 from hpctrain.job.source import JobSource
-from hpctrain.pretrained.torch_text_task import TextTask
+from hpctrain.pretrained.torch_causal_lm import CausalLM
+from hpctrain.pretrained.torch_seq2seq import Seq2Seq
+from hpctrain.pretrained.torch_text_classification import TextClassification
 from hpctrain.train.tasks.token_batches import TokenBatches
 
 
@@ -35,12 +37,10 @@ def test_short_samples_fill_the_gaps_unless_they_are_padded():
 
 def test_the_tokens_of_each_form_of_sample_are_counted():
     tokens = torch.arange(5)
-    samples = [tokens, (tokens, tokens), (tokens, 3), (tokens, torch.ones(9)), {"input_ids": tokens.tolist()}]
-    task = object.__new__(TextTask)
-    task._data = SimpleNamespace(packing="auto")
-    assert [*map(task.num_tokens, samples)] == [5] * 5
-    task._data.packing = "apart"
-    assert task.num_tokens((tokens, tokens[:2])) == 7
+    assert object.__new__(CausalLM).num_tokens((tokens, tokens[:2])) == 7
+    assert object.__new__(Seq2Seq).num_tokens((tokens[:2], tokens)) == 5
+    with_types = torch.cat([tokens, torch.zeros_like(tokens)])
+    assert TextClassification.num_tokens(SimpleNamespace(_has_types=True), (with_types, 1)) == 5
 
 
 @pytest.mark.parametrize(
