@@ -40,7 +40,8 @@ _IN_TRANSFORMERS_4 = ({**_DISTILBERT, "*.attention": divided("n_heads", "dim")},
 def placements_of(model: Any) -> Mapping[str, Any]:
     """The model's `tp_plan`, or else the placements whose layers it has; `distribute` verifies either."""
     if model.tp_plan:
-        return tp_plan_of(model)
+        whole = _scaled_embeddings(model)
+        return {pattern: style for pattern, style in tp_plan_of(model).items() if pattern not in whole}
     names = [name for name, _ in model.named_modules()]
     known = _WITHOUT_PLAN
     if has_transformers_4():
@@ -49,6 +50,14 @@ def placements_of(model: Any) -> Mapping[str, Any]:
         if all(any(fnmatchcase(name, pattern) for name in names) for pattern in placements):
             return placements
     return {}
+
+
+def _scaled_embeddings(model: Any) -> set[str]:
+    """An embedding that does more than a lookup, as Gemma's, stays whole, and so does a head that is tied to it."""
+    embedding = model.get_input_embeddings()
+    if not hasattr(embedding, "embed_scale"):
+        return set()
+    return {name for name, layer in model.named_modules() if getattr(layer, "weight", None) is embedding.weight}
 
 
 def known_placements(placements: Mapping[str, Any], name: str) -> Mapping[str, Any]:

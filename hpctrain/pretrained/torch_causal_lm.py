@@ -54,6 +54,8 @@ class CausalLM(CausalRecords):
         self._ranks.once(lambda: self._check_loss(model, move(self._collate(records, feeds_last=True))))
 
         reasons = excluded_levers(job)
+        if self.max_tokens > _fixed_positions(self.config.get_text_config()):
+            reasons.setdefault("balanced", "the model's positions depend on the longest text of a batch")
         wanted = [lever for lever in job.training.levers if lever not in reasons]
         if wanted:
             trials = partial(failing_levers, model, move(self.collate(records)), wanted)
@@ -131,6 +133,12 @@ class CausalLM(CausalRecords):
         return generate(
             model, self.preprocessor, batch, end_tokens(self.preprocessor, self.folder), self.max_new_tokens
         )
+
+
+def _fixed_positions(config: Any) -> float:
+    """LongRoPE changes the frequencies of a whole batch if one text is longer than this."""
+    entries = {**vars(config), **(getattr(config, "rope_scaling", None) or {})}
+    return float(entries.get("original_max_position_embeddings", 0)) if "long_factor" in entries else inf
 
 
 def _records_of(sample: Any) -> tuple[torch.Tensor, ...]:

@@ -13,10 +13,10 @@ from support.result_tasks import command
 from support.tiny_pretrained import save_model, texts, write_jsonl
 
 import hpctrain
-from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.checkpoint.__main__ import main as checkpoint_command
 from hpctrain.checkpoint.node_memory import NodeSnapshots
 from hpctrain.errors import InputError, ModelError, SettingsError
+from hpctrain.parallel.registry import synchronizer_of
 from hpctrain.run.saving.model_state import ModelState
 from hpctrain.run.start.load import load_continued
 from hpctrain.train.run import run_job, run_of
@@ -208,20 +208,20 @@ def test_an_encrypted_run(world, folder):
         project.train("run", 4, "checkpoint.keep_base=true")
 
 
-def private_bytes():
-    return 1024 * int(re.search(r"RssAnon:\s+(\d+)", Path("/proc/self/status").read_text())[1])
+def private_kibibytes(tensor):
+    mapping = Path("/proc/self/smaps").read_text().partition(f"{tensor.data_ptr():x}-")[2]
+    return int(re.search(r"Anonymous:\s+(\d+)", mapping)[1])
 
 
 def test_a_node_holds_loaded_frozen_weights_once_and_each_rank_may_use_them(world):
     group = world.group
-    model = torch.nn.Sequential(torch.nn.Linear(5000, 5000).requires_grad_(False), torch.nn.Linear(5000, 1))
+    model = torch.nn.Sequential(torch.nn.Linear(3000, 3000).requires_grad_(False), torch.nn.Linear(3000, 1))
     weights = model[0].weight.fill_(1 + group.rank)
     optimizer = torch.optim.AdamW(model[1].parameters())
-    with returning_freed_memory():
-        before = private_bytes()
-        hpctrain.distribute(model, optimizer, shard="parameters")
-        hpctrain.load_state_dict(model, optimizer, hpctrain.state_dict(model, optimizer))
-    assert group.size == 1 or before - private_bytes() > 0.8 * weights.nbytes
+    hpctrain.distribute(model, optimizer, shard="parameters")
+    state = synchronizer_of(model, "the test").state
+    state.load_full_state(state.of_stage())  # as a resumed run does
+    assert group.size == 1 or private_kibibytes(weights) == 0
     weights += group.rank
     world.comm.idle_barrier()
     assert (weights == 1 + group.rank).all()

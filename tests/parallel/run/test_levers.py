@@ -35,6 +35,10 @@ MESHES = [
 ]
 SIZES = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 2, "vocab_size": len(VOCABULARY) + 1}
 HEADS = {"num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": 8}
+LONG_ROPE = {
+    "original_max_position_embeddings": 20,
+    "rope_scaling": {"type": "longrope", "short_factor": [1.0] * 4, "long_factor": [4.0] * 4},
+}
 
 
 class Jobs:
@@ -97,7 +101,7 @@ def test_levers_keep_the_weights_with_dropout(jobs):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["gpt2", "mistral"])
+@pytest.mark.parametrize("kind", ["gpt2", "gemma3_text"])
 @pytest.mark.parametrize("lora", ["", 'model.lora={r=4,dropout=0.1} model.added_tokens=["<new>"]'])
 def test_every_mesh_has_the_weights_of_padded_batches(group, jobs, kind, lora):
     jobs.save(kind, num_hidden_layers=4, **({"n_head": 4} if kind == "gpt2" else {**HEADS, "sliding_window": 9}))
@@ -128,6 +132,7 @@ def test_sixteen_bits_keep_the_levers(jobs, settings):
             {**HEADS, "sliding_window": 9, "final_logit_softcapping": 30.0},
             "unpadded, labelled, balanced",
         ),
+        ("phi3", {**HEADS, **LONG_ROPE, "pad_token_id": 3}, "unpadded, labelled, chunked"),
         ("mamba", {}, "labelled, chunked"),
         ("bloom", {"n_head": 4}, "labelled, chunked"),
         ("lfm2", {**HEADS, "layer_types": ["conv", "full_attention"]}, "labelled, chunked"),
