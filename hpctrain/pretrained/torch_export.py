@@ -47,6 +47,9 @@ def export_pretrained(
     model: Any = getattr(trained.module, "_orig_mod", trained.module)  # inside torch.compile
     task: Any = trained.task
     _check_model(model, adapter=adapter)
+    if job.task.kind:
+        for note in task.report:
+            say(f"note: {note}")
     what = "the model with its adapter merged" if hasattr(model, "peft_type") else "the model"
     if dtype == "stored":
         dtype = _stored_dtype(task.folder) if job.task.kind else ""
@@ -55,6 +58,8 @@ def export_pretrained(
             model.config.update(task.replaced_config)
         if adapter:
             what = "the adapter"
+            if job.task.kind:
+                _note_base_of_adapter(job, task)
             model.save_pretrained(draft, save_embedding_layers=False if job.task.kind else "auto")
         else:
             what += f" in {dtype}" * bool(dtype)
@@ -108,6 +113,13 @@ def _check_model(model: Any, *, adapter: bool) -> None:
         for name, weights in model.named_parameters():
             if weights.requires_grad and weights.data_ptr() not in addresses and model.active_adapter not in name:
                 raise InputError(f"{name} was trained, but is no part of the adapter: omit --adapter")
+
+
+def _note_base_of_adapter(job: Job, task: Any) -> None:
+    if options := sorted(job.model.options.keys() - task.replaced_config):
+        say(f"note: an adapter does not hold model.options: pass {', '.join(options)} to from_pretrained() too")
+    if not task.commit and Path(job.model.pretrained).resolve() != task.folder.resolve():
+        say(f'note: the adapter names "{job.model.pretrained}" as its base, but needs the model in {task.folder}')
 
 
 def _stored_dtype(folder: Path) -> str:

@@ -63,8 +63,12 @@ def generate(
 def _new_tokens(model: Any, prompts: Sequence[torch.Tensor], ends: Sequence[int], most: int) -> list[list[int]]:
     tokens = pad_sequence([*prompts], batch_first=True, padding_side="left")
     mask = pad_sequence([torch.ones_like(prompt) for prompt in prompts], batch_first=True, padding_side="left")
+    options = {}
+    if getattr(model.config, "output_router_logits", False):  # the router's loss fails with a cache
+        options["output_router_logits"] = False
     with quiet():
         generated = model.generate(
+            **options,
             input_ids=tokens,
             attention_mask=mask,
             max_new_tokens=min(most, num_positions(model.config) - tokens.shape[1]),

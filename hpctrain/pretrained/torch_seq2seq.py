@@ -43,7 +43,7 @@ class Seq2Seq(TokenLabelTask):
 
     def _corpus_datasets(self) -> tuple[Any, Any]:
         """All ranks."""
-        train, test = self._corpora(self.max_tokens)
+        train, test = self._corpora(self.max_tokens, end_tokens(self.preprocessor, self.folder))
         self._report_cut(train, lambda rows: np.take(train.classes, train.arrays[2][rows]) == _CUT)
         return self._split(AnsweredTexts(train), AnsweredTexts(test), test.checksum)
 
@@ -60,9 +60,12 @@ class Seq2Seq(TokenLabelTask):
         field, target = self._fields(first)
         texts = self._tokenise(records, field, text=self._texts(records, field))
         answers = self._tokenise(records, target, text_target=self._texts(records, target, "data.target"))
+        ends = end_tokens(self.preprocessor, self.folder)
         joined = []
         labels = []
         for text, answer in zip(texts["input_ids"], answers["input_ids"], strict=True):
+            if answer[-1] not in ends and len(answer) < self.max_tokens:  # the model would never learn to stop
+                answer.extend(ends[:1])
             joined.append(text + [~token for token in answer])
             labels.append(_CUT if self.max_tokens in (len(text), len(answer)) else "")
         return joined, labels

@@ -37,6 +37,7 @@ from hpctrain.pretrained.hub import (
     revision_to_load,
 )
 from hpctrain.pretrained.labels import ONE_CLASS, REGRESSION, WHOLE_NUMBER, doubts_about
+from hpctrain.pretrained.model_changes import changes_since, meaning_of
 from hpctrain.pretrained.placements import known_placements, placements_of
 from hpctrain.pretrained.record_files import RecordFiles
 from hpctrain.pretrained.records import CorpusRecord
@@ -103,6 +104,8 @@ class PretrainedTask(Task):
         self.replaced_config: dict[str, Any] = {}
         self.config = ranks.each(self._config)
         ranks.each(lambda: self.preprocessor)
+        self._meaning = ranks.once(lambda: meaning_of(model, self.folder))
+        self.report += ranks.once(lambda: changes_since(saved, self._meaning))
         self.model_notes: list[str] = []
         self._lora_by_peft = bool(saved.get("lora_by_peft", not (saved or is_resumed)))
         if model.added_tokens:
@@ -150,6 +153,8 @@ class PretrainedTask(Task):
         for name, value in self._settings.options.items():
             if not hasattr(config, name):
                 raise SettingsError(f'model.options has "{name}", which is not in the config of {self._name}')
+            if name == "output_router_logits":  # with it, an export could not generate
+                self.replaced_config[name] = config.output_router_logits
             with loading(f"{self._name} with model.options.{name}"):
                 setattr(config, name, value)
         if self._settings.from_config:
@@ -174,7 +179,7 @@ class PretrainedTask(Task):
         if self.commit == self._saved.get("commit") and self._settings.revision in ("", self.commit):
             revision = self._saved["revision"]
         entry = {"name": self._settings.pretrained, "revision": revision, "commit": self.commit}
-        return {**entry, "lora_by_peft": self._lora_by_peft}
+        return {**entry, **self._meaning, "lora_by_peft": self._lora_by_peft}
 
     def own_arguments(self, batch: Any) -> dict[str, Any] | None:
         """Return the arguments for which the model computes its own loss; None if ours differs on purpose."""

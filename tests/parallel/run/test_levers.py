@@ -168,6 +168,7 @@ def test_the_router_has_the_loss_and_the_gradient_of_the_model(jobs, folder):
     loss = model(tokens, labels=tokens).loss
     norm = torch.cat([part.flatten() for part in torch.autograd.grad(loss, [*model.parameters()])]).norm()
     assert (results[1, "loss"], results[1, "gradient_norm"]) == pytest.approx((loss.item(), norm.item()), rel=1e-5)
+    assert len(hpctrain.load_model(folder / "run").predict(["w1 w2", "w3"])) == 2
 
 
 @pytest.mark.slow

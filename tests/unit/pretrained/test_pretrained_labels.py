@@ -1,5 +1,7 @@
 """Labels become what they mean, or are refused."""
 
+import json
+
 import numpy as np
 import pytest
 from support.tiny_pretrained import write_jsonl
@@ -162,3 +164,12 @@ def test_images_may_become_patches_and_have_class_weights(tmp_path):
     expected = torch.nn.functional.cross_entropy(outputs.logits, batch[1], torch.tensor([1.0, 3.0]))
     torch.testing.assert_close(task.loss(outputs, batch).sum() / task.weights(batch)["loss"].sum(), expected)
     assert "patches" in task.describe_sample(samples[0]).parts[0][1]
+
+
+@pytest.mark.slow
+def test_an_answer_gets_the_end_token_that_its_tokenizer_omits(tmp_path):
+    prepare(tmp_path, "t5")
+    path = tmp_path / "model" / "tokenizer.json"
+    path.write_text(json.dumps({**json.loads(path.read_text()), "post_processor": None}))
+    preview = preview_of(load_job(None, [*settings_of(tmp_path, "t5"), "data.test_fraction=0"]))
+    assert preview.draws[0][0].parts[-1] == ("learned", '"a [SEP]"')
