@@ -110,6 +110,8 @@ setup(
         ],
         "check": ["mkdocs-material", "mypy", "ruff"],
         "dev": ["hpctrain[check,test,test-slow]", "pre-commit"],
+        # What benchmarks.finetune compares with.
+        "benchmarks": ["accelerate", "datasets", "trl>=1.20"],
     },
     entry_points={"console_scripts": ["hpctrain = hpctrain.__main__:main"]},
 )
