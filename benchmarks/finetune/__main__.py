@@ -45,7 +45,7 @@ def main() -> None:
     made.add_argument("--ranks", type=positive, default=2)
     made.add_argument("--batch", type=positive, default=8, help="chats of a rank in a step")
     made.add_argument("--median", type=positive, default=48, help="of the tokens in a chat")
-    made.add_argument("--steps", type=positive, default=3, help="that are timed in a launch")
+    made.add_argument("--steps", type=positive, default=2, help="that are timed in a launch")
     made.add_argument("--others", type=some_of(OTHERS), default="trainer,trl", help="comma-separated")
     asked = made.parse_args()
     memory: list[Sample] = []

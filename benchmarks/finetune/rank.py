@@ -197,7 +197,7 @@ def trl_trainer(asked: argparse.Namespace, tokenizer: Any, rows: list[Any], opti
         padding_free=asked.contender != "trl_padded",
         max_length=None,
         dataset_kwargs={"skip_prepare_dataset": True},
-        gradient_checkpointing=False,
+        activation_checkpointing=False,
         bf16=False,
         optim="adamw_torch_fused",
         ddp_find_unused_parameters=False,
