@@ -32,6 +32,7 @@ NAMES = {
     "fsdp2_gloo": "Gloo",
     "horovod_original": "Horovod",
     "trainer": "Trainer",
+    "trl": "TRL",
     "torch_1f1b": "torch's 1F1B",
     "dtensor": "DTensor",
     "fully_shard": "FSDP2",
@@ -161,7 +162,9 @@ TABLES: Mapping[str, Callable[[], str]] = {
         Pair("step_time/result-levers", "{model}, `bf16_mixed`", "bf16_mixed", ["ddp"], TWO),
         Pair("memory/result", "{model}, memory per rank, {ranks}", "hpctrain", ["ddp"], MEMORY, "MiB"),
         Pair("finetune/result", "distilgpt2", "hpctrain", ["trainer"]),
+        Pair("finetune/result", "distilgpt2", "hpctrain", ["trl"]),
         Pair("finetune/result-memory", "distilgpt2, total memory", "hpctrain", ["trainer"], unit="MiB"),
+        Pair("finetune/result-memory", "distilgpt2, total memory", "hpctrain", ["trl"], unit="MiB"),
     ),
     "predict": partial(
         compare,

@@ -176,6 +176,11 @@ def _check_fit(
     }
     if listed := "; ".join(f"{problem}: {_some(names)}" for problem, names in problems.items() if names):
         listed = "; ".join([*map(str, changes), listed])
+        if any(".lora_" in name for names in problems.values() for name in names):
+            listed += (
+                ". To keep what a run with other adapters has learned, export it with --format pretrained, and give "
+                "that folder as model.pretrained"
+            )
         layers = dict.fromkeys(
             name.split()[0].rpartition(".")[0] or name for names in problems.values() for name in names
         )
