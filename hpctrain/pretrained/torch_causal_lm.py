@@ -54,7 +54,11 @@ class CausalLM(CausalRecords):
         self._ranks.once(lambda: self._check_loss(model, move(self._collate(records, feeds_last=True))))
 
         reasons = excluded_levers(job)
-        if self.max_tokens > _fixed_positions(self.config.get_text_config()):
+        if self.max_tokens > (length := _fixed_positions(self.config.get_text_config())):
+            self.model_notes.append(
+                f"a text of more than {length:,.0f} tokens changes the positions of its micro-batch (LongRoPE), so "
+                "results depend on how batches are divided"
+            )
             reasons.setdefault("balanced", "the model's positions depend on the longest text of a batch")
         wanted = [lever for lever in job.training.levers if lever not in reasons]
         if wanted:

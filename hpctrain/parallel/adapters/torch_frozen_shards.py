@@ -12,7 +12,6 @@ from hpctrain.comm.shared_memory import copy_on_write
 from hpctrain.errors import SharedMemoryError
 from hpctrain.layout.buckets import BucketParameter
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, channels_last_order, initial_bucket
-from hpctrain.parallel.data.weight_partition import NodeSlices
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
 from hpctrain.torch_support.tracing.torch_deferred_init import future_dtype, is_deferred, materialize
@@ -87,10 +86,10 @@ def _stay_whole(frozen: Sequence[torch.Tensor], plan: Plan) -> bool:
 
 
 def _share_on_node(frozen: Sequence[torch.Tensor], plan: Plan) -> set[torch.Tensor]:
-    """Where one copy for the node stands for shards, keep large frozen weights once too. Returns them. All ranks."""
+    """If a sharded model is whole in its passes, one node keeps large frozen weights once. Returns them."""
     group = plan.axes["data"]
-    has_one_copy = isinstance(plan.partition, NodeSlices) and plan.gradient_sync.temporary_buffers is not None
-    if not has_one_copy or group.size == 1 or group.num_nodes > 1 or plan.precision.sixteen_bits:
+    is_whole = plan.gradient_sync.temporary_buffers is not None and not plan.weight_sync.passes_are_collective
+    if not is_whole or group.num_nodes > 1 or plan.precision.sixteen_bits:
         return set()
     large = [p for p in frozen if _is_shardable(p) and p.is_cpu and p.is_contiguous()]
     sizes = [parameter.nbytes for parameter in large]
