@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import os
 import re
@@ -171,7 +172,10 @@ def with_peer(asked: argparse.Namespace, meter: Meter) -> list[float]:
         trainer.train()
         if comm.size > 1 and not isinstance(trainer.model_wrapped, torch.nn.parallel.DistributedDataParallel):
             raise SystemExit(f"{asked.contender} has not used DistributedDataParallel")
-    return [float(entry["loss"]) for entry in trainer.state.log_history[:WARM_UP]]
+        losses = [float(entry["loss"]) for entry in trainer.state.log_history[:WARM_UP]]
+        del trainer  # if DDP outlives the process group, its end may wait for Gloo's threads forever
+        gc.collect()
+    return losses
 
 
 def default_trainer(asked: argparse.Namespace, tokenizer: Any, rows: list[Any], options: dict[str, Any]) -> Any:

@@ -6,6 +6,7 @@ from math import isclose
 from typing import Any
 
 from hpctrain.errors import ModelError
+from hpctrain.pretrained.hub import quiet
 from hpctrain.train.tasks.torch_terms import LossTerms
 
 _ROUNDING = 1e-4
@@ -15,7 +16,8 @@ def loss_difference(task: Any, model: Any, batch: Any, arguments: Any, name: str
     """Return the error if they differ for a batch of two samples. `arguments`: see `PretrainedTask.own_arguments`."""
     if arguments is None:
         return None
-    outputs = model(**arguments)
+    with quiet():
+        outputs = model(**arguments)
     if outputs.get("loss") is None:
         return None
     terms = LossTerms(task, outputs, batch, 2)
