@@ -166,12 +166,6 @@ TABLES: Mapping[str, Callable[[], str]] = {
         Pair("finetune/result-memory", "distilgpt2, total memory", "hpctrain", ["trainer"], unit="MiB"),
         Pair("finetune/result-memory", "distilgpt2, total memory", "hpctrain", ["trl"], unit="MiB"),
     ),
-    "predict": partial(
-        compare,
-        Pair("predict/result", "{format}, {rows:,} rows", "hpctrain", ["bare"], unit="s"),
-        Pair("predict/result-memory", "{format}, {rows:,} rows, memory", "hpctrain", ["bare"], unit="MiB"),
-    ),
-    "sweep": partial(excerpt, "sweep/result", "Medians", "runs", "training", "sweep"),
     "drop_ins": partial(
         compare,
         Pair("drop_ins/result-ddp", "DDP", "ddp_hpctrain", ["ddp_gloo"], TWO),
@@ -233,6 +227,12 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "goodput": goodput,
     "unchanged": partial(compare, Pair("unchanged/result", "{script}", "hpctrain", ["torchrun"])),
     "lightning": partial(excerpt, "goodput/result-lightning", "Lost seconds", "contender", *PARTS, "in all"),
+    "predict": partial(
+        compare,
+        Pair("predict/result", "{format}, {rows:,} rows", "hpctrain", ["bare"], unit="s"),
+        Pair("predict/result-memory", "{format}, {rows:,} rows, memory", "hpctrain", ["bare"], unit="MiB"),
+    ),
+    "sweep": partial(excerpt, "sweep/result", "Medians", "runs", "training", "sweep"),
     "privacy": partial(compare, Pair("privacy/result", "{model}, {ranks}", "hpctrain", ["opacus", "opacus_ghost"])),
     "budget": partial(excerpt, "privacy/result-accuracy", "Accuracy", "epsilon", "median test accuracy", "range"),
     "choice": choice,

@@ -50,7 +50,7 @@ def _entry(key: str, field: FieldInfo, width: int) -> Iterator[str]:
     meaning = f"{field.description} ({expected(field)})"
     right = fill(meaning, width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False).split("\n")
     if len(left) > _INDENT - 2:
-        yield left
+        yield fill(left, width, subsequent_indent="    ")
     else:
         right[0] = left.ljust(_INDENT) + right[0].lstrip()
     yield from right

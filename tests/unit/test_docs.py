@@ -84,7 +84,8 @@ def test_job_examples_are_valid_jobs(page: Path, tmp_path: Path, monkeypatch: py
     monkeypatch.chdir(tmp_path)
     for example in fences(page, "toml"):
         tables = tomllib.loads(example)
-        for path in (tables.get("data", {}).get(key) for key in ("path", "test_path")):
+        data = tables.get("data", {})
+        for path in (data.get("path"), data.get("test_path"), *data.get("mix", ())):
             if path:
                 Path(path).parent.mkdir(parents=True, exist_ok=True)
                 Path(path).touch()

@@ -138,7 +138,6 @@ def test_equal_times_in_two_spellings_and_a_given_format():
         ("1|2", "data.target=site", "which is the target"),
         ("1|2", "data.split_column=", "split_column is not set"),
         ("1|2", "data.test_fraction=0", "nothing is held out"),
-        ("1|2", "data.split=random", "only works with data.split=group or time"),
         ("1|2", "privacy.noise=1", "would shift the split"),
         ("1.5|2", "data.split=stratified data.split_column= data.target=day", "needs a class"),
     ],
@@ -148,6 +147,13 @@ def test_refusals(tmp_path, days, settings, message):
     given = f"data.source=csv data.split=time data.split_column=day data.ignore=[site] {settings}".split()
     with pytest.raises(InputError, match=message):
         opened(2, **dict(load_job(None, [f"data.path={path}", *given]).data))
+
+
+def test_a_split_column_that_does_not_split_is_noted(tmp_path):
+    job = load_job(
+        None, ["data.source=csv", f"data.path={write(tmp_path, table=TABLE)['path']}", "data.split_column=day"]
+    )
+    assert "only left out of the inputs" in str(notes_on_unused(job))
 
 
 def test_notes_on_ids_and_imbalance(tmp_path):
