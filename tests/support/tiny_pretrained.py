@@ -16,7 +16,7 @@ TEMPLATE = (
 
 
 def save_model(folder: Path, kind: str, **options: Any) -> Path:
-    """`kind`: gpt2, llama (stored in bfloat16, in several files), mixtral, bert, vit or resnet."""
+    """`kind`: gpt2, llama (stored in bfloat16, in several files), mixtral, bert, t5, vit or resnet."""
     import torch
     import transformers as hf
 
@@ -35,6 +35,9 @@ def save_model(folder: Path, kind: str, **options: Any) -> Path:
         model = hf.MixtralForCausalLM(hf.MixtralConfig(num_key_value_heads=2, num_local_experts=3, **sizes, **text))
     elif kind == "bert":
         model = hf.BertForMaskedLM(hf.BertConfig(**sizes, **text))
+    elif kind == "t5":
+        sizes = {"d_model": 16, "d_kv": 8, "d_ff": 32, "num_layers": 2, "num_heads": 2, "dropout_rate": 0.0}
+        model = hf.T5ForConditionalGeneration(hf.T5Config(pad_token_id=3, decoder_start_token_id=3, **sizes, **text))
     elif kind == "vit":
         model = hf.ViTForImageClassification(hf.ViTConfig(image_size=16, patch_size=8, num_labels=7, **sizes))
     else:
@@ -53,7 +56,8 @@ def save_model(folder: Path, kind: str, **options: Any) -> Path:
         tokenizer_object=backend,
         bos_token="<s>",
         eos_token="</s>",
-        pad_token="<pad>" if kind == "bert" else None,
+        pad_token="<pad>" if kind in ("bert", "t5") else None,
+        mask_token=WORDS[-1] if kind == "bert" else None,
         model_input_names=["input_ids", "attention_mask"],  # transformers 4 adds token types, which GPT-2 would embed
     )
     tokenizer.add_tokens(["<end>"], special_tokens=True)

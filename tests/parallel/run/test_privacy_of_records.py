@@ -105,7 +105,8 @@ def write_records(path, source, replaced):
             file.update(x=x, y=y)
     elif source == "jsonl":
         chats = [[{"role": role, "content": text[:40]} for role in ("user", "assistant")] for text in words]
-        write_jsonl(path, [{"text": words[n], "label": int(y[n]), "chat": chats[n]} for n in range(NUMBER)])
+        records = [{"text": words[n], "label": int(y[n]), "chat": chats[n]} for n in range(NUMBER)]
+        write_jsonl(path, [{**record, "tags": [record["label"]] * len(record["text"].split())} for record in records])
     elif source == "text":
         path.write_text("\n".join(words))
     else:
@@ -150,6 +151,10 @@ JOBS = [
     "text task.kind=causal_lm model.pretrained=llama data.packing=false",
     "jsonl task.kind=text_classification model.pretrained=bert",
     "jsonl task.kind=text_classification model.pretrained=gpt2",
+    "jsonl task.kind=masked_lm model.pretrained=bert data.mask_fraction=0.5",
+    "text task.kind=masked_lm model.pretrained=bert data.mask_fraction=0.5",
+    "jsonl task.kind=seq2seq model.pretrained=t5 data.target=text",
+    "jsonl task.kind=token_classification model.pretrained=bert",
     "images task.kind=image_classification model.pretrained=vit data.augment=none data.test_fraction=0",
 ]
 

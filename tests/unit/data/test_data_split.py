@@ -13,6 +13,7 @@ from hpctrain.data.split import split_by_keys
 from hpctrain.data.times import time_order
 from hpctrain.errors import DataError, InputError
 from hpctrain.job.settings import Data
+from hpctrain.job.unused import notes_on_unused
 
 ROWS = np.arange(100)
 TABLE = {
