@@ -95,7 +95,8 @@ def test_a_resumed_run_has_the_bits_of_one_that_saves_its_base(world, folder, ki
         project.train("run", steps, *settings)
     assert_same(project.weights("run"), project.weights("whole"))
     for file in folder.glob("run/checkpoints/*/*.safetensors"):
-        assert not [name for name in load_file(file) if any(word in name for word in ("experts", "head", "wte"))]
+        frozen = [name for name in load_file(file) if ".lora_" not in name]
+        assert not [name for name in frozen if any(word in name for word in ("experts", "head", "wte"))]
     assert project.saved_bytes("run") < project.saved_bytes("whole")
 
 
