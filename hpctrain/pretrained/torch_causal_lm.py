@@ -15,7 +15,7 @@ from hpctrain.job.levers import chosen_levers, excluded_levers
 from hpctrain.job.settings import Job
 from hpctrain.pretrained.torch_causal_records import CausalRecords
 from hpctrain.pretrained.torch_generate import MAX_NEW_TOKENS, end_tokens, generate
-from hpctrain.pretrained.torch_lever_pass import accept_layouts
+from hpctrain.pretrained.torch_lever_pass import LOSSES, accept_layouts
 from hpctrain.pretrained.torch_lever_trials import attend_by_record, failing_levers
 from hpctrain.pretrained.torch_own_loss import loss_difference
 from hpctrain.pretrained.torch_token_layout import lay_out
@@ -117,7 +117,7 @@ class CausalLM(CausalRecords):
 
     def loss(self, outputs: Any, batch: Any) -> Any:
         """The sum over the tokens of each sample. Each gets the router's loss of its micro-batch."""
-        losses = outputs["losses"] if "losses" in outputs else token_losses(outputs["logits"], batch[1]).sum(1)
+        losses = outputs[LOSSES] if outputs[LOSSES].dim() == 1 else token_losses(outputs["logits"], batch[1]).sum(1)
         if not self._router_factor or outputs.get("aux_loss") is None:
             return losses
         return {"loss": losses, "router_loss": self._router_factor * outputs["aux_loss"] * self.weights(batch)}

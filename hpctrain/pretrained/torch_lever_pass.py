@@ -21,6 +21,9 @@ from hpctrain.pretrained.torch_token_loss import token_losses
 # Each chunk reads the weights of the head and writes their gradient, so smaller ones would be bound by the memory.
 _CHUNK_LOGITS, _FEWEST_CHUNK_TOKENS = 2**26, 512
 
+LOSSES = "logits"
+"""The key of the losses. Under a new one, ranks of `tensor` would compare them in each pass, and wait for the GPU."""
+
 
 def accept_layouts(model: Any) -> None:
     """Let the model also take the arguments of `sample_losses`. Other calls are unchanged."""
@@ -44,7 +47,7 @@ def call_unpadded(model: Any, input_ids: torch.Tensor, layout: TokenLayout) -> A
 def sample_losses(
     model: Any, input_ids: torch.Tensor, layout: TokenLayout, levers: Collection[str], **options: Any
 ) -> dict[str, Any]:
-    """Return "losses", the sum for each sample, and the model's "aux_loss". `options` are for a padded batch."""
+    """Return `LOSSES`, the sum for each sample, and the model's "aux_loss". `options` are for a padded batch."""
     head = model.get_output_embeddings()
     places = layout.places[layout.labelled]
     rows = layout.labelled if "unpadded" in levers else places
@@ -69,7 +72,7 @@ def sample_losses(
     for hidden, chunk_targets in zip(chunks[1:], targets[1:], strict=True):
         losses.append(checkpoint(_head_losses, head, hidden, chunk_targets, use_reentrant=False))
     padded = losses[0].new_zeros(input_ids.numel()).index_copy(0, places, torch.cat(losses))
-    return {"losses": padded.view(input_ids.shape).sum(1), "aux_loss": outputs.get("aux_loss")}
+    return {LOSSES: padded.view(input_ids.shape).sum(1), "aux_loss": outputs.get("aux_loss")}
 
 
 def _head_losses(head: Any, hidden: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:

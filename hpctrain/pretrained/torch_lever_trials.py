@@ -10,7 +10,7 @@ import torch
 from hpctrain.errors import is_out_of_memory
 from hpctrain.nn.torch_dropout import key_dropout, unkey_dropout
 from hpctrain.parallel.pipeline.torch_stage_checks import are_alike, forked_random, random_state
-from hpctrain.pretrained.torch_lever_pass import call_unpadded, sample_losses
+from hpctrain.pretrained.torch_lever_pass import LOSSES, call_unpadded, sample_losses
 from hpctrain.pretrained.torch_record_attention import BY_RECORD, register_attention
 from hpctrain.pretrained.torch_token_loss import token_losses
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged
@@ -40,7 +40,7 @@ def failing_levers(model: Any, batch: Any, levers: Collection[str], *, has_stage
         return are_alike(row, logits.flatten(0, 1)[layout.places], _ROUNDING)
 
     def is_same_labelled() -> bool:
-        losses = sample_losses(model, tokens, layout, ["labelled"])["losses"]
+        losses = sample_losses(model, tokens, layout, ["labelled"])[LOSSES]
         return are_alike(losses, token_losses(logits, targets).sum(1), _ROUNDING)
 
     def are_logits_of_head() -> bool:
