@@ -118,8 +118,7 @@ def plain_pinn(task: object, epochs: int) -> dict[str, list[float]]:
     return {"loss": losses, "test_equation": results}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("ranks", [1, 3])
+@pytest.mark.parametrize("ranks", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_the_starting_points_and_the_pinn(stop_and_continue: Callable, ranks: int) -> None:
     assert new.main(["loop", "own"]) == new.main(["task", "rain"]) == 0
     pinn = example("pinn")

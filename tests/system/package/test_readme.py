@@ -75,7 +75,6 @@ def test_the_commands_work_as_printed(launch: Callable, repository: Path, tmp_pa
     assert_the_run_directory_is_documented(tmp_path / "runs" / "digits_cnn" / "latest", repository)
 
 
-@pytest.mark.slow
 def test_a_model_is_tuned_with_lora_and_exported(launch: Callable, tmp_path: Path) -> None:
     """README's commands, with a tiny model in place of the download."""
     from support.tiny_pretrained import save_model, texts, write_jsonl
@@ -103,8 +102,7 @@ def with_less_of_digits(command: str) -> str:
     return command.replace("--steps 100 --repeats 2", "--steps 25 --repeats 1")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("change", [with_less_of_digits, str])
+@pytest.mark.parametrize("change", [with_less_of_digits, pytest.param(str, marks=pytest.mark.slow)])
 def test_the_tutorial_works_on_a_laptop(launch: Callable, tmp_path: Path, change: Callable[[str], str]) -> None:
     page = TUTORIAL.read_text()
     (job,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
