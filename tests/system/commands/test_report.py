@@ -21,6 +21,8 @@ from hpctrain.study.report.write import write_report
 pytest.importorskip("jinja2")
 pytest.importorskip("matplotlib")
 
+pytestmark = pytest.mark.slow
+
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 WIDTHS = (390, 1280)  # a phone's and a screen's, in CSS pixels
 
