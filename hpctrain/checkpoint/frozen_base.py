@@ -33,10 +33,9 @@ from hpctrain.checkpoint.cuts import StoredArray
 from hpctrain.checkpoint.manifest import FROZEN_BASE
 from hpctrain.checkpoint.tensor_file import WeightFile
 from hpctrain.errors import CheckpointError, EnvironmentProblem, ModelError
-from hpctrain.layout.rank_group import RankGroup
+from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.layout.shards import Slices, whole
 
-ALONE = RankGroup(0, 1, lambda value: [value])
 _LEVELS = 6  # folders above a checkpoint, up to the project, in which a base may have moved with its run
 
 

@@ -35,7 +35,7 @@ from hpctrain.data.target_notes import notes_on_targets
 from hpctrain.data.targets import Targets
 from hpctrain.data.transform import Transform, fitted_shape, per
 from hpctrain.errors import DataError
-from hpctrain.layout.rank_group import FAN_IN, Gather, RankGroup, ReduceObjects
+from hpctrain.layout.rank_group import ALONE, FAN_IN, Gather, RankGroup, ReduceObjects
 from hpctrain.layout.slabs import DomainPart
 
 if TYPE_CHECKING:
@@ -198,7 +198,7 @@ def sample_shape(settings: Data, *, for_images: bool = False, predicts: str = "a
 
     Categories are searched in the complete files.
     """
-    source, *_ = _open(settings, RankGroup(0, 1, lambda value: [value]), for_images, predicts)
+    source, *_ = _open(settings, ALONE, for_images, predicts)
     return _shape(settings, source)
 
 

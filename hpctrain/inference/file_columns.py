@@ -15,7 +15,7 @@ from hpctrain.data.sources.names import Names
 from hpctrain.data.sources.source import Source
 from hpctrain.errors import DataError
 from hpctrain.layout.blocks import block
-from hpctrain.layout.rank_group import RankGroup
+from hpctrain.layout.rank_group import ALONE, RankGroup
 
 _CELLS_AT_ONCE = 2**21
 _NO_NUMBER = ("", "NA", "N/A", "NaN", "nan", "NULL", "null")
@@ -49,7 +49,7 @@ class KeptColumns:
 
         if not names:
             return {}
-        self.find_types(names, RankGroup(0, 1, lambda value: [value]))
+        self.find_types(names, ALONE)
         chunks = [self._source.read_columns(chunk, [*map(self._known.pick, names)]) for chunk in self._chunks(rows)]
         kept = {}
         for name in names:

@@ -67,3 +67,7 @@ class RankGroup:
     def once(self, work: Callable[[], T]) -> T:
         """Run a function on rank 0, and return its result or raise its error on every rank. All ranks must call."""
         return cast(T, self.collect(lambda: None if self.rank else work())[0])
+
+
+ALONE = RankGroup(0, 1, lambda value: [value])
+"""The group of this process alone."""

@@ -16,7 +16,7 @@ from hpctrain.collectives.all_reduce.split_phase import SplitPhaseSum
 from hpctrain.collectives.device import operations
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.neighbours import Neighbours
-from hpctrain.layout.rank_group import RankGroup
+from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import Start, TensorAxis
@@ -80,7 +80,7 @@ class ModelAxes:
     def ranks(self) -> RankGroup:
         """Those of `world`, or only this process."""
         world = self.world
-        return RankGroup(world.rank, world.size, world.comm.gather_objects) if world else RankGroup(0, 1, lambda x: [x])
+        return RankGroup(world.rank, world.size, world.comm.gather_objects) if world else ALONE
 
 
 def tensor_axis(group: Group, communication: str = "distributed") -> TensorAxis:

@@ -15,7 +15,7 @@ from hpctrain.errors import DataError, StoreUnavailableError
 from hpctrain.job.settings import Data, Training
 from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.layout.mesh import Mesh
-from hpctrain.layout.rank_group import RankGroup
+from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.train.free_memory import Room
 
 
@@ -62,8 +62,7 @@ class JobData:
 
     def open_alone(self) -> OpenedData:
         """As one process reads them."""
-        alone = RankGroup(0, 1, lambda value: [value])
-        return self._as_learned(self._open(self.settings, alone, alone, Room.here(1)))
+        return self._as_learned(self._open(self.settings, ALONE, ALONE, Room.here(1)))
 
     def _open_staged(self, staged: StagedCopies, ranks: RankGroup, world: RankGroup, room: Room) -> OpenedData:
         """Messages name the original files."""

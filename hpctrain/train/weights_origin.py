@@ -17,13 +17,12 @@ import numpy as np
 
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.folder import Folder
-from hpctrain.checkpoint.frozen_base import ALONE
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.weights import tree_prefix
 from hpctrain.data.fingerprint import is_preparation_of
 from hpctrain.data.preparation_file import from_state, read_arrays
 from hpctrain.errors import CheckpointError, DataError
-from hpctrain.layout.rank_group import RankGroup
+from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.run.run import Run
 from hpctrain.run.saving.model_state import ArraysBelow
 from hpctrain.run.saving.state_tree import decode

@@ -19,9 +19,10 @@ from hpctrain.base.text import read_text
 from hpctrain.base.whole_file import link_or_copy
 from hpctrain.checkpoint import best, manifest
 from hpctrain.checkpoint.folder import Folder
-from hpctrain.checkpoint.frozen_base import ALONE, copy_name, file_hashes
+from hpctrain.checkpoint.frozen_base import copy_name, file_hashes
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.errors import AuthenticationError, CheckpointError
+from hpctrain.layout.rank_group import ALONE
 from hpctrain.run.backup.identity import BackupIdentity
 from hpctrain.run.backup.index import COPY_FOLDER, BackupCopy, BackupIndex, read_index, write_index
 from hpctrain.run.backup.store import BackupStore

@@ -9,7 +9,7 @@ from typing import Any, cast
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job import settings as job
 from hpctrain.job.pretrained import LOSSES_OF_CLASSIFIERS
-from hpctrain.layout.rank_group import RankGroup
+from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.models.factory import find_function
 from hpctrain.security.signing import verify_signature
 from hpctrain.train.task import Task, arguments_of, overrides
@@ -24,7 +24,6 @@ _KINDS = {
     "image_classification": "hpctrain.pretrained.torch_image_classification:ImageClassification",
 }
 """They stand on `Task` as those of users do, and are imported by name in the same way."""
-_ALONE = RankGroup(0, 1, lambda value: [value])
 
 
 def task_factory(settings: job.Task) -> Callable[..., Any]:
@@ -41,7 +40,7 @@ def task_factory(settings: job.Task) -> Callable[..., Any]:
 
 
 def create_task(
-    whole: job.Job, ranks: RankGroup = _ALONE, saved: Mapping[str, Any] | None = None, *, is_resumed: bool = False
+    whole: job.Job, ranks: RankGroup = ALONE, saved: Mapping[str, Any] | None = None, *, is_resumed: bool = False
 ) -> Task:
     """All `ranks`. Raises subclasses of InputError; an error inside the factory itself is not changed.
 

@@ -49,7 +49,7 @@ class TokenBatches:
             fewest = min(fewest, training.accumulate)  # see `num_accumulated`
         is_lockstep = plan.passes_are_collective or plan.gradient_sync.temporary_buffers is not None
         lockstep = plan.axes["data"] if is_lockstep else None
-        return cls(task.num_tokens, limit, getattr(task, "pads", True), fewest, lockstep)
+        return cls(task.num_tokens, limit, task.pads, fewest, lockstep)
 
     def cut(self, lengths: Sequence[int]) -> list[list[int]]:
         """Return the places of the samples of each micro-batch.
