@@ -8,7 +8,6 @@ Chen, Xu, Zhang and Guestrin, "Training deep nets with sublinear memory cost", 2
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import partial
 from math import isqrt
 from typing import Any
@@ -18,8 +17,7 @@ from torch.utils.checkpoint import checkpoint, checkpoint_sequential
 
 from hpctrain.errors import ModelError
 from hpctrain.torch_support.torch_layer_kinds import NormBase
-
-_Chain = (torch.nn.Sequential, torch.nn.ModuleList)
+from hpctrain.torch_support.torch_model_blocks import blocks_in, outermost_chains
 
 
 def recompute_activations(model: torch.nn.Module) -> None:
@@ -44,27 +42,19 @@ def recompute_activations(model: torch.nn.Module) -> None:
             if next(block.children(), None) is not None:
                 _replace_forward(block, partial(checkpoint, block.forward, use_reentrant=False))
         return
-    chains = list(_outermost_chains(model))
+    chains = list(outermost_chains(model))
     if not chains:
         raise ModelError(
             "training.checkpoint_activations=true: the model has no torch.nn.Sequential or ModuleList with "
             "blocks that could be recomputed: build it from blocks, or call torch.utils.checkpoint in the model"
         )
     for chain in chains:
-        blocks = [child for child in chain.children() if next(child.children(), None) is not None]
+        blocks = blocks_in(chain)
         for block in blocks:
             _replace_forward(block, partial(checkpoint, block.forward, use_reentrant=False))
         if not blocks and isinstance(chain, torch.nn.Sequential):
             layers = list(chain.children())
             _replace_forward(chain, partial(_in_parts, layers, max(1, isqrt(len(layers)))))
-
-
-def _outermost_chains(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
-    if isinstance(module, _Chain):
-        yield module
-        return
-    for child in module.children():
-        yield from _outermost_chains(child)
 
 
 def _in_parts(layers: list[torch.nn.Module], num_parts: int, x: torch.Tensor) -> Any:
