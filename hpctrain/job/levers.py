@@ -14,12 +14,13 @@ def excluded_levers(job: Job) -> dict[str, str]:
     need_padded_logits = {
         "privacy": job.privacy.is_on,
         "parallel.domain": job.parallel.domain != 1,
-        "training.compile": job.training.compile,
         "training.metrics": job.training.metrics,
     }
     for name, is_set in need_padded_logits.items():
         if is_set:
             return dict.fromkeys(job.training.levers, f"not with {name}")
+    if job.training.compile:  # the other levers act on the head, which is in no block
+        return {"unpadded": "training.compile would need a graph for each batch"}
     if job.training.reproducible or job.parallel.balance == "measured":
         return {"balanced": "training.reproducible or parallel.balance divides the batches"}
     return {}

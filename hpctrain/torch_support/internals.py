@@ -199,6 +199,7 @@ NAMES = {
     "UnsupportedOperator": PrivateName("torch._subclasses.fake_tensor:UnsupportedOperatorException", (SHARDS,)),
     "default_cache_dir": PrivateName("torch._inductor.runtime.cache_dir_utils:default_cache_dir", (COMPILE,)),
     "lookup_backend": PrivateName("torch._dynamo:lookup_backend", (COMPILE,)),
+    "dynamo_config": _attribute("torch._dynamo.config:accumulated_recompile_limit", needed_by=(COMPILE,)),
     "functorch_config": _attribute(
         "torch._functorch.config:force_non_lazy_backward_lowering",
         effect="each rank compiles the backward pass itself (as with torch 2.8)",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import torch
 
@@ -19,3 +19,18 @@ def outermost_chains(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
 def blocks_in(chain: torch.nn.Module) -> list[torch.nn.Module]:
     """The children of a chain that have layers of their own."""
     return [child for child in chain.children() if next(child.children(), None) is not None]
+
+
+def blocks_of(model: torch.nn.Module) -> list[torch.nn.Module]:
+    """The blocks in all outermost chains of a model, each once."""
+    blocks = (block for chain in outermost_chains(model) for block in blocks_in(chain))
+    return [*dict.fromkeys(called_modules(blocks))]
+
+
+def called_modules(modules: Iterable[torch.nn.Module]) -> Iterator[torch.nn.Module]:
+    """These modules, with the children in place of each one that has no `forward`, such as a ModuleList."""
+    for module in modules:
+        if type(module).forward is torch.nn.Module.forward:
+            yield from called_modules(module.children())
+        else:
+            yield module

@@ -1,4 +1,8 @@
-"""`training.compile`: applies `torch.compile` to a model, which keeps its class and the names of its weights.
+"""`training.compile`: applies `torch.compile` to each block of a model, which keeps its classes and names.
+
+Equal blocks share one graph, so the time to compile does not grow with the depth. Each block has a backward pass of its
+own, so its gradients are sent, and with shards freed, while earlier blocks still compute. Hooks on a block run outside
+of its graph; activation checkpointing is inside.
 
 The first rank of a node that needs a graph compiles it; the others wait, and then find it in torch's cache.
 """
@@ -8,12 +12,13 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from hashlib import sha256
 from itertools import chain
 from pathlib import Path
+from types import FunctionType
 from typing import Any
 
 import torch
@@ -21,10 +26,18 @@ import torch
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.environment import cxx_compiler
 from hpctrain.torch_support import internals
+from hpctrain.torch_support.torch_model_blocks import blocks_of, called_modules
+
+_GRAPHS_PER_BLOCK = 8  # torch's limit for a whole model, after which it stops compiling
+_FEWEST_GRAPHS = 64  # for training and evaluation, the first block and others, fixed and varying shapes
 
 
-def compile_in_place(modules: Sequence[torch.nn.Module]) -> None:
-    """Each is compiled at its first call. Raises EnvironmentProblem without a C++ compiler or a private cache."""
+def compile_in_place(modules: Sequence[torch.nn.Module], *, is_sharded: bool = False) -> None:
+    """Compile the blocks of these modules at their first calls. A module without blocks is compiled as a whole.
+
+    If its parameters are sharded, its children are compiled instead: one graph would return all gradients at once.
+    Raises EnvironmentProblem without a C++ compiler or a private cache.
+    """
     is_on_cpu = all(weights.is_cpu for module in modules for weights in module.parameters())
     if is_on_cpu and not shutil.which(cxx_compiler()):
         raise EnvironmentProblem(
@@ -35,8 +48,61 @@ def compile_in_place(modules: Sequence[torch.nn.Module]) -> None:
     cache = Path(internals.default_cache_dir())  # it has compiled headers even with TORCHINDUCTOR_CACHE_DIR
     make_cache_private(cache)
     backend = partial(_compile_once, cache)
+    all_blocks = []
     for module in modules:
-        module._compiled_call_impl = torch.compile(partial(_call, module), backend=backend)
+        blocks = blocks_of(module)
+        if is_sharded and not blocks:
+            blocks = _children(module)
+        if not blocks:
+            module._compiled_call_impl = torch.compile(partial(_call, module), backend=backend)
+        all_blocks += blocks
+    _compile_blocks([*dict.fromkeys(all_blocks)], backend)
+
+
+def _children(module: torch.nn.Module) -> list[torch.nn.Module]:
+    """The children of a module. One that has most of the weights is replaced by its own children."""
+    num_weights = sum(weights.numel() for weights in module.parameters())
+    children = []
+    for child in called_modules(module.children()):
+        if 2 * sum(weights.numel() for weights in child.parameters()) > num_weights:
+            children += _children(child) or [child]
+        else:
+            children.append(child)
+    return children
+
+
+def _compile_blocks(blocks: Sequence[torch.nn.Module], backend: Callable[..., Any]) -> None:
+    limit = max(_GRAPHS_PER_BLOCK * len(blocks), _FEWEST_GRAPHS)
+    compiled: dict[object, Callable[..., Any]] = {}
+    for block in blocks:
+        kind = (type(block), *(weights.shape for weights in block.parameters()))
+        if kind not in compiled:
+            # torch keeps graphs and the shapes that it has seen by code. With the same code for all kinds of blocks,
+            # it would take their different widths for varying ones, and generate slower kernels.
+            code = _call_forward.__code__.replace(co_name=f"forward_of_block_{len(compiled)}")
+            with_limit = internals.dynamo_config.patch(recompile_limit=limit, accumulated_recompile_limit=limit)
+            compiled[kind] = with_limit(torch.compile(FunctionType(code, globals()), backend=backend))
+        block.forward = _CompiledForward(compiled[kind], block.forward)
+
+
+class _CompiledForward:
+    """The `forward` of a block, with its signature. As with `Module.compile`, a copy of the block is not compiled."""
+
+    def __init__(self, compiled: Callable[..., Any], forward: Callable[..., Any]) -> None:
+        self._compiled = compiled
+        self.__wrapped__ = forward
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling():  # the block is also a part of another one
+            return self.__wrapped__(*args, **kwargs)
+        return self._compiled(self.__wrapped__, *args, **kwargs)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial, (self.__wrapped__,)
+
+
+def _call_forward(forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    return forward(*args, **kwargs)
 
 
 def _call(module: Any, /, *args: Any, **kwargs: Any) -> Any:

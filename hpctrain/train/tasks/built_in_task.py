@@ -132,7 +132,8 @@ class BuiltInTask:
         if job.training.compile:
             from hpctrain.train.engines.torch_compile import compile_in_place
 
-            ranks.each(lambda: compile_in_place([*stage.chunks.values()]))
+            is_sharded = job.parallel.shard == "parameters"
+            ranks.each(lambda: compile_in_place([*stage.chunks.values()], is_sharded=is_sharded))
         engine = ranks.each(lambda: builder.engine_of(stage, *synchronizer.optimizers))
         ranks.each(lambda: engine.prepare_backward(1 if run.privacy else plan.num_passes, plan.splits_backward))
 

@@ -91,7 +91,7 @@ def distribute_task(
         warn=(lambda text: None) if is_trial else run.note,
     )
     if job.training.compile:
-        ranks.each(lambda: compile_in_place([module]))
+        ranks.each(lambda: compile_in_place([module], is_sharded=job.parallel.shard == "parameters"))
     return TaskModel(module, optimizer, base_lr, synchronizer, terms, prepare, expected, levers, frozen_base)
 
 
