@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 SMALLEST_BYTES = 2**18  # sending these takes 2 ms at 1 Gbit/s, longer than starting to send them
 # Kernels that torch.compile writes load 16 bytes at once from parameters, without a check; cuBLAS is slower with less.
 DEVICE_ALIGNMENT = 16
+_SHORT_SHARE = 1 / 16  # of `bucket_bytes`: so little, such as the final norm, joins the next block
 
 
 @dataclass(frozen=True)
@@ -18,6 +20,7 @@ class BucketParameter:
     size: int  # elements
     itemsize: int  # bytes of an element
     kind: str  # dtype and device: only parameters of one kind share a bucket
+    block: int | None = None  # parameters of one kind in the same block share a bucket, however large
 
 
 @dataclass(frozen=True)
@@ -45,7 +48,8 @@ def cut_buckets(
     Parameters are taken from the last to the first, because backward computes their gradients in that order: the first
     bucket is complete first. A parameter is never split, and belongs to exactly one bucket. Buckets of a small
     model are smaller, down to 256 KiB, so that there are about `fewest` of them. These are filled beyond their share
-    instead of staying below it, which would leave buckets with only a bias, or a short last one.
+    instead of staying below it, which would leave buckets with only a bias, or a short last one. A block counts
+    as one parameter.
 
     Slots begin at multiples of `alignment` bytes, which has no effect on which parameters share a bucket.
     """
@@ -54,11 +58,20 @@ def cut_buckets(
     buckets: list[list[Slot]] = []
     open_buckets: dict[str, list[Slot]] = {}
     used_bytes: dict[str, int] = {}
+    block_bytes: Counter[tuple[int | None, str]] = Counter()
+    for entry in entries:
+        block_bytes[entry.block, entry.kind] += entry.size * entry.itemsize
     for index in reversed(range(len(entries))):
         entry = entries[index]
         bucket = open_buckets.get(entry.kind)
         used = used_bytes.get(entry.kind, 0)
-        is_full = (used >= share and entry.size > 0) or used + entry.size * entry.itemsize > bucket_bytes
+        if entry.block is None:
+            is_full = (used >= share and entry.size > 0) or used + entry.size * entry.itemsize > bucket_bytes
+        elif bucket and entries[bucket[-1].index].block == entry.block:
+            is_full = False
+        else:
+            has_room = used + block_bytes[entry.block, entry.kind] <= bucket_bytes
+            is_full = used >= share or not (has_room or used < _SHORT_SHARE * bucket_bytes)
         if bucket is None or is_full:
             bucket = open_buckets[entry.kind] = []
             buckets.append(bucket)

@@ -335,6 +335,11 @@ class Plan:
         schedule = self.schedule_for(number).instructions[self.axes["pipeline"].rank]
         return replace(self, schedule=schedule, accumulation=InPlaceAccumulation(number, self.accumulation.loss_scale))
 
+    @property
+    def cuts_by_block(self) -> bool:
+        """Whether a block of a torch module is never cut: on a transport each bucket of shards costs host time."""
+        return self.channel is not None and self.partition.is_sharded
+
     def cut_buckets(self, parameters: Sequence[BucketParameter]) -> list[list[Slot]]:
         """The slots of each bucket."""
         alignment = DEVICE_ALIGNMENT if self.is_on_device else 1

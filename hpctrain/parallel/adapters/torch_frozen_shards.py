@@ -28,7 +28,13 @@ class FrozenShards:
             in a user's loop possibly all.
     """
 
-    def __init__(self, model: torch.nn.Module, plan: Plan, kept_as: Mapping[torch.Tensor, torch.dtype]) -> None:
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        plan: Plan,
+        kept_as: Mapping[torch.Tensor, torch.dtype],
+        blocks: Mapping[torch.Tensor, int],
+    ) -> None:
         """The others have no memory afterwards, and must be passed to `WeightsOnDemand.watch`. All ranks."""
         self._places: list[ParameterPlace] = []
         self._buckets: list[Bucket] = []
@@ -51,6 +57,7 @@ class FrozenShards:
                 p.numel(),
                 kept_as[p].itemsize,
                 f"{future_dtype(p)} {kept_as[p]} {p.device} {plan.num_holders(name)}",
+                blocks.get(p),
             )
             for p, name in names.items()
         ]

@@ -44,6 +44,7 @@ from hpctrain.parallel.adapters.torch_precision import Untrained, convert_inputs
 from hpctrain.parallel.adapters.torch_state import TorchState
 from hpctrain.parallel.adapters.torch_sync_batch_norm import SyncedLayers
 from hpctrain.parallel.adapters.torch_whole_step import WholeStep, load_in_full, refuse_state
+from hpctrain.parallel.data.weight_sync.torch_sharded_blocks import block_numbers
 from hpctrain.parallel.memory import is_standard
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource
@@ -83,7 +84,8 @@ class TorchTrainable:
         self._optimizers = optimizers
         self._parameters = [parameter for _, parameter in named]
         kept_as = kept_dtypes(model, plan.precision)
-        self._frozen = FrozenShards(model, plan, kept_as)
+        blocks = block_numbers(model) if plan.cuts_by_block else {}
+        self._frozen = FrozenShards(model, plan, kept_as, blocks)
         self._untrained = Untrained(model, plan.precision, self._group)
         entries = [
             BucketParameter(
@@ -91,6 +93,7 @@ class TorchTrainable:
                 p.numel(),
                 kept_as[p].itemsize,
                 f"{kept_as[p]} on {p.device}, held by {plan.num_holders(name)}",
+                blocks.get(p),
             )
             for name, p in named
         ]

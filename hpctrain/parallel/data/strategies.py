@@ -291,7 +291,7 @@ def _gathered_in_passes(inputs: StrategyInputs, shards: DisjointPartition) -> Co
         if transport
         else ReduceScatterBetweenGathers(group, shards)
     )
-    weights = TorchWeightsOnDemand(group, shards, transport, gradients.largest)
+    weights = TorchWeightsOnDemand(group, shards, transport, gradients)
     if sum(parameter.nbytes for parameter in inputs.model.parameters()) > _MOST_FRAGMENTED_BYTES:
         return_freed_memory_for(weights)
     return Components(shards, gradients, weights)

@@ -283,9 +283,9 @@ def test_buckets_start_early_and_few_have_memory(
     ours.model[2:](hidden).sum().backward()
     peaks = {**most}
     ours.optimizer.step()
-    assert seen == [7]
+    assert seen == [6 if shard == "parameters" else 7]  # between gathers, a full bucket waits for the next one
     if shard != "optimizer" and device.type == "cuda":  # the threads of Gloo let go at any time
-        assert peaks == {"all_gather": 3 * (shard == "parameters"), "reduce_scatter": 3}
+        assert [*peaks.values()] == ([3, 2] if shard == "parameters" else [0, 3])
 
 
 def test_no_prefetch_is_wasted(group: Group, device: torch.device, monkeypatch: pytest.MonkeyPatch) -> None:

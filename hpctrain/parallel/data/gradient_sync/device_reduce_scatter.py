@@ -1,13 +1,15 @@
 """Reduce-scatter of gradients by a transport: they stay on their device, and no host waits for its GPU.
 
-Buckets are padded to equal parts, and start in the order of their numbers. 16-bit gradients are summed in float32.
+Buckets are padded to equal parts. 16-bit gradients are summed in float32.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import cached_property
 from typing import Any
+from weakref import WeakMethod
 
 import numpy as np
 
@@ -25,7 +27,7 @@ from hpctrain.parallel.data.hybrid_transport import HybridTransport
 from hpctrain.parallel.data.weight_partition import DisjointPartition
 from hpctrain.parallel.memory import private
 
-_MOST_QUEUED = 2  # temporary buffers: one being sent, and the next one
+_MOST_WAITING = 3  # full buffers that wait for a gather, in units of the longest
 
 
 def _reduce_scatter(
@@ -44,7 +46,7 @@ def _reduce_scatter(
         elif not is_direct:
             own[...] = mean
 
-    return Queued(transport.reduce_scatter(mean, summed, Op.MEAN), whole, keep)
+    return Queued(transport.reduce_scatter(mean, summed, Op.MEAN), own, keep)
 
 
 class DeviceReduceScatter(DeviceAllReduce):
@@ -92,6 +94,8 @@ class DeviceBackwardReduceScatter(ShardedGradients):
     the host runs ahead, and kernels that use it again come after the exchange.
     """
 
+    _MOST_QUEUED = 2  # temporary buffers: one being sent, and the next one
+
     def __init__(self, group: Group, shards: DisjointPartition, transport: DeviceTransport | HybridTransport) -> None:
         super().__init__(group, shards)
         self._transport = transport
@@ -104,16 +108,23 @@ class DeviceBackwardReduceScatter(ShardedGradients):
 
     def _send(self, stop: int) -> None:
         for number in range(self._next, stop):
-            own, whole = self._own[number], self._gradient_buffers.pop(number, None)
-            if whole is None:
-                whole = private(own, self._lengths[number])  # this rank has computed no gradient for it
-            self._queued.append(_reduce_scatter(self._transport, whole, own, adds=not self._is_new))
+            self._queue(number, self._gradient_buffers.pop(number, None), adds=not self._is_new)
             self._next = number + 1
-            if len(self._queued) > _MOST_QUEUED and not self.last_for_step:  # a stage has all its buffers anyway
-                self._queued.popleft().run()
+
+    def _queue(self, number: int, whole: Any, *, adds: bool) -> None:
+        """Without a gradient buffer `whole`, this rank sends zeros."""
+        own = self._own[number]
+        if whole is None:
+            whole = private(own, self._lengths[number])
+        self._queued.append(_reduce_scatter(self._transport, whole, own, adds=adds))
+        if len(self._queued) > self._MOST_QUEUED and not self.last_for_step:  # a stage has all its buffers anyway
+            self._queued.popleft().run()
 
     def _send_all(self) -> None:
         self._send(len(self._own))
+        self._wait_for_queued()
+
+    def _wait_for_queued(self) -> None:
         while self._queued:
             self._queued.popleft().run()
 
@@ -127,18 +138,52 @@ class DeviceStepReduceScatter(DeviceBackwardReduceScatter):
 class DeviceReduceScatterBetweenGathers(DeviceBackwardReduceScatter):
     """Implements `GradientSync` on a transport that also gathers weights during the pass (ZeRO stage 3).
 
-    Both must alternate in the same way on all ranks, although a rank that lacks a gradient fills its bucket late. So
-    hosts meet at each full bucket, gather and end of a pass, and send the buckets that all have. A rank that has only
-    filled a bucket goes on; the others meet it again.
+    Both must alternate in the same way on all ranks, although a rank that lacks a gradient fills its bucket late. So a
+    full buffer waits for the next gather. If the hosts meet there, they send the buckets that all have. If they have
+    agreed on the order before (`GatherOrder`), a rank sends zeros for a bucket that it has not filled. At the end of
+    the pass they meet, and send what any of them has left.
+
+    Some layers, such as embeddings, gather nothing in backward. A rank at which too much waits calls a meeting and goes
+    on; the others meet it again.
+
+    Attributes:
+        ready: the buckets that were waiting on all ranks at their last meeting.
+        keep_promises: makes the launches that this rank has promised. Weak, since its object refers to this one.
+        has_promises: whether there may be any.
     """
 
     _FILLED, _GATHER, _END = range(3)
-    _NUM_COMPARED = 10
+    _NUM_COMPARED = 12
+    _MOST_QUEUED = 1  # the stream has waited for a later gather anyway
+
+    def __init__(self, group: Group, shards: DisjointPartition, transport: DeviceTransport | HybridTransport) -> None:
+        super().__init__(group, shards, transport)
+        self.ready: tuple[int, ...] = ()
+        self.keep_promises: WeakMethod[Callable[[], None]] | None = None
+        self.has_promises = False
+        self._sent: set[int] = set()  # in this pass
+        self._waiting: dict[int, int] = {}  # the lengths of the full buffers that are not sent yet, by bucket
+        self._unfilled = hash(())  # stands for the buckets that some rank has not filled in the last pass
+
+    @property
+    def expected_gradients(self) -> int | None:
+        """A hash of the buckets that the last pass has filled; None until this pass has its first gradient."""
+        return self._unfilled if self._full or self._gradient_buffers else None
+
+    @cached_property
+    def _layout(self) -> int:
+        return fingerprint("buckets", *(own.nbytes for own in self._own))
+
+    @cached_property
+    def _most_waiting(self) -> int:
+        return _MOST_WAITING * max(self._lengths)
 
     def start(self, number: int) -> None:
-        """All ranks meet, wherever they are in the pass."""
+        """The buffer waits for the next gather."""
         self._full.add(number)
-        self._meet_in_pass(self._FILLED)
+        self._waiting[number] = self._lengths[number]
+        if not self.has_promises and sum(self._waiting.values()) > self._most_waiting:
+            self._meet_in_pass(self._FILLED)
 
     def largest(self, numbers: np.ndarray) -> np.ndarray:
         """The maximum over ranks of the 1-D integers that they compare before a gather.
@@ -147,10 +192,28 @@ class DeviceReduceScatterBetweenGathers(DeviceBackwardReduceScatter):
         """
         return self._meet(self._GATHER, numbers)
 
+    def send(self, numbers: Iterable[int]) -> None:
+        """Queue the reductions of these buckets. All ranks, during a pass."""
+        for number in numbers:
+            whole = None
+            if number in self._waiting:
+                del self._waiting[number]
+                whole = self._gradient_buffers.pop(number, None)
+            self._queue(number, whole, adds=number in self._sent or not self._is_new)
+            self._sent.add(number)
+
     def _send_all(self) -> None:
-        self._full.update(range(len(self._own)))
+        keep_promises = self.keep_promises and self.keep_promises()
+        if keep_promises:
+            keep_promises()
+        self._waiting = {
+            number: length
+            for number, length in enumerate(self._lengths)
+            if number in self._gradient_buffers or number not in self._sent
+        }
         self._meet_in_pass(self._END)
-        super()._send_all()
+        self._sent.clear()
+        self._wait_for_queued()
 
     def _meet_in_pass(self, occasion: int) -> None:
         try:
@@ -164,14 +227,28 @@ class DeviceReduceScatterBetweenGathers(DeviceBackwardReduceScatter):
             ) from error
 
     def _meet(self, occasion: int, numbers: np.ndarray) -> np.ndarray:
-        model = fingerprint("buckets", *(own.nbytes for own in self._own))
-        own = np.zeros(6 + self._NUM_COMPARED, np.int64)
-        own[occasion], own[3:6], own[6 : 6 + len(numbers)] = 1, (~self._num_ready(), model, ~model), numbers
         while True:
-            largest: np.ndarray = self._group.all_reduce(own.copy(), Op.MAX)
-            any_filled, any_gather, any_end, inverted_ready, highest, inverted_lowest = largest[:6].tolist()
+            header = np.zeros(5 + self._NUM_COMPARED, np.int64)
+            header[occasion] = 1
+            header[3 : 5 + len(numbers)] = self._layout, ~self._layout, *numbers
+            is_waiting, is_full = np.zeros((2, len(self._own)), bool)
+            is_waiting[[*self._waiting]] = True
+            is_full[[*self._full]] = True
+            message = np.concatenate([header, is_waiting, ~is_waiting, ~is_full])
+            largest: np.ndarray = self._group.all_reduce(message, Op.MAX)
+            any_filled, any_gather, any_end, highest, inverted_lowest = largest[:5].tolist()
             if highest != ~inverted_lowest or (any_gather and any_end):
                 raise DifferentCallsError("ranks are in different passes")
-            self._send(~inverted_ready)
+            any_waiting, any_missing, any_unfilled = largest[len(header) :].reshape(3, -1)
+            self.ready = _numbers_of(any_missing == 0)
+            if any_filled:
+                self.send(self.ready)
+            elif any_end:
+                self.send(_numbers_of(any_waiting))
+                self._unfilled = hash(_numbers_of(any_unfilled))
             if occasion == self._FILLED or not any_filled:
-                return largest[6 : 6 + len(numbers)]
+                return largest[5 : 5 + len(numbers)]
+
+
+def _numbers_of(marks: np.ndarray) -> tuple[int, ...]:
+    return tuple(marks.nonzero()[0].tolist())

@@ -4,14 +4,15 @@
     background                   gathers 2     gathers 1 ...          background gathers 1     gathers 2 ...
 
 Between uses a rank only stores its own part. Parameters are `ShardedTensor`s, which ask for their values. The first
-use of a weight gathers the buckets of its module, and drops all others but the newest one and those of enclosing
-modules. The bucket that came next the last time is gathered in the background. Nothing is kept beyond a backward pass
-or a step. A dropped bucket is freed with its last reference, so no tensor ever has freed memory.
+use of a weight gathers the buckets of its module or block, and drops all others but the newest one and those of
+enclosing modules. The bucket that came next the last time is gathered in the background. No bucket is kept beyond a
+backward pass or a step. A dropped bucket is freed with its last reference, so no tensor ever has freed memory. An
+address is no reference: it points to a copy of the parameter, which stays until the step.
 Frozen weights have buckets of their own, of which the newest stays too: layers with LoRA use both kinds in turn.
 
 All ranks must use their modules in the same order, and make every pass, even without samples. They compare which
 bucket they need in a collective of their group, so a rank that reads weights alone meets whatever the others call next.
-The hosts do that, before anything is queued on a transport.
+The hosts do that, before anything is queued on a transport; there, once for all gathers that repeat (`GatherOrder`).
 
 Bytes sent per rank and pass: at most 2 (p-1)/p of the weights, once for forward and once for backward.
 
@@ -21,10 +22,11 @@ section 5.3.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
+from weakref import WeakMethod
 from zlib import crc32
 
 import numpy as np
@@ -38,15 +40,18 @@ from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, in_own_storage, take_over_changes
 from hpctrain.parallel.checks.torch_same_samples import device_checksum
 from hpctrain.parallel.data.gather_buckets import require_same_gather
+from hpctrain.parallel.data.gradient_sync.device_reduce_scatter import DeviceReduceScatterBetweenGathers
+from hpctrain.parallel.data.gradient_sync.reduce_scatter import ReduceScatterBetweenGathers
 from hpctrain.parallel.data.weight_partition import DisjointPartition
+from hpctrain.parallel.data.weight_sync.gather_order import NO_BUCKET, GatherOrder, GatherPhase, Turn
 from hpctrain.parallel.data.weight_sync.replicated import FullyShardedWeights
 from hpctrain.parallel.data.weight_sync.torch_bucket_gather import BucketGather, GatheredBucket, Gathering
 from hpctrain.parallel.data.weight_sync.torch_parameter_switch import ParameterSwitch
+from hpctrain.parallel.data.weight_sync.torch_sharded_blocks import block_numbers, buckets_of_modules
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import plain
 
-_START = -1, -1, False  # in the place of the last two buckets, before the first of a pass
 _CHECKED_AT_ONCE = 2**22  # elements, each of which takes 16 bytes meanwhile
 _FROZEN_ADVICE = '. Frozen weights stay whole with distribute(..., parts="local") or HPCTRAIN_PARTS=local'
 
@@ -61,12 +66,16 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         group: Group,
         shards: DisjointPartition,
         transport: DeviceTransport | None = None,
-        largest: Callable[[np.ndarray], np.ndarray] | None = None,
+        gradients: DeviceReduceScatterBetweenGathers | ReduceScatterBetweenGathers | None = None,
     ) -> None:
-        """`largest`: the maximum over ranks by which they compare, if gradients are sent between gathers."""
+        """`gradients` are sent between gathers, and so take part in the meetings of the ranks."""
         super().__init__(group, shards, transport)
         self._gatherer = BucketGather(group, shards, transport)
-        self._largest = largest or partial(group.all_reduce, op=Op.MAX)
+        self._largest = gradients.largest if gradients else partial(group.all_reduce, op=Op.MAX)
+        self._reductions: DeviceReduceScatterBetweenGathers | None = None  # those that share the transport
+        if isinstance(gradients, DeviceReduceScatterBetweenGathers):
+            self._reductions = gradients
+            gradients.keep_promises = WeakMethod(self._keep_promises)
         self._places: Sequence[ParameterPlace] = []  # of meta tensors: see `ParameterSwitch.parameter`
         self._names: Sequence[str] = []
         self._parameters: Sequence[ParameterSwitch] = []
@@ -78,8 +87,9 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         self._versions: dict[int, int] = {}  # of this rank's part of each, when its gather began
         self._frozen: set[int] = set()  # buckets
         self._newest: dict[bool, int] = {}  # the last bucket that was gathered, by whether it is frozen
-        self._last = _START  # the last two buckets that were gathered, and whether the last one was in backward
-        self._next: dict[tuple[int, int, bool], int] = {}  # which one has followed them
+        self._order = GatherOrder(0)
+        self._num_collectives = 0  # of the group, at the last gather
+        self._lasting: dict[int, tuple[GatheredBucket, int]] = {}  # by parameter, a copy and the version of its bucket
         self._coming: tuple[int, Gathering] | None = None
         self._ordinary: Sequence[torch.Tensor] = ()  # the parameters, while they have all their values
 
@@ -105,7 +115,9 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         ]
         names = {parameter: name for name, parameter in model.named_parameters()}
         self._names = [names[place.parameter] for place in places]
-        self._needed, self._kept = _buckets_of_modules(model, places)
+        blocks = block_numbers(model) if self._transport else {}
+        self._needed, self._kept = buckets_of_modules(model, places, blocks)
+        self._order = GatherOrder(len(weights))
         self._parameters = [
             ParameterSwitch(place.parameter, self, index, self._names[index]) for index, place in enumerate(places)
         ]
@@ -123,6 +135,22 @@ class TorchWeightsOnDemand(FullyShardedWeights):
                 self._fetch(number, index)
         return self._whole[place.bucket].values()[place.start : place.stop]
 
+    def read_lasting(self, index: int) -> torch.Tensor:
+        """A copy, so that the rest of its bucket can be dropped. Nothing tells when a kernel has used an address."""
+        values = self.read(index)
+        if self._ordinary:
+            return values
+        version = self._versions[self._places[index].bucket]
+        if index in self._lasting:
+            copy, copied_version = self._lasting[index]
+            if copied_version != version:
+                copy.values().copy_(values)
+        else:
+            with torch.inference_mode(False):
+                copy = GatheredBucket(values.clone(), None)
+        self._lasting[index] = copy, version
+        return copy.values()
+
     def _is_outdated(self, number: int) -> bool:
         """Whether the parts of a bucket were changed since its gather, as by loading a checkpoint."""
         return self._versions[number] != self._own[number].weights._version
@@ -132,11 +160,14 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         if self._ordinary:
             return
         place = self._places[index]
+        self._keep_promises()
         if self._coming is not None and self._coming[0] == place.bucket:
             self._settle()
         whole = self._whole.pop(place.bucket, None)  # it is only valid again if the change is
         self._agree(index, _checksum(values, on_device=self._transport is not None))
         self._take_over(place, values)
+        if index in self._lasting:
+            self._lasting[index][0].values().copy_(values)
         if whole is not None:
             gathered = whole.values()[place.start : place.stop]
             if gathered.data_ptr() != values.data_ptr():  # gathered again since the read
@@ -153,10 +184,10 @@ class TorchWeightsOnDemand(FullyShardedWeights):
 
     def release(self) -> None:
         """Drops all gathered buckets."""
+        self._keep_promises()
         self._settle()
         self._whole.clear()
-        self._next.pop(self._last, None)
-        self._last = _START
+        self._order.end_pass()
 
     def end_pass(self) -> None:
         """Drops all gathered buckets."""
@@ -165,33 +196,75 @@ class TorchWeightsOnDemand(FullyShardedWeights):
     def before_step(self) -> None:
         """Drops what was gathered since the backward pass: nothing may read this rank's part while it changes."""
         self.release()
+        self._lasting.clear()
 
     def _fetch(self, number: int, index: int) -> None:
         """Gather a bucket for the parameter `index`, and start to gather the one that has followed it the last time."""
         kept = {*self._kept[index], *self._newest.values()}
         self._newest[number in self._frozen] = number
         self._whole = {n: whole for n, whole in self._whole.items() if n in kept and not self._is_outdated(n)}
-        is_coming = self._coming is not None and self._coming[0] == number and not self._is_outdated(number)
-        self._next[self._last] = number
-        last = self._last[1], number, internals.graph_task_id() != -1
-        expected = self._next.get(last, -1)
-        with self._group.calls.purpose("gather of weights"):
-            is_alike = self._agree(index, bucket=number, prefetch=(is_coming, expected))
-            if self._coming is None or not (is_coming and is_alike):
+        is_backward = internals.graph_task_id() != -1
+        if self._order.promised and self._is_coming(number):
+            turn = self._order.promised.popleft()
+        else:
+            self._keep_promises()
+            with self._group.calls.purpose("gather of weights"):
+                turn = self._meet(number, index, is_backward=is_backward)
+        assert self._coming is not None
+        _, gathering = self._coming
+        self._coming = None
+        self._whole[number] = gathering()
+        self._order.record(turn, is_backward=is_backward)
+        self._num_collectives = self._group.calls.number
+        self._launch(turn)
+
+    def _is_coming(self, number: int) -> bool:
+        return self._coming is not None and self._coming[0] == number and not self._is_outdated(number)
+
+    def _meet(self, number: int, index: int, *, is_backward: bool) -> Turn:
+        """Agree on this gather, which has begun afterwards, and if possible on those that follow. All ranks."""
+        order = self._order
+        if self._num_collectives != self._group.calls.number:
+            order.end_series()  # a rank cannot keep promises while the others wait for it in that collective
+        gradients = self._reductions.expected_gradients if self._reductions else None
+        proposal = order.propose(number, GatherPhase(is_backward, gradients), builds_graph=torch.is_grad_enabled())
+        expected = proposal[0].bucket if proposal else order.expected_after(number, is_backward=is_backward)
+        is_coming = self._is_coming(number)
+        all_coming, all_expect, all_propose = self._agree(
+            index, bucket=number, prefetch=(is_coming, expected, hash(proposal))
+        )
+        if not (is_coming and all_coming):
+            self._settle()
+            self._coming = number, self._gather(number)
+        if all_propose and self._reductions:
+            order.promised.extend(proposal)
+        reduced = self._reductions.ready if self._reductions else ()
+        return Turn(number, expected if all_expect else NO_BUCKET, reduced)
+
+    def _launch(self, turn: Turn) -> None:
+        """The gather is first, because the next block waits for it."""
+        if turn.prefetched != NO_BUCKET:
+            if turn.prefetched in self._whole and self._is_outdated(turn.prefetched):
+                del self._whole[turn.prefetched]  # it would pass for the new version
+            self._coming = turn.prefetched, self._gather(turn.prefetched)
+        if self._reductions:
+            self._reductions.send(turn.reduced)
+            self._reductions.has_promises = bool(self._order.promised)
+
+    def _keep_promises(self) -> None:
+        """Make the launches that other ranks rely on, although this one needs something else."""
+        if self._order.promised:
+            for turn in self._order.depart():
                 self._settle()
-                self._coming = number, self._gather(number)
-            (_, gathering), self._coming = self._coming, None
-            self._whole[number] = gathering()
-        self._last = last
-        if is_alike and expected >= 0:
-            self._coming = expected, self._gather(expected)
+                self._launch(turn)
 
     def _agree(
-        self, index: int, checksum: int = -1, bucket: int = -1, prefetch: tuple[bool, int] = (False, -1)
-    ) -> bool:
+        self, index: int, checksum: int = -1, bucket: int = -1, prefetch: tuple[bool, int, int] = (False, NO_BUCKET, 0)
+    ) -> list[bool]:
         """Raise ModelError unless all ranks gather this `bucket`, or give a parameter values with this `checksum`.
 
-        Returns whether all have the same `prefetch`: whether the bucket is coming, and which one they expect next.
+        Returns whether all have the same entries of `prefetch`: whether the bucket is coming, which one they expect
+        next, and a hash of the turns that they propose.
         """
         name = self._names[index]
         advice = _FROZEN_ADVICE if self._frozen else ""
@@ -218,7 +291,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
                 f'ranks have made different changes to the weights "{name}", which stay as they were: make the same '
                 "change on all ranks, and call torch.manual_seed() with one seed before a random one"
             )
-        return not differs[3:].any()
+        return [not is_different for is_different in differs[3:]]
 
     def _settle(self) -> None:
         """Discard a bucket that was gathered in advance and is not used."""
@@ -264,6 +337,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
     def unwatch(self) -> None:
         """Makes the parameters ordinary tensors."""
         self.release()
+        self._lasting.clear()
         for place, parameter in zip(self._places, self._parameters, strict=True):
             elements = self._weights[place.bucket].new_empty(place.stop - place.start)
             parameter.unshard(place.shaped(elements))
@@ -280,9 +354,14 @@ class TorchWeightsForStep(TorchWeightsOnDemand):
     """
 
     passes_are_collective = False
+    _is_gathered = False
 
     def end_pass(self) -> None:
         """Does nothing: other micro-batches need them."""
+
+    def read_lasting(self, index: int) -> torch.Tensor:
+        """Needs no copy during the passes of a step."""
+        return self.read(index) if self._is_gathered else super().read_lasting(index)
 
     @contextmanager
     def gathered(self) -> Iterator[None]:
@@ -292,9 +371,11 @@ class TorchWeightsForStep(TorchWeightsOnDemand):
             return
         with self._group.calls.purpose("gather of a stage's weights"):
             self._whole = self._gather_all()
+        self._is_gathered = True
         try:
             yield
         finally:
+            self._is_gathered = False
             self.release()
 
 
@@ -307,24 +388,3 @@ def _checksum(values: torch.Tensor, *, on_device: bool) -> int:
 
 def _stand_in(place: ParameterPlace) -> torch.nn.Parameter:
     return torch.nn.Parameter(torch.empty(place.shape, device="meta"))
-
-
-def _buckets_of_modules(
-    model: torch.nn.Module, places: Sequence[ParameterPlace]
-) -> tuple[list[list[int]], list[set[int]]]:
-    """For each parameter: the buckets of its module, in the order of forward; and also those of enclosing modules.
-
-    A module may use its weights any number of times, as a recurrent layer does, also another number on each rank.
-    """
-    index_of = {place.parameter: index for index, place in enumerate(places)}
-    needed: list[list[int]] = [[] for _ in places]
-    kept: list[set[int]] = [set() for _ in places]
-    around: dict[str, set[int]] = {}
-    for name, module in model.named_modules(remove_duplicate=False):
-        indices = [index_of[parameter] for parameter in module.parameters(recurse=False) if parameter in index_of]
-        numbers = {places[index].bucket for index in indices}
-        around[name] = numbers | around.get(name.rpartition(".")[0], set())
-        for index in indices:
-            needed[index] = needed[index] or sorted(numbers, reverse=True)
-            kept[index] |= around[name]
-    return needed, kept

@@ -28,6 +28,7 @@ from torch.utils.checkpoint import CheckpointPolicy
 from hpctrain.errors import ModelError
 from hpctrain.torch_support import internals, patches
 from hpctrain.torch_support.torch_assignments import watch_assignments
+from hpctrain.torch_support.torch_autograd import eager
 from hpctrain.torch_support.torch_part import TensorPart, plain
 
 _SHAPE_ONLY = frozenset(
@@ -45,6 +46,9 @@ class WeightSource(Protocol):
     def read(self, index: int) -> torch.Tensor:
         """All elements of a parameter: 1-D, in the order of memory. All ranks."""
 
+    def read_lasting(self, index: int) -> torch.Tensor:
+        """Like `read`, in memory that stays until the next step, even without a reference. All ranks."""
+
     def write(self, index: int, values: torch.Tensor) -> None:
         """Keep the changes that were made to these results of `read`. All ranks."""
 
@@ -58,6 +62,8 @@ class WholeWeight:
     def read(self, index: int) -> torch.Tensor:
         """That memory."""
         return self._values.as_strided((self._values.numel(),), (1,))
+
+    read_lasting = read
 
     def write(self, index: int, values: torch.Tensor) -> None:
         """Does nothing: the changes are there."""
@@ -129,6 +135,7 @@ class ShardedTensor(torch.Tensor):
     __torch_function__ = torch.nn.Parameter.__torch_function__
 
     @classmethod
+    @eager
     def __torch_dispatch__(  # type: ignore[override]
         cls, func: Any, types: Sequence[type], args: tuple[Any, ...] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
@@ -179,10 +186,15 @@ class ShardedTensor(torch.Tensor):
         return float(self._readable())
 
     def data_ptr(self) -> int:
-        """The address of the gathered values, for a kernel that reads them at once."""
+        """The address of the gathered values, which kernels can read until the next step."""
         if torch.overrides.has_torch_function_unary(self):  # a `TensorPart` has another shape than these values
             return super().data_ptr()
-        return _values(self).data_ptr()
+        weight = self._sharded_weight
+        if weight is None:
+            return _values(self).data_ptr()
+        return self._sharded_view.of(weight.source.read_lasting(weight.index)).data_ptr()
+
+    const_data_ptr = data_ptr
 
     def __dlpack__(self, **options: Any) -> Any:
         return self.clone().__dlpack__(**options)
@@ -393,7 +405,6 @@ def _gather(key: torch.Tensor, *_: Any) -> torch.Tensor:
 
 def sharded_like(parameter: torch.Tensor, weight: ShardedWeight) -> ShardedTensor:
     """A sharded tensor for all elements of this parameter, which has no gaps in memory."""
-    _keep_compiler_out()
     patches.define_gather(_gather, lambda key, numel, dtype, device: torch.empty(numel, dtype=dtype, device=device))
     watch_assignments(ShardedTensor, lambda tensor: f'the weights "{_name(tensor)}"')
     with plain():
@@ -412,10 +423,3 @@ def unmarked_class(tensor: torch.Tensor) -> type[torch.Tensor]:
 def unsharded_class(tensor: torch.Tensor) -> type[torch.Tensor]:
     """The class that a sharded tensor had before, such as Parameter: its last base class."""
     return unmarked_class(tensor).__bases__[-1]
-
-
-def _keep_compiler_out() -> None:
-    """Between its graphs torch.compile would compile the dispatch itself. Jobs that compile nothing do not load it."""
-    dispatch = ShardedTensor.__dict__["__torch_dispatch__"].__func__
-    if "torch._dynamo" in sys.modules and not hasattr(dispatch, "__wrapped__"):
-        ShardedTensor.__torch_dispatch__ = classmethod(torch.compiler.disable(dispatch))  # type: ignore[assignment,method-assign,no-untyped-call]
