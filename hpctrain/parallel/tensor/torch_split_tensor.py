@@ -87,7 +87,9 @@ class SplitTensor(TensorPart):
         name, of_gradient = name_of(func), f"the gradient of {self._label}"
         if name == "data_ptr" and not isinstance(self, torch.nn.Parameter):
             # safetensors reads as many bytes from this address as the shape says
-            self._gathered = self.gathered(name)
+            whole = self.gathered(name).detach()
+            earlier = vars(self).get("_gathered")  # whose address a kernel may still use
+            self._gathered = whole if earlier is None else earlier.data.copy_(whole)
             return self._gathered.data_ptr()
         if name == "grad=" and args[1] is not None and not _is_foreign(args[1]) and not self._has_grad(args[1]):
             args = self, own_part(args[1], self._cut, of_gradient)

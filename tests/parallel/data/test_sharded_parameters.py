@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import ctypes
 import gc
 import io
 import weakref
@@ -265,6 +266,29 @@ def test_few_buckets_have_memory_at_a_time(apart: Group, monkeypatch: pytest.Mon
         physics(model, batch(apart)).backward()
         optimizer.step()
     assert 3 <= most <= 4  # the one in use, the one before, the next; the worker may not have let go of another
+
+
+def at_address(address: int) -> list[float]:
+    return [*(ctypes.c_double * WIDTH).from_address(address)]
+
+
+def test_addresses_and_exports_stay_valid_until_the_step(apart: Group) -> None:
+    model, optimizer = made(apart)
+    rows = [layer.weight.detach()[1] for layer in model[::2]]
+    for _ in range(2):
+        addresses = [row.data_ptr() for row in rows[:2]]
+        loss = squares(model, batch(apart))
+        loss.register_hook(lambda _, addresses=addresses: addresses.extend(row.data_ptr() for row in rows[2:]))
+        exports = [(row.numpy(), torch.from_dlpack(row)) for row in rows]
+        loss.backward()
+        for row, address, (array, tensor) in zip(rows, addresses, exports, strict=True):
+            assert at_address(address) == array.tolist() == tensor.tolist() == row.tolist()
+            assert row.data_ptr() == address
+            assert row.untyped_storage().nbytes() == row.untyped_storage().data_ptr() == 0
+        rows[0].fill_(0.5)
+        assert at_address(addresses[0]) == [0.5] * WIDTH
+        optimizer.step()
+        optimizer.zero_grad()
 
 
 def test_only_one_rank_may_have_a_gradient_of_the_first_bucket(apart: Group) -> None:

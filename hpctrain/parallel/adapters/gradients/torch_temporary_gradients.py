@@ -13,38 +13,51 @@ from hpctrain.parallel.data.gradient_sync.gradient_sync import TemporaryBuffers
 
 
 class GradientsThroughBuffers:
-    """Implements `Gradients`: each is copied into the gradient buffer of its bucket at once; `p.grad` becomes None."""
+    """Implements `Gradients`: `p.grad` becomes None at once, and one kernel joins the gradients of a bucket."""
 
     def __init__(self, places: Sequence[ParameterPlace], buffers: TemporaryBuffers) -> None:
         self._buffers = buffers
         self._parameters = [place.parameter for place in places]
         self._here: set[torch.Tensor] = set()  # parameters with a gradient on this rank, in any pass of this step
         self._anywhere: set[torch.Tensor] = set()
-        self._open: dict[int, torch.Tensor] = {}
+        self._open: dict[int, tuple[torch.Tensor, dict[int, torch.Tensor]]] = {}  # buffers, and gradients by start
 
     def watch(self, nodes: Sequence[Any]) -> Sequence[Any]:
         """Needs no hooks."""
         return []
 
-    @torch.no_grad()
     def move(self, place: ParameterPlace) -> None:
-        """Copies it into a gradient buffer, which is opened for the first gradient of its bucket and released after
-        the last one.
-        """
+        """Keeps it for the gradient buffer, which is opened for the first gradient of its bucket."""
         parameter, gradient = place.parameter, place.parameter.grad
         if gradient is None:
             return
         if place.bucket not in self._open:
-            self._open[place.bucket] = self._buffers.open(place.bucket, gradient)
-        gradient_buffer = place.view(self._open[place.bucket])
-        # also adds to an earlier part of the gradient
-        gradient_buffer.add_(gradient.to_dense() if gradient.is_sparse else gradient)
+            self._open[place.bucket] = self._buffers.open(place.bucket, gradient, zeros=False), {}
+        _, gradients = self._open[place.bucket]
+        if place.start < place.stop:
+            flat = place.flattened(gradient.to_dense() if gradient.is_sparse else gradient)
+            earlier = gradients.get(place.start)  # reentrant checkpoints compute a gradient in parts
+            gradients[place.start] = flat if earlier is None else earlier + flat
         parameter.grad = None
         self._here.add(parameter)
 
     def close(self, bucket: int) -> None:
-        """Releases the gradient buffer to the synchroniser."""
-        self._open.pop(bucket, None)
+        """Fills the gradient buffer, with zeros between the gradients, and releases it to the synchroniser."""
+        if bucket not in self._open:
+            return
+        buffer, gradients = self._open.pop(bucket)
+        pieces = []
+        stop = 0
+        for start in sorted(gradients):
+            if stop < start:
+                pieces.append(buffer.new_zeros(start - stop))
+            pieces.append(gradients[start])
+            stop = start + gradients[start].numel()
+        if stop < buffer.numel():
+            buffer[stop:].zero_()
+        if pieces:
+            with torch.no_grad():
+                torch.cat(pieces, out=buffer[:stop])
 
     def are_old(self) -> bool:
         """False: there are no means."""

@@ -281,7 +281,8 @@ class TypedGradients:
         with plain():
             for entry in self._entries:
                 gradient, entry.hidden = entry.hidden, entry.parameter.grad
-                assign_gradient(entry.parameter, gradient)
+                if gradient is not entry.hidden:
+                    assign_gradient(entry.parameter, gradient)
         self.is_shown = not self.is_shown
 
     def _seen(self) -> list[tuple[_Entry, torch.Tensor | None]]:

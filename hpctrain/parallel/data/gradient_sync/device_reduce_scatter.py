@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 from functools import cached_property
 from typing import Any
 from weakref import WeakMethod
 
 import numpy as np
 
-from hpctrain.arrays.library import device_arrays_of, namespace_of
+from hpctrain.arrays.library import device_arrays_of, namespace_of, stream_of
 from hpctrain.collectives.agreement import DifferentCallsError, fingerprint
 from hpctrain.collectives.device.operations import Queued, all_reduce
 from hpctrain.collectives.device.transport import DeviceTransport
@@ -180,6 +181,7 @@ class DeviceReduceScatterBetweenGathers(DeviceBackwardReduceScatter):
 
     def start(self, number: int) -> None:
         """The buffer waits for the next gather."""
+        self._on_stream = stream_of(self._own[number])
         self._full.add(number)
         self._waiting[number] = self._lengths[number]
         if not self.has_promises and sum(self._waiting.values()) > self._most_waiting:
@@ -199,10 +201,12 @@ class DeviceReduceScatterBetweenGathers(DeviceBackwardReduceScatter):
             if number in self._waiting:
                 del self._waiting[number]
                 whole = self._gradient_buffers.pop(number, None)
-            self._queue(number, whole, adds=number in self._sent or not self._is_new)
+            with self._on_stream():  # the gather may be that of a branch on another stream
+                self._queue(number, whole, adds=number in self._sent or not self._is_new)
             self._sent.add(number)
 
     def _send_all(self) -> None:
+        self._on_stream = nullcontext  # the current stream has waited for all streams of the pass
         keep_promises = self.keep_promises and self.keep_promises()
         if keep_promises:
             keep_promises()

@@ -35,8 +35,8 @@ class TemporaryBuffers(Protocol):
 
     last_for_step: bool
 
-    def open(self, number: int, like: Any) -> Any:
-        """The gradient buffer for the whole bucket, 1-D; a new one contains zeros, and has the dtype of `like`."""
+    def open(self, number: int, like: Any, *, zeros: bool = True) -> Any:
+        """The gradient buffer for the whole bucket, 1-D; a new one may contain `zeros`, and has the dtype of `like`."""
 
 
 class GradientSync(Protocol):

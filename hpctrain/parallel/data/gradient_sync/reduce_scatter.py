@@ -122,6 +122,7 @@ class ShardedGradients(StatelessGradientSync):
         self._full: set[int] = set()  # buckets filled in this pass
         self._next = 0  # the next bucket to be sent
         self._is_new = True  # whether nothing of this step has been summed yet
+        self._on_stream: Any = nullcontext  # the stream on which gradients are computed
         when = "once a step" if self.last_for_step else "in backward"
         parts = describe_shards(group, shards)
         self.description = f"reduce_scatter {when} ({parts} of gradients and optimizer state)"
@@ -138,10 +139,11 @@ class ShardedGradients(StatelessGradientSync):
         self._lengths.append(length)
         return self._own[-1]
 
-    def open(self, number: int, like: Any) -> Any:
-        """The gradient buffer for the whole bucket; a new one contains zeros, and has the dtype of `like`."""
+    def open(self, number: int, like: Any, *, zeros: bool = True) -> Any:
+        """The gradient buffer for the whole bucket; a new one may contain `zeros`, and has the dtype of `like`."""
         if number not in self._gradient_buffers:
-            self._gradient_buffers[number] = private(like, self._lengths[number])
+            allocate = private if zeros else library_of(like).empty
+            self._gradient_buffers[number] = allocate(like, self._lengths[number])
         return self._gradient_buffers[number]
 
     def end_round(self) -> None:
@@ -189,14 +191,13 @@ class BackwardReduceScatter(ShardedGradients):
         super().__init__(group, shards)
         self._channel = group.nodes.channel()
         self._broken = False
-        self._on_stream: Any = nullcontext  # the stream on which gradients are computed
         self._changed = threading.Condition()
 
     @cached_property
     def _queue(self) -> BucketQueue:
         return BucketQueue(self._group.worker, self._exchange, 1)
 
-    def open(self, number: int, like: Any) -> Any:
+    def open(self, number: int, like: Any, *, zeros: bool = True) -> Any:
         """Waits until there is room for it."""
         with self._changed:
             if not self.last_for_step and self._has_no_room():
@@ -204,7 +205,7 @@ class BackwardReduceScatter(ShardedGradients):
                     if limited_thread_level():  # no thread makes room, but this wait does
                         Backoff().until(lambda: not self._has_no_room())
                     self._changed.wait_for(lambda: not self._has_no_room())
-        return super().open(number, like)
+        return super().open(number, like, zeros=zeros)
 
     def _has_no_room(self) -> bool:
         return len(self._gradient_buffers) >= _MOST_BUFFERS and self._next in self._full and not self._broken

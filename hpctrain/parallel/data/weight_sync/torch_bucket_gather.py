@@ -57,6 +57,8 @@ class BucketGather:
 
         def gathered() -> GatheredBucket:
             wait()
+            if whole.device == like.device:
+                return GatheredBucket(whole, stream)
             with torch.inference_mode(False):
                 return GatheredBucket(whole.to(like.device), stream)
 

@@ -286,6 +286,8 @@ def _call(
             return replace(value)
         return [*map(replaced, value)] if type(value) in (list, tuple) else value
 
+    if not kwargs:
+        return func(*map(replaced, args))
     return func(*map(replaced, args), **{name: replaced(value) for name, value in kwargs.items()})
 
 
