@@ -35,7 +35,7 @@ _SAFE_KEYS = {
     "optimizer": "name lr lr_factors momentum beta1 beta2 alpha eps weight_decay",
     "schedule": "name warmup_steps step_size gamma final_factor decay_steps metric mode patience scale_lr",
     "parallel": "allow_approximate trial_seconds gradient_sync data sequence_parallel tensor_communication order "
-    "schedule micro_batches chunks cut shard_group num_servers keys max_staleness locking topology "
+    "schedule micro_batches chunks cut check shard_group num_servers keys max_staleness locking topology "
     "mixing_matrix gossip overlap sync_every sync_growth outer_lr outer_momentum elasticity fragments "
     "compression_ratio compression_rank compression_precision error_feedback",
     "comm": "algorithm tuning_file check stall_seconds stall_action thread_level verify_every verify_action "

@@ -230,7 +230,9 @@ def distribute_with(
             check_stages(model, optimizer, group, warn)
             if parallel.shard != "none" and mesh.axes["data"] > 1:
                 check_shards(model, optimizer, parallel.shard)
-        divisible = LoopModule(module, example_inputs, placements, one_or_more(optimizer), parallel, seed)
+        divisible = LoopModule(
+            module, example_inputs, placements, one_or_more(optimizer), parallel, seed, training.precision
+        )
     else:
         divisible = NnLoopModel(model, placed, one_or_more(optimizer))
     # GradScaler needs gradients in float32, which only the ranks that update them have.

@@ -6,6 +6,7 @@ Its structure is unknown, so each way to divide it is tried with example inputs,
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from copy import copy as shallow_copy
 from dataclasses import replace
 from functools import cached_property
@@ -25,6 +26,7 @@ from hpctrain.nn.torch_dropout import convert_dropout, unkey_dropout
 from hpctrain.nn.torch_operator import torch_axis
 from hpctrain.nn.without_communication import Note, without_communication
 from hpctrain.parallel.adapters.torch_checks import check_trained
+from hpctrain.parallel.adapters.torch_precision import in_precision
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Stage, check_weights
 from hpctrain.parallel.placements import LayerPlacement, own_placements
@@ -75,11 +77,16 @@ class LoopModule:
         optimizers: Sequence[torch.optim.Optimizer],
         settings: Parallel,
         seed: int,
+        precision: str = "full",
     ) -> None:
-        """`example_inputs`: see `torch_pytree.call_with`. `placements`: None for those that the module defines."""
+        """`example_inputs`: see `torch_pytree.call_with`. `placements`: None for those that the module defines.
+
+        `precision`: that of training, in which the checks compute too.
+        """
         check_trained(module)
         self._optimizers, self._settings, self._seed = optimizers, settings, seed
         self._module, self._inputs, self._placements = module, example_inputs, placements
+        self._precision = precision
         self._axes = ModelAxes()
         self._layers: PlacedLayers | None = None
         self._samples: SplitSamples | None = None
@@ -158,7 +165,11 @@ class LoopModule:
         from hpctrain.parallel.pipeline.torch_block_trials import find_blocks
 
         convert_dropout(self._module, self._seed)
-        return find_blocks(self._module, self._inputs)
+        with self._as_in_training():
+            return find_blocks(self._module, self._inputs, compare=self._settings.check)
+
+    def _as_in_training(self) -> AbstractContextManager[None]:
+        return in_precision(self._module, self._precision)
 
     @property
     def _is_one_block(self) -> bool:
@@ -201,11 +212,18 @@ class LoopModule:
 
     def check_blocks(self, *, same_bits: bool) -> None:
         """Blocks that were found by a pass have been checked in it."""
-        from hpctrain.parallel.pipeline.torch_block_trials import check_listed_blocks
+        from hpctrain.parallel.pipeline.torch_block_trials import check_listed_blocks, check_samples_apart
         from hpctrain.parallel.pipeline.torch_blocks import lists_blocks
 
+        if not self._settings.check:
+            return
         if lists_blocks(self._module):
-            check_listed_blocks(self._module, self._blocks, self._inputs, same_bits=same_bits)
+            blocks = self._blocks
+            with self._as_in_training():
+                check_listed_blocks(self._module, blocks, self._inputs, same_bits=same_bits)
+        if self._precision != "full" and len(self._inputs):
+            convert_dropout(self._module, self._seed)
+            check_samples_apart(self._module, self._inputs, self._precision)
 
     def free_others(self, stage: Stage) -> None:
         """Unless the user's code refers to them."""
@@ -287,7 +305,9 @@ class LoopModule:
 
         stage = self._cut(chunks)
         check_weights(stage, self.names, chunks)
-        check_stage(self._blocks, stage, chunks, self._inputs)
+        if self._settings.check:
+            with self._as_in_training():
+                check_stage(self._blocks, stage, chunks, self._inputs)
         return stage
 
     def take_over(self, *, shows_wholes: bool) -> SplitLayers | None:

@@ -9,11 +9,12 @@ import torch
 
 from hpctrain.errors import is_out_of_memory
 from hpctrain.nn.torch_dropout import key_dropout, unkey_dropout
-from hpctrain.parallel.pipeline.torch_stage_checks import are_alike, forked_random, random_state
+from hpctrain.parallel.pipeline.torch_stage_checks import are_alike, forked_random, random_state, rounding_in
 from hpctrain.pretrained.torch_lever_pass import LOSSES, call_unpadded, sample_losses
 from hpctrain.pretrained.torch_record_attention import BY_RECORD, register_attention
 from hpctrain.pretrained.torch_token_loss import token_losses
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged
+from hpctrain.train.tasks.torch_task_engine import upcast
 
 _ROUNDING = 1e-4
 
@@ -30,6 +31,7 @@ def failing_levers(model: Any, batch: Any, levers: Collection[str], *, has_stage
     tokens = arguments["input_ids"]
     config = model.config.get_text_config()
     logits = model(input_ids=tokens)["logits"]
+    rounding = rounding_in(model, _ROUNDING)
 
     def is_same_unpadded() -> bool:
         attend_by_record(model)
@@ -37,11 +39,11 @@ def failing_levers(model: Any, batch: Any, levers: Collection[str], *, has_stage
             row = call_unpadded(model, tokens, layout)["logits"][0]
         finally:
             attend_by_record(model, "sdpa")
-        return are_alike(row, logits.flatten(0, 1)[layout.places], _ROUNDING)
+        return are_alike(row, logits.flatten(0, 1)[layout.places], rounding)
 
     def is_same_labelled() -> bool:
         losses = sample_losses(model, tokens, layout, ["labelled"])[LOSSES]
-        return are_alike(losses, token_losses(logits, targets).sum(1), _ROUNDING)
+        return are_alike(losses, token_losses(upcast(logits), targets).sum(1), rounding)
 
     def are_logits_of_head() -> bool:
         large = 1000 + logits  # a soft cap hardly changes small ones

@@ -151,6 +151,9 @@ class PretrainedTask(Task):
                 self.replaced_config[name] = getattr(config, name)
                 setattr(config, name, changes[name])
         for name, value in self._settings.options.items():
+            if name == "attn_implementation":  # as from_pretrained() takes it
+                config._attn_implementation = value
+                continue
             if not hasattr(config, name):
                 raise SettingsError(f'model.options has "{name}", which is not in the config of {self._name}')
             if name == "output_router_logits":  # with it, an export could not generate
@@ -184,6 +187,11 @@ class PretrainedTask(Task):
     def own_arguments(self, batch: Any) -> dict[str, Any] | None:
         """Return the arguments for which the model computes its own loss; None if ours differs on purpose."""
         return {**batch[0], "labels": batch[1]}
+
+    def trial_precision(self, model: Any, job: Job) -> str:
+        """Return the precision for `prepare_model`: 16 bits hide small differences, but flash attention needs them."""
+        is_of_torch = model.config.get_text_config()._attn_implementation in ("eager", "sdpa")
+        return "full" if is_of_torch else job.training.precision
 
     def prepare_model(self, model: Any, example: Any, job: Job) -> str:
         """Refuse a model whose own loss is not ours; return the levers for the header. All ranks, in a `trial_pass`."""

@@ -136,6 +136,11 @@ class Parallel(Section):
         "blocks, and choose the cut with the shortest step; in your own loop, about the same number of weights in "
         "each part",
     )
+    check: bool = Field(
+        True,
+        description="pipeline, tensor and domain: before training, compare the divided torch module with the whole "
+        "one on a short sample; false: trust the division",
+    )
     shard: Literal["none", "optimizer", "gradients", "parameters"] = Field(
         "none",
         description="all_reduce: what is distributed over ranks instead of replicated (ZeRO stages 1 to 3): the "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -12,6 +13,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.parallel.adapters.torch_parameters import take_over_changes
 from hpctrain.parallel.precision import Precision
 from hpctrain.torch_support.torch_layer_kinds import NormBase
+from hpctrain.torch_support.tracing.torch_deferred_init import is_deferred, standing_in
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor
 
 _SIXTEEN_BITS = torch.bfloat16, torch.float16
@@ -37,12 +39,21 @@ def convert_inputs(model: torch.nn.Module) -> list[Any]:
     Inputs are converted where they reach 16-bit weights: so layers may be called on their own, and the model may
     compute with float32 before them.
     """
-    layers = (module for module in _computing_in_sixteen_bits(model) if _own_weights(module))
     return [
-        *(layer.register_forward_pre_hook(_to_weights, with_kwargs=True) for layer in layers),
+        *_convert_at_weights(model),
         model.register_forward_pre_hook(_note_inputs, with_kwargs=True, prepend=True),
         model.register_forward_hook(_like_inputs, prepend=True),
     ]
+
+
+def is_conversion(hook: object) -> bool:
+    """Whether it is one of the hooks that change dtypes for mixed precision."""
+    return getattr(hook, "__module__", "") == __name__
+
+
+def _convert_at_weights(model: torch.nn.Module) -> list[Any]:
+    layers = (module for module in _computing_in_sixteen_bits(model) if _own_weights(module))
+    return [layer.register_forward_pre_hook(_to_weights, with_kwargs=True) for layer in layers]
 
 
 def _is_float32(value: Any) -> bool:
@@ -97,28 +108,11 @@ class Untrained:
         if not precision.sixteen_bits:
             return
         narrow = getattr(torch, precision.sixteen_bits)
-
-        def to(dtype: torch.dtype, value: Any) -> Any:
-            return each_tensor(value, lambda its: its.to(dtype) if its.dtype in (narrow, torch.float32) else its)
-
-        kept: set[torch.nn.Module] = set()
-        for module in _computing_in_sixteen_bits(model):
-            if module in kept:
-                continue
-            # and is not only a container, such as a list
-            is_called = type(module).forward is not torch.nn.Module.forward
-            has_buffers = any(its.dtype == torch.float32 for its in module.buffers())
-            if is_called and has_buffers and not any(True for _ in module.parameters()):
-                kept.update(module.modules())
-                self._hooks += [
-                    module.register_forward_pre_hook(lambda _, *given: to(torch.float32, given), with_kwargs=True),
-                    module.register_forward_hook(lambda _, __, outputs: to(narrow, outputs)),
-                ]
-                continue
-            for tensor in (*module.buffers(recurse=False), *module.parameters(recurse=False)):
-                if tensor.dtype == torch.float32 and not tensor.requires_grad:
-                    self._own[tensor] = group.broadcast(tensor.data)
-                    tensor.data = tensor.data.to(narrow)
+        tensors, self._hooks = _narrowed_tensors(model, narrow)
+        for tensor in tensors:
+            if not tensor.requires_grad:
+                self._own[tensor] = group.broadcast(tensor.data)
+                tensor.data = tensor.data.to(narrow)
 
     def own(self, tensor: torch.Tensor) -> torch.Tensor:
         """The stored 32-bit values, with changes made to the 16-bit values since."""
@@ -135,6 +129,60 @@ class Untrained:
         for tensor in self._own:
             tensor.data = self.own(tensor)
         self._own.clear()
+
+
+@contextmanager
+def in_precision(model: torch.nn.Module, precision: str) -> Iterator[None]:
+    """Context in which an undistributed model computes as it will in training: some kernels take only 16 bits.
+
+    `precision` is the setting. Afterwards the model has its former values, whatever the passes have done to them.
+    """
+    sixteen_bits = Precision(precision).sixteen_bits
+    if not sixteen_bits:
+        yield
+        return
+    narrow = getattr(torch, sixteen_bits)
+    with standing_in(model), ExitStack() as undo:
+        tensors, hooks = _narrowed_tensors(model, narrow)
+        for hook in (*hooks, *_convert_at_weights(model)):
+            undo.enter_context(hook)
+        rows: dict[int, torch.Tensor] = {}  # the few numbers that stand-ins repeat, and that layers may share
+        for tensor in tensors:
+            values = tensor.data
+            undo.callback(setattr, tensor, "data", values)
+            if is_deferred(tensor):
+                if values.data_ptr() not in rows:
+                    rows[values.data_ptr()] = values.new_empty(0).set_(values.untyped_storage()).to(narrow)
+                tensor.data = rows[values.data_ptr()].as_strided(values.shape, values.stride())
+            else:
+                tensor.data = values.to(narrow)
+        yield
+
+
+def _narrowed_tensors(model: torch.nn.Module, narrow: torch.dtype) -> tuple[list[torch.Tensor], list[Any]]:
+    """Return the parameters and buffers that get 16 bits, and new hooks around the modules that keep float32."""
+    tensors: list[torch.Tensor] = []
+    hooks = []
+
+    def to(dtype: torch.dtype, value: Any) -> Any:
+        return each_tensor(value, lambda x: x.to(dtype) if x.dtype in (narrow, torch.float32) else x)
+
+    kept: set[torch.nn.Module] = set()
+    for module in _computing_in_sixteen_bits(model):
+        if module in kept:
+            continue
+        # and is not only a container, such as a list
+        is_called = type(module).forward is not torch.nn.Module.forward
+        has_buffers = any(buffer.dtype == torch.float32 for buffer in module.buffers())
+        if is_called and has_buffers and not any(True for _ in module.parameters()):
+            kept.update(module.modules())
+            hooks += [
+                module.register_forward_pre_hook(lambda _, *given: to(torch.float32, given), with_kwargs=True),
+                module.register_forward_hook(lambda _, __, outputs: to(narrow, outputs)),
+            ]
+        else:
+            tensors += [*module.buffers(recurse=False), *module.parameters(recurse=False)]
+    return [tensor for tensor in dict.fromkeys(tensors) if tensor.dtype == torch.float32], hooks
 
 
 def _computing_in_sixteen_bits(model: torch.nn.Module) -> Iterator[torch.nn.Module]:

@@ -18,7 +18,7 @@ from hpctrain.nn.torch_dropout import key_dropout
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.pipeline.torch_listed_chunk import ListedChunk
 from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, uncompiled
-from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, forget_derived, give_away
+from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, can_be_nan, forget_derived, give_away
 from hpctrain.parallel.pipeline.torch_stage_checks import (
     are_alike,
     batch_norms,
@@ -164,7 +164,7 @@ class ModuleBlocks:
                 "them into modules"
             )
         with tolerating_errors():  # the module may not support a batch of one
-            check_alone(kind, outputs, self._compute([self._module], inputs[:1])[-1])
+            check_alone(self._module, outputs, self._compute([self._module], inputs[:1])[-1])
         for axes in ([*range(inputs.dim())], [0]):  # blocks that have kept activations now get others
             with tolerating_errors():  # the second order is valid for any module
                 self._compute([self._module], inputs.flip(axes))
@@ -272,7 +272,7 @@ class ModuleBlocks:
         own = {*stage.parameters(), *stage.buffers()}
         inner = {*self._not_computed()}
         idle = {tensor for module in inner for tensor in (*module.parameters(False), *module.buffers(False))}
-        idle.update(parameter for parameter in self._module.parameters() if parameter.is_floating_point())
+        idle.update(parameter for parameter in self._module.parameters() if can_be_nan(parameter))
         named = chain(self._module.named_parameters(), self._module.named_buffers())
         freed = {name: tensor for name, tensor in named if tensor in idle and tensor not in own}
         modules = [*self._module.modules()]

@@ -34,7 +34,7 @@ from hpctrain.parallel.pipeline.torch_input_hooks import (
     nonlinear_hooks_before,
     without_layer,
 )
-from hpctrain.parallel.pipeline.torch_other_stages import filled
+from hpctrain.parallel.pipeline.torch_other_stages import can_be_nan, filled
 from hpctrain.parallel.pipeline.torch_stage_checks import (
     are_alike,
     check_alone,
@@ -52,8 +52,11 @@ class ForwardBlocks(ModuleBlocks):
     """The blocks of an existing module that does not list them."""
 
     @returning_freed_memory()
-    def __init__(self, module: torch.nn.Module, example_inputs: Any) -> None:
-        """`example_inputs`: see `torch_pytree.call_with`. Raises ModelError for a module that cannot be cut."""
+    def __init__(self, module: torch.nn.Module, example_inputs: Any, *, compare: bool = True) -> None:
+        """`example_inputs`: see `torch_pytree.call_with`. Raises ModelError for a module that cannot be cut.
+
+        Without `compare`, passes only show which weights each layer needs.
+        """
         super().__init__(module)
         for its in module.modules():
             if isinstance(its, torch.nn.TransformerEncoder):  # would pass nested tensors in evaluation mode
@@ -66,7 +69,8 @@ class ForwardBlocks(ModuleBlocks):
                 around = [module.get_submodule(".".join(names[:number])) for number in range(len(names) + 1)]
                 layers = LayerList(around, [its.results[path] for its in passes])
                 try:
-                    self._used = _SingleLayers(module, layers, path, restore).needed(passes, example_inputs)
+                    single = _SingleLayers(module, layers, path, restore, compare=compare)
+                    self._used = single.needed(passes, example_inputs)
                 except _Unlike as unlike:
                     errors.append(str(unlike))
                 else:
@@ -98,6 +102,11 @@ class ForwardBlocks(ModuleBlocks):
                 users = [*range(len(needed))]
             for number in users or [len(needed) - 1 if own else 0]:
                 needed[number].append(its)
+        for parts, used in zip(needed, self._used, strict=True):
+            # Weights of another layer, which are then tied: the head of DiT uses the embedding of its first layer.
+            lacking = used.difference(*(part.parameters() for part in parts))
+            if lacking:
+                parts.append(torch.nn.ParameterList(weight for weight in layers.parameters() if weight in lacking))
         names = [name for name, _ in layers.named_children()]
         blocks = [(f"{self._path}.{name}", torch.nn.ModuleList(its)) for name, its in zip(names, needed, strict=True)]
         self._check(blocks)
@@ -124,7 +133,7 @@ class ForwardBlocks(ModuleBlocks):
     def free_others(self, stage: torch.nn.Module) -> Sequence[torch.Tensor]:
         """From now on only chunks may call the module."""
         freed = super().free_others(stage)
-        self._layers.absent.extend(tensor for tensor in freed if tensor.is_floating_point())
+        self._layers.absent.extend(tensor for tensor in freed if can_be_nan(tensor))
         return freed
 
 
@@ -208,7 +217,7 @@ def _note_activations(
 
 
 def _note_result(results: list[Any], _: Any, __: Any, result: Any) -> None:
-    results.append(each_tensor(result, lambda its: its.new_full((), nan if its.is_floating_point() else 0)))
+    results.append(each_tensor(result, lambda its: its.new_full((), nan if can_be_nan(its) else 0)))
 
 
 def _versions(module: torch.nn.Module) -> list[tuple[int, int]]:
@@ -240,7 +249,10 @@ def _in_both_modes(
 class _SingleLayers:
     """Computes each layer of a list separately, and compares the results with those of the whole module."""
 
-    def __init__(self, module: torch.nn.Module, layers: LayerList, path: str, restore: Callable[[], None]) -> None:
+    def __init__(
+        self, module: torch.nn.Module, layers: LayerList, path: str, restore: Callable[[], None], *, compare: bool
+    ) -> None:
+        self._compares = compare
         self._module, self._layers, self._path, self._restore = module, layers, path, restore
         self._nothing = cache(_without_numbers)
 
@@ -263,7 +275,8 @@ class _SingleLayers:
                 raise
         # A layer may not support a batch of one, or have samples on another axis.
         passes = _in_both_modes(self._module, inputs, lambda its: its, self._restore)
-        self._check_alone(passes)
+        if self._compares:
+            self._check_alone(passes)
         self._compute_others(inputs)
         return self._needed(passes)
 
@@ -342,7 +355,7 @@ class _SingleLayers:
             one = each_tensor(inputs, lambda tensor: _first(tensor).clone())
             _set_mode(self._module, one, training=its.training)
             with tolerating_errors(), torch.no_grad():  # the module may not support a batch of one
-                check_alone(type(self._module).__name__, outputs, call_with(self._module, one))
+                check_alone(self._module, outputs, call_with(self._module, one))
             self._restore()
 
     @torch.no_grad()
@@ -367,7 +380,10 @@ class _SingleLayers:
         _take_numbers(self._module, kept, self._nothing)
         try:
             with tolerating_errors():
-                return are_alike(self._chunk(number, like).compute(each_tensor(x, torch.clone)), expected)
+                result = self._chunk(number, like).compute(each_tensor(x, torch.clone))
+                if not self._compares:
+                    result, expected = each_tensor([result, expected], torch.isnan)
+                return are_alike(result, expected)
             return False
         finally:
             self._restore()
@@ -394,11 +410,11 @@ class _SingleLayers:
     @torch.enable_grad()
     def _used(self, number: int, like: _WholePass, kept: set[torch.Tensor]) -> set[torch.Tensor]:
         """The other parameters from which the result is computed."""
-        others = [its for its in self._module.parameters() if its not in kept and its.is_floating_point()]
+        others = [its for its in self._module.parameters() if its not in kept and can_be_nan(its)]
         frozen = [its for its in others if not its.requires_grad]
         x = each_tensor(like.given[self._path][number], torch.clone)
         if number:  # activations have a gradient in training, inputs of the module do not
-            x = each_tensor(x, lambda its: its.requires_grad_(its.is_floating_point()))
+            x = each_tensor(x, lambda its: its.requires_grad_(can_be_nan(its)))
         try:
             for its in frozen:
                 its.requires_grad_()
@@ -454,7 +470,7 @@ def _take_numbers(
         (its, name, parameter)
         for its in module.modules()
         for name, parameter in its._parameters.items()
-        if parameter is not None and parameter not in kept and parameter.is_floating_point()
+        if parameter is not None and parameter not in kept and can_be_nan(parameter)
     ]
     for its, name, parameter in others:
         its._parameters[name] = instead(parameter)

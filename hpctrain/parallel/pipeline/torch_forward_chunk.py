@@ -12,10 +12,11 @@ from typing import Any, NoReturn
 import torch
 
 from hpctrain.errors import ModelError
+from hpctrain.parallel.adapters.torch_precision import is_conversion
 from hpctrain.parallel.checks.late_reads import LateReads
 from hpctrain.parallel.pipeline.torch_hooks import hooks_called_by
 from hpctrain.parallel.pipeline.torch_module_chunk import ChunkEnded, ModuleChunk
-from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, computing_with, filled, shape_only
+from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, can_be_nan, computing_with, filled, shape_only
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
@@ -101,7 +102,7 @@ class ForwardChunk(ModuleChunk):
             if isinstance(tensor, OfOtherStage) and tensor.is_meta:  # in a hook
                 with computing_with(None):
                     return func(*args, **kwargs)
-            if isinstance(tensor, OfOtherStage) and not (tensor.is_floating_point() or tensor.is_copy):
+            if isinstance(tensor, OfOtherStage) and not (can_be_nan(tensor) or tensor.is_copy):
                 tensor.refuse("forward()")
         with plain():
             return func(*each_tensor(args, _without_gradient), **each_tensor(kwargs, _without_gradient))
@@ -119,8 +120,9 @@ class ForwardChunk(ModuleChunk):
         with plain():
             for tensor in self._layers.absent:
                 # The dtype differs with mixed precision. A loss may have borrowed the values.
-                if (again or tensor.dtype != dtype) and isinstance(tensor, OfOtherStage):
-                    tensor.data = filled(tensor, dtype, number)
+                wanted = dtype if tensor.is_floating_point() and dtype.is_floating_point else tensor.dtype
+                if (again or tensor.dtype != wanted) and isinstance(tensor, OfOtherStage):
+                    tensor.data = filled(tensor, wanted, number)
 
     def compute(self, x: Any, lacking: float = nan) -> Any:
         """As `forward`, without a check. `lacking`: the number for activations that only other chunks have."""
@@ -188,6 +190,8 @@ class ForwardChunk(ModuleChunk):
 
     def _hook(self, hook: Callable[..., Any], _: bool, module: torch.nn.Module, *given: Any) -> Any:
         """Before the first layer, hooks may change shapes. One that reads what another chunk computes ends there."""
+        if is_conversion(hook):  # it reads no values, and the search for NaN would wait for a GPU
+            return hook(module, *given)
         hides_all = module in self._not_needed
         if self._has_begun or module is self.module or not (hides_all or _has_nan(given)):
             return hook(module, *given)

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
+from inspect import signature
 from traceback import walk_stack
 from typing import Any
 
@@ -24,7 +25,7 @@ from hpctrain.parallel.pipeline.torch_module_chunk import ChunkEnded, ModuleChun
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, computing_with
 from hpctrain.parallel.pipeline.torch_stage_checks import forked_random, tolerating_errors
 from hpctrain.torch_support.torch_part import TensorPart, name_of
-from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, is_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged
 
 
@@ -58,11 +59,14 @@ class ListedChunk(ModuleChunk):
                 f"has {len(blocks)} now: add and remove layers before distribute()"
             )
         own = self.compiled(blocks[numbers.start : numbers.stop])
+        if not numbers.start:
+            x = self._only_input(x)
         if self._is_sequential and not self.has_hooks():
             with computing_with(self.with_other_stages):
                 result = _in_turn(own, x)
         else:
-            inputs = each_tensor(self.inputs if numbers.start else x, torch.clone)  # it may change them in place
+            inputs = self._only_input(self.inputs) if numbers.start else x
+            inputs = each_tensor(inputs, torch.clone)  # it may change them in place
             if not self._is_sequential and self._follows(blocks, inputs):
                 result = self._by_forward(blocks, own, inputs, x)
             else:
@@ -71,6 +75,17 @@ class ListedChunk(ModuleChunk):
             if isinstance(tensor, _Skipped):
                 tensor.refuse("its result")
         return result
+
+    def _only_input(self, inputs: Any) -> Any:
+        """`(x,)` and `{"name of the first argument": x}` mean `x`, as on other meshes."""
+        given = []
+        if type(inputs) in (tuple, list):
+            given = inputs
+        elif isinstance(inputs, Mapping) and [*inputs] == [*signature(type(self.module).forward).parameters][1:2]:
+            given = [*inputs.values()]
+        if len(given) == 1 and (self._is_sequential or is_tensor(given[0])):
+            return given[0]
+        return inputs
 
     def own_blocks(self) -> Mapping[int, torch.nn.Module]:
         """Of the listed ones."""

@@ -298,6 +298,11 @@ def computing_with(compute: Compute | None) -> Iterator[None]:
         _IN_PASS.reset(token)
 
 
+def can_be_nan(tensor: torch.Tensor) -> bool:
+    """Whether NaN can stand for its values, so that a stage notices when it uses them."""
+    return tensor.is_floating_point() or tensor.is_complex()
+
+
 def filled(tensor: torch.Tensor, dtype: torch.dtype, number: float) -> torch.Tensor:
     """A tensor of the same shape with a single number in memory; 0 if it is not of floating point."""
     number = number if dtype.is_floating_point or dtype.is_complex else 0

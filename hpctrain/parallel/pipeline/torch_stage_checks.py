@@ -20,8 +20,12 @@ from hpctrain.nn.torch_dropout import key_dropout
 from hpctrain.parallel.pipeline.torch_hooks import hooks_called_by
 from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, trial_passes
 from hpctrain.torch_support.torch_layer_kinds import BatchNormBase, NormBase
+from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged
+
+_ROUNDING_OF_16_BITS = 0.05
+_ROUNDING_OF_TF32 = _ROUNDING_OF_16_BITS / 8  # it has three bits more than bfloat16
 
 
 def refuse_changing(
@@ -91,6 +95,9 @@ def refuse_mixing(chunk: ModuleChunk) -> None:
             result = forward(x)
         with hooks_called_by(if_changing, module.modules()), trial_passes(), forked_random(some), torch.no_grad():
             compare(some, chunk.inputs)
+            if torch.is_autocast_enabled(first.device.type):  # its rounding would hide a slight dependence
+                with torch.autocast(first.device.type, enabled=False):
+                    compare(some, chunk.inputs)
         return result
 
     def compare(some: Any, inputs: Any) -> None:
@@ -104,7 +111,7 @@ def refuse_mixing(chunk: ModuleChunk) -> None:
                         chunk.inputs, x = each_tensor([inputs, some], partial(_first_samples, number))
                         outputs.append(forward(x))
                     if torch.equal(before, random_state(some)):  # otherwise the pass itself names the layer
-                        check_alone(type(module).__name__, *outputs)
+                        check_alone(module, *outputs)
 
     chunk.forward = first_pass
 
@@ -142,14 +149,25 @@ def set_mode(module: torch.nn.Module, *, training: bool) -> None:
             layer.training = False
 
 
-def check_alone(kind: str, together: Any, alone: Any) -> None:
-    """Raise ModelError if outputs for a sample `alone` differ from those `together` with others.
+def rounding_in(module: torch.nn.Module, least: float = 1e-5) -> float:
+    """Return how much the module's results may differ between batch sizes, for which a GPU takes other kernels.
 
-    `kind`: the class of the module, for the message.
+    The dtype of the results does not tell: they may be float32 sums of products in 16 bits, or in TF32.
     """
+    with plain():
+        weights = [weight for weight in module.parameters() if weight.is_floating_point()]
+        is_on_gpu = any(weight.is_cuda for weight in weights)
+        if torch.is_autocast_enabled("cuda" if is_on_gpu else "cpu") or any(weight.itemsize == 2 for weight in weights):
+            return _ROUNDING_OF_16_BITS
+    return _ROUNDING_OF_TF32 if is_on_gpu else least  # cuDNN uses TF32 by default
+
+
+def check_alone(module: torch.nn.Module, together: Any, alone: Any) -> None:
+    """Raise ModelError if the module's outputs for a sample `alone` differ from those `together` with others."""
+    kind = type(module).__name__
     for its, own in zip(tensors_in(together), tensors_in(alone), strict=False):
         is_of_samples = its.ndim and len(its) > 1 and own.shape == its[:1].shape
-        if is_of_samples and not are_alike(own, its[:1], 1e-3, among=its):
+        if is_of_samples and not are_alike(own, its[:1], rounding_in(module, 1e-3), among=its):
             raise ModelError(
                 f"the output of the {kind} for a sample depends on other samples of the batch, so a pipeline, which "
                 "computes a few at a time, would not give the result of one rank. Keep samples on the first axis, and "
@@ -171,7 +189,7 @@ def _is_alike(rounding: float, own: torch.Tensor, expected: torch.Tensor, among:
         return False
     if torch.equal(own, expected) or not (own.is_floating_point() or own.is_complex()):
         return torch.equal(own, expected)
-    rounding = 0.05 if own.itemsize == 2 else rounding
+    rounding = max(rounding, _ROUNDING_OF_16_BITS) if own.itemsize == 2 else rounding
     largest = float(among.abs().nan_to_num(posinf=0.0).max())
     return torch.allclose(own, expected, rtol=rounding, atol=rounding * largest, equal_nan=True)
 

@@ -59,14 +59,25 @@ def _outer_variables(kind: type) -> list[tuple[str, Any]]:
 
 def _may_hold_tensors(value: Any) -> bool:
     """Whether it is a container that is worth a search."""
-    if not isinstance(value, _HOLDERS) or isinstance(value, SimpleNamespace) or len(value) <= _LONG:
+    if not isinstance(value, _HOLDERS) or isinstance(value, SimpleNamespace):
         return isinstance(value, _HOLDERS)
-    last = next(reversed(value.values() if isinstance(value, dict) else value))
+    items = _stored_values(value)
+    if len(items) <= _LONG:
+        return True
+    last = next(reversed(items))
     return last is None or is_tensor(last) or isinstance(last, _HOLDERS)
 
 
+def _stored_values(holder: Any) -> Any:
+    """Read them without the methods of a subclass, which may mean something else: len() of e3nn's Irrep raises."""
+    if isinstance(holder, dict):
+        return dict.values(holder)
+    base: Any = next(kind for kind in _HOLDERS if isinstance(holder, kind))
+    return holder if type(holder) is base else [*base.__iter__(holder)]
+
+
 def _items(holder: Any) -> list[tuple[Any, Any]]:
-    return [*holder.items()] if isinstance(holder, dict) else [*enumerate(holder)]
+    return [*dict.items(holder)] if isinstance(holder, dict) else [*enumerate(_stored_values(holder))]
 
 
 def containers_in(value: Any, depth: int = 4) -> Iterator[Container]:
@@ -89,7 +100,7 @@ def replace_tensors(value: Any, change: Callable[[torch.Tensor], torch.Tensor], 
     items = ((key, item, replace_tensors(item, change, depth - 1)) for key, item in _items(holder))
     changed = {key: new for key, item, new in items if new is not item}
     if changed and isinstance(holder, tuple):
-        return getattr(holder, "_make", type(holder))([changed.get(key, item) for key, item in enumerate(holder)])
+        return getattr(holder, "_make", type(holder))([changed.get(key, item) for key, item in _items(holder)])
     for key, new in changed.items():
         holder[key] = new
     return value

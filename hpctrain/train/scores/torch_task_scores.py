@@ -19,8 +19,8 @@ from hpctrain.train.task import Task, overrides
 _ADVICE = "define metric_inputs(self, outputs, batch) to return logits or values of shape (rows, columns), and targets"
 
 
-def example_format(task: Task, outputs: Any, batch: Any) -> OutputFormat | str:
-    """The format that the outputs for two samples suggest, or why there is none."""
+def example_format(task: Task, outputs: Any, batch: Any, num_samples: int = 2) -> OutputFormat | str:
+    """The format that the outputs for a small batch suggest, or why there is none."""
     if _has_only_losses(task):
         return "the task defines step(), which returns no outputs"
     try:
@@ -32,11 +32,13 @@ def example_format(task: Task, outputs: Any, batch: Any) -> OutputFormat | str:
         return f"its outputs and targets were not found ({type(error).__name__}: {error})"
     if prod(shape) and [size for size in shape if size != 1] == [size for size in wanted if size != 1]:
         width = shape[1] if len(shape) == 2 or len(shape) > 3 else 1
-        return OutputFormat("labels" if are_labels else "values", width, prod(shape) // width // 2, len(shape) > 3)
+        return OutputFormat(
+            "labels" if are_labels else "values", width, prod(shape) // width // num_samples, len(shape) > 3
+        )
     is_last = len(shape) > 1 and wanted in (shape[:-1], (*shape[:-1], 1))
     is_first = len(shape) > 2 and wanted in ((shape[0], *shape[2:]), (shape[0], 1, *shape[2:]))
     if are_integers and is_last != is_first:
-        return OutputFormat("classes", shape[1 if is_first else -1], prod(wanted) // 2, is_first)
+        return OutputFormat("classes", shape[1 if is_first else -1], prod(wanted) // num_samples, is_first)
     return f"outputs of shape {shape} and targets of shape {wanted} and {targets.dtype} do not show what is predicted"
 
 

@@ -22,7 +22,7 @@ from hpctrain.train.forecast.pipeline_stages import num_accumulated
 from hpctrain.train.task import Task
 from hpctrain.train.tasks.torch_constant_weights import hold_constants
 from hpctrain.train.tasks.torch_task_engine import TaskModel, on_device
-from hpctrain.train.tasks.torch_task_model import checked_inputs, create_module, trial_pass, try_out
+from hpctrain.train.tasks.torch_task_model import checked_inputs, create_module, trial_pass, try_out_job
 from hpctrain.train.tasks.torch_task_samples import FirstSamples
 
 if TYPE_CHECKING:
@@ -76,9 +76,9 @@ def distribute_task(
     )
     levers = ""
     if job.task.kind:  # after `checked_inputs`: the checks of a mesh take single samples out of a padded batch
-        with trial_pass(module):
+        with trial_pass(module, cast(Any, task).trial_precision(module, job)):
             levers = cast(Any, task).prepare_model(module, example, job)
-    terms = ranks.each(lambda: try_out(task, module, example))
+    terms = ranks.each(lambda: try_out_job(task, module, job, samples, prepare, mesh.axes["data"]))
     optimizer, base_lr = ranks.each(lambda: optimizer_for(module, example))
     check_lr_factors(job.optimizer.lr_factors, module, ranks)
     accumulate = num_accumulated(job.training, run.world.size, len(samples))

@@ -5,19 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.arrays.global_generators import seed_generator
 from hpctrain.errors import ModelError
-from hpctrain.job.settings import Optimizer, Parallel
+from hpctrain.job.settings import Job, Optimizer, Parallel
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.models.torch_weight_count import checked_model
 from hpctrain.nn.torch_dropout import replace_dropout
 from hpctrain.nn.torch_transformer import mark_tables
 from hpctrain.optim.build import build_torch_optimizer, set_lr_factors
+from hpctrain.parallel.adapters.torch_precision import in_precision
 from hpctrain.parallel.forward_backward.counted_samples import CountedSamples
 from hpctrain.parallel.optimizers.modes import OptimizerModes
 from hpctrain.parallel.trainable import one_or_more
@@ -36,6 +37,7 @@ from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.torch_factory_task import FactoryTask
 from hpctrain.train.tasks.torch_task_engine import evaluation_mode, upcast
 from hpctrain.train.tasks.torch_task_rates import groups_with_rate
+from hpctrain.train.tasks.torch_task_samples import FirstSamples
 from hpctrain.train.tasks.torch_terms import LossTerms
 
 
@@ -86,23 +88,44 @@ def _in_training_mode(module: torch.nn.Module) -> torch.nn.Module:
     return module
 
 
-def try_out(task: Task, module: torch.nn.Module, example: Any) -> LossTerms:
-    """Compute two samples with the whole model: every rank then knows the terms, or raises the same ModelError."""
+def try_out_job(
+    task: Task,
+    module: torch.nn.Module,
+    job: Job,
+    samples: FirstSamples,
+    prepare: Callable[[Any], Any],
+    num_replicas: int,
+) -> LossTerms:
+    """`try_out` with a batch that needs no more memory than one of training. `prepare` moves it to the device."""
+    training = job.training
+    num_samples = 2
+    batch = samples.example.collated
+    if job.task.kind == "causal_lm":  # the whole model may have no room for a long text
+        batch = task.collate([cast(Any, task).example()] * num_samples)
+    elif (training.batch_per_rank or training.batch_size / num_replicas) <= training.accumulate:
+        num_samples = 1
+        batch = samples.first(num_samples).collated
+    return try_out(task, module, prepare(batch), training.precision, num_samples)
+
+
+def try_out(task: Task, module: torch.nn.Module, example: Any, precision: str, num_samples: int = 2) -> LossTerms:
+    """Compute a batch with the whole model: every rank then knows the terms, or raises the same ModelError."""
     if isinstance(task, FactoryTask):
         return task.terms  # they are known, and a pass might change the model
     has_step = overrides(task, "step")
-    with trial_pass(module), torch.set_grad_enabled(has_step):
+    with trial_pass(module, precision), torch.set_grad_enabled(has_step):
         outputs = task.step(module, example) if has_step else call_with(module, task.inputs(example))
-        return LossTerms(task, upcast(outputs), example, 2)
+        return LossTerms(task, upcast(outputs), example, num_samples)
 
 
 @contextmanager
-def trial_pass(module: torch.nn.Module) -> Iterator[None]:
+def trial_pass(module: torch.nn.Module, precision: str = "full") -> Iterator[None]:
     """Context in which the whole model evaluates, with random values for weights that have no memory yet."""
     dense = DenseStandIns() if without_memory(module) else nullcontext()
     with (
         returning_freed_memory(),
         standing_in(module),
+        in_precision(module, precision),
         dense,
         CountedSamples(count=False),
         evaluation_mode(module),

@@ -52,7 +52,7 @@ from hpctrain.train.tasks.torch_task_model import (
     create_module,
     optimizer_of,
     seeded,
-    try_out,
+    try_out_job,
 )
 from hpctrain.train.tasks.torch_task_rates import groups_with_rate
 from hpctrain.train.tasks.torch_task_samples import CollatedBatch, FirstSamples, TaskSamples
@@ -150,7 +150,7 @@ class TaskWorkload:
         module = create_module(
             task, job.run.seed, job.training.dtype, _CPU, deferred=deferred, size_check=self._size_check
         )
-        terms = try_out(task, module, self._prepare(self.train.example.collated, _CPU))
+        terms = try_out_job(task, module, job, self.train, partial(self._prepare, device=_CPU), num_replicas=1)
         self._undo.enter_context(standing_in(module))
         lent = _LentModule(module, terms, self._undo.enter_context(unchanged(module)))
         self._undo.callback(lent.restore)
@@ -260,7 +260,13 @@ class _TaskBlocks(LoopModule):
 
     def __init__(self, lent: _LentModule, inputs: Any, job: Job, lend: Callable[[Any, Stage], None]) -> None:
         super().__init__(
-            lent.module, (inputs,) if torch.is_tensor(inputs) else inputs, None, (), job.parallel, job.run.seed
+            lent.module,
+            (inputs,) if torch.is_tensor(inputs) else inputs,
+            None,
+            (),
+            job.parallel,
+            job.run.seed,
+            job.training.precision,
         )
         self._lent, self._lend = lent, lend
 

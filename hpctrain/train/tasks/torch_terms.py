@@ -41,7 +41,7 @@ class LossTerms:
         """Finds the names from one batch; with `Task.step`, `outputs` are its result. Raises ModelError."""
         self._task, self._has_step = task, overrides(task, "step")
         self.has_weights = overrides(task, "weights")
-        self.example_format = example_format(task, outputs, batch)
+        self.example_format = example_format(task, outputs, batch, num_samples)
         self.failures: dict[str, str] = {}
         self._figures: list[str] = []
         self._derived: dict[str, float] = {}
