@@ -42,5 +42,6 @@ nav:
       - reference/commands.md
       - reference/combinations.md
       - reference/meshes.md
+      - reference/architectures.md
       - reference/habits.md
       - reference/torch.md

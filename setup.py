@@ -92,14 +92,18 @@ setup(
             "tensorboard",
             "torch-geometric",
         ],
-        # torch's own tests import expecttest. The others are for examples and exports.
+        # torch's own tests import expecttest. The others are for examples, exports and the matrix of architectures.
         "test-slow": [
             "accelerate",
+            "diffusers",
+            "e3nn",
             "expecttest",
             "hydra-core",
             "ipykernel",
             "jupyter_client",
             "lightning",
+            "monai",
+            "neuraloperator",
             "optuna",
             "scikit-learn",
             "torchmetrics",

@@ -6,6 +6,7 @@ import ast
 import contextlib
 import inspect
 import io
+import json
 import os
 import re
 import textwrap
@@ -176,6 +177,37 @@ def combinations() -> Iterator[str]:
     yield from ("## Strategies and options", table(), "## Meshes and models", mesh_table())
 
 
+def architectures() -> Iterator[str]:
+    outcomes = json.loads((FOLDER.parents[1] / "tests/parallel/architectures/outcomes.json").read_text())
+    meshes = "replicas", "shards", "tensor", "pipeline", "domain"
+    yield "# Which model works on which mesh"
+    yield (
+        "A tiny version of each model is passed unchanged to `distribute` on 2 ranks, with `example_inputs` and "
+        'without `placements`. "yes" means that the gradient of every weight equals that of one process over three '
+        "batches, in float32 on CPUs and without dropout. Later batches are longer than the example, where the model "
+        'allows that. "shards" is `shard="parameters"`. A "no" is refused before training, with the message below.'
+    )
+    yield (
+        'A "yes" does not promise a gain. Stages repeat what a model computes outside its list of layers, such as the '
+        "encoder before a decoder, and `domain` gathers the inputs of operations that it cannot divide."
+    )
+    rows = [f"| model | library | {' | '.join(meshes)} |", "| --- " * (2 + len(meshes)) + "|"]
+    refused: dict[str, list[str]] = {}
+    for name, row in outcomes.items():
+        cells = []
+        for mesh in meshes:
+            outcome = row["meshes"][mesh]
+            cells.append("yes" if outcome == "yes" else "**no**")
+            if outcome != "yes":
+                refused.setdefault(outcome, []).append(f"{name} with {mesh}")
+        rows.append(f"| {name} | {row['library']} | {' | '.join(cells)} |")
+    yield "\n".join(rows)
+    yield "## Refusals"
+    for message, cells in refused.items():
+        yield f"{', '.join(cells)}:"
+        yield f"```text\n{textwrap.fill(message, 100)}\n```"
+
+
 def torch() -> Iterator[str]:
     oldest, newest = (f"{major}.{minor}" for major, minor in (internals.OLDEST, internals.NEWEST))
     yield "# Private names of torch, and changes to it"
@@ -220,7 +252,7 @@ def _dotted(*paths: str) -> str:
 
 
 PAGES: Mapping[str, Callable[[], Iterator[str]]] = {
-    f"{make.__name__}.md": make for make in (settings, api, commands, combinations, torch)
+    f"{make.__name__}.md": make for make in (settings, api, commands, combinations, architectures, torch)
 }
 
 

@@ -1,0 +1,1 @@
+"""Models of other libraries on each mesh, against one process."""
