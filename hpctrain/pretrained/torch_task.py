@@ -144,6 +144,8 @@ class PretrainedTask(Task):
             _check_rotary_positions(config.get_text_config(), self._name)
         # torch's attention draws its own dropout, which would depend on the mesh.
         changes: dict[str, Any] = {**dict.fromkeys(_ATTENTION_DROPOUT, 0.0), "use_cache": False}
+        if self._data.legacy_records:  # such a run has begun without the loss of routers
+            changes["output_router_logits"] = False
         if getattr(config, "activation_function", "") == "gelu_new":
             changes["activation_function"] = "gelu_pytorch_tanh"  # the same function, in one operation instead of eight
         for name in changes.keys() - self._settings.options:
@@ -158,6 +160,7 @@ class PretrainedTask(Task):
                 raise SettingsError(f'model.options has "{name}", which is not in the config of {self._name}')
             if name == "output_router_logits":  # with it, an export could not generate
                 self.replaced_config[name] = config.output_router_logits
+                value = changes.get(name, value)
             with loading(f"{self._name} with model.options.{name}"):
                 setattr(config, name, value)
         if self._settings.from_config:

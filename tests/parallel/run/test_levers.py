@@ -195,3 +195,34 @@ def test_a_run_without_the_setting_resumes_without_levers(group, jobs, folder):
 
 def without_levers(entries):
     return {name: value for name, value in entries.items() if not name.endswith("levers")}
+
+
+@pytest.mark.slow
+@pytest.mark.mpi(min_size=2)
+def test_a_run_from_before_the_loss_of_routers_keeps_its_loss_and_its_stages(group, jobs):
+    jobs.save("mixtral", **HEADS, num_hidden_layers=4, output_router_logits=True, router_aux_loss_coef=0.5)
+    old = f"{NONE} data.legacy_records=true"
+    expected = jobs.train("plain", f"{old} model.options.output_router_logits=false")
+    assert jobs.train("run", f"{old} parallel.pipeline={group.size}") == pytest.approx(expected, rel=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mesh", ["data", "pipeline", "tensor"])
+def test_an_attention_that_takes_only_16_bits_trains(group, jobs, mesh):
+    from transformers import AttentionInterface
+    from transformers.integrations.sdpa_attention import sdpa_attention_forward
+
+    dtypes = set()
+
+    def attention(module, query, *args, **kwargs):
+        dtypes.add(query.dtype)
+        return sdpa_attention_forward(module, query, *args, **kwargs)
+
+    AttentionInterface.register("sixteen_bits", attention)
+    jobs.save("llama", **HEADS)
+    settings = f"training.precision=bf16_mixed parallel.{mesh}={group.size if mesh == 'data' else 2 - group.size % 2}"
+    expected = jobs.train("plain", settings)
+    results = jobs.train("run", f"{settings} model.options.attn_implementation=sixteen_bits")
+    assert results == pytest.approx(expected, rel=2**-5)
+    assert dtypes == {torch.bfloat16}
+    assert jobs.header.startswith("labelled, chunked")
