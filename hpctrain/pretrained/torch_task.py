@@ -144,6 +144,8 @@ class PretrainedTask(Task):
             _check_rotary_positions(config.get_text_config(), self._name)
         # torch's attention draws its own dropout, which would depend on the mesh.
         changes: dict[str, Any] = {**dict.fromkeys(_ATTENTION_DROPOUT, 0.0), "use_cache": False}
+        if self._data.legacy_records:  # such a run has begun without the loss of routers
+            changes["output_router_logits"] = False
         if getattr(config, "activation_function", "") == "gelu_new":
             changes["activation_function"] = "gelu_pytorch_tanh"  # the same function, in one operation instead of eight
         for name in changes.keys() - self._settings.options:
@@ -151,10 +153,14 @@ class PretrainedTask(Task):
                 self.replaced_config[name] = getattr(config, name)
                 setattr(config, name, changes[name])
         for name, value in self._settings.options.items():
+            if name == "attn_implementation":  # as from_pretrained() takes it
+                config._attn_implementation = value
+                continue
             if not hasattr(config, name):
                 raise SettingsError(f'model.options has "{name}", which is not in the config of {self._name}')
             if name == "output_router_logits":  # with it, an export could not generate
                 self.replaced_config[name] = config.output_router_logits
+                value = changes.get(name, value)
             with loading(f"{self._name} with model.options.{name}"):
                 setattr(config, name, value)
         if self._settings.from_config:
@@ -184,6 +190,11 @@ class PretrainedTask(Task):
     def own_arguments(self, batch: Any) -> dict[str, Any] | None:
         """Return the arguments for which the model computes its own loss; None if ours differs on purpose."""
         return {**batch[0], "labels": batch[1]}
+
+    def trial_precision(self, model: Any, job: Job) -> str:
+        """Return the precision for `prepare_model`: 16 bits hide small differences, but flash attention needs them."""
+        is_of_torch = model.config.get_text_config()._attn_implementation in ("eager", "sdpa")
+        return "full" if is_of_torch else job.training.precision
 
     def prepare_model(self, model: Any, example: Any, job: Job) -> str:
         """Refuse a model whose own loss is not ours; return the levers for the header. All ranks, in a `trial_pass`."""
