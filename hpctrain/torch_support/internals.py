@@ -200,6 +200,10 @@ NAMES = {
     "default_cache_dir": PrivateName("torch._inductor.runtime.cache_dir_utils:default_cache_dir", (COMPILE,)),
     "lookup_backend": PrivateName("torch._dynamo:lookup_backend", (COMPILE,)),
     "dynamo_config": _attribute("torch._dynamo.config:accumulated_recompile_limit", needed_by=(COMPILE,)),
+    "checkpoint_side_effects": _attribute(
+        "torch._dynamo.config:skip_fwd_side_effects_in_bwd_under_checkpoint",
+        effect="with activation checkpointing, blocks that set attributes are not compiled",
+    ),
     "functorch_config": _attribute(
         "torch._functorch.config:force_non_lazy_backward_lowering",
         effect="each rank compiles the backward pass itself (as with torch 2.8)",

@@ -73,6 +73,10 @@ def _children(module: torch.nn.Module) -> list[torch.nn.Module]:
 
 def _compile_blocks(blocks: Sequence[torch.nn.Module], backend: Callable[..., Any]) -> None:
     limit = max(_GRAPHS_PER_BLOCK * len(blocks), _FEWEST_GRAPHS)
+    options = {"recompile_limit": limit, "accumulated_recompile_limit": limit}
+    if internals.has("checkpoint_side_effects"):
+        # Otherwise a recomputed block that sets any attribute, as the attention of transformers does, is not compiled.
+        options["skip_fwd_side_effects_in_bwd_under_checkpoint"] = True
     compiled: dict[object, Callable[..., Any]] = {}
     for block in blocks:
         kind = (type(block), *(weights.shape for weights in block.parameters()))
@@ -80,8 +84,8 @@ def _compile_blocks(blocks: Sequence[torch.nn.Module], backend: Callable[..., An
             # torch keeps graphs and the shapes that it has seen by code. With the same code for all kinds of blocks,
             # it would take their different widths for varying ones, and generate slower kernels.
             code = _call_forward.__code__.replace(co_name=f"forward_of_block_{len(compiled)}")
-            with_limit = internals.dynamo_config.patch(recompile_limit=limit, accumulated_recompile_limit=limit)
-            compiled[kind] = with_limit(torch.compile(FunctionType(code, globals()), backend=backend))
+            with_options = internals.dynamo_config.patch(options)
+            compiled[kind] = with_options(torch.compile(FunctionType(code, globals()), backend=backend))
         block.forward = _CompiledForward(compiled[kind], block.forward)
 
 
