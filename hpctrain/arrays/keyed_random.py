@@ -39,7 +39,7 @@ def uniform(ids: Any, elements: Any, *keys: int) -> Any:
     Returns:
         (n, size); row i depends only on (keys, ids[i]).
     """
-    return _whole_numbers(ids, elements, *keys) * 2.0**-24
+    return _whole_numbers(_states(ids, elements, *keys), elements) * 2.0**-24
 
 
 def keep_mask(ids: Any, elements: Any, dropped: float, *keys: int) -> Any:
@@ -47,7 +47,20 @@ def keep_mask(ids: Any, elements: Any, dropped: float, *keys: int) -> Any:
 
     Integers are compared, so the result is the same in every library and with any default dtype of torch.
     """
-    return _whole_numbers(ids, elements, *keys) >= round(dropped * 2**24)
+    return mask_of_states(_states(ids, elements, *keys), elements, dropped)
+
+
+def row_states(ids: Any, *keys: int) -> Any:
+    """The hash of the keys of each row, (n,) like `ids`."""
+    state: Any = _START
+    for key in (*keys, ids):
+        state = _absorb(state, key)
+    return state
+
+
+def mask_of_states(states: Any, elements: Any, dropped: float) -> Any:
+    """`keep_mask` for the result of `row_states`, which is on the device of the elements."""
+    return _whole_numbers(states, elements) >= round(dropped * 2**24)
 
 
 def keep_masks(ids: Any, elements: Any, sizes: Sequence[int], dropped: float, *keys: int) -> list[Any]:
@@ -71,16 +84,14 @@ def generator(seed: int, name: str) -> np.random.Generator:
     return np.random.Generator(np.random.Philox(key=int.from_bytes(key, "little")))
 
 
-def _whole_numbers(ids: Any, elements: Any, *keys: int) -> Any:
+def _whole_numbers(states: Any, elements: Any) -> Any:
     """The numbers of `uniform` times 2**24, as int64."""
-    return _mix(_states(ids, elements, *keys)[:, None] ^ _mix(elements ^ _START)) >> 8
+    return _mix(states[:, None] ^ _mix(elements ^ _START)) >> 8
 
 
 def _states(ids: Any, elements: Any, *keys: int) -> Any:
     """The hash of the keys of each row, on the device of the elements."""
-    state: Any = _START
-    for key in (*keys, ids):
-        state = _absorb(state, key)
+    state = row_states(ids, *keys)
     if package_of(state) != package_of(elements):
         state = array_like(elements, state)
     return state

@@ -30,7 +30,8 @@ _SAFE_KEYS = {
     "model": "factory pretrained pretrained_key lora options channels kernel_size norm hidden layers width heads "
     "kv_heads tied dropout noise capacity revision from_config added_tokens",
     "training": "epochs max_steps batch_size batch_per_rank accumulate dtype loss label_smoothing class_weights "
-    "clip_norm checkpoint_activations channels_last levers micro_batches evaluate_every evaluate_every_steps "
+    "clip_norm checkpoint_activations channels_last levers dropout_masks micro_batches "
+    "evaluate_every evaluate_every_steps "
     "evaluate_at_start metrics positive_class early_stopping ema initial_weights initial_weights_key new_weights",
     "optimizer": "name lr lr_factors momentum beta1 beta2 alpha eps weight_decay",
     "schedule": "name warmup_steps step_size gamma final_factor decay_steps metric mode patience scale_lr",
@@ -114,6 +115,7 @@ RESTRICTED: Mapping[str, SafeValues] = {
     "training.micro_batch_tokens": SafeValues(
         (0,), "the number of passes would reveal the lengths of the samples; use training.accumulate"
     ),
+    "training.tf32": SafeValues(("auto", False), "rounded norms would not bound the gradient of a sample; omit it"),
     "training.compile": SafeValues((False,), "clipping needs the inputs of each layer; omit it"),
     "training.reproducible": SafeValues((False,), "samples and noise are secret; tests have privacy.test_key"),
     "training.on_nan": SafeValues(("stop",), "skipped steps would reveal when a sample is drawn; omit it"),

@@ -137,6 +137,7 @@ def _when_lacking(settings: Mapping[str, Any]) -> dict[str, Any]:
         values["data.order"] = "sorted"
     if "training.epochs" in settings:
         values["training.channels_last"] = False
+        values["training.dropout_masks"] = "by_sample"
     if settings.get("task.kind") == "causal_lm":
         values["training.levers"] = []
     if settings.get("task.kind"):

@@ -65,6 +65,12 @@ class Job(Section):
         return content
 
     @property
+    def allows_masks_by_pass(self) -> bool:
+        """Whether dropout on GPUs may depend on the other samples of a pass. A private sample must not change them."""
+        is_by_sample = self.training.dropout_masks == "by_sample" or self.training.reproducible or self.privacy.is_on
+        return self.model.engine == "torch" and not is_by_sample
+
+    @property
     def has_task(self) -> bool:
         """Whether a `hpctrain.Task` brings model, data and loss."""
         return bool(self.task.factory or self.task.kind)

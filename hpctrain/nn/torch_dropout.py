@@ -1,21 +1,29 @@
 """Keyed dropout for torch: the same masks as `hpctrain.nn.dropout`, bitwise, for built-in models and users' own.
 
+The hash of these masks takes some twenty kernels, unless it is compiled. So on GPUs jobs use masks by pass: torch's own
+kernel, seeded with the keys of the call and the samples of the pass. These masks depend on how batches are divided.
+
 Imported only if torch is used.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from typing import Any, ClassVar, cast
+from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
 
-from hpctrain.arrays.keyed_random import keep_mask, keep_masks, name_key, uniform
+from hpctrain.arrays.keyed_random import keep_mask, keep_masks, mask_of_states, name_key, row_states, uniform
 from hpctrain.torch_support import internals
-from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.torch_autograd import eager, is_transformed
 
 KeyOfCall = Callable[[object], Sequence[int] | None]
 """Returns the key of the next call of this layer, if it has one."""
+
+IS_SEEDED = ContextVar("whether a dropout layer has seeded the generator with its keys", default=False)
 
 
 def _in_order(elements: torch.Tensor) -> torch.Tensor:
@@ -36,7 +44,11 @@ class KeyedDropout(torch.nn.Dropout):
         number: see `hpctrain.nn.dropout`.
     """
 
+    by_handle: ClassVar[WeakValueDictionary[int, KeyedDropout]] = WeakValueDictionary()
+
     _number: Callable[[torch.Tensor], torch.Tensor]
+    _allows_masks_by_pass = False
+    _needs_masks_by_sample = False
     _epoch = 0
     _ids: torch.Tensor | None = None
     _key_of_call: KeyOfCall | None = None
@@ -53,14 +65,25 @@ class KeyedDropout(torch.nn.Dropout):
         super().__init__(p)
         self._number = number
         self._keys = (seed, name_key(name))
+        self._register()
 
-    def key(self, epoch: int, ids: torch.Tensor) -> None:
-        """Set the next samples, `ids` being (n,) int64; see `key_dropout`."""
-        vars(self).update(_epoch=epoch, _ids=ids, _key_of_call=None)
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """A copy needs a handle of its own."""
+        super().__setstate__(state)  # type: ignore[no-untyped-call]
+        self._register()
+
+    def _register(self) -> None:
+        """The handle names this layer in compiled code. As an input of the graph, it lets equal blocks share one."""
+        self._handle = torch.from_numpy(np.array([id(self)]))
+        self.by_handle[id(self)] = self
+
+    def key(self, epoch: int, ids: torch.Tensor, *, by_sample: bool = False) -> None:
+        """Set the next samples, `ids` being (n,) int64. `by_sample`: even after `allow_masks_by_pass`."""
+        vars(self).update(_epoch=epoch, _ids=ids, _key_of_call=None, _needs_masks_by_sample=by_sample)
 
     def follow(self, ids: torch.Tensor | None, key_of_call: KeyOfCall | None) -> None:
         """Like `key`, with a key for each call instead of the epoch. None: be torch's own dropout again."""
-        vars(self).update(_ids=ids, _key_of_call=key_of_call)
+        vars(self).update(_ids=ids, _key_of_call=key_of_call, _needs_masks_by_sample=False)
 
     def join(self, lengths: Sequence[int]) -> None:
         """Take (1, positions, ...) for samples of these lengths, end to end. Each gets the mask that it has alone."""
@@ -72,16 +95,47 @@ class KeyedDropout(torch.nn.Dropout):
     def _keys_of_call(self) -> Sequence[int]:
         return *self._keys, *((self._key_of_call and self._key_of_call(self)) or (self._epoch,))
 
+    def next_states(self) -> np.ndarray:
+        """Count a call of this layer, and return the hash of its keys for each sample."""
+        assert self._ids is not None
+        return np.asarray(row_states(self._ids.numpy(force=True), *self._keys_of_call()))
+
     def forward(self, input: torch.Tensor) -> torch.Tensor:
         """Any shape (n, ...) and floating-point dtype; the output has the same."""
         if not (self.training and 0 < self.p < 1 and self._is_keyed(input)):
             return super().forward(input)
+        if self._has_masks_by_pass(input):
+            return self._drop_by_pass(input)
         kept, scale = self._draw(input), 1 / (1 - self.p)
         # In 16 bits the factor 1 / 0.9 would be rounded down, which would make every activation too small.
         return input * kept * scale if input.itemsize == 2 else input * (kept * scale)
 
     def _is_keyed(self, input: torch.Tensor) -> bool:
         return self._ids is not None and input.dim() > 0 and (len(self._ids) == len(input) or self._is_joined(input))
+
+    def _has_masks_by_pass(self, input: torch.Tensor) -> bool:
+        if torch.compiler.is_compiling() or self._needs_masks_by_sample or not input.numel():
+            return False
+        return self._allows_masks_by_pass and input.is_cuda and not is_transformed()
+
+    def _part_key(self) -> int:
+        """A number that is equal on ranks with the same elements of a sample, and differs between its parts."""
+        return int(self._number(torch.zeros(1, dtype=torch.int64, device="cpu")))
+
+    @eager
+    def _drop_by_pass(self, input: torch.Tensor) -> torch.Tensor:
+        """The generator of the GPU is left as it was, because the ranks of a replica must go on drawing alike."""
+        assert self._ids is not None
+        seed = hash((self._part_key(), *self._keys_of_call(), *self._ids.tolist()))
+        generator = torch.cuda.default_generators[input.device.index]
+        state = generator.get_state()
+        generator.manual_seed(seed)
+        token = IS_SEEDED.set(True)
+        try:
+            return torch.nn.functional.dropout(input, self.p)
+        finally:
+            IS_SEEDED.reset(token)
+            generator.set_state(state)
 
     def _ids_for(self, input: torch.Tensor) -> np.ndarray | torch.Tensor:
         assert self._ids is not None
@@ -90,9 +144,18 @@ class KeyedDropout(torch.nn.Dropout):
         with internals.DisableFuncTorch():  # inside a transform, tensors have no memory to read
             return self._ids.numpy()
 
-    @eager
     def _draw(self, input: torch.Tensor) -> torch.Tensor:
         """0 with probability p, else 1, for each element of the input."""
+        if not torch.compiler.is_compiling() or self._lengths:
+            return self._draw_eagerly(input)
+        from hpctrain.nn.torch_dropout_operators import traced_states
+
+        elements = self._number(torch.arange(input[:1].numel(), device=input.device))
+        kept: torch.Tensor = mask_of_states(traced_states(self._handle, input), elements, self.p)
+        return kept.reshape(input.shape).to(input.dtype)
+
+    @eager
+    def _draw_eagerly(self, input: torch.Tensor) -> torch.Tensor:
         if self._is_joined(input):
             sizes = [length * input[0, 0].numel() for length in self._lengths]
             elements = torch.arange(max(sizes), device=input.device)
@@ -145,7 +208,14 @@ def key_dropout(model: torch.nn.Module, epoch: int, ids: np.ndarray | torch.Tens
     ids_tensor = torch.as_tensor(ids)
     for module in model.modules():
         if isinstance(module, KeyedDropout):
-            module.key(epoch, ids_tensor)
+            module.key(epoch, ids_tensor, by_sample=True)  # checks compare a sample in a batch with the same alone
+
+
+def allow_masks_by_pass(model: torch.nn.Module) -> None:
+    """Let the keyed dropout layers use torch's kernel on GPUs, except in compiled code and after `key_dropout`."""
+    for module in model.modules():
+        if isinstance(module, KeyedDropout):
+            module._allows_masks_by_pass = True
 
 
 def unkey_dropout(model: torch.nn.Module) -> None:
@@ -161,6 +231,7 @@ def convert_dropout(model: torch.nn.Module, seed: int) -> None:
         if type(module) is torch.nn.Dropout:
             module.__class__ = KeyedDropout
             vars(module).update(_number=_in_order, _keys=(seed, 0))
+            cast(KeyedDropout, module)._register()
 
 
 def replace_dropout(model: torch.nn.Module, seed: int) -> None:

@@ -36,12 +36,17 @@ from hpctrain.run.saving.tracked import LOOP
 from hpctrain.run.step_end import StepEnd
 from hpctrain.run.step_vote import StepVote
 from hpctrain.run.summary import facts_of_world, summary_of_model
+from hpctrain.run.tf32 import leaves_tensor_cores_idle
 
 if TYPE_CHECKING:
     import torch
 
 
 _MOST_SAMPLERS = 64  # that are saved; each keeps its data set in memory
+_WITHOUT_TF32 = (
+    "outside of torch.autocast, float32 matrix products do not use this GPU's tensor cores: they are faster after "
+    'torch.set_float32_matmul_precision("high"), which allows TF32'
+)
 
 
 class LoopPrivacy(Protocol):
@@ -518,6 +523,6 @@ class ScriptLoop:
             epochs=self._num_epochs,
             total_steps=min(filter(None, (total, run.settings.max_steps)), default=0),
             first_step=run.num_steps,
-            notes=(),
+            notes=(_WITHOUT_TF32,) if leaves_tensor_cores_idle(modules) else (),
             **facts_of_world(run.session.world, synchronizer),
         )

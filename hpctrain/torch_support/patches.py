@@ -125,6 +125,12 @@ GATHER_OPERATOR = TorchPatch(
     "models with sharded parameters",
     Undone.NEVER,
 )
+DROPOUT_OPERATORS = TorchPatch(
+    ("torch:ops.hpctrain.dropout_states", "torch:ops.hpctrain.to_device"),
+    "Compiled graphs get the keys of dropout layers with these new operators, and torch's caches keep such graphs.",
+    "compiled jobs and stages with dropout",
+    Undone.NEVER,
+)
 RECOMPUTE_TAG = TorchPatch(
     ("torch.fx.traceback:current_meta",),
     "A compiled backward pass must gather weights again, instead of keeping them.",
@@ -315,6 +321,18 @@ def define_gather(gather: Callable[..., Any], fake: Callable[..., Any]) -> None:
         )
         library.impl("gather", gather, "CompositeExplicitAutograd")
         torch.library.register_fake("hpctrain::gather", fake, lib=library)
+
+
+def define_operator(
+    patch: TorchPatch, schema: str, function: Callable[..., Any], fake: Callable[..., Any], *tags: Any
+) -> None:
+    """Add an operator to `torch.ops.hpctrain`. The compiler traces `fake`, and its graphs call `function`."""
+    import torch
+
+    library = _library(patch, "hpctrain", "FRAGMENT")
+    name = library.define(schema, tags=(torch.Tag.cudagraph_unsafe, *tags))  # a replay would not call Python
+    library.impl(name, function, "CompositeExplicitAutograd")
+    torch.library.register_fake(f"hpctrain::{name}", fake, lib=library)
 
 
 def _library(patch: TorchPatch, namespace: str, kind: str) -> Any:

@@ -59,6 +59,7 @@ class BuiltInWorkload:
     def __init__(self, job: Job, data: OpenedData, group: Group) -> None:
         self.training, self.group, self.train = job.training, group, data.train
         self._data, self._builder = data, engine_builder(job, data, group)
+        self._allows_masks_by_pass = job.allows_masks_by_pass
 
     def open_blocks(self, job: Job, axes: ModelAxes | None = None, size_check: SizeCheck | None = None) -> Blocks:
         """Each call creates a new model."""
@@ -71,7 +72,12 @@ class BuiltInWorkload:
 
     def engine_alone(self, build: Build) -> TimedEngine:
         """See `Workload`."""
-        return self._builder.engine_alone(build)
+        engine = self._builder.engine_alone(build)
+        if self._allows_masks_by_pass:
+            from hpctrain.nn.torch_dropout import allow_masks_by_pass
+
+            allow_masks_by_pass(engine.module)
+        return engine
 
     def optimizer_slots(self, engine: TimedEngine) -> float:
         """As the settings say."""

@@ -14,6 +14,7 @@ from hpctrain.launch.host import bfloat16_instructions
 from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.run import Run
+from hpctrain.run.tf32 import leaves_tensor_cores_idle
 from hpctrain.train.balance import Balance
 from hpctrain.train.build_model import BuiltInWorkload
 from hpctrain.train.engines.build_engine import import_library
@@ -96,7 +97,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         scorer=scorer,
         expected=part.expected,
         trial_steps=timed,
-        notes=(*plan.notes, *notes, *part.notes, *scorer.notes, *_unused_bfloat16(job, part.engine)),
+        notes=(*plan.notes, *notes, *part.notes, *scorer.notes, *_unused_arithmetic(job, part.engine)),
         balance=Balance(plan, part.train_loader, batch_size, run.timer) if job.parallel.balance == "measured" else None,
         retries=part.retries,
         callbacks=part.callbacks,
@@ -119,12 +120,19 @@ def workload_alone(job: Job) -> AbstractContextManager[Workload]:
     return nullcontext(BuiltInWorkload(job, data, Group(Solo())))
 
 
-def _unused_bfloat16(job: Job, engine: Engine) -> list[str]:
-    """A note, if this processor computes in bfloat16 and the job could, but does not."""
-    if job.training.precision != "full" or engine.device != "cpu" or not (instructions := bfloat16_instructions()):
+def _unused_arithmetic(job: Job, engine: Engine) -> list[str]:
+    """A note, if the device has faster arithmetic that the job could use, but does not."""
+    if job.training.precision != "full" or job.model.engine != "torch" or job.privacy.is_on:
         return []
     mixed = job.model_copy(update={"training": job.training.model_copy(update={"precision": "bf16_mixed"})})
-    if any(check_composition(mixed)) or any(weights.dtype.itemsize == 2 for weights in engine.module.parameters()):
+    may_mix = not any(check_composition(mixed))
+    if engine.device != "cpu":
+        if job.training.tf32 != "auto" or not leaves_tensor_cores_idle([engine.module]):
+            return []
+        settings = "training.precision=bf16_mixed or training.tf32=true" if may_mix else "training.tf32=true"
+        return [f"float32 matrix products do not use this GPU's tensor cores: they are faster with {settings}"]
+    instructions = bfloat16_instructions()
+    if not (instructions and may_mix) or any(weights.dtype.itemsize == 2 for weights in engine.module.parameters()):
         return []
     return [f"this processor has {instructions}: larger models train faster with training.precision=bf16_mixed"]
 

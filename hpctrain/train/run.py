@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -18,6 +19,7 @@ from hpctrain.run.reporters.picture import write_picture
 from hpctrain.run.reporters.pipeline_grid import draw
 from hpctrain.run.run import Run
 from hpctrain.run.start.load import LoadedJob
+from hpctrain.run.tf32 import using_tf32
 from hpctrain.run.timing.pipeline_bubble import find_bubble
 from hpctrain.train.build_trainer import build_trainer
 from hpctrain.train.forecast.memory_check import explained
@@ -92,7 +94,10 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies, task: Task | None)
     run.reports.describe(record_content(job, asked), trainer.data.preparation)
     info = run_info(trainer, (*staged.notes, *trainer.notes, *(() if run.privacy else trainer.data.report), *notes))
     run.reports.begin(info)
-    with np.errstate(over="ignore", invalid="ignore", divide="ignore"):  # reported once
+    # TF32 begins after the checks of the model, which compare more digits than it has.
+    sets_tf32 = job.training.tf32 != "auto" and job.model.engine == "torch" and trainer.engine.device != "cpu"
+    arithmetic = using_tf32(job.training.tf32 is True) if sets_tf32 else nullcontext()
+    with arithmetic, np.errstate(over="ignore", invalid="ignore", divide="ignore"):  # reported once
         status = trainer.fit()
     bubble = None if run.quick_stop else find_bubble(trainer.plan, job.parallel, run.timer.passes)
 

@@ -83,6 +83,16 @@ class Training(Section):
         description="full: everything in training.dtype; mixed (torch): forward and backward passes in 16 bits, "
         "and 32-bit weights in the optimizer (fp16 with loss scaling)",
     )
+    tf32: Annotated[bool | Literal["auto"], Words('true, false or "auto"')] = Field(
+        "auto",
+        description="torch on GPUs: multiply float32 with 10 bits of mantissa, which is faster; auto: as torch is set, "
+        "by default only in convolutions and recurrent layers",
+    )
+    dropout_masks: Literal["auto", "by_sample"] = Field(
+        "auto",
+        description="by_sample: the same on every mesh and device; auto: on GPUs, torch's faster masks, which depend "
+        "on the mesh, unless the job is reproducible or has differential privacy",
+    )
     checkpoint_activations: bool = Field(
         False, description="torch: store only the inputs of each block, and recompute the rest in the backward pass"
     )
@@ -96,7 +106,7 @@ class Training(Section):
         description="causal_lm: ways to save work, each of which is used if the model keeps its loss: no padding, "
         "logits only for learned tokens, those in chunks, and equal work for the ranks",
     )
-    compile: bool = Field(False, description="torch: compile the model with torch.compile; the first steps are slow")
+    compile: bool = Field(False, description="torch: apply torch.compile to each block; the first steps are slow")
     reproducible: bool = Field(
         False,
         description="bitwise identical results at any world size: the batch is cut into training.micro_batches "

@@ -25,7 +25,7 @@ import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from hpctrain.errors import ModelError
-from hpctrain.nn.torch_dropout import KeyedDropout
+from hpctrain.nn.torch_dropout import IS_SEEDED, KeyedDropout
 from hpctrain.parallel.checks.torch_same_samples import random_state
 from hpctrain.parallel.parts.torch_user_hooks import without_hooks
 from hpctrain.torch_support import internals
@@ -270,7 +270,7 @@ class _KeyedOperators(internals.TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if torch.Tag.nondeterministic_seeded not in func.tags or kwargs.get("generator") is not None:
+        if torch.Tag.nondeterministic_seeded not in func.tags or kwargs.get("generator") is not None or IS_SEEDED.get():
             return func(*args, **kwargs)
         if func.has_kernel_for_dispatch_key(torch.DispatchKey.CompositeImplicitAutograd):  # in inference mode
             with self:

@@ -102,6 +102,13 @@ class SplitKeyedDropout(KeyedDropout):
     _calls: DropoutCalls
     _axis: TensorAxis
 
+    def _is_keyed(self, input: torch.Tensor) -> bool:
+        """Masks by pass fit any shape. Without keys, the ranks would drop the same places of their parts."""
+        return super()._is_keyed(input) or (self._ids is not None and self._has_masks_by_pass(input))
+
+    def _part_key(self) -> int:
+        return 0 if self._calls.next_cut(None) is None else self._axis.rank
+
     def _draw(self, input: torch.Tensor) -> torch.Tensor:
         cut = self._calls.next_cut(None)
         if cut is None:

@@ -129,6 +129,10 @@ class BuiltInTask:
         check_lr_factors(job.optimizer.lr_factors, stage.model, ranks)
 
         # The engine, which computes its passes and the loss.
+        if job.allows_masks_by_pass:
+            from hpctrain.nn.torch_dropout import allow_masks_by_pass
+
+            allow_masks_by_pass(stage.model)
         if job.training.compile:
             from hpctrain.train.engines.torch_compile import compile_in_place
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 
 from hpctrain.job.settings import Job
+from hpctrain.nn.torch_dropout import allow_masks_by_pass
 from hpctrain.parallel.distribute import distribute_with
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.torch_user_module import required_placements
@@ -90,6 +91,8 @@ def distribute_task(
         example_inputs=(inputs,) if is_tensor(inputs) else inputs,
         warn=(lambda text: None) if is_trial else run.note,
     )
+    if job.allows_masks_by_pass:
+        allow_masks_by_pass(module)
     if job.training.compile:
         ranks.each(lambda: compile_in_place([module], is_sharded=job.parallel.shard == "parameters"))
     return TaskModel(module, optimizer, base_lr, synchronizer, terms, prepare, expected, levers, frozen_base)

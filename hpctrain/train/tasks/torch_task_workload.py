@@ -24,6 +24,7 @@ from hpctrain.errors import HpctrainError, ModelError, SettingsError, is_out_of_
 from hpctrain.job.settings import Job
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.nn.loss import Loss
+from hpctrain.nn.torch_dropout import allow_masks_by_pass
 from hpctrain.nn.without_communication import Note
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Blocks, Stage
@@ -181,6 +182,8 @@ class TaskWorkload:
         stage = cast(_TaskStage, build())
         if self.training.checkpoint_activations:
             checkpoint_activations(stage)
+        if self._job.allows_masks_by_pass:
+            allow_masks_by_pass(stage.module)
         optimizers = one_or_more(optimizer_of(self._task, stage.module, self._job.optimizer, self.training.dtype)[0])
         keep_own(optimizers, stage.model)
         allocate_initial_state(optimizers)
