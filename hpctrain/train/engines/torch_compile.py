@@ -73,7 +73,11 @@ def _children(module: torch.nn.Module) -> list[torch.nn.Module]:
 
 def _compile_blocks(blocks: Sequence[torch.nn.Module], backend: Callable[..., Any]) -> None:
     limit = max(_GRAPHS_PER_BLOCK * len(blocks), _FEWEST_GRAPHS)
-    options = {"recompile_limit": limit, "accumulated_recompile_limit": limit}
+    options = {
+        "recompile_limit": limit,
+        "accumulated_recompile_limit": limit,
+        "skip_nnmodule_hook_guards": False,  # or a block with a hook on a layer would take the graph of one without
+    }
     if internals.has("checkpoint_side_effects"):
         # Otherwise a recomputed block that sets any attribute, as the attention of transformers does, is not compiled.
         options["skip_fwd_side_effects_in_bwd_under_checkpoint"] = True
