@@ -1,6 +1,7 @@
 """The stand-in for ProcessGroupNCCL computes correctly, serves torch's own wrappers, and reports each broken rule."""
 
 import copy
+from datetime import timedelta
 
 import pytest
 import torch
@@ -145,6 +146,32 @@ def test_crossing_sends_outside_a_group_are_a_deadlock(group, nccl, device, is_c
         cross()
 
 
+def test_two_communicators_have_one_order(emulator, group, nccl, store, device):
+    other = dist.ProcessGroupNCCL(dist.PrefixStore("other", store), group.rank, group.size)
+    for backend in (nccl, other):
+        backend.eager_connect_single_device(device)
+
+    def swapped():
+        backends = (nccl, other) if group.rank else (other, nccl)
+        for work in [backend.allreduce([torch.ones(1, device=device)]) for backend in backends]:
+            work.wait()
+
+    with emulator.nccl.blocking_launches(False), pytest.raises(dist.DistBackendError, match="order of launches"):
+        swapped()
+    group.comm.idle_barrier()
+    other.abort()
+
+
+def test_a_blocking_launch_waits_for_a_peer_that_is_in_mpi(emulator, group, nccl, device):
+    values = torch.ones(1, device=device)
+    with emulator.nccl.blocking_launches():
+        nccl.allreduce([values]).wait()
+        if group.rank == 0:
+            nccl.set_timeout(timedelta(milliseconds=1))
+            with pytest.raises(dist.DistBackendError, match=r"have not matched all_reduce.*host waits"):
+                nccl.allreduce([values])
+
+
 def test_wrong_arguments_are_refused(group, nccl, device):
     values = torch.ones(group.size, 2, device=device)
     nccl.eager_connect_single_device(device)
@@ -174,7 +201,8 @@ def test_an_injected_error_stalls_until_the_abort(emulator, group, nccl, device)
     nccl.eager_connect_single_device(device)
     assert nccl.get_error().name == "SUCCESS"
     emulator.nccl.inject_error(newest_only=True)
-    work = nccl.allreduce([torch.ones(1, device=device)])
+    with emulator.nccl.blocking_launches(False):
+        work = nccl.allreduce([torch.ones(1, device=device)])
     assert (nccl.get_error().name, work.is_completed()) == ("COMM_ERROR", False)
     group.comm.idle_barrier()
     nccl.abort()

@@ -52,6 +52,16 @@ def failing_connect() -> Iterator[None]:
         Communicator.connects = True
 
 
+@contextmanager
+def blocking_launches(block: bool = True) -> Iterator[None]:
+    """Each launch waits until the hosts of its peers have made it too. All ranks."""
+    before, Communicator.launches_block = Communicator.launches_block, block
+    try:
+        yield
+    finally:
+        Communicator.launches_block = before
+
+
 def inject_error(error: str = "COMM_ERROR", newest_only: bool = False) -> None:
     """Break the communicators of this rank: `get_error()` has this name, and later operations never end."""
     for communicator in Communicator.open[-1 if newest_only else 0 :]:

@@ -15,6 +15,7 @@ from torch.distributed import DistBackendError, Store
 from cuda_emulator import counters, library
 from cuda_emulator.nccl.links import Links, Message
 from cuda_emulator.nccl.operations import Operation
+from cuda_emulator.nccl.order import next_launch
 
 _HOST_SECONDS = float(os.environ.get("CUDA_EMULATOR_TIMEOUT", "100"))  # then a blocked host raises
 
@@ -36,6 +37,7 @@ class Work:
     def __init__(self, operations: list[Operation], outputs: list[torch.Tensor], links: Links) -> None:
         self.operations = operations
         self.call = f"{', '.join(map(str, operations))} at {counters.caller()}"
+        self.launch = next_launch(self.call)
         self.blocks_host = False
         self.done = threading.Event()
         self.error = ""
@@ -81,6 +83,7 @@ class Communicator:
     open: ClassVar[list[Communicator]] = []
     logs: ClassVar[list[list[Started]]] = []
     connects: ClassVar[bool] = True
+    launches_block: ClassVar[bool] = os.environ.get("CUDA_EMULATOR_BLOCKING") == "1"
 
     def __init__(self, store: Store, rank: int, size: int, device: torch.device) -> None:
         if not self.connects:
@@ -100,12 +103,7 @@ class Communicator:
             raise DistBackendError(self.links.error)
         self._check(operations)
         work = Work(operations, outputs, self.links)
-        # NCCL connects two ranks at their first message in each direction, and both hosts wait for that.
-        first = {Message(one.peer, one.name, "") for one in operations if one.peer is not None} - self._connected
-        if first:
-            call = f"{work.call}, whose host waits to connect"
-            self.links.exchange("host", list(first), call, min(seconds, _HOST_SECONDS))
-            self._connected |= first
+        self._wait_for_hosts(work, min(seconds, _HOST_SECONDS))
         work.enter_stream(self._stream)
         now = self._stream.stream_id, library.shared.kernels
         for log in self.logs:
@@ -113,6 +111,20 @@ class Communicator:
         self._last_done = work.done
         self._queue.put((work, seconds))
         return work
+
+    def _wait_for_hosts(self, work: Work, seconds: float) -> None:
+        """NCCL connects two ranks at their first message in each direction, and both hosts wait for that.
+
+        It also connects each algorithm of a collective at its first use, so any launch may wait for all hosts.
+        """
+        messages = [Message(one.peer, one.name, "") for one in work.operations if one.peer is not None]
+        if not self.launches_block:
+            messages = list(set(messages) - self._connected)
+        elif len(messages) < len(work.operations):
+            messages += [Message(peer, "collective", "") for peer in range(self._size)]
+        if messages:
+            self.links.exchange("host", messages, f"{work.call}, whose host waits to connect", seconds)
+            self._connected.update(messages)
 
     def finish(self) -> None:
         """Wait for all that was started."""
@@ -155,7 +167,7 @@ class Communicator:
         try:
             posted = [operation.messages(self._size) for operation in operations]
             together = [message for messages in posted for message in messages]
-            received = iter(self.links.exchange("stream", together, work.call, seconds))
+            received = iter(self.links.exchange("stream", together, work.call, seconds, work.launch))
             for operation, messages in zip(operations, posted, strict=True):
                 operation.finish({message.peer: next(received) for message in messages})
         except Exception as error:

@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 
 from torch.distributed import DistBackendError, Store
 
+from cuda_emulator.nccl.order import Launch, match
+
 _COUNTERPARTS = {"collective": "collective", "send": "recv", "recv": "send"}
 _SECONDS_UNTIL_BLOCKED = 0.2  # then a rank tells the others whom it waits for
 
@@ -40,13 +42,15 @@ class Links:
         self._gone: set[int] = set()
         threading.Thread(target=self._receive, name="emulated nccl links", daemon=True).start()
 
-    def exchange(self, lane: str, messages: list[Message], call: str, seconds: float) -> list[bytes]:
+    def exchange(
+        self, lane: str, messages: list[Message], call: str, seconds: float, launch: Launch | None = None
+    ) -> list[bytes]:
         """Post all messages, and return the data of their counterparts. `call` describes them in errors."""
         keys = [(lane, message.peer, _COUNTERPARTS[message.kind]) for message in messages]
         needed = Counter(keys)
         for peer, kind, signature, data in messages if self.status == "SUCCESS" else ():
             self._num_posted[lane][f"{kind} {peer}"] += 1
-            self._post(peer, {"lane": lane, "kind": kind, "signature": signature, "call": call}, data)
+            self._post(peer, {"lane": lane, "kind": kind, "signature": signature, "call": call, "launch": launch}, data)
 
         def missing() -> set[int]:
             return {key[1] for key, count in needed.items() if len(self._arrived[key]) < count}
@@ -72,6 +76,8 @@ class Links:
         for message, (header, _) in zip(messages, counterparts, strict=True):
             if header["signature"] != message.signature:
                 raise self.fail(f"mismatch: it calls {call}, but rank {message.peer} calls {header['call']}")
+            if launch and message.peer != self._rank and (swapped := match(launch, Launch(*header["launch"]))):
+                raise self.fail(swapped)
         return [data for _, data in counterparts]
 
     def fail(self, problem: str, status: str = "COMM_ERROR") -> DistBackendError:
