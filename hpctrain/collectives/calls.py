@@ -13,6 +13,7 @@ from typing import Any, Generic, NoReturn, Protocol, TypeVar
 from hpctrain.arrays.library import dtype_name
 from hpctrain.collectives.agreement import require_same_call
 from hpctrain.collectives.bounded_cache import BoundedCache
+from hpctrain.collectives.call_watchers import WATCHERS, announce
 from hpctrain.comm.background import BackgroundTask, BackgroundWorker
 from hpctrain.comm.call_site import common_frame, user_frame, where
 from hpctrain.comm.communicator import Communicator, Request, run, steps_of
@@ -70,6 +71,7 @@ class Calls:
         world_ranks: of the ranks of the group, in the world.
         traffic: counts the seconds of calls.
         number: of the last collective.
+        watchers: calls are announced unless this is empty.
     """
 
     def __init__(self, recorder: FlightRecorder, world_ranks: list[int], traffic: TrafficCounter) -> None:
@@ -81,6 +83,7 @@ class Calls:
         self._not_counted = TrafficCounter()
         self._group = recorder.label(world_ranks)
         self.number = 0
+        self.watchers = WATCHERS
         self._setup_number = 0
         self._setup_group = f"{self._group} (set-up)"
         if len(world_ranks) > 1:
@@ -112,6 +115,7 @@ class Calls:
         """The record of a communicator of NCCL, which has an order of its own. Seconds of the host are not counted."""
         calls = Calls(self.recorder, self.world_ranks, self._not_counted)
         self.recorder.counters.pop(calls._setup_group, None)
+        calls.watchers = self.watchers
         self._of_transports.append(calls)
         if self._check_comm is not None:
             calls.check(self._check_comm, self._place)
@@ -131,6 +135,8 @@ class Calls:
         If an algorithm is requested, `out` is the array that it writes to. Raises CommunicationError on all ranks if
         calls are checked and ranks differ.
         """
+        if self.watchers:
+            announce(self.world_ranks, is_collective=True)
         frame = sys._getframe(2)  # the caller of the group
         words = self.words(name, payload.dtype, frame, op)
         number = self.number = self.number + 1
@@ -141,6 +147,8 @@ class Calls:
 
     def message(self, name: str, payload: Payload, peer: int) -> Call:
         """Record a message to or from rank `peer` of the group."""
+        if self.watchers:
+            announce(self.world_ranks, is_collective=False)
         words = self.words(name, payload.dtype, sys._getframe(2))
         return self._begin_operation(0, payload.nbytes, peer, words, self.traffic)
 
@@ -167,6 +175,8 @@ class Calls:
 
         It has a separate counter, and its time is not counted as communication.
         """
+        if self.watchers:
+            announce(self.world_ranks, is_collective=False)
         number = self._setup_number = self._setup_number + 1
         words = self.words(name, "", sys._getframe(2), group=self._setup_group)
         return self._begin(number, 0, NOBODY, words, self._not_counted)

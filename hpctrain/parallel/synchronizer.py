@@ -169,6 +169,9 @@ class Synchronizer:
         self._is_added_up = plan.accumulation.add_stages(self._tied)
         plan.weight_sync.attach(trainable.buckets)
         trainable.watch_backward(BackwardHooks(self._begin_pass, self._fill, self._end_pass, self.drop_pass))
+        if queue := plan.gradient_sync.device_queue:
+            in_step = [group for axis, group in plan.axes.items() if axis != "data"]
+            queue.open(len(trainable.buckets), self._is_in_sending_pass, in_step, learns_first=trainable.learns_parts)
         self._handles: list[Any] = []  # hooks
         for number in range(len(self.optimizers)):
             self._hook_optimizer(number)
@@ -345,12 +348,27 @@ class Synchronizer:
             can_read = not (self.plan.parts or self.plan.gradient_sync.temporary_buffers)
             refuse_pass(self._passes + 1, self._passes_of_step, can_read=can_read)
 
+    def _is_last_pass(self, num_earlier: int) -> bool:
+        """Whether a pass after so many others completes the gradients for an average."""
+        if self._read_gradients:
+            return True
+        if self._loop_gradients and self.plan.placement.num_stages > 1 and not self._is_in_batch:
+            return False  # other stages may not make this pass
+        return num_earlier == self._passes_of_step - 1
+
+    def _is_in_sending_pass(self) -> bool:
+        """Whether this thread is in a backward pass that sends buckets, also before its first gradient."""
+        if self._has_raised or not self._trainable.is_in_pass():
+            return False
+        temporary = self.plan.gradient_sync.temporary_buffers
+        if temporary and not temporary.last_for_step:
+            return True
+        will_restart = self._loop_gradients is not None and not self.has_passes
+        return self._is_last_pass(0 if will_restart else self._passes)
+
     def _fill(self, number: int) -> bool:
         """Buckets are sent in the last pass of a step, when gradients are complete; temporary buffers in every pass."""
-        is_last = self._passes == self._passes_of_step - 1
-        if self._loop_gradients and self.plan.placement.num_stages > 1 and not self._is_in_batch:
-            is_last = False  # other stages may not make this pass
-        self._started = self._started or self._read_gradients or is_last
+        self._started = self._started or self._is_last_pass(self._passes)
         temporary = self.plan.gradient_sync.temporary_buffers
         may_leave = self._started or bool(temporary and not temporary.last_for_step)
         if may_leave and self.plan.gradient_sync.overlaps_backward:
@@ -380,13 +398,11 @@ class Synchronizer:
         cudaFree, if this one first waited for them.
         """
         plan, sync = self.plan, self.plan.gradient_sync
-        is_early = plan.transport and sync.overlaps_backward and not sync.temporary_buffers
-        if is_early and plan.placement.num_stages == 1 and not self._has_raised:
+        if sync.device_queue and not sync.temporary_buffers and plan.placement.num_stages == 1 and not self._has_raised:
             self.join_hooks.before_send()
             self._trainable.complete_buffers()
             self._started = True
-            for number in range(len(self._trainable.buckets)):
-                sync.start(number)
+            sync.device_queue.start_all()
 
     def drop_pass(self) -> None:
         """A pass raised an exception on this rank.

@@ -225,6 +225,13 @@ class Trainable(Protocol):
     def marked(self) -> Sequence[str]:
         """Names of the parameters to which the first notes refer: whether each has a gradient."""
 
+    @property
+    def learns_parts(self) -> bool:
+        """Whether the next pass sends no bucket before its end, to find gradients that come in several parts."""
+
+    def is_in_pass(self) -> bool:
+        """Whether this thread is in a backward pass of the model, which may differ from those of other ranks."""
+
     def before_send(self, number: int) -> bool:
         """Complete the gradient buffer of a full bucket. Returns whether it may be sent before the pass ends."""
 

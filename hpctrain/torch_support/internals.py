@@ -86,6 +86,11 @@ NAMES = {
         "torch.autograd.backward is wrapped, and only one thread at a time may call it",
     ),
     "graph_task_id": PrivateName("torch._C:_current_graph_task_id", _DIVIDED, substitutes.graph_task_id),
+    "will_execute": PrivateName(
+        "torch._C:_will_engine_execute_node",
+        substitute=lambda _: False,
+        effect="on GPUs, ranks must use the same parameters if backward() contains other collectives",
+    ),
     "is_checkpoint_valid": PrivateName(
         "torch.autograd:_is_checkpoint_valid",
         (PIPELINE, DOMAIN),
@@ -273,7 +278,7 @@ NOT_RISKY = {
 _FIRST_USED_IN_STEPS = (
     *("graph_task_id", "checkpoint_code", "is_checkpoint_valid", "is_legacy_batchedtensor", "forward_ad"),
     *("foreach_copy", "foreach_norm", "profiler_enabled", "compile_context", "pin_memory", "DisableFuncTorch"),
-    *("are_transforms_active", "set_initial_seed", "queue_callback"),
+    *("are_transforms_active", "set_initial_seed", "queue_callback", "will_execute"),
 )
 _MISSING = object()
 _notes: list[str] = []

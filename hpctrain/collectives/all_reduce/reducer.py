@@ -21,6 +21,7 @@ from hpctrain.collectives.all_reduce import choose, prepare
 from hpctrain.collectives.all_reduce.between_nodes import between_nodes
 from hpctrain.collectives.all_reduce.in_window import InWindow
 from hpctrain.collectives.bounded_cache import BoundedCache
+from hpctrain.collectives.call_watchers import announce
 from hpctrain.collectives.calls import Calls
 from hpctrain.collectives.device.choose import DevicePaths
 from hpctrain.collectives.device.collectives import DeviceCollectives
@@ -99,6 +100,8 @@ class AllReducer:
         if plan is None:
             return False
         calls, frame = self._calls, _getframe(2)  # the caller of the public method
+        if calls.watchers:
+            announce(calls.world_ranks, is_collective=True)
         if frame.f_lasti != plan.instruction or frame.f_code is not plan.code:
             plan.code, plan.instruction = frame.f_code, frame.f_lasti
             plan.words = calls.words("all_reduce", dtype, frame, plan.op)

@@ -31,6 +31,7 @@ from weakref import WeakSet
 import numpy as np
 
 from hpctrain.collectives.all_gather import all_gather_text_steps
+from hpctrain.collectives.call_watchers import announce
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.node_collectives import NodeCollectives
 from hpctrain.comm.background import BackgroundTask, Condition
@@ -116,6 +117,7 @@ class Negotiation:
         self.gpu_of_join = -1
         self._streams: dict[str, CollectiveStream] = {}  # by type of device
         self._group = group
+        group.calls.watchers = []  # any thread may make its calls, so `submit` announces them
         self._ranks = ranks
         self.names = OperationNames()
         self._sums = ArraySums(group)
@@ -161,6 +163,7 @@ class Negotiation:
 
         Raises ValueError if this rank has already submitted one, and has not waited for it.
         """
+        announce(self._group.calls.world_ranks, is_collective=False)
         name = operation.said.name
         operation.submitted = time.perf_counter()
         self._threads[threading.get_ident()] = threading.current_thread()

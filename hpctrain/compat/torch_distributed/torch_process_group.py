@@ -12,6 +12,7 @@ from typing import Any, Self
 import torch
 from torch.distributed import DistBackendError, ProcessGroup, Work
 
+from hpctrain.collectives.call_watchers import announce
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.node_collectives import NOT_OPEN, NodeCollectives, OpenArray
 from hpctrain.comm.background import BackgroundTask, Condition
@@ -62,6 +63,7 @@ def _or_on_device(on_host: Callable[..., Work]) -> Callable[..., Work]:
         args = parameters.bind(self, *args, **kwargs).args[1:] if kwargs else args
         given = [argument for argument in args if argument is not None]
         if self._leaving is None and self._on_device.accepts(name, given):
+            announce(self.group.calls.world_ranks, is_collective=True)
             return self._on_device.start(name, given)
         return on_host(self, *args)
 
@@ -416,6 +418,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
     ) -> BackgroundWork:
         """Start a collective in its turn. Old versions of torch do not report whether the caller waits immediately."""
         self._check_open(kind)
+        announce(self.group.calls.world_ranks, is_collective=True)
         timeout = getattr(opts, "timeout", timedelta(0))
         timeout = timeout if timeout > timedelta(0) else self._timeout
         name = self._order.next_name()
@@ -430,6 +433,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
     ) -> BackgroundWork:
         """Start a message immediately, so that messages between two ranks stay in order."""
         self._check_open(kind)
+        announce(self.group.calls.world_ranks, is_collective=False)
         work = BackgroundWork(self._background, kind, self._timeout, list(result))
         task = BackgroundTask(work.steps(steps(work), written), partial(self.group.calls.piece, kind))
         return work.begin(task, in_background=not task.test())

@@ -181,6 +181,15 @@ class NnTrainable:
         """None: all parameters always have a gradient."""
         return []
 
+    @property
+    def learns_parts(self) -> bool:
+        """False: each layer reports its gradients once."""
+        return False
+
+    def is_in_pass(self) -> bool:
+        """False: all ranks compute all gradients in the same order."""
+        return False
+
     def before_send(self, number: int) -> bool:
         """Unless the loop has replaced the view of a gradient."""
         return self._transient is not None or all(

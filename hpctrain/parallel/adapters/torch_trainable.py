@@ -6,7 +6,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any
@@ -150,13 +150,15 @@ class TorchTrainable:
         self._missing: list[int] = []  # for each bucket, number of gradients that the current pass has not computed yet
         self._left: set[int] = set()  # buckets that are already being summed in this pass
         # Reentrant checkpoints may compute a gradient in several parts. The first pass on a transport shows which do.
-        self._learns_parts = plan.transport is not None and not plan.gradient_sync.temporary_buffers
+        self.learns_parts = plan.transport is not None and not plan.gradient_sync.temporary_buffers
         self._computed: set[torch.Tensor] = set()  # in that pass
         self._in_parts: set[int] = set()  # their buckets, which are sent after backward
         self._are_complete = False  # whether the gradient buffers are, for the next average
+        self._nodes: list[Any] = []  # of autograd, which add to each `p.grad`
         self._dropping = threading.RLock()
         self._is_partial = False  # whether the last pass was that of a reentrant checkpoint, for some layers only
         self._pass: weakref.ref[Any] | None = None  # called by autograd at the end of a pass
+        self._idle_task = -1  # a task of autograd that computes no further gradient of this model
         self._handles: list[Any] = [SyncedLayers(model, plan)]  # and hooks
         for optimizer in optimizers if plan.precision.sixteen_bits else ():
             self._handles += load_in_full(optimizer)
@@ -253,9 +255,22 @@ class TorchTrainable:
         """All trained parameters."""
         return self._names
 
+    def is_in_pass(self) -> bool:
+        """Before the first gradient, autograd is asked whether there will be one."""
+        task = internals.graph_task_id()
+        if task != -1 and self._pass is not None:
+            return True
+        if task in (-1, self._idle_task) or (self._typed and self._typed.is_beginning):
+            return False
+        with suppress(RuntimeError):  # raised in torch.autograd.grad, which adds to no `p.grad`
+            if any(map(internals.will_execute, self._nodes)):
+                return True
+        self._idle_task = task
+        return False
+
     def before_send(self, number: int) -> bool:
         """Rounds the float32 sums of several passes."""
-        if self._learns_parts or number in self._in_parts:
+        if self.learns_parts or number in self._in_parts:
             return False
         if isinstance(self._gradients, GradientsOfPasses):
             self._gradients.round_sums(self._parameters[slot.index] for slot in self._cuts[number])
@@ -457,6 +472,7 @@ class TorchTrainable:
             )
         for handle in self._handles:
             handle.remove()
+        self._nodes = []
         if self._on_demand:
             self._on_demand.unwatch()
         for step, optimizer in zip(self._steps, self._optimizers, strict=True):
@@ -500,7 +516,7 @@ class TorchTrainable:
                 "backward() computes the gradient of a layer in several parts, but the first part has already been "
                 "sent: if the model calls torch.utils.checkpoint, use use_reentrant=False"
             )
-        if self._learns_parts:
+        if self.learns_parts:
             if parameter in self._computed:
                 self._in_parts.add(place.bucket)
             self._computed.add(parameter)
@@ -535,7 +551,8 @@ class TorchTrainable:
         internals.queue_callback(end)
 
     def _end_pass(self) -> None:
-        self._pass, self._learns_parts = None, False
+        self._pass, self.learns_parts = None, False
+        self._idle_task = internals.graph_task_id()
         self._close_buckets()
         if self._on_demand:
             self._on_demand.end_pass()

@@ -37,9 +37,9 @@ from hpctrain.parallel.data.gradient_sync.all_reduce import (
 )
 from hpctrain.parallel.data.gradient_sync.central import CentralGradients, CompressedCentralGradients
 from hpctrain.parallel.data.gradient_sync.device_reduce_scatter import (
-    DeviceBackwardReduceScatter,
     DeviceReduceScatter,
     DeviceReduceScatterBetweenGathers,
+    DeviceReduceScatterInTurns,
     DeviceStepReduceScatter,
 )
 from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, GradientSync, OwnGradients
@@ -279,7 +279,7 @@ def _sharded_gradients(inputs: StrategyInputs, shards: DisjointPartition) -> Gra
         return ReduceScatterGradients(group, shards)
     if inputs.in_stages:
         return DeviceStepReduceScatter(group, shards, transport) if transport else StepReduceScatter(group, shards)
-    return DeviceBackwardReduceScatter(group, shards, transport) if transport else BackwardReduceScatter(group, shards)
+    return DeviceReduceScatterInTurns(group, shards, transport) if transport else BackwardReduceScatter(group, shards)
 
 
 def _gathered_in_passes(inputs: StrategyInputs, shards: DisjointPartition) -> Components:

@@ -94,6 +94,7 @@ class TypedGradients:
 
     Attributes:
         is_shown: whether the loop is running, and not a pass or a step.
+        is_beginning: whether a pass is still dealing with the gradients of earlier ones.
         meetings: see `LoopGradients`.
     """
 
@@ -145,6 +146,7 @@ class TypedGradients:
         self._is_in_batch = self._more_passes_follow = False
         self._is_closed = False
         self.is_shown = True
+        self.is_beginning = False
         plan.world.calls.recorder.divides_model = True  # ranks that wait for each other end the job
         watch_constructors()
         patches.add_type(patches.CLIPPING_TYPES, internals.types_of_clipping, GradientPart)
@@ -160,7 +162,11 @@ class TypedGradients:
                 return None
             entry = typed._trained[number]
             if typed.is_shown:
-                typed._begin_pass()
+                typed.is_beginning = True
+                try:
+                    typed._begin_pass()
+                finally:
+                    typed.is_beginning = False
             typed._computed.add(entry)
             # Every stage that has a tied weight computes the whole gradient of a penalty on it.
             return (torch.zeros_like(gradients[0]),) if entry in typed._tied else None

@@ -6,7 +6,11 @@ sends 2 (N-1)/N of the gradients to others.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
+from typing import Any
+
+import numpy as np
 
 from hpctrain.arrays.library import host_buffer
 from hpctrain.collectives import by_size
@@ -17,19 +21,21 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import Steps, run
 from hpctrain.comm.operation import Op
 from hpctrain.job.settings import Parallel
+from hpctrain.layout.blocks import block
 from hpctrain.parallel.data.averaging import CompressedMean, GroupCollectives
+from hpctrain.parallel.data.gradient_sync.device_bucket_queue import DeviceBucketQueue
 from hpctrain.parallel.data.gradient_sync.gradient_sync import (
     BUCKETS_IN_BACKWARD,
     BUCKETS_ON_DEVICE,
     NUM_CHANNELS,
     POLL_SECONDS,
     BucketQueue,
-    DeviceBucketQueue,
     PrivateGradientBuffers,
 )
 from hpctrain.parallel.data.node_sums import NodeSums
 from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.data.weight_partition import NodeSlices
+from hpctrain.parallel.memory import private
 from hpctrain.parallel.trainable import Notes
 
 
@@ -66,7 +72,9 @@ class DeviceAllReduce(PrivateGradientBuffers):
     def __init__(self, group: Group, transport: DeviceTransport) -> None:
         super().__init__(group)
         self._transport = transport
-        self._queue = DeviceBucketQueue(self._average)
+        self._queue = self.device_queue = DeviceBucketQueue(group, self._start_bucket, self._start_zeros)
+        self._waits: deque[Callable[[], object]] = deque()
+        self._shares: dict[int, Any] = {}  # of the buckets that are late on this rank
         self.description = f"all_reduce ({transport.description})"
 
     def start(self, number: int) -> None:
@@ -75,17 +83,48 @@ class DeviceAllReduce(PrivateGradientBuffers):
 
     def wait_for_started(self) -> None:
         """The host goes on."""
-        self._queue.wait()
+        while self._waits:
+            self._waits.popleft()()
 
     def finish(self, notes: Notes) -> None:
         """All buffers start before the hosts meet, and the stream only waits if they have made the same call."""
-        for number in range(len(self._gradient_buffers)):
-            self.start(number)
-        self._group.all_reduce(notes, Op.SUM)
-        self._queue.finish(len(self._gradient_buffers))
+        self._queue.start_all()
+        sums = self._group.all_reduce(np.append(notes, len(self._queue.late)), Op.SUM)
+        notes[:] = sums[:-1]
+        repeated = self._queue.end_pass(any_late=sums[-1] > 0)
+        self.wait_for_started()
+        for number in repeated:
+            self._repeat(number)
 
-    def _average(self, number: int) -> Callable[[], object]:
-        return operations.all_reduce(self._transport, self._gradient_buffers[number], Op.MEAN).run
+    def _average(self, whole: Any) -> Callable[[], object]:
+        """Launch the mean of a buffer, and return a function that lets the stream wait for it."""
+        if whole.itemsize > 2:
+            return self._transport.all_reduce(whole, Op.MEAN).wait
+        return operations.all_reduce(self._transport, whole, Op.MEAN).run
+
+    def _part(self, whole: Any) -> tuple[slice, int]:
+        """Return a part of a buffer whose mean this rank gets, and the number of such parts."""
+        return block(len(whole), self._group.size, self._group.rank), self._group.size
+
+    def _start_bucket(self, number: int) -> None:
+        self._waits.append(self._average(self._gradient_buffers[number]))
+
+    def _start_zeros(self, number: int) -> None:
+        buffer = self._gradient_buffers[number]
+        mean = private(buffer, len(buffer))
+        self._average(mean)()
+        part, num_parts = self._part(buffer)
+        self._shares[number] = mean[part] * num_parts
+
+    def _repeat(self, number: int) -> None:
+        """Average the gradients of the late ranks. Each rank adds a share of the first mean, which so is kept."""
+        buffer = self._gradient_buffers[number]
+        part, num_parts = self._part(buffer)
+        if number not in self._shares:
+            self._shares[number] = buffer[part] * num_parts
+            buffer[...] = 0
+        buffer[part] += self._shares.pop(number)
+        self._average(buffer)()
 
 
 class BackwardAllReduce(PrivateGradientBuffers):

@@ -22,6 +22,7 @@ from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.layout.blocks import block
 from hpctrain.parallel.data.gradient_sync.all_reduce import DeviceAllReduce
+from hpctrain.parallel.data.gradient_sync.device_bucket_queue import DeviceBucketQueue
 from hpctrain.parallel.data.gradient_sync.reduce_scatter import ShardedGradients, describe_shards, sum_over_shards
 from hpctrain.parallel.data.hybrid_transport import HybridTransport
 from hpctrain.parallel.data.weight_partition import DisjointPartition
@@ -68,8 +69,10 @@ class DeviceReduceScatter(DeviceAllReduce):
         """The sum over a shard group."""
         return sum_over_shards(self._group, self._shards, number)
 
-    def _average(self, number: int) -> Callable[[], object]:
-        whole = self._gradient_buffers[number]
+    def _part(self, whole: Any) -> tuple[slice, int]:
+        return self._shards.owned(len(whole), whole.itemsize), self._scatters.size
+
+    def _average(self, whole: Any) -> Callable[[], object]:
         if whole.itemsize > 2 or not getattr(whole, "is_cuda", False):
             return self._start(whole).run
         # Another stream waits at once, so that the float32 copies of all buckets take turns in the same memory.
@@ -101,11 +104,6 @@ class DeviceBackwardReduceScatter(ShardedGradients):
         self._transport = transport
         self._queued: deque[Queued[None]] = deque()
 
-    def start(self, number: int) -> None:
-        """Queue the buffer, once the earlier ones are full too."""
-        self._full.add(number)
-        self._send(self._num_ready())
-
     def _send(self, stop: int) -> None:
         for number in range(self._next, stop):
             self._queue(number, self._gradient_buffers.pop(number, None), adds=not self._is_new)
@@ -129,7 +127,42 @@ class DeviceBackwardReduceScatter(ShardedGradients):
             self._queued.popleft().run()
 
 
-class DeviceStepReduceScatter(DeviceBackwardReduceScatter):
+class DeviceReduceScatterInTurns(DeviceBackwardReduceScatter):
+    """Implements `GradientSync` for ZeRO stage 2, with a `DeviceBucketQueue`."""
+
+    def __init__(self, group: Group, shards: DisjointPartition, transport: DeviceTransport | HybridTransport) -> None:
+        super().__init__(group, shards, transport)
+        self._bucket_queue = self.device_queue = DeviceBucketQueue(group, self._start_bucket, self._start_zeros)
+        self._first_means: dict[int, Any] = {}  # of the buckets that are late on this rank
+
+    def start(self, number: int) -> None:
+        """Add the buffer to the queue."""
+        self._bucket_queue.fill(number)
+
+    def _start_bucket(self, number: int) -> None:
+        self._queue(number, self._gradient_buffers.pop(number, None), adds=not self._is_new)
+
+    def _start_zeros(self, number: int) -> None:
+        """The mean gets new memory: before the first gradient of a pass, the loop may still need the last one."""
+        own = self._own[number]
+        mean = self._first_means[number] = private(own, len(own))
+        _reduce_scatter(self._transport, private(own, self._lengths[number]), mean).run()
+
+    def _send_all(self) -> None:
+        self._bucket_queue.start_all()
+        num_late = self._group.all_reduce(np.array([len(self._first_means)]), Op.SUM)[0]
+        for number in self._bucket_queue.end_pass(any_late=num_late > 0):
+            if number in self._first_means:
+                self._start_bucket(number)
+            else:
+                self._queue(number, None, adds=True)
+        self._wait_for_queued()
+        while self._first_means:
+            number, mean = self._first_means.popitem()
+            self._own[number] += mean
+
+
+class DeviceStepReduceScatter(DeviceReduceScatterInTurns):
     """Implements `GradientSync` for a pipeline stage: see `StepReduceScatter`."""
 
     last_for_step = True

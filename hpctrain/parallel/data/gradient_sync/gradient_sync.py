@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -11,6 +10,7 @@ from typing import Any, Protocol, TypeVar
 from hpctrain.collectives.group import Group
 from hpctrain.comm.background import BackgroundTask, BackgroundWorker, Condition
 from hpctrain.comm.communicator import Steps
+from hpctrain.parallel.data.gradient_sync.device_bucket_queue import DeviceBucketQueue
 from hpctrain.parallel.data.node_sums import NodeSums
 from hpctrain.parallel.memory import private
 from hpctrain.parallel.state import StateArrays
@@ -52,6 +52,7 @@ class GradientSync(Protocol):
         has_node_state: whether `state` belongs to the node, and so only fits ranks that are placed in the same way.
         node_sums: if a node sums private gradients before it sends them.
         read_gradients: whether each pass ends with `finish_everywhere`; set before buffers are allocated.
+        device_queue: decides when buffers start on a transport, if they take turns with other calls.
     """
 
     overlaps_backward: bool
@@ -60,6 +61,7 @@ class GradientSync(Protocol):
     has_node_state: bool
     node_sums: NodeSums | None
     read_gradients: bool
+    device_queue: DeviceBucketQueue | None
 
     @property
     def temporary_buffers(self) -> TemporaryBuffers | None:
@@ -141,6 +143,7 @@ class StatelessGradientSync:
     has_node_state = False
     node_sums: NodeSums | None = None
     read_gradients = False
+    device_queue: DeviceBucketQueue | None = None
 
     def __init__(self, group: Group) -> None:
         self._group = group
@@ -281,36 +284,6 @@ class BucketQueue:
         for bucket in buckets:
             yield Condition(partial(full.__contains__, bucket))
             yield from self._exchange(bucket, channel)
-
-
-class DeviceBucketQueue:
-    """`BucketQueue` for a transport, without a thread: a bucket starts when it and all earlier ones are full."""
-
-    def __init__(self, start: Callable[[int], Callable[[], object]]) -> None:
-        """`start(bucket)` queues its exchange, and returns a function that lets the stream wait for it."""
-        self._start = start
-        self._full: set[int] = set()
-        self._num_started = 0
-        self._waits: deque[Callable[[], object]] = deque()
-
-    def fill(self, bucket: int) -> None:
-        """A bucket is full."""
-        self._full.add(bucket)
-        while self._num_started in self._full:
-            self._waits.append(self._start(self._num_started))
-            self._num_started += 1
-
-    def wait(self) -> None:
-        """Let the stream wait for the buckets that have started."""
-        while self._waits:
-            self._waits.popleft()()
-
-    def finish(self, num_buckets: int) -> None:
-        """Start the remaining buckets of the pass, and let the stream wait for all."""
-        for bucket in range(num_buckets):
-            self.fill(bucket)
-        self._full, self._num_started = set(), 0
-        self.wait()
 
 
 class Accumulation(Protocol):
