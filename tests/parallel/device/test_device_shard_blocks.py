@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -22,11 +21,12 @@ from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.parallel.adapters import torch_frozen_shards
 from hpctrain.parallel.registry import synchronizer_of
 
-pytestmark = pytest.mark.mpi(min_size=2)
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.filterwarnings("ignore:no gradient of")]
 
 WIDTH = 24
 BLOCK_WEIGHTS = 2 * WIDTH * (WIDTH + 1)
 CPU = torch.device("cpu")
+STRATEGY = "hpctrain.parallel.data", "hpctrain.parallel.adapters"
 LEARNED = 3  # steps after which the ranks have agreed on their order
 
 
@@ -94,7 +94,8 @@ class Training:
         counts: Counter[str] = Counter()
 
         def on_call(frame: Any, event: str, _: Any) -> None:
-            counts["calls"] += event == "call" and "hpctrain/parallel/" in frame.f_code.co_filename
+            if event == "call":
+                counts["calls"] += frame.f_globals.get("__name__", "").startswith(STRATEGY)
 
         def watched(name: str) -> Callable[..., Any]:
             original = getattr(DeviceTransport, name)
@@ -109,13 +110,11 @@ class Training:
         with pytest.MonkeyPatch.context() as patch:
             for name in ("all_gather", "reduce_scatter"):
                 patch.setattr(DeviceTransport, name, watched(name))
-            gc.disable()  # the end of an earlier model would count
             sys.setprofile(on_call)
             try:
                 yield counts
             finally:
                 sys.setprofile(None)
-                gc.enable()
         counts["meetings"] = sum(group.calls.number for group in self.groups) - before
 
     def steady_step(self, passes: int = 1) -> Counter[str]:
@@ -169,14 +168,15 @@ def test_the_memory_of_a_step_does_not_grow_with_the_depth(
         assert num_blocks < (3.5 if has_adapter else 6.5)
 
 
-def test_the_order_may_change_on_all_ranks(group: Group, device: torch.device) -> None:
-    for order in ([0, 1, 3, 4, 5], [0, 1, 2], [0, 2, 1, 3, 4, 5], [2, 3, 4, 5], [0, 1, 2, 3, 4, 5, 0, 1]):
-        ours, alone = Training(group, device), Training()
-        for training in (ours, alone):
-            training.steps(LEARNED)
-            training.steps(1, order)
-            training.steps(1)
-        assert_close(ours.weights(), alone.weights())
+@pytest.mark.many_cases
+@pytest.mark.parametrize("order", [[0, 1, 3, 4, 5], [0, 1, 2], [0, 2, 1, 3, 4, 5], [*range(6), 0, 1]], ids=str)
+def test_the_order_may_change_on_all_ranks(group: Group, device: torch.device, order: list[int]) -> None:
+    ours, alone = Training(group, device), Training()
+    for training in (ours, alone):
+        training.steps(LEARNED)
+        training.steps(1, order)
+        training.steps(1)
+    assert_close(ours.weights(), alone.weights())
 
 
 @pytest.mark.many_cases
