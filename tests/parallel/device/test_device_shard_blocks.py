@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -132,7 +133,9 @@ def frozen_matrices_are_sharded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("shard", ["optimizer", "gradients", "parameters"])
 def test_a_steady_step_is_linear_in_the_depth(group: Group, device: torch.device, shard: str) -> None:
-    steps = {depth: Training(group, device, depth, shard=shard).steady_step() for depth in (4, 8, 12)}
+    trainings = {depth: Training(group, device, depth, shard=shard) for depth in (4, 8, 12)}
+    gc.collect()  # each model that is alive adds calls
+    steps = {depth: training.steady_step() for depth, training in trainings.items()}
     for depth, counts in steps.items():
         num_gathers = 2 * depth - 2 if shard == "parameters" else depth  # two blocks stay for backward
         assert (counts["all_gather"], counts["reduce_scatter"]) == (num_gathers, depth)
@@ -214,6 +217,15 @@ def test_one_rank_may_end_its_backward_pass_early(group: Group, device: torch.de
         training.optimizer.step()
         training.steps(2)
     assert_close(ours.weights(), replicas.weights())
+
+
+def test_one_rank_may_leave_a_pass_for_a_collective(group: Group, device: torch.device) -> None:
+    ours, alone = Training(group, device), Training()
+    ours.steps(LEARNED)
+    alone.steps(LEARNED)
+    loss = ours.loss(() if group.rank else [0, 1], alone.inputs.to(device)).item()
+    total = group.all_reduce(torch.tensor(loss, dtype=torch.float64, device=device))
+    assert_close(total.cpu(), alone.loss([0, 1]) + (group.size - 1) * alone.loss())
 
 
 @pytest.mark.parametrize("order", [[0, 1, 3, 2, 4, 5], [0, 1, 2, 3], [0, 4, 5]], ids=str)

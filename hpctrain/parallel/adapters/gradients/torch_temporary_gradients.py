@@ -50,7 +50,7 @@ class GradientsThroughBuffers:
         stop = 0
         for start in sorted(gradients):
             if stop < start:
-                pieces.append(buffer.new_zeros(start - stop))
+                pieces.append(buffer.new_zeros(1).expand(start - stop))
             pieces.append(gradients[start])
             stop = start + gradients[start].numel()
         if stop < buffer.numel():

@@ -26,13 +26,15 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
-from weakref import WeakMethod
+from threading import get_ident
+from weakref import WeakMethod, ref
 from zlib import crc32
 
 import numpy as np
 import torch
 
 from hpctrain.collectives.agreement import DifferentCallsError
+from hpctrain.collectives.call_watchers import WATCHERS
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
@@ -57,7 +59,7 @@ _FROZEN_ADVICE = '. Frozen weights stay whole with distribute(..., parts="local"
 
 
 class TorchWeightsOnDemand(FullyShardedWeights):
-    """Implements `WeightSync`, `WeightsOnDemand` and `WeightSource`."""
+    """Implements `WeightSync`, `WeightsOnDemand`, `WeightSource` and `CallWatcher`."""
 
     passes_are_collective = True
 
@@ -88,7 +90,8 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         self._frozen: set[int] = set()  # buckets
         self._newest: dict[bool, int] = {}  # the last bucket that was gathered, by whether it is frozen
         self._order = GatherOrder(0)
-        self._num_collectives = 0  # of the group, at the last gather
+        self._computing_thread: int | None = None  # that of the last gather; None during the calls of this object
+        self._world_ranks = set(group.calls.world_ranks)
         self._lasting: dict[int, tuple[GatheredBucket, int]] = {}  # by parameter, a copy and the version of its bucket
         self._coming: tuple[int, Gathering] | None = None
         self._ordinary: Sequence[torch.Tensor] = ()  # the parameters, while they have all their values
@@ -118,6 +121,8 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         blocks = block_numbers(model) if self._transport else {}
         self._needed, self._kept = buckets_of_modules(model, places, blocks)
         self._order = GatherOrder(len(weights))
+        if self._reductions:
+            WATCHERS.append(ref(self, WATCHERS.remove))
         self._parameters = [
             ParameterSwitch(place.parameter, self, index, self._names[index]) for index, place in enumerate(places)
         ]
@@ -204,6 +209,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         self._newest[number in self._frozen] = number
         self._whole = {n: whole for n, whole in self._whole.items() if n in kept and not self._is_outdated(n)}
         is_backward = internals.graph_task_id() != -1
+        self._computing_thread = None
         if self._order.promised and self._is_coming(number):
             turn = self._order.promised.popleft()
         else:
@@ -215,8 +221,14 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         self._coming = None
         self._whole[number] = gathering()
         self._order.record(turn, is_backward=is_backward)
-        self._num_collectives = self._group.calls.number
         self._launch(turn)
+        self._computing_thread = get_ident()
+
+    def before_call(self, ranks: Sequence[int], *, is_collective: bool) -> None:
+        """Another collective of these ranks ends a series: they would not come while they wait for a promise."""
+        if self._computing_thread == get_ident() and is_collective and self._world_ranks.issubset(ranks):
+            self._keep_promises()
+            self._order.end_series()
 
     def _is_coming(self, number: int) -> bool:
         return self._coming is not None and self._coming[0] == number and not self._is_outdated(number)
@@ -224,8 +236,6 @@ class TorchWeightsOnDemand(FullyShardedWeights):
     def _meet(self, number: int, index: int, *, is_backward: bool) -> Turn:
         """Agree on this gather, which has begun afterwards, and if possible on those that follow. All ranks."""
         order = self._order
-        if self._num_collectives != self._group.calls.number:
-            order.end_series()  # a rank cannot keep promises while the others wait for it in that collective
         gradients = self._reductions.expected_gradients if self._reductions else None
         proposal = order.propose(number, GatherPhase(is_backward, gradients), builds_graph=torch.is_grad_enabled())
         expected = proposal[0].bucket if proposal else order.expected_after(number, is_backward=is_backward)
@@ -253,6 +263,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
 
     def _keep_promises(self) -> None:
         """Make the launches that other ranks rely on, although this one needs something else."""
+        self._computing_thread = None
         if self._order.promised:
             for turn in self._order.depart():
                 self._settle()
