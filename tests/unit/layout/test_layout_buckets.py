@@ -66,3 +66,10 @@ def test_aligned_buckets_pack_to_those_of_the_host(parameters: list[BucketParame
         assert packing.pack(padded).tolist() == [*range(packed[-1].stop)]
         packing.unpack(packing.pack(padded), restored)
         assert restored.tolist() == padded.tolist()
+
+
+def test_blocks_are_not_cut_and_small_ones_share_a_bucket() -> None:
+    sizes_and_blocks = [(500, None), (40, 0), (40, 1), (300, 2), (300, 2), (300, 3), (300, 3), (2, None), (500, None)]
+    parameters = [BucketParameter("w", size, 1, "int8", block) for size, block in sizes_and_blocks]
+    buckets = [[slot.index for slot in slots] for slots in cut_buckets(parameters, 100)]
+    assert buckets == [[8], [7, 6, 5], [4, 3], [2, 1], [0]]
