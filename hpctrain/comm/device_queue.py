@@ -10,6 +10,8 @@ import threading
 from collections import deque
 from collections.abc import Callable
 
+from hpctrain.comm.graph_capture import ignoring_captures
+
 IsDone = Callable[[], bool]
 
 _MOST_OPERATIONS = 4096  # more than CUDA queues before the host waits; without a stall watch nobody removes them
@@ -36,8 +38,10 @@ class DeviceQueue:
             if self._is_closed:
                 return b"", ""
             try:
-                while self._operations and self._operations[0][1]():
-                    self._operations.popleft()
+                if self._operations:
+                    with ignoring_captures():
+                        while self._operations and self._operations[0][1]():
+                            self._operations.popleft()
                 error = self._error()
             except RuntimeError as failure:  # of CUDA
                 error = str(failure).partition("\n")[0]
