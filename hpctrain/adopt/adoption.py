@@ -21,10 +21,10 @@ from typing import Any
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.connections import BackendConnections
 from hpctrain.adopt.first_failure import DeathNotice, end_after_failure
-from hpctrain.adopt.import_hooks import after_import, hide_until_imported
 from hpctrain.adopt.optimizer_steps import OptimizerSteps
 from hpctrain.adopt.own_resume import OwnResume
 from hpctrain.adopt.rendezvous import torchrun_variables
+from hpctrain.base.import_hooks import after_import, hide_until_imported
 from hpctrain.errors import HpctrainError, Preempted
 from hpctrain.launch.environment import set_variables
 from hpctrain.launch.preload import run_program

@@ -218,7 +218,7 @@ def _run_while_waiting(task: BackgroundTask[Any], level: str) -> None:
     """Let the waits of this process run a task. Raises CommunicationError if this thread must not call MPI at all."""
     if level != "serialized" and threading.current_thread() is not threading.main_thread():
         raise CommunicationError(
-            f'a thread communicates, as backward does on a GPU, but MPI\'s thread level is "{level}": use '
+            f'a thread other than the main one communicates, but MPI\'s thread level is "{level}": use '
             f'"serialized", or {HOW_TO_GET_THREADS}'
         )
 

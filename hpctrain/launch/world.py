@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, get_args
 
+from hpctrain.base.import_hooks import after_import
 from hpctrain.base.printable import say
 from hpctrain.errors import DeadlockError, SettingsError
 from hpctrain.launch.cores import cores_together, notes_on_cores, set_threads, share_of_cores, usable_cores
@@ -184,6 +185,7 @@ def join(
         end_world_on_exceptions(comm)
     correct_slurm_variables(launcher)
     notes += _notes_on_thread_level(comm, stop_after > 0)
+    _keep_backward_in_this_thread()
     node = comm.split_by_node()
     affinities, local_rank = node.gather_objects(usable_cores()), node.rank
     node.close()
@@ -219,6 +221,14 @@ def join(
 def _before_start(launcher: Launcher, preparation: PreparedEnvironment, library: str) -> None:
     check_before_start(launcher, library)
     prepare_mpi(launcher, preparation.crowded)
+
+
+def _keep_backward_in_this_thread() -> None:
+    """For a GPU, torch runs backward and its hooks in another thread, which MPI's thread level may not allow."""
+    from hpctrain.comm.background import limited_thread_level
+
+    if limited_thread_level() in ("single", "funneled"):
+        after_import("torch", lambda torch: torch.autograd.set_multithreading_enabled(False))
 
 
 def _notes_on_thread_level(comm: Communicator, stops_at_stalls: bool) -> list[str]:

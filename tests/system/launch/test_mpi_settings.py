@@ -80,3 +80,23 @@ def test_what_needs_threads_is_refused(launch: Callable, tmp_path: Path) -> None
     done = launch(*TRAIN, "comm.thread_level=serialized", "comm.stall_action=stop", f"run.dir={tmp_path}", ranks=1)
     assert done.returncode == 2
     assert 'stall_action="stop" needs the thread level "multiple"' in done.stderr
+
+
+BACKWARD_ON_A_GPU = f"""
+import sys, threading
+sys.path.insert(0, {str(Path(__file__).parents[2] / "without_gpu")!r})
+import hpctrain
+world = hpctrain.init(thread_level=sys.argv[1])
+import cuda_emulator, torch
+weights = torch.ones(1, device="cuda", requires_grad=True)
+weights.register_hook(lambda _: print(threading.current_thread() is threading.main_thread()))
+weights.square().backward()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("emulated_gpus")
+@pytest.mark.parametrize(("level", "is_main_thread"), [("funneled", "True"), ("serialized", "False")])
+def test_backward_runs_in_a_thread_that_may_call_mpi(launch: Callable, level: str, is_main_thread: str) -> None:
+    done = launch("python", "-c", BACKWARD_ON_A_GPU, level, ranks=2)
+    assert done.stdout.count(is_main_thread) == 2, done.stderr

@@ -6,8 +6,8 @@ from importlib.util import find_spec
 
 import pytest
 
-from hpctrain.adopt.import_hooks import after_import
 from hpctrain.adopt.rendezvous import gpus_of_node
+from hpctrain.base.import_hooks import after_import
 
 
 @pytest.mark.parametrize(("visible", "expected"), [(["3", "1"], "3,1"), (["0,1", "0,1"], None), (["0", "0"], None)])
