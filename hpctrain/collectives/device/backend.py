@@ -69,6 +69,9 @@ class Backend(Protocol):
     def exchange(self, sends: Sequence[Message], receives: Sequence[Message]) -> Work:
         """ncclSend and ncclRecv in one group."""
 
+    def divide(self, array: Any, divisor: int) -> None:
+        """Divide in place, on the current stream of its GPU."""
+
     def mark(self) -> IsDone | None:
         """Tells any thread whether the current stream has got here; None if there is nothing to ask."""
 

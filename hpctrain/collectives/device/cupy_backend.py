@@ -116,6 +116,11 @@ class CupyNccl:
 
         return self._start(grouped)
 
+    def divide(self, array: Any, divisor: int) -> None:
+        """See `Backend`."""
+        with cupy.cuda.Device(self.device):
+            array /= divisor
+
     def mark(self) -> IsDone:
         """An event."""
         with cupy.cuda.Device(self.device):

@@ -10,7 +10,7 @@ import secrets
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import torch
@@ -50,21 +50,24 @@ class _ProcessGroup:
         """`data` has its own version, so gathered weights do not count as changed."""
         if not array.is_contiguous():
             raise CommunicationError(f"a tensor of shape {tuple(array.shape)} must be contiguous to be sent")
+        if array.stride() == (1,):
+            return array.data
         return array.data.as_strided((array.numel(),), (1,))
 
     def all_reduce(self, array: torch.Tensor, op: Op) -> Work:
         """See `Backend`."""
-        return self._start(self.process_group.allreduce, [_real(array)], _with(dist.AllreduceOptions(), op, array))
+        return self._start(
+            self.process_group.allreduce, [_real(array)], _options(dist.AllreduceOptions, op, array.dtype)
+        )
 
     def reduce(self, array: torch.Tensor, root: int, op: Op) -> Work:
         """See `Backend`."""
-        options = _with(dist.ReduceOptions(), op, array)
-        options.rootRank = root
+        options = _options(dist.ReduceOptions, op, array.dtype, root)
         return self._start(self.process_group.reduce, [_real(array)], options)
 
     def reduce_scatter(self, part: torch.Tensor, whole: torch.Tensor, op: Op) -> Work:
         """See `Backend`."""
-        options = _with(dist.ReduceScatterOptions(), op, whole)
+        options = _options(dist.ReduceScatterOptions, op, whole.dtype)
         return self._start(self.process_group._reduce_scatter_base, _real(part), _real(whole), options)
 
     def all_gather(self, whole: torch.Tensor, part: torch.Tensor) -> Work:
@@ -76,6 +79,10 @@ class _ProcessGroup:
         options = dist.BroadcastOptions()
         options.rootRank = root
         return self._start(self.process_group.broadcast, [_bytes(array)], options)
+
+    def divide(self, array: torch.Tensor, divisor: int) -> None:
+        """See `Backend`."""
+        array.div_(divisor)
 
     def abort(self) -> None:
         """See `Backend`."""
@@ -207,9 +214,13 @@ class TorchGloo(_ProcessGroup):
         return _InThread(self._stream.submit(torch.inference_mode()(lambda: call(*arguments).wait())))
 
 
-def _with(options: Any, op: Op, array: torch.Tensor) -> Any:
-    """The options with this operation; for booleans, which travel as bytes, a sum is a maximum."""
-    options.reduceOp = getattr(dist.ReduceOp, "MAX" if op is Op.SUM and array.dtype == torch.bool else op.name)
+@cache
+def _options(kind: Callable[[], Any], op: Op, dtype: torch.dtype, root: int | None = None) -> Any:
+    """The options of a reduction; for booleans, which travel as bytes, a sum is a maximum."""
+    options = kind()
+    options.reduceOp = getattr(dist.ReduceOp, "MAX" if op is Op.SUM and dtype == torch.bool else op.name)
+    if root is not None:
+        options.rootRank = root
     return options
 
 

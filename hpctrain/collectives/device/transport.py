@@ -153,8 +153,7 @@ class DeviceTransport:
             if is_done := self.backend.mark():
                 self._queue.add(recorder.record_of(waiting), is_done)
             if op.is_mean:
-                with device_arrays_of(arrays[0]).on_gpu_of(arrays[0]):
-                    op.finish(arrays[0], self.size)
+                self.backend.divide(arrays[0], self.size)
 
         return DeviceWork(work, wait, arrays)
 

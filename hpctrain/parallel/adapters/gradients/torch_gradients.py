@@ -5,8 +5,6 @@ from __future__ import annotations
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import chain
-from operator import attrgetter
 from typing import Any, Protocol
 
 import torch
@@ -57,54 +55,50 @@ class Gradients(Protocol):
         """Remove all gradients."""
 
 
-class GradientsInBuffers:
-    """Implements `Gradients`: each `p.grad` is a view of a gradient buffer, in which several passes are summed.
+class _GradientSlot:
+    """The place of one parameter in a gradient buffer.
 
     A loop may keep the gradients of earlier passes, `[p.grad for p in model.parameters()]`, after zero_grad(). If it
     still has them when the buffer is needed again, they get other memory.
+
+    Attributes:
+        elements: 1-D.
+        view: of these elements, which becomes `p.grad`.
     """
 
-    def __init__(self, places: Sequence[ParameterPlace], gradient_buffers: Sequence[torch.Tensor]) -> None:
-        """`gradient_buffers`: for each bucket, 1-D, with length and dtype of its weights."""
-        self._slots: dict[torch.Tensor, torch.Tensor] = {
-            place.parameter: gradient_buffers[place.bucket][place.start : place.stop] for place in places
-        }
-        self._places: dict[torch.Tensor, ParameterPlace] = {place.parameter: place for place in places}
-        self._views = {parameter: self._view(parameter) for parameter in self._slots}
-        self._storages = {parameter: view.untyped_storage() for parameter, view in self._views.items()}
-        for first in [*self._slots][:1]:  # a frozen stage has none
-            self._num_own_uses, self._num_own_tensors = self._num_uses(first), self._num_tensors(first)
-        self._addresses = {parameter: slot.data_ptr() for parameter, slot in self._slots.items()}
-        self._strides = {parameter: view.stride() for parameter, view in self._views.items()}
-        self._are_means = False  # whether they were averaged, and no pass came since
+    def __init__(self, place: ParameterPlace, gradient_buffer: torch.Tensor) -> None:
+        self._place = place
+        self.parameter = place.parameter
+        self.elements = gradient_buffer[place.start : place.stop]
+        self.view = self._new_view()
+        self._storage = self.view.untyped_storage()
+        self._address = self.elements.data_ptr()
+        self._strides = self.view.stride()
+        self._dtype = gradient_buffer.dtype
+        self._num_own_uses = self._num_uses()
+        self._num_own_tensors = internals.storage_use_count(self._storage._cdata)
 
-    def _view(self, parameter: torch.Tensor) -> torch.Tensor:
-        return in_own_storage(self._places[parameter].shaped(self._slots[parameter]))
+    def _new_view(self) -> torch.Tensor:
+        return in_own_storage(self._place.shaped(self.elements))
 
-    def _num_uses(self, parameter: torch.Tensor) -> float:
-        """Number of references to its view, and to tensors with the same memory, such as `p.grad.detach()`."""
+    def _num_uses(self) -> float:
+        """Count the references to the view, and the tensors with its memory; NaN if this torch cannot."""
         # In older versions of torch, Python's count misses a view that is the `grad` of another parameter.
-        in_torch: float = internals.tensor_use_count(self._views[parameter])
-        in_python: float = internals.reference_count(self._views[parameter])
-        return in_python + in_torch + self._num_tensors(parameter)
+        in_torch: float = internals.tensor_use_count(self.view) + internals.storage_use_count(self._storage._cdata)
+        in_python: float = internals.reference_count(self.view)
+        return in_python + in_torch
 
-    def _num_tensors(self, parameter: torch.Tensor) -> float:
-        """Number of tensors with the memory of its view. Counts are NaN if this torch does not provide them."""
-        count: float = internals.storage_use_count(self._storages[parameter]._cdata)
-        return count
-
-    def _vacate(self, parameter: torch.Tensor) -> None:
-        """Called before something else is written to its place in the gradient buffer."""
-        view = self._views[parameter]
-        is_own = view.data_ptr() == self._addresses[parameter] and view.stride() == self._strides[parameter]
-        del view
-        if is_own and self._num_uses(parameter) == self._num_own_uses:
-            return
-        copy, storage = self._view(parameter).clone(), self._storages[parameter]
+    def vacate(self) -> bool:
+        """Prepare the elements for other values. Returns whether the loop was still using them."""
+        is_own = self.view.data_ptr() == self._address and self.view.stride() == self._strides
+        if is_own and self._num_uses() == self._num_own_uses:
+            return False
+        copy = self._new_view().clone()
         if internals.has("swap_data_ptr"):
-            internals.swap_data_ptr(storage, copy.untyped_storage())
+            internals.swap_data_ptr(self._storage, copy.untyped_storage())
         else:  # before torch 2.12, tensors made of it, such as p.grad.detach(), keep this memory
-            if self._num_tensors(parameter) > self._num_own_tensors and not self._is_in_place(parameter.grad, storage):
+            is_shared = internals.storage_use_count(self._storage._cdata) > self._num_own_tensors
+            if is_shared and not self._is_in_place(self.parameter.grad):
                 warnings.warn(
                     "the loop still has a tensor made of a gradient of an earlier backward(), such as p.grad.detach(): "
                     "it now gets the numbers of the next one. Keep p.grad itself or p.grad.clone(), or use torch 2.12 "
@@ -112,47 +106,53 @@ class GradientsInBuffers:
                     stacklevel=2,
                 )
             if is_own:
-                self._views[parameter].data = copy
-            copy = self._view(parameter)
-        self._views[parameter], self._storages[parameter] = copy, copy.untyped_storage()
+                self.view.data = copy
+            copy = self._new_view()
+        self.view = copy
+        self._storage = copy.untyped_storage()
+        return True
 
-    @staticmethod
-    def _is_in_place(gradient: torch.Tensor | None, storage: torch.UntypedStorage) -> bool:
-        """Whether it has this memory, which it is about to be copied to; for example `p.grad.T`."""
+    def _is_in_place(self, gradient: torch.Tensor | None) -> bool:
+        """Whether it has the memory which it is about to be copied to; for example `p.grad.T`."""
         if gradient is None or gradient.is_sparse:
             return False
-        return gradient.untyped_storage().data_ptr() == storage.data_ptr()
+        return gradient.untyped_storage().data_ptr() == self._storage.data_ptr()
 
-    def _is_stored(self, parameter: torch.Tensor) -> bool:
-        """Whether `p.grad` is the view of its gradient buffer. The user may have set another tensor, or its `data`."""
-        gradient = parameter.grad
-        return (
-            gradient is self._views[parameter]
-            and gradient.data_ptr() == self._addresses[parameter]
-            and gradient.stride() == self._strides[parameter]
-        )
+    def is_stored(self) -> bool:
+        """Whether `p.grad` is the view. The user may have set another tensor, or its `data`."""
+        view = self.view
+        return self.parameter.grad is view and view.data_ptr() == self._address and view.stride() == self._strides
 
-    def _store(self, parameter: torch.Tensor) -> bool:
+    def store(self) -> bool:
         """Copy `p.grad` into the gradient buffer, and replace it by a view. Returns whether there was a gradient."""
+        parameter = self.parameter
         gradient = parameter.grad
         if gradient is None:
             return False
-        if not self._is_stored(parameter):
-            slot = self._slots[parameter]
-            if parameter.dtype != slot.dtype:
-                raise ModelError(
-                    f"weights were {slot.dtype} when distribute() was called, and are {parameter.dtype} now: call "
-                    "model.half(), .double() or .to(dtype) before distribute(), or use its argument precision"
-                )
-            if gradient.requires_grad:  # cheaper than no_grad(), several times for each parameter and step
-                gradient = gradient.detach()
-            dense = gradient.to_dense() if gradient.is_sparse else gradient
-            self._vacate(parameter)
-            view = self._views[parameter]
-            if dense.untyped_storage().data_ptr() == view.untyped_storage().data_ptr():
-                dense = dense.clone()  # before torch 2.12, for example `p.grad.T`: read everything before writing
-            parameter.grad = view.copy_(dense)
+        if gradient is self.view and self.is_stored():
+            return True
+        if parameter.dtype != self._dtype:
+            raise ModelError(
+                f"weights were {self._dtype} when distribute() was called, and are {parameter.dtype} now: call "
+                "model.half(), .double() or .to(dtype) before distribute(), or use its argument precision"
+            )
+        if gradient.requires_grad:  # cheaper than no_grad(), several times for each parameter and step
+            gradient = gradient.detach()
+        dense = gradient.to_dense() if gradient.is_sparse else gradient
+        if self.vacate() and self._is_in_place(dense):
+            dense = dense.clone()  # before torch 2.12, for example `p.grad.T`: read everything before writing
+        parameter.grad = self.view.copy_(dense)
         return True
+
+
+class GradientsInBuffers:
+    """Implements `Gradients`: each `p.grad` is a view of a gradient buffer, in which several passes are summed."""
+
+    def __init__(self, places: Sequence[ParameterPlace], gradient_buffers: Sequence[torch.Tensor]) -> None:
+        """`gradient_buffers`: for each bucket, 1-D, with length and dtype of its weights."""
+        self._slots = [_GradientSlot(place, gradient_buffers[place.bucket]) for place in places]
+        self._slot_of = {id(slot.parameter): slot for slot in self._slots}  # hashing a tensor is a call of Python
+        self._are_means = False  # whether they were averaged, and no pass came since
 
     def watch(self, nodes: Sequence[Any]) -> Sequence[Any]:
         """Needs no hooks."""
@@ -161,22 +161,22 @@ class GradientsInBuffers:
     def move(self, place: ParameterPlace) -> None:
         """Copies it at once, while it is in the caches."""
         self._are_means = False
-        self._store(place.parameter)
+        self._slot_of[id(place.parameter)].store()
 
     def close(self, bucket: int) -> None:
         """Does nothing: the next pass adds to the gradients."""
 
     def are_old(self) -> bool:
         """Also if the loop has changed them, but not to 0."""
-        return self._are_means and any(self._is_stored(its) and bool(view.any()) for its, view in self._views.items())
+        return self._are_means and any(slot.is_stored() and bool(slot.view.any()) for slot in self._slots)
 
     def collect(self) -> list[bool]:
         """Includes gradients that were set without a backward pass, or changed since."""
-        marks = [self._store(parameter) for parameter in self._slots]
-        for (parameter, slot), mark in zip(self._slots.items(), marks, strict=True):
+        marks = [slot.is_stored() or slot.store() for slot in self._slots]
+        for slot, mark in zip(self._slots, marks, strict=True):
             if not mark:
-                self._vacate(parameter)
-                slot.zero_()
+                slot.vacate()
+                slot.elements.zero_()
         return marks
 
     def take_changes(self) -> None:
@@ -185,8 +185,8 @@ class GradientsInBuffers:
 
     def hand_back(self, marks: Sequence[bool]) -> None:
         """Sets `p.grad` to views of the means."""
-        for (parameter, view), mark in zip(self._views.items(), marks, strict=True):
-            parameter.grad = view if mark else None
+        for slot, mark in zip(self._slots, marks, strict=True):
+            slot.parameter.grad = slot.view if mark else None
         self._are_means = True
 
     def has(self, parameter: torch.Tensor) -> bool:
@@ -195,12 +195,12 @@ class GradientsInBuffers:
 
     def num_changes(self) -> int:
         """Through `p.grad`, or through the pieces that an optimizer gets."""
-        return sum(map(attrgetter("_version"), chain(self._views.values(), self._slots.values())))
+        return sum([slot.view._version + slot.elements._version for slot in self._slots])
 
     def forget(self) -> None:
         """Same as zero_grad()."""
-        for parameter in self._slots:
-            parameter.grad = None
+        for slot in self._slots:
+            slot.parameter.grad = None
 
 
 class GradientsAddedToMeans(GradientsInBuffers):
@@ -212,7 +212,7 @@ class GradientsAddedToMeans(GradientsInBuffers):
 
     def __init__(self, places: Sequence[ParameterPlace], gradient_buffers: Sequence[torch.Tensor]) -> None:
         super().__init__(places, gradient_buffers)
-        self._means: dict[torch.Tensor, torch.Tensor] = {}  # for each parameter: 1-D, float32
+        self._means: dict[_GradientSlot, torch.Tensor] = {}  # for each parameter: 1-D, float32
         self._are_shown = False  # whether `p.grad` are the means
 
     def watch(self, nodes: Sequence[Any]) -> Sequence[Any]:
@@ -231,11 +231,12 @@ class GradientsAddedToMeans(GradientsInBuffers):
             return
         self._are_shown = False
         before, self._means = self._means, {}
-        for parameter, slot in self._slots.items():
-            if slot.itemsize > 2 or not self._store(parameter):
+        for slot in self._slots:
+            elements = slot.elements
+            if elements.itemsize > 2 or not slot.store():
                 continue
-            self._means[parameter] = _changed_as(slot, before[parameter]) if parameter in before else slot.float()
-            slot.zero_()
+            self._means[slot] = _changed_as(elements, before[slot]) if slot in before else elements.float()
+            elements.zero_()
 
     def collect(self) -> list[bool]:
         """Only includes the gradients of this rank since the last average."""
@@ -245,9 +246,8 @@ class GradientsAddedToMeans(GradientsInBuffers):
     @torch.no_grad()
     def hand_back(self, marks: Sequence[bool]) -> None:
         """Adds the new means to the previous ones."""
-        for parameter, mean in self._means.items():
-            slot = self._slots[parameter]
-            slot.copy_(mean.add_(slot))
+        for slot, mean in self._means.items():
+            slot.elements.copy_(mean.add_(slot.elements))
         super().hand_back(marks)
         self._are_shown = True
 
@@ -280,32 +280,31 @@ class GradientsOfPasses(GradientsAddedToMeans):
 
     def __init__(self, places: Sequence[ParameterPlace], gradient_buffers: Sequence[torch.Tensor]) -> None:
         super().__init__(places, gradient_buffers)
-        self._sums: dict[torch.Tensor, torch.Tensor] = {}  # 1-D, by parameter
+        self._sums: dict[_GradientSlot, torch.Tensor] = {}  # 1-D, by parameter
 
-    @torch.no_grad()
     def move(self, place: ParameterPlace) -> None:
         """Adds it to the sum. If `p.grad` is another tensor, `zero_grad()` was called since the last pass."""
         self._are_means = False
-        parameter, slot = place.parameter, self._slots[place.parameter]
-        goes_on = parameter in self._sums and self._is_stored(parameter)
-        if not self._store(parameter) or slot.itemsize > 2:
+        slot = self._slot_of[id(place.parameter)]
+        goes_on = slot in self._sums and slot.is_stored()
+        if not slot.store() or slot.elements.itemsize > 2:
             return
         if goes_on:
-            self._sums[parameter] += slot
+            self._sums[slot] += slot.elements
         else:
-            self._sums[parameter] = slot.float()
-        slot.zero_()
+            self._sums[slot] = slot.elements.float()
+        slot.elements.zero_()
 
-    @torch.no_grad()
     def round_sums(self, parameters: Iterable[torch.Tensor]) -> None:
         """Move the sums of these parameters to the gradient buffers."""
         for parameter in parameters:
-            if (total := self._sums.pop(parameter, None)) is not None and self._is_stored(parameter):
-                self._slots[parameter].copy_(total.add_(self._slots[parameter]))
+            slot = self._slot_of[id(parameter)]
+            if (total := self._sums.pop(slot, None)) is not None and slot.is_stored():
+                slot.elements.copy_(total.add_(slot.elements))
 
     def collect(self) -> list[bool]:
         """Rounds the sums."""
-        self.round_sums([*self._sums])
+        self.round_sums([slot.parameter for slot in self._sums])
         return super().collect()
 
     def forget(self) -> None:
