@@ -41,6 +41,7 @@ from hpctrain.parallel.adapters.torch_parameters import (
 )
 from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep
 from hpctrain.parallel.adapters.torch_precision import Untrained, convert_inputs, kept_dtypes
+from hpctrain.parallel.adapters.torch_recurrent_weights import RecurrentWeights, flatten_recurrent_layers
 from hpctrain.parallel.adapters.torch_state import TorchState
 from hpctrain.parallel.adapters.torch_sync_batch_norm import SyncedLayers
 from hpctrain.parallel.adapters.torch_whole_step import WholeStep, load_in_full, refuse_state
@@ -97,7 +98,9 @@ class TorchTrainable:
             )
             for name, p in named
         ]
-        cuts = self._cuts = plan.cut_buckets(entries)
+        self._recurrent = RecurrentWeights(model, self._parameters, plan)
+        joined = self._recurrent.cut_buckets(entries, plan)
+        cuts = self._cuts = [[*self._recurrent.separate(slots)] for slots in joined]
         orders = [() if name in plan.parts else channels_last_order(p) for name, p in named]
         if any(parameter.dim() > 3 for parameter in self._parameters):
             orders = self._group.comm.gather_objects([] if self._group.rank else orders)[0]
@@ -107,8 +110,8 @@ class TorchTrainable:
             for slot in slots
         }
         self._places = [in_order[index] for index in range(len(named))]
-        self._place_of: dict[torch.Tensor, ParameterPlace] = {place.parameter: place for place in self._places}
-        filled = [self._fill_bucket(slots, plan, kept_as) for slots in cuts]
+        self._place_of = {id(place.parameter): place for place in self._places}
+        filled = [self._fill_bucket(slots, plan, kept_as) for slots in joined]
         self.buckets = [bucket for bucket, _ in filled]
         self._parts = [part for _, part in filled]
         self.owned = [slice(part.start, part.start + len(part.weights)) for part in self._parts]
@@ -172,13 +175,14 @@ class TorchTrainable:
             self._warn(note)
 
     def _fill_bucket(
-        self, slots: Sequence[Slot], plan: Plan, kept_as: Mapping[torch.Tensor, torch.dtype]
+        self, joined: Sequence[Slot], plan: Plan, kept_as: Mapping[torch.Tensor, torch.dtype]
     ) -> tuple[Bucket, OwnedPart]:
         """Fill a bucket with rank 0's weights; returns this rank's part: a view, or a copy with more bits."""
+        slots = [*self._recurrent.separate(joined)]
         parameters = [self._parameters[slot.index] for slot in slots]
         places = [(slot.start, tuple(parameter.shape)) for slot, parameter in zip(slots, parameters, strict=True)]
         like = torch.empty(0, dtype=kept_as[parameters[0]], device=parameters[0].device)
-        weights, seen = plan.weight_sync.allocate_weights(like, plan.bucket_length(slots, like.itemsize))
+        weights, seen = plan.weight_sync.allocate_weights(like, plan.bucket_length(joined, like.itemsize))
         whole = initial_bucket([self._places[slot.index] for slot in slots], len(weights), self._group)
         weights.copy_(whole)  # ranks with shared weights all write them
         part = _owned_part(weights, whole, plan)
@@ -188,6 +192,7 @@ class TorchTrainable:
             view = self._places[slot.index].view(seen)
             # Weights gathered on demand free the storage of their bucket, which must be that of the parameters.
             parameter.data = view if self._on_demand else in_own_storage(view)
+        self._recurrent.share_storage(joined, seen)
         if self._on_demand:  # before the next bucket gets memory
             weights.untyped_storage().resize_(0)
         names, orders = [self._names[slot.index] for slot in slots], [self._places[slot.index].order for slot in slots]
@@ -416,11 +421,11 @@ class TorchTrainable:
             )
         for group in self._optimizers[number].param_groups:
             for parameter in group["params"]:
-                if parameter.grad is not None and parameter not in self._place_of:
+                if id(parameter) not in self._place_of and parameter.grad is not None:
                     raise ModelError(_untracked(self._model, parameter))
         while self._graphs:  # they keep their graphs for optimizers such as AdaHessian, but may have been clipped
             parameter, gradient = self._graphs.popitem()
-            place = self._place_of[parameter]
+            place = self._place_of[id(parameter)]
             gradient.data.copy_(place.view(self.buckets[place.bucket].gradient_buffer))
         self._steps[number].begin(gradients, self._state_changed[number])
         if not self._gradient_sync.is_reproducible:  # it keeps the bits of the user's optimizer
@@ -454,8 +459,9 @@ class TorchTrainable:
             with plain():
                 if (trainable := here()) is None or (trainable._typed and trainable._typed.is_shown):
                     return
-                if trainable._parameters[number].grad is not None:
-                    trainable._on_gradient(trainable._parameters[number])
+                place = trainable._places[number]
+                if place.parameter.grad is not None:
+                    trainable._on_gradient(place)
 
         with plain():  # needed for parameters whose values are not on this rank
             self._nodes = [get_gradient_edge(its).node for its in self._parameters]  # keeps autograd's nodes alive
@@ -489,6 +495,7 @@ class TorchTrainable:
         self._untrained.restore()
         steps = [WholeStep(optimizer, self._places) for optimizer in self._optimizers]
         TorchState(self._model, self._names, (), (), (), steps, has_all_weights=True).load(state)
+        flatten_recurrent_layers(self._model)
 
     def _python_state_of_all_ranks(self, step: OptimizerStep, optimizer: torch.optim.Optimizer) -> dict[Name, Any]:
         if is_standard(optimizer):
@@ -499,10 +506,10 @@ class TorchTrainable:
             local |= {(index, kind): value for kind, value in shown.items() if isinstance(value, int | float)}
         return {name: value for of_rank in self._group.comm.gather_objects(local) for name, value in of_rank.items()}
 
-    def _on_gradient(self, parameter: torch.Tensor) -> None:
+    def _on_gradient(self, place: ParameterPlace) -> None:
+        parameter = place.parameter
         if self._pass is None:
             self._begin_pass(parameter)
-        place = self._place_of[parameter]
         if torch.is_grad_enabled() and (gradient := parameter.grad) is not None and gradient.requires_grad:
             if self._replicas is None:
                 raise ModelError(
