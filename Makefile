@@ -94,7 +94,7 @@ SYSTEM = python -m pytest -n 3 --dist loadgroup -rfEs $(SLOWEST)
 test-system: emulator .venv-mpich/.ready  ## real launches of real commands
 	$(IN_VENV) $(SYSTEM) $(QUICK) tests/system
 
-PARTS := $(addprefix test-all-,unit histories more-histories worlds slow-cases habits emulated emulated-habits)
+PARTS := $(addprefix test-all-,unit histories more-histories worlds slow-cases habits emulated emulated-blocking emulated-habits)
 PARTS += $(addprefix test-all-,jobs faults resilience launch slurm adopt manual limits system)
 .PHONY: $(PARTS)
 test-all: test $(PARTS)  ## make test and the following parts: some hours
@@ -126,6 +126,11 @@ test-all-habits:  ## each habit on each kind of mesh, and random modules
 test-all-emulated:  ## further cases on emulated GPUs and the stand-in for CuPy
 	$(IN_VENV) $(STAND_INS) python -m pytest -m "gpu and slow" tests/gpu
 	$(call EMULATED,$(ON_GPUS) tests/parallel/distribute/test_compositions.py --share=further -k "not every_kind_of_mesh")
+
+test-all-emulated-blocking: export CUDA_EMULATOR_BLOCKING = 1
+test-all-emulated-blocking:  ## emulated GPUs whose launches block the host until its peers arrive
+	$(call EMULATED,$(ON_GPUS) --share=quick)
+	$(call EMULATED,tests/parallel/device --share=further)
 
 test-all-emulated-habits:  ## each habit on 2 and on 4 emulated GPUs
 	$(call EMULATED,$(ON_GPUS) --share=further -k every_kind_of_mesh)

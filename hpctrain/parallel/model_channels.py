@@ -1,7 +1,7 @@
 """A transport for the buckets of each model.
 
-Buckets start when they are full, which differs between ranks that leave different parameters unused. On a transport
-that other models, SyncBatchNorm or the user's hooks use too, NCCL would then combine unrelated arrays.
+Operations of a transport run one after the other, so SyncBatchNorm or the user's hooks would wait behind buckets. And
+after a failed pass, which leaves buckets that only some ranks have started, NCCL would combine unrelated arrays.
 """
 
 from __future__ import annotations

@@ -230,3 +230,50 @@ def test_passes_without_gradients_of_the_model_send_nothing(group, device):
     loss_of([*other, call], device, 0).backward()
     assert transport.num_collectives == before
     hpctrain.close(model)
+
+
+class Images(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.body = nn.Sequential(nn.Conv2d(2, 4, 3, padding=1), nn.Tanh(), nn.Conv2d(4, 4, 3, padding=1))
+        self.extra = nn.Sequential(nn.Conv2d(4, 4, 3, padding=1), nn.Tanh(), nn.Conv2d(4, 4, 3, padding=1))
+        self.has_extra = True
+        self.call = bool
+
+    def forward(self, x):
+        x = self.body(x)
+        if x.requires_grad:
+            x.grad_fn.register_hook(lambda *_: (self.call(), None)[1])
+        return self.extra(x) if self.has_extra else x
+
+
+@pytest.mark.slow
+@pytest.mark.mpi(min_size=4)
+@pytest.mark.parametrize("has_calls", [False, True])
+@pytest.mark.parametrize("axis", ["tensor", "domain"])
+def test_replicas_that_use_different_split_layers(group, device, axis, has_calls):
+    def losses(outputs, _):
+        return outputs.square().mean((1, 2, 3))
+
+    model, alone = Images().to(device, torch.float64), Images().double()
+    inputs, single_optimizer = torch.randn(2, 2, 2, 6, 6).double(), torch.optim.SGD(alone.parameters(), 0.1)
+    replica = group.rank // 2
+    batch = inputs[replica].to(device)
+    settings = {axis: 2}
+    if axis == "tensor":
+        settings["placements"] = {"*.0": hpctrain.column(), "*.2": hpctrain.row()}
+    optimizer = distribute(model, group, example_inputs=(batch,), **settings)
+    if has_calls:
+        model.call = device_sum(group, device)
+    for step in range(5):
+        model.has_extra = step < 3 or replica == 0
+        hpctrain.forward_backward(model, losses, batch, batch)
+        for number in range(2):
+            alone.has_extra = step < 3 or number == 0
+            (losses(alone(inputs[number]), None).mean() / 2).backward()
+        for one in (optimizer, single_optimizer):
+            one.step()
+            one.zero_grad()
+    hpctrain.close(model)
+    assert_same_weights(model, alone)
