@@ -65,7 +65,7 @@ class Comm(Section):
         4 * 2**20,
         ge=1,
         description="gradients are sent in buckets of about this many bytes, and at least one array; "
-        "with NCCL the default stands for 25 MiB",
+        "with NCCL the default stands for 25 MiB, and shards are sent in whole blocks",
     )
     device_path: Literal["auto", "nccl", "cuda_aware", "staged", "gloo"] = Field(
         "auto",

@@ -16,7 +16,7 @@ import torch
 from torch.utils._pytree import keystr, tree_flatten_with_path
 
 from habits.habit import Habit
-from habits.loop import Loop, MeshLoop
+from habits.loop import DEVICE, Loop, MeshLoop
 from habits.meshes import MESHES, Mesh
 from habits.networks import WIDTHS
 from habits.step_gradients import Step, differing
@@ -49,6 +49,8 @@ class Cell:
     @property
     def shows_refusals(self) -> bool:
         """Whether it is refused if it is in the record: see `refusals.py`."""
+        if DEVICE != "cpu" and self.habit.name == "experts_by_sample":
+            return False  # GPUs gather a whole block, whichever of its experts a rank calls
         return self.nodes == "two_nodes" and not self.habit.sources
 
 

@@ -105,11 +105,6 @@ class DeviceBackwardReduceScatter(ShardedGradients):
         self._transport = transport
         self._queued: deque[Queued[None]] = deque()
 
-    def _send(self, stop: int) -> None:
-        for number in range(self._next, stop):
-            self._queue(number, self._gradient_buffers.pop(number, None), adds=not self._is_new)
-            self._next = number + 1
-
     def _queue(self, number: int, whole: Any, *, adds: bool) -> None:
         """Without a gradient buffer `whole`, this rank sends zeros."""
         own = self._own[number]
@@ -118,10 +113,6 @@ class DeviceBackwardReduceScatter(ShardedGradients):
         self._queued.append(_reduce_scatter(self._transport, whole, own, adds=adds))
         if len(self._queued) > self._MOST_QUEUED and not self.last_for_step:  # a stage has all its buffers anyway
             self._queued.popleft().run()
-
-    def _send_all(self) -> None:
-        self._send(len(self._own))
-        self._wait_for_queued()
 
     def _wait_for_queued(self) -> None:
         while self._queued:
