@@ -42,10 +42,10 @@ from hpctrain.parallel.adapters.torch_parameters import (
 from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep
 from hpctrain.parallel.adapters.torch_precision import Untrained, convert_inputs, kept_dtypes
 from hpctrain.parallel.adapters.torch_recurrent_weights import RecurrentWeights, flatten_recurrent_layers
+from hpctrain.parallel.adapters.torch_sharded_blocks import block_numbers
 from hpctrain.parallel.adapters.torch_state import TorchState
 from hpctrain.parallel.adapters.torch_sync_batch_norm import SyncedLayers
 from hpctrain.parallel.adapters.torch_whole_step import WholeStep, load_in_full, refuse_state
-from hpctrain.parallel.data.weight_sync.torch_sharded_blocks import block_numbers
 from hpctrain.parallel.memory import is_standard
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource

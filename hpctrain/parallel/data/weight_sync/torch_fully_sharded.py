@@ -40,6 +40,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, in_own_storage, take_over_changes
+from hpctrain.parallel.adapters.torch_sharded_blocks import block_numbers, buckets_of_modules
 from hpctrain.parallel.checks.torch_same_samples import device_checksum
 from hpctrain.parallel.data.gather_buckets import require_same_gather
 from hpctrain.parallel.data.gradient_sync.device_reduce_scatter import DeviceReduceScatterBetweenGathers
@@ -49,7 +50,6 @@ from hpctrain.parallel.data.weight_sync.gather_order import NO_BUCKET, GatherOrd
 from hpctrain.parallel.data.weight_sync.replicated import FullyShardedWeights
 from hpctrain.parallel.data.weight_sync.torch_bucket_gather import BucketGather, GatheredBucket, Gathering
 from hpctrain.parallel.data.weight_sync.torch_parameter_switch import ParameterSwitch
-from hpctrain.parallel.data.weight_sync.torch_sharded_blocks import block_numbers, buckets_of_modules
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import plain

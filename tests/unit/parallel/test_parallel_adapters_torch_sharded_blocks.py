@@ -1,6 +1,6 @@
 from torch import nn
 
-from hpctrain.parallel.data.weight_sync.torch_sharded_blocks import block_numbers
+from hpctrain.parallel.adapters.torch_sharded_blocks import block_numbers
 
 
 def test_large_sections_give_way_to_their_blocks() -> None:
