@@ -130,6 +130,7 @@ def test_hybrid_groups(group, device, shard):
 
 
 @pytest.mark.parametrize("kind", ["host", "objects", "subgroup", "horovod", "torch.distributed"])
+@pytest.mark.slow
 def test_other_kinds_of_calls(group, device, monkeypatch, kind):
     values = torch.zeros(1, device=device)
     with ExitStack() as stack:
@@ -153,6 +154,7 @@ def test_other_kinds_of_calls(group, device, monkeypatch, kind):
 
 @pytest.mark.parametrize("last", [(2, 3), (3, 2)], ids=str)
 @pytest.mark.parametrize("settings", [{}, {"read_gradients": False}, {"shard": "gradients"}], ids=str)
+@pytest.mark.slow
 def test_two_models_in_one_pass(group, device, settings, last):
     def path(model, call, rank, number):
         return [*random_path(model[:2], call, rank, number), *(model[index] for index in last)]
