@@ -90,13 +90,13 @@ class Activations:
                 if tensor.grad_fn is not None:
                     tensor.register_hook(seen.take_gradient)  # type: ignore[no-untyped-call]
 
-    def layouts(self, whole: Activations, axis: TensorAxis, side_by_side: Collection[int]) -> Layouts:
+    def layouts(self, whole: Activations, axis: TensorAxis, side_by_side: Collection[int], rounding: float) -> Layouts:
         """Compare these of a rank with those of one process. `side_by_side`: the numbers that placements have."""
         found: dict[str, dict[Path, set[Layout]]] = defaultdict(dict)
         largest = max((seen.gradient_norm for calls in whole.seen.values() for seen in calls), default=0.0)
         for (name, path), calls in self.seen.items():
             pairs = zip(calls, whole.seen.get((name, path), ()), strict=False)
-            found[name][path] = {_layout(*pair, axis, sorted(side_by_side), 1e-12 * largest) for pair in pairs}
+            found[name][path] = {_layout(*pair, axis, sorted(side_by_side), rounding, largest) for pair in pairs}
         return dict(found)
 
 
@@ -109,10 +109,17 @@ def _in_attributes(model: torch.nn.Module) -> Iterator[tuple[str, str, torch.Ten
 
 
 def _layout(
-    own: _Activation, whole: _Activation, axis: TensorAxis, side_by_side: Collection[int], rounding: float
+    own: _Activation,
+    whole: _Activation,
+    axis: TensorAxis,
+    side_by_side: Collection[int],
+    rounding: float,
+    largest: float,
 ) -> Layout:
-    if is_same(own.values, whole.values):
-        is_complete = isclose(own.gradient_norm, whole.gradient_norm, rel_tol=1e-8, abs_tol=rounding)
+    if is_same(own.values, whole.values, rounding=rounding):
+        is_complete = isclose(
+            own.gradient_norm, whole.gradient_norm, rel_tol=max(rounding, 1e-8), abs_tol=rounding * largest / 100
+        )
         return WHOLE if is_complete else USED_IN_PARTS
     if own.values.dim() == whole.values.dim():
         for dim in range(-own.values.dim(), 0):
@@ -121,7 +128,7 @@ def _layout(
                 part = Part.of(length, axis.size, axis.rank, number)
                 if part.size == own.values.shape[dim] < length:
                     blocks = [whole.values.narrow(dim, block.start, len(block)) for block in part.ranges]
-                    if is_same(own.values, torch.cat(blocks, dim)):
+                    if is_same(own.values, torch.cat(blocks, dim), rounding=rounding):
                         return Layout("split", dim, length, number)
     return UNKNOWN
 

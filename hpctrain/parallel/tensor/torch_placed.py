@@ -115,9 +115,7 @@ class PlacedLayers:
         for name, placement in self.placements.items():
             self._check(name, placement)
         self._computed = {name: self.parts.pop(name) for name in [*self.parts] if is_computed(model, name)}
-        self._tied = self._names_of_tied()
-        for name in self._tied:
-            del self.parts[name]
+        self._tied = {name: self.parts.pop(name) for name in self._names_of_tied()}
         named = {**dict(model.named_parameters()), **dict(model.named_buffers())}
         self._tensors = {name: named[name] for name in self.parts}
 
@@ -187,6 +185,11 @@ class PlacedLayers:
     def layer(self, name: str) -> torch.nn.Module:
         """The layer with this name."""
         return self._layers[name]
+
+    def has_whole_outputs(self, name: str) -> bool:
+        """Whether ranks sum or gather the outputs of this layer."""
+        placement = self.placements.get(name)
+        return isinstance(placement, Row) or (isinstance(placement, Column) and placement.gather)
 
     def parts_of_layer(self, name: str) -> tuple[Part, Part]:
         """This rank's parts of the inputs and outputs of a fully connected layer."""
@@ -258,7 +261,7 @@ class PlacedLayers:
         """Raise ModelError if stages of the module cannot be divided."""
         if self._tied:
             raise ModelError(
-                f'placements: "{self._tied[0]}" is also used by another layer, which may be in another stage: '
+                f'placements: "{next(iter(self._tied))}" is also used by another layer, which may be in another stage: '
                 "omit both, or use pipeline=1"
             )
 
@@ -285,8 +288,8 @@ class PlacedLayers:
         readers = [name for name in self._found.readers if name in self._layers]
         whole = self._whole = WholeModule(
             self._layers,
-            self._tensors,
-            self.parts,
+            self._tensors | {name: self.model.get_parameter(name) for name in self._tied},
+            self.parts | self._tied,
             placed,
             counted,
             readers,

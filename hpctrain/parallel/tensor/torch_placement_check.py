@@ -3,8 +3,12 @@
 One process computes some samples with the complete module, and then as simulated ranks with their parts of it, forward
 and backward. Layers may contain any code: whether their outputs are whole, split or partial on the tensor axis is found
 by comparison. For the check, special values are replaced, which could hide an error: equal weights, such as zeros,
-become different, and small matrices become larger. It uses 64 bits, because a missing sum far from the outputs may
-change them by a millionth only.
+become different, and small matrices become larger. On a CPU it uses 64 bits if the model can, because a missing sum far
+from the outputs may change them by a millionth only.
+
+On a device and in 16 bits it uses the precision of training. There each summed output is compared at once, and then
+replaced by that of one process, so that rounding neither grows with the depth nor makes a router choose other experts.
+A missing sum of gradients shows between the ranks, which round alike.
 
 Weights that `deferred_init` has left without memory have stand-ins, and of gradients a few sums are kept: so a model
 can be checked that is larger than the memory of this process.
@@ -15,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain, combinations, count
+from itertools import chain, combinations, count, cycle
 from typing import Any
 
 import torch
@@ -35,14 +39,19 @@ from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks, Unmat
 from hpctrain.parallel.tensor.torch_split_dropout import Cuts
 from hpctrain.parallel.tensor.torch_split_linear import Matrix
 from hpctrain.parallel.tensor.torch_split_norm import num_features
+from hpctrain.torch_support.torch_autograd import is_transformed
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_recorded_pass import (
+    WIDE_ROUNDING,
     LayerCall,
     RecordedPass,
     condensed,
     in_64_bits,
     in_general_position,
+    in_training_precision,
     is_same,
+    keeping_precision,
+    may_widen,
     record_pass,
     typical,
     widened,
@@ -59,25 +68,50 @@ def check(
     num_ranks: int,
     *,
     in_loop: bool = False,
+    compare: bool = True,
 ) -> PlacementFindings:
     """Raise ModelError if this number of ranks would not compute the same as the complete module. One process.
 
     Returns which dropout layers and gradients are divided among ranks. The module is not changed.
     `in_loop`: in the user's own loop hooks will get whole activations, so they only run here if the module needs them.
+    `compare`: if False, only errors of the passes are raised, and none for values that differ.
     """
     if in_loop and any(map(has_hooks, model.modules())):
         with suppress(ModelError), without_hooks(model.modules()):
-            return _check(model, placements, example_inputs, num_ranks)
-    return _check(model, placements, example_inputs, num_ranks)
+            return _check_in_some_precision(model, placements, example_inputs, num_ranks, compare)
+    return _check_in_some_precision(model, placements, example_inputs, num_ranks, compare)
+
+
+class _WholeModelError(ModelError):
+    """The model fails before any layer is divided."""
 
 
 @returning_freed_memory()
-def _check(
-    model: torch.nn.Module, placements: Mapping[str, LayerPlacement], example_inputs: Any, num_ranks: int
+def _check_in_some_precision(
+    model: torch.nn.Module, placements: Mapping[str, LayerPlacement], example_inputs: Any, num_ranks: int, compare: bool
 ) -> PlacementFindings:
-    with in_64_bits(model), in_general_position(model), unchanged(model):
+    if may_widen(model):
+        with suppress(_WholeModelError), in_64_bits(model):  # a kernel may lack float64
+            return _check(model, placements, widened(example_inputs), num_ranks, compare, WIDE_ROUNDING)
+    with in_training_precision(model) as rounding:
+        dtype = next(model.parameters()).dtype
+        if any(x.is_floating_point() and x.dtype != dtype for x in tensors_in(example_inputs)):
+            with suppress(_WholeModelError):  # the loop may convert its batches, but not the example
+                return _check(model, placements, example_inputs, num_ranks, compare, rounding)
+            example_inputs = each_tensor(example_inputs, lambda x: x.to(dtype) if x.is_floating_point() else x)
+        return _check(model, placements, example_inputs, num_ranks, compare, rounding)
+
+
+def _check(
+    model: torch.nn.Module,
+    placements: Mapping[str, LayerPlacement],
+    example_inputs: Any,
+    num_ranks: int,
+    compare: bool,
+    rounding: float,
+) -> PlacementFindings:
+    with in_general_position(model), unchanged(model):
         key_dropout(model, 0, torch.arange(next(tensors_in(example_inputs)).shape[:1].numel()))
-        example_inputs = widened(example_inputs)
         parts = [PlacedLayers(model, placements, TensorAxis(rank, num_ranks)).parts for rank in range(num_ranks)]
         of_parts: list[dict[str, torch.Tensor]] = [{} for _ in parts]
 
@@ -90,16 +124,18 @@ def _check(
 
         derived = [number for number, x in enumerate(tensors_in(example_inputs)) if x.is_floating_point()]
         of_whole, of_last_rank = Activations(), Activations()
+        record = partial(_record, model, example_inputs, activations=of_whole, keep=keep, rounding=rounding)
         with readers_of(model, parts[0]) as readers:
-            whole = _record(model, example_inputs, derived, of_whole, keep=keep)
+            whole = record(derived)
             if whole.error and derived:  # the model need not be differentiable with respect to its inputs
-                derived, whole = [], _record(model, example_inputs, [], of_whole, keep=keep)
+                derived, whole = [], record([])
         if whole.error:
-            raise ModelError(
-                f"example_inputs: the model raises an error for them, in float64 as in all checks: {whole.error}"
+            raise _WholeModelError(
+                f"example_inputs: the model raises an error for them: {whole.error}"
             ) from whole.error
         smallest = _SMALLEST * max(map(typical, whole.gradients.values()), default=0.0)
-        _refuse_blind(whole, smallest)
+        if compare:
+            _refuse_blind(whole, smallest)
 
         def compute(placements: Mapping[str, LayerPlacement]) -> tuple[Sequence[_Explanation], PlacementFindings]:
             of_ranks = partial(_compute, model, placements, example_inputs, derived, num_ranks, whole, of_last_rank)
@@ -115,9 +151,10 @@ def _check(
         ranks, found = compute(placements)
         # first the rank that made the others fail
         for its in sorted(ranks, key=lambda its: isinstance(its.own.error, UnmatchedSumError)):
-            its.outputs()
-        wrong, in_parts = _gradients(whole, ranks, smallest)
-        if wrong:
+            if compare or its.own.error:
+                its.outputs()
+        wrong, in_parts = _gradients(whole, ranks, smallest, compare=compare)
+        if wrong and compare:
             used = ranks[0].used_in_parts(in_parts)
             for some in chain.from_iterable(combinations(used, number) for number in (1, 2)):
                 changed, _ = compute({**placements, **dict.fromkeys(some, replicated())})
@@ -131,23 +168,40 @@ def _check(
             )
         differing = {place for rank in ranks for place in rank.differing_inputs()}
         side_by_side = {1, *(placed.side_by_side for placed in placements.values() if isinstance(placed, Column))}
-        layouts = of_last_rank.layouts(of_whole, TensorAxis(num_ranks - 1, num_ranks), side_by_side)
+        layouts = of_last_rank.layouts(of_whole, TensorAxis(num_ranks - 1, num_ranks), side_by_side, rounding)
         inputs = [derived[place] for place in sorted(differing)]
         return PlacementFindings(found.dropouts, in_parts, inputs, layouts, readers)
 
 
 def _record(
-    model: torch.nn.Module, inputs: Any, derived: Sequence[int], activations: Activations | None, **how: Any
+    model: torch.nn.Module,
+    inputs: Any,
+    derived: Sequence[int],
+    activations: Activations | None,
+    summed: Mapping[str, Sequence[torch.Tensor]] | None = None,
+    **how: Any,
 ) -> RecordedPass:
-    """A pass with the gradients of the input tensors that have these numbers. `how`: see `record_pass`."""
+    """A pass with the gradients of the input tensors that have these numbers. `how`: see `record_pass`.
+
+    `summed`: for layers that sum over ranks, the outputs of their calls in one process.
+    """
     leaves = {number: x.detach().requires_grad_() for number, x in enumerate(tensors_in(inputs)) if number in derived}
 
     def forward() -> Any:
         numbers = count()  # of copies, which the model may change in place
         call = partial(call_with, model, each_tensor(inputs, lambda x: leaves.get(next(numbers), x).clone()))
+        for name, outputs in (summed or {}).items():  # after the hooks that record
+            model.get_submodule(name).register_forward_hook(partial(_undo_rounding, cycle(outputs), how["rounding"]))
         return activations.record(model, call) if activations else call()
 
     return record_pass(model, forward, leaves=[*leaves.values()], **how)
+
+
+def _undo_rounding(expected: Iterator[torch.Tensor], rounding: float, _: Any, __: Any, output: torch.Tensor) -> None:
+    """A forward hook that gives an output the values of one process, if it only differs by rounding."""
+    values = next(expected)
+    if not is_transformed() and is_same(output.detach(), values, rounding=rounding):
+        output.data.copy_(values)
 
 
 def _compute(
@@ -166,6 +220,10 @@ def _compute(
     for its in placed:
         its.expect(found)
         its.place()
+    summed: dict[str, list[torch.Tensor]] = {}
+    for call in whole.calls:
+        if whole.rounding > WIDE_ROUNDING and placed[0].has_whole_outputs(call.name) and call.outputs is not None:
+            summed.setdefault(call.name, []).append(call.outputs)
 
     def directions(rank: int, number: int, output: torch.Tensor) -> torch.Tensor:
         """For outputs that are split for the loss, the part of this rank."""
@@ -178,11 +236,20 @@ def _compute(
         own, of_rank = placed[rank].model, partial(directions, rank)
         activations = of_last_rank if rank == num_ranks - 1 else None
         return _record(
-            own, inputs, derived, activations, directions=of_rank, keep=lambda _, gradient: condensed(gradient)
+            own,
+            inputs,
+            derived,
+            activations,
+            summed,
+            directions=of_rank,
+            keep=lambda _, gradient: condensed(gradient),
+            rounding=whole.rounding,
         )
 
     run = ranks.run_in_forward_mode if whole.has_forward_mode else ranks.run
-    return [*zip(placed, run(compute), strict=True)]
+    # torch has one flag of dispatch modes for all threads, which the last rank would leave set.
+    with keeping_precision(whole.rounding):
+        return [*zip(placed, run(compute), strict=True)]
 
 
 def _of_rank(whole: torch.Tensor, axis: TensorAxis) -> torch.Tensor:
@@ -207,15 +274,25 @@ def _refuse_blind(whole: RecordedPass, smallest: float) -> None:
             )
 
 
-def _gradients(whole: RecordedPass, ranks: Sequence[_Explanation], smallest: float) -> tuple[list[str], list[str]]:
+def _gradients(
+    whole: RecordedPass, ranks: Sequence[_Explanation], smallest: float, *, compare: bool = True
+) -> tuple[list[str], list[str]]:
     """Parameters with wrong gradients, in the order of the layers, and those of which each rank computes a part."""
     differing = {*chain.from_iterable(its.differing() for its in ranks)}
     wrong, partial = list[str](), list[str]()
-    for name in (its for its in whole.gradients if its in differing):
-        expected = whole.gradients[name]
-        made = [its.own.gradients[name] for its in ranks if name in its.own.gradients]
-        is_partial = not ranks[0].has_part(name) and is_same(sum(made, torch.zeros_like(expected)), expected, smallest)
-        (partial if is_partial else wrong).append(name)
+    for name, expected in whole.gradients.items():
+        made = [rank.own.gradients[name] for rank in ranks if name in rank.own.gradients]
+        if not ranks[0].has_part(name):
+            are_alike = all(is_same(other, made[0], _SMALLEST * smallest, whole.rounding) for other in made[1:])
+            if not are_alike and whole.rounding > WIDE_ROUNDING:
+                differing.add(name)
+            total = sum(made, torch.zeros_like(expected))
+            is_nearer = all(typical((total - expected).abs()) < typical((term - expected).abs()) for term in made)
+            if name in differing and (ranks[0].is_same_gradient(total, expected) or (is_nearer and not compare)):
+                partial.append(name)
+                continue
+        if name in differing:
+            wrong.append(name)
     order = {call.name: number for number, call in enumerate(whole.calls)}
     return sorted(wrong, key=lambda name: order.get(name.rpartition(".")[0], 0)), partial
 
@@ -243,7 +320,7 @@ class _Explanation:
         self._placed, self._whole, self.own, self._smallest = placed, whole, own, smallest
         self._of_parts = of_parts
         self._arrangements = {1, *(its.side_by_side for its in placed.placements.values() if isinstance(its, Column))}
-        self._smallest_output = _SMALLEST * max(map(typical, whole.outputs))
+        self._smallest_output = _SMALLEST * max(map(typical, whole.outputs), default=0.0)
 
     def outputs(self) -> None:
         """Raise ModelError if outputs differ."""
@@ -251,7 +328,8 @@ class _Explanation:
         if own.error:
             running = max(set(range(len(own.calls))) - {*own.ended}, default=0)
             raise ModelError(self._of_layer(running)) from own.error
-        if len(own.outputs) == len(whole.outputs) and all(map(self._is_right, own.outputs, whole.outputs)):
+        are_right = len(own.outputs) == len(whole.outputs) and all(map(self._is_right, own.outputs, whole.outputs))
+        if are_right and (whole.rounding == WIDE_ROUNDING or self._has_right_sums()):
             self._buffers()
             return
         for number in own.ended:
@@ -265,6 +343,15 @@ class _Explanation:
             "and hpctrain.cross_entropy as the loss"
         )
 
+    def _has_right_sums(self) -> bool:
+        """With few bits, the error of one layer may vanish in the outputs of the model."""
+        calls = zip(self.own.calls, self._whole.calls, strict=False)
+        return all(
+            self._kind(call.outputs, expected.outputs) == "whole"
+            for call, expected in calls
+            if self._placed.has_whole_outputs(call.name)
+        )
+
     def _is_right(self, own: torch.Tensor, whole: torch.Tensor) -> bool:
         """Whether an output is correct; it may be split if a layer has `classes()`, because the loss supports that."""
         placed = self._placed
@@ -276,7 +363,9 @@ class _Explanation:
         """Raise ModelError if buffers differ from those of one process."""
         for name, whole in self._whole.buffers.items():
             expected = take_part(whole, self._placed.parts[name]) if self.has_part(name) else whole
-            if name not in self.own.buffers or not is_same(self.own.buffers[name], expected):
+            if name not in self.own.buffers or not is_same(
+                self.own.buffers[name], expected, rounding=self._whole.rounding
+            ):
                 layer, _, buffer = name.rpartition(".")
                 raise ModelError(
                     f'placements: "{layer or "the model"}" needs complete activations, but gets divided ones, which '
@@ -393,9 +482,14 @@ class _Explanation:
         found = []
         for name, gradient in self._whole.gradients.items():
             expected = self._of_parts.get(name, gradient)
-            if name not in self.own.gradients or not is_same(self.own.gradients[name], expected, self._smallest):
+            if name not in self.own.gradients or not self.is_same_gradient(self.own.gradients[name], expected):
                 found.append(name)
         return found
+
+    def is_same_gradient(self, gradient: torch.Tensor, expected: torch.Tensor) -> bool:
+        """Whether they agree. With fewer bits, more remains of a gradient that cancels, as that of a key's bias."""
+        rounding = self._whole.rounding
+        return is_same(gradient, expected, self._smallest * max(1.0, rounding / _SMALLEST), rounding)
 
     def differing_inputs(self) -> list[int]:
         """The places of those recorded gradients of inputs that are not the ones of one process."""
@@ -403,7 +497,8 @@ class _Explanation:
         return [
             place
             for place, (own, expected) in enumerate(pairs)
-            if expected is not None and (own is None or not is_same(own, expected, self._smallest))
+            if expected is not None
+            and (own is None or not is_same(own, expected, self._smallest, self._whole.rounding))
         ]
 
     def has_part(self, name: str) -> bool:
@@ -418,7 +513,7 @@ class _Explanation:
         return [*dict.fromkeys(map(as_pattern, whole))]
 
     def _is_same(self, own: torch.Tensor, expected: torch.Tensor) -> bool:
-        return is_same(own, expected, self._smallest_output)
+        return is_same(own, expected, self._smallest_output, self._whole.rounding)
 
 
 def _split_dropouts(model: torch.nn.Module, whole: RecordedPass, own: RecordedPass) -> Mapping[str, Cuts]:

@@ -19,6 +19,7 @@ import torch
 
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.torch_support import internals
+from hpctrain.torch_support.tracing.torch_recorded_pass import present_autocast
 
 T = TypeVar("T")
 
@@ -60,10 +61,10 @@ class SimulatedRanks:
         results: dict[int, T] = {}
         errors: dict[int, BaseException] = {}
 
-        def compute(rank: int) -> None:
+        def compute(rank: int, autocast: torch.autocast) -> None:
             self._turns[rank].acquire()
             try:
-                with self._on_device():
+                with self._on_device(), autocast:
                     results[rank] = work(rank)
             except BaseException as error:
                 errors[rank] = error
@@ -73,12 +74,18 @@ class SimulatedRanks:
 
         running = [*range(len(self.axes))]
         random = self._random()
-        for rank in running:
-            threading.Thread(target=compute, args=(rank,), daemon=True).start()
+        threads = [
+            threading.Thread(target=compute, args=(rank, present_autocast(self._device)), daemon=True)
+            for rank in running
+        ]
+        for thread in threads:
+            thread.start()
         while running:
             for rank in [*running]:
                 self._turns[rank].release()
                 self._is_over.acquire()
+                if rank not in running:  # a daemon that still frees tensors when Python exits aborts the process
+                    threads[rank].join()
             self._total = _total(self._given)
         self._set_random(random)
         for _, error in sorted(errors.items()):

@@ -119,7 +119,7 @@ class SplitLinear(torch.nn.Linear):
         """From (n, ..., inputs) to (n, ..., outputs), as many as this rank has of them."""
         weight = self.weight.T if self._is_transposed else self.weight
         product = apply_operator(self._after, split_linear(input, weight, self._before))
-        return product if self.bias is None else product + apply_operator(self._of_bias, self.bias)
+        return product if self.bias is None else product + apply_operator(self._of_bias, self.bias).to(product.dtype)
 
 
 def split_linear(x: torch.Tensor, weight: torch.Tensor, before: Operator) -> torch.Tensor:

@@ -180,6 +180,7 @@ class WholeModule:
         group.calls.recorder.divides_model = True
         close_bypasses()
         self.is_inside = False  # whether the module's own code is running
+        self.is_hooked = False  # whether any rank had hooks when the pass began
         self.shown = ShownTensors()
         self._is_in_pass = False
         self._marked = [*tensors.values()]
@@ -187,7 +188,8 @@ class WholeModule:
         for name, held in parts.items():
             owner, _, key = name.rpartition(".")
             weights.append(_Weight(layers[owner], key, name, Cut.of(held, group), held_shape(held)))
-            SplitTensor.mark_weight(tensors[name], weights[-1].cut, name)
+            if not isinstance(tensors[name], SplitTensor):  # a tied weight has several names
+                SplitTensor.mark_weight(tensors[name], weights[-1].cut, name)
         readers = {*readers, *(name.rpartition(".")[0] for name in parts)}
         above = {name: _with_parents(name) for name in (*placed, *readers)}
         collective = {parent for parents in above.values() for parent in parents}
@@ -296,7 +298,8 @@ class WholeModule:
             if (new := children.get(key)) is not call.module and new is not None and not _is_watched(new, call):
                 self._calls.append(_InsertedCall(call.name, new, self, call.layouts, None, is_collective=False))
         hooked = [has_hooks(call.module) for call in self._calls]
-        if require_in_step(self.group, action, any(hooked)):  # a hook on one rank, as of a logger, needs all parts
+        self.is_hooked = require_in_step(self.group, action, any(hooked))
+        if self.is_hooked:  # a hook on one rank, as of a logger, needs all parts
             hooked = self.group.all_reduce(np.array(hooked, np.int8), Op.MAX).tolist()
         for call, is_hooked in zip(self._calls, hooked, strict=True):
             call.is_hooked = is_hooked
@@ -424,19 +427,22 @@ class _SplitCall(HookedCall):
     @eager
     def _forward_of_plain(self, weights: list[_Weight], args: Any, kwargs: Any) -> Any:
         """Whole weights in the place of its own, as from `torch.func.functional_call`, are reduced to their parts."""
-        replaced = []
+        parts = []
         for weight in weights:
             tensor = weight.place()[weight.key]
-            if tensor is not None and not isinstance(tensor, SplitTensor) and tensor.shape != weight.held:
-                replaced.append((weight, tensor))
+            if isinstance(tensor, SplitTensor):
+                # checkpoint() keeps a frozen weight itself, and compares its shape outside of `plain()`.
+                with plain():
+                    if not tensor.requires_grad and (weight.layer is self.module or not self._whole.is_hooked):
+                        parts.append((weight, unmarked(tensor)))
+            elif tensor is not None and tensor.shape != weight.held:
+                parts.append((weight, _Split(weight.cut, f'"{weight.name}"').own(tensor)))
+        before = _exchange(parts)
         try:
-            for weight, tensor in replaced:
-                weight.place()[weight.key] = _Split(weight.cut, f'"{weight.name}"').own(tensor)
             with plain():
                 return self._inner_forward(*args, **kwargs)
         finally:
-            for weight, tensor in replaced:
-                weight.place()[weight.key] = tensor
+            _exchange(before)
 
     @eager
     def conversions(self, nest: Any) -> Conversions:
@@ -510,6 +516,17 @@ class _InsertedCall(_SplitCall):
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         return self._inner_forward(*args, **kwargs)
+
+
+@eager
+def _exchange(tensors: Iterable[tuple[_Weight, torch.Tensor]]) -> list[tuple[_Weight, torch.Tensor]]:
+    """Put these tensors in the places of their weights, and return those that were there."""
+    before = []
+    for weight, tensor in tensors:
+        place = weight.place()
+        before.append((weight, place[weight.key]))
+        place[weight.key] = tensor
+    return before
 
 
 def _has_parts(layouts: Mapping[Path, Collection[Layout]]) -> bool:

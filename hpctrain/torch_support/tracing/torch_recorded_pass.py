@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from math import floor, log2, sqrt
@@ -16,6 +16,11 @@ from hpctrain.errors import ModelError, is_out_of_memory
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged
+
+WIDE_ROUNDING = 1e-10
+"""Maximum relative difference between two passes in float64, through consecutive layers."""
+
+_ROUNDING = {torch.float32: 1e-3, torch.complex64: 1e-3, torch.float16: 2e-2, torch.bfloat16: 1e-1}
 
 
 @dataclass
@@ -41,6 +46,7 @@ class RecordedPass:
         drawing: names of layers that use random numbers themselves, such as dropout inside a function.
         has_forward_mode: whether a layer is called under forward-mode differentiation, such as `torch.func.jvp`.
         error: raised by a layer.
+        rounding: the relative difference from an equal pass that its precision explains.
     """
 
     calls: list[LayerCall] = field(default_factory=list)
@@ -52,6 +58,7 @@ class RecordedPass:
     drawing: set[str] = field(default_factory=set)
     has_forward_mode: bool = False
     error: Exception | None = None
+    rounding: float = WIDE_ROUNDING
 
 
 Directions = Callable[[int, torch.Tensor], torch.Tensor]
@@ -67,12 +74,15 @@ def record_pass(
     directions: Directions = lambda _, output: torch.randn_like(output, memory_format=torch.contiguous_format),
     keep: Keep = lambda _, gradient: gradient,
     leaves: Sequence[torch.Tensor] = (),
+    rounding: float = WIDE_ROUNDING,
+    unrecorded: Collection[str] = (),
 ) -> RecordedPass:
     """Make a pass in training mode, always with the same random numbers. Changes nothing.
 
     `forward` runs the model, and returns its outputs. `leaves`: inputs of it whose gradients are recorded too.
+    `rounding`: from `in_training_precision`; the default is for `in_64_bits`. `unrecorded`: names of layers.
     """
-    seen, handles = RecordedPass(), []  # the hooks of layers are removed by `unchanged`
+    seen, handles = RecordedPass(rounding=rounding), []  # the hooks of layers are removed by `unchanged`
     running: list[int] = []
     random = [torch.empty(0)]
 
@@ -95,8 +105,10 @@ def record_pass(
     device = next(model.parameters()).device
     random_states = torch.random.fork_rng([device] if device.type == "cuda" else [])
     try:
-        with unchanged(model), random_states, _StayWide():  # type: ignore[no-untyped-call]
+        with unchanged(model), random_states, keeping_precision(rounding):
             for name, layer in model.named_modules():
+                if name in unrecorded:
+                    continue
                 layer.register_forward_pre_hook(partial(begin, name), with_kwargs=True)
                 layer.register_forward_hook(end)
             torch.manual_seed(0)
@@ -116,7 +128,8 @@ def record_pass(
             for name, parameter in named.items():
                 handles.append(parameter.register_hook(partial(take, name)))  # type: ignore[no-untyped-call]
             if losses:
-                found = torch.autograd.grad(losses, [*leaves, *named.values()], allow_unused=True)
+                with torch.autocast(device.type, enabled=False):
+                    found = torch.autograd.grad(losses, [*leaves, *named.values()], allow_unused=True)
                 seen.input_gradients = found[: len(leaves)]
                 for name, gradient in zip(named, found[len(leaves) :], strict=True):
                     if gradient is not None and name not in kept:  # see torch_lost_hooks.py
@@ -152,17 +165,62 @@ def widened(value: Any) -> Any:
 @contextmanager
 def in_64_bits(model: torch.nn.Module) -> Iterator[None]:
     """Inside this context, a model uses float64; otherwise rounding could hide errors."""
-    tensors = [its for its in (*model.parameters(), *model.buffers()) if its.dtype in _WIDE]
-    before, default = [its.data for its in tensors], torch.get_default_dtype()
+    default = torch.get_default_dtype()
     torch.set_default_dtype(torch.float64)
-    for its in tensors:
-        its.data = _widened_stand_in(its.data) if is_stand_in(its) else widened(its.data)
     try:
-        yield
+        with _converted({x: _WIDE[x.dtype] for x in (*model.parameters(), *model.buffers()) if x.dtype in _WIDE}):
+            yield
     finally:
         torch.set_default_dtype(default)
-        for its, data in zip(tensors, before, strict=True):
-            its.data = data
+
+
+def may_widen(model: torch.nn.Module) -> bool:
+    """Whether to try `in_64_bits`: not on a device, and not for a model that trains in 16 bits."""
+    is_narrow = torch.is_autocast_enabled("cpu") or any(weights.itemsize == 2 for weights in model.parameters())
+    return not is_narrow and all(weights.is_cpu for weights in model.parameters())
+
+
+def present_autocast(device: torch.device) -> torch.autocast:
+    """The autocast of this thread, as a context for any thread. It caches no weights, because trials change them."""
+    kind = device.type
+    return torch.autocast(kind, torch.get_autocast_dtype(kind), torch.is_autocast_enabled(kind), cache_enabled=False)
+
+
+@contextmanager
+def in_training_precision(model: torch.nn.Module) -> Iterator[float]:
+    """Context for trials in the dtypes of the weights and of the present autocast. It gives their `rounding`."""
+    device = next(model.parameters()).device
+    dtypes = {torch.float32, *(weights.dtype for weights in model.parameters())}
+    if device.type == "cuda":
+        dtypes.add(torch.float16)  # TF32 has as many digits
+    stand_ins: dict[torch.Tensor, torch.dtype] = {}
+    if torch.is_autocast_enabled(device.type):
+        narrow = torch.get_autocast_dtype(device.type)
+        dtypes.add(narrow)
+        # autocast would make copies of their full size, and keep them for the backward pass
+        stand_ins = {
+            x: narrow for x in model.parameters() if x.dim() > 1 and x.dtype == torch.float32 and is_stand_in(x)
+        }
+        torch.clear_autocast_cache()
+    with present_autocast(device), _converted(stand_ins):
+        yield max(_ROUNDING.get(dtype, 0.0) for dtype in dtypes)
+
+
+def keeping_precision(rounding: float) -> AbstractContextManager[Any]:
+    """Context for the passes of a trial with this `rounding`. In float64, layers cannot ask for fewer bits."""
+    return _StayWide() if rounding == WIDE_ROUNDING else nullcontext()  # type: ignore[no-untyped-call]
+
+
+@contextmanager
+def _converted(dtypes: Mapping[torch.Tensor, torch.dtype]) -> Iterator[None]:
+    before = {tensor: tensor.data for tensor in dtypes}
+    try:
+        for tensor, dtype in dtypes.items():
+            tensor.data = _converted_stand_in(tensor.data, dtype) if is_stand_in(tensor) else tensor.data.to(dtype)
+        yield
+    finally:
+        for tensor, data in before.items():
+            tensor.data = data
 
 
 def is_stand_in(tensor: torch.Tensor) -> bool:
@@ -170,10 +228,10 @@ def is_stand_in(tensor: torch.Tensor) -> bool:
     return library_of(tensor).is_overlapping(tensor)
 
 
-def _widened_stand_in(tensor: torch.Tensor) -> torch.Tensor:
+def _converted_stand_in(tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
     """It still takes little memory."""
     row = tensor.new_empty(0).set_(tensor.untyped_storage())
-    return torch.as_strided(widened(row), tensor.shape, tensor.stride(), tensor.storage_offset())
+    return torch.as_strided(row.to(dtype), tensor.shape, tensor.stride(), tensor.storage_offset())
 
 
 class _StayWide(internals.TorchDispatchMode):  # type: ignore[no-untyped-call]
@@ -235,6 +293,7 @@ def condensed(tensor: torch.Tensor) -> torch.Tensor:
 
     They are the count sketch of Charikar, Chen and Farach-Colton, "Finding frequent items in data streams", 2002.
     """
+    tensor = _at_least_32_bits(tensor)
     for dim, length in enumerate(tensor.shape):
         if length > _SUMS:
             random = torch.Generator().manual_seed(length)
@@ -248,12 +307,10 @@ def condensed(tensor: torch.Tensor) -> torch.Tensor:
     return tensor
 
 
-_ROUNDING = 1e-10
-"""Maximum relative difference between two passes in float64, through consecutive layers."""
-
-
-def is_same(own: torch.Tensor, expected: torch.Tensor, smallest: float = 0.0) -> bool:
-    """Whether two tensors agree up to rounding in float64, relative to a typical element, or to `smallest`."""
+def is_same(own: torch.Tensor, expected: torch.Tensor, smallest: float = 0.0, rounding: float = WIDE_ROUNDING) -> bool:
+    """Whether two tensors agree up to `rounding`, relative to a typical element, or to `smallest`."""
+    own = _at_least_32_bits(own)
+    expected = _at_least_32_bits(expected)
     if own.shape != expected.shape or own.dtype != expected.dtype:
         return False
     if not expected.is_floating_point() and not expected.is_complex():
@@ -261,7 +318,11 @@ def is_same(own: torch.Tensor, expected: torch.Tensor, smallest: float = 0.0) ->
     if expected.is_complex():
         own, expected = torch.view_as_real(own), torch.view_as_real(expected)
     difference = own.nan_to_num() - expected.nan_to_num()
-    return typical(difference) <= _ROUNDING * max(typical(expected), smallest)
+    return typical(difference) <= rounding * max(typical(expected), smallest)
+
+
+def _at_least_32_bits(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.float() if tensor.dtype in (torch.float16, torch.bfloat16) else tensor
 
 
 def typical(tensor: torch.Tensor) -> float:
