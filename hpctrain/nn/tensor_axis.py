@@ -88,6 +88,8 @@ class TensorAxis:
         positions: number of positions of each sequence that ranks divide between layers, a multiple of `size`; 0: each
             rank has all.
         features: number of features of each flattened sample, of which every rank gets a block; 0: each rank gets all.
+        stack: returns the arrays of all ranks on a new first dim, with their last dims padded to its second argument;
+            None for arrays that go through the host. All of them.
     """
 
     rank: int = 0
@@ -97,6 +99,7 @@ class TensorAxis:
     all_to_all: Callable[..., list[Any]] = keep_each
     positions: int = 0
     features: int = 0
+    stack: Callable[..., Any] | None = None
 
     def __deepcopy__(self, memo: object) -> TensorAxis:
         """Itself: a copy of a model, for example with averaged weights, has the same ranks."""
@@ -175,13 +178,23 @@ class TensorAxis:
         return self._gather(array, Part.of(length * self.size, self.size, self.rank))
 
     def _gather(self, array: Any, part: Part) -> Any:
-        """The whole features, last axis, from the parts of all ranks."""
-        shape = *array.shape[:-1], part.length
-        features = new_array(array, shape)
-        features[...] = 0
-        for there, here in part.places(slice(0, part.size)):
-            features[..., there] = array[..., here]
-        return self.sum(features)
+        """The whole features, last axis, from the parts of all ranks, as `Part.of` divides them."""
+        features = new_array(array, (*array.shape[:-1], part.length))
+        parts = [Part.of(part.length, self.size, rank, len(part.ranges)) for rank in range(self.size)]
+        stacked = self.stack(array, parts[0].size) if self.stack else None
+        if stacked is None:
+            features[...] = 0
+            _put(array, part, features)
+            return self.sum(features)
+        for rank in range(self.size):
+            _put(stacked[rank], parts[rank], features)
+        return features
+
+
+def _put(array: Any, part: Part, features: Any) -> None:
+    """Copy a part to its places among the whole features."""
+    for there, here in part.places(slice(0, part.size)):
+        features[..., there] = array[..., here]
 
 
 def _take(array: Any, part: Part) -> Any:

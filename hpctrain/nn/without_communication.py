@@ -52,6 +52,6 @@ def without_communication(domain: DomainAxis, tensor: TensorAxis, experts: Exper
 
     return (
         replace(domain, sum=sum_on("domain"), swap=swap, all_to_all=all_to_all_on("domain")),
-        replace(tensor, sum=sum_on("tensor"), start_sum=None, all_to_all=all_to_all_on("tensor")),
+        replace(tensor, sum=sum_on("tensor"), start_sum=None, stack=None, all_to_all=all_to_all_on("tensor")),
         replace(experts, all_to_all=all_to_all_on("experts")),
     )

@@ -1,7 +1,8 @@
 """The axes of the mesh on which ranks divide a model, in the form in which its layers use them.
 
 On GPUs the hosts compare each call of a user's layers before they queue it: a call of NCCL that another rank does not
-make would block the GPU, and with it any host that waits for a result, before it could report the cause.
+make would block the GPU, and with it any host that waits for a result, before it could report the cause. The
+tensor axis compares fewer: see `tensor_exchanges`.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from hpctrain.arrays.parts import new_array
 from hpctrain.collectives.all_reduce.split_phase import SplitPhaseSum
 from hpctrain.collectives.device import operations
 from hpctrain.collectives.group import Group
@@ -19,7 +19,8 @@ from hpctrain.collectives.neighbours import Neighbours
 from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
-from hpctrain.nn.tensor_axis import Start, TensorAxis
+from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.parallel.tensor_exchanges import TensorExchanges
 
 
 @dataclass(frozen=True)
@@ -66,10 +67,11 @@ class ModelAxes:
             sum=partial(_sum, of_domain),
             all_to_all=partial(_all_to_all, of_domain),
         )
-        if start:  # not "central"
+        if start and tensor.stack:  # not "central"
             tensor = replace(
                 tensor,
                 start_sum=partial(start, compare=False),
+                stack=partial(tensor.stack, compare=False),
                 sum=partial(_sum, of_tensor),
                 all_to_all=partial(_all_to_all, of_tensor),
             )
@@ -87,12 +89,9 @@ def tensor_axis(group: Group, communication: str = "distributed") -> TensorAxis:
     """`communication`: the setting `parallel.tensor_communication`. All ranks of the group."""
     if communication == "central":
         return TensorAxis(group.rank, group.size, partial(group.all_reduce, algorithm="naive"))
+    exchanges = TensorExchanges(group, SplitPhaseSum(group).start)
     return TensorAxis(
-        group.rank,
-        group.size,
-        group.all_reduce,
-        partial(_start_sum, group, SplitPhaseSum(group).start),
-        group.all_to_all,
+        group.rank, group.size, group.all_reduce, exchanges.start_sum, group.all_to_all, stack=exchanges.stack
     )
 
 
@@ -104,14 +103,6 @@ def domain_axis(group: Group) -> DomainAxis:
 def expert_axis(group: Group) -> ExpertAxis:
     """All ranks of the group."""
     return ExpertAxis(group.rank, group.size, group.all_to_all)
-
-
-def _start_sum(group: Group, start: Start, array: Any, *, compare: bool = True) -> Callable[[], Any]:
-    if not (compare and group.may_transport(array)):
-        return start(array)
-    total = new_array(array, array.shape)
-    total[...] = array
-    return group.all_reduce_async(total).wait
 
 
 def _sum(group: Group, array: Any) -> Any:
