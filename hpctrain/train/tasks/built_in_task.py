@@ -129,10 +129,15 @@ class BuiltInTask:
         check_lr_factors(job.optimizer.lr_factors, stage.model, ranks)
 
         # The engine, which computes its passes and the loss.
+        if job.allows_masks_by_pass:
+            from hpctrain.nn.torch_dropout import allow_masks_by_pass
+
+            allow_masks_by_pass(stage.model)
         if job.training.compile:
             from hpctrain.train.engines.torch_compile import compile_in_place
 
-            ranks.each(lambda: compile_in_place([*stage.chunks.values()]))
+            is_sharded = job.parallel.shard == "parameters"
+            ranks.each(lambda: compile_in_place([*stage.chunks.values()], is_sharded=is_sharded))
         engine = ranks.each(lambda: builder.engine_of(stage, *synchronizer.optimizers))
         ranks.each(lambda: engine.prepare_backward(1 if run.privacy else plan.num_passes, plan.splits_backward))
 
