@@ -19,7 +19,7 @@ large transformer models", section 4.2.2.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from math import prod
 from typing import Any
@@ -52,18 +52,21 @@ class Operator:
     """An operation on an activation, and its transpose for the gradient. All ranks of the axis call each.
 
     `start`, if present, does the same as `backward`, but while ranks compute. `takes_stacks`: both also convert several
-    arrays at once, stacked on a new first dim.
+    arrays at once, stacked on a new first dim. `traced`: the axis and the names of both changes, if compiled graphs may
+    contain them.
     """
 
     forward: Change = keep
     backward: Change = keep
     start: Start | None = None
     takes_stacks: bool = False
+    traced: tuple[TensorAxis, str, str] | None = None
 
     @property
     def transposed(self) -> Operator:
         """The operator of the gradient. Both are linear, so its own gradient passes through `forward`."""
-        return Operator(self.backward, self.forward, takes_stacks=self.takes_stacks)
+        traced = self.traced and (self.traced[0], self.traced[2], self.traced[1])
+        return Operator(self.backward, self.forward, takes_stacks=self.takes_stacks, traced=traced)
 
     def __deepcopy__(self, memo: object) -> Operator:
         """Itself, like the axis."""
@@ -90,6 +93,7 @@ class TensorAxis:
         features: number of features of each flattened sample, of which every rank gets a block; 0: each rank gets all.
         stack: returns the arrays of all ranks on a new first dim, with their last dims padded to its second argument;
             None for arrays that go through the host. All of them.
+        number: by which compiled graphs find this axis; 0: its operators run outside of them.
     """
 
     rank: int = 0
@@ -100,6 +104,7 @@ class TensorAxis:
     positions: int = 0
     features: int = 0
     stack: Callable[..., Any] | None = None
+    number: int = 0
 
     def __deepcopy__(self, memo: object) -> TensorAxis:
         """Itself: a copy of a model, for example with averaged weights, has the same ranks."""
@@ -110,14 +115,14 @@ class TensorAxis:
         """For an activation that all ranks use, each for its part of a layer."""
         if self.positions:
             return Operator(self._gather_positions, self._sum_positions)
-        return Operator(backward=self.sum, start=self.start_sum, takes_stacks=True)
+        return Operator(backward=self.sum, start=self.start_sum, takes_stacks=True, traced=self._traced("keep", "sum"))
 
     @property
     def made_by_all(self) -> Operator:
         """For an activation of which each rank has computed a partial sum."""
         if self.positions:
             return Operator(self._sum_positions, self._gather_positions)
-        return Operator(forward=self.sum, takes_stacks=True)
+        return Operator(forward=self.sum, takes_stacks=True, traced=self._traced("sum", "keep"))
 
     @property
     def made_and_used_by_all(self) -> Operator:
@@ -134,14 +139,23 @@ class TensorAxis:
 
         `inputs` and `outputs` are this rank's parts; `gathers`: outputs must be whole.
         """
-        before = Operator() if outputs.is_whole else self.used_by_all
+        axis = self.for_parts(inputs if outputs.is_whole else outputs)
+        before = Operator() if outputs.is_whole else axis.used_by_all
         if gathers:
-            return before, self.gathering(outputs)
-        return before, Operator() if inputs.is_whole else self.made_by_all
+            return before, axis.gathering(outputs)
+        return before, Operator() if inputs.is_whole else axis.made_by_all
+
+    def for_parts(self, part: Part) -> TensorAxis:
+        """This axis for a layer with such parts. If they are unequal, compiled graphs leave its operators out."""
+        return replace(self, number=0) if part.length % (self.size * len(part.ranges)) else self
+
+    def _traced(self, change: str, transposed: str) -> tuple[TensorAxis, str, str] | None:
+        return (self, change, transposed) if self.number else None
 
     def gathering(self, part: Part) -> Operator:
         """From this rank's `part` of the last dim to all of it. The transpose takes the part of a whole array."""
-        return Operator(partial(self._gather, part=part), partial(_take, part=part), takes_stacks=True)
+        traced = self._traced("gather", "take") if len(part.ranges) == 1 else None
+        return Operator(partial(self._gather, part=part), partial(_take, part=part), takes_stacks=True, traced=traced)
 
     def _gather_positions(self, own: Any) -> Any:
         """From (n, own positions, features) to (n, positions, features)."""

@@ -8,12 +8,12 @@ from typing import Any
 import torch
 from torch.overrides import handle_torch_function, has_torch_function_unary
 
-from hpctrain.nn.tensor_axis import Operator, TensorAxis
+from hpctrain.nn.tensor_axis import Operator, TensorAxis, keep
+from hpctrain.nn.torch_traced_operator import TracedOperator, is_traced
 from hpctrain.torch_support import internals
-from hpctrain.torch_support.torch_autograd import eager, is_ordinary_backward, is_transformed
+from hpctrain.torch_support.torch_autograd import eager, inlined, is_ordinary_backward, is_transformed
 
 _DEEPEST_LEVEL = 63  # of nested calls of torch's older vmap
-_IDENTITY = Operator()
 
 
 def torch_axis(axis: TensorAxis) -> TensorAxis:
@@ -23,15 +23,23 @@ def torch_axis(axis: TensorAxis) -> TensorAxis:
     return replace(axis, sum=lambda x: axis.sum(x.clone(memory_format=torch.contiguous_format)))
 
 
-@eager
+@inlined
 def apply_operator(operator: Operator, x: torch.Tensor) -> torch.Tensor:
     """Apply `operator` to an activation, and its transpose to the gradient in the backward pass.
 
     It has derivatives of any order, in both directions, and works under `vmap`. The result may be changed in place. A
     `TorchFunctionMode`, such as that of the domain axis, sees it as one function.
     """
-    if operator == _IDENTITY:
+    if operator.forward is keep and operator.backward is keep:
         return x
+    if operator.traced and is_traced(operator):
+        axis, change, transposed = operator.traced
+        return TracedOperator.apply(x, axis.number, axis.size, change, transposed)  # type: ignore[no-any-return,no-untyped-call]
+    return _apply_eagerly(operator, x)
+
+
+@eager
+def _apply_eagerly(operator: Operator, x: torch.Tensor) -> torch.Tensor:
     if has_torch_function_unary(x):
         return handle_torch_function(apply_operator, (x,), operator, x)
     if internals.is_legacy_batchedtensor(x):

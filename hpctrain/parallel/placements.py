@@ -48,7 +48,9 @@ class Split:
 
 @dataclass(frozen=True)
 class Replicated:
-    """See `replicated`."""
+    """See `replicated`. If `last` is set, only so many outputs are used in parts, as in latent attention."""
+
+    last: int = 0
 
     def __str__(self) -> str:
         return "replicated()"
@@ -64,7 +66,12 @@ class Divided:
         return f"divided({', '.join(map(repr, self.attributes))})"
 
 
-LayerPlacement = Column | Row | Split | Replicated | Divided
+@dataclass(frozen=True)
+class Experts:
+    """The stacked experts of a model of transformers, of which each rank has some."""
+
+
+LayerPlacement = Column | Row | Split | Replicated | Divided | Experts
 
 
 def column(side_by_side: int = 1, *, gather: bool = False) -> Column:
@@ -110,7 +117,8 @@ def replicated() -> Replicated:
 def divided(*attributes: str) -> Divided:
     """Attributes of a layer that are divided by the number of ranks, e.g. its number of heads.
 
-    For a torch.nn.MultiheadAttention, `divided("num_heads")` also divides its weights, by heads.
+    For a torch.nn.MultiheadAttention, `divided("num_heads")` also divides its weights, by heads. An attribute may
+    also be a parameter with an entry for each head in its first dim.
     """
     return Divided(attributes)
 
@@ -122,6 +130,11 @@ _WORDS: Mapping[str, LayerPlacement | None] = {
     "packed_colwise": Column(2),
     "rowwise": Row(),
     "embedding_rowwise": Row(),
+    "embedding_colwise": Column(gather=True),
+    "unit_colwise": Column(),
+    "unit_rowwise": Row(),
+    "moe_tp_experts": Experts(),
+    **dict.fromkeys(["local_params", "rowwise_rep", "sequence_parallel"]),
     **dict.fromkeys(["replicate", "replicated_with_grad_allreduce", "rowwise_split_input", "mla_kv_a_proj"]),
 }
 """Placements by their names in a `tp_plan` of transformers; None: the layer is whole on each rank."""
@@ -149,15 +162,13 @@ def as_placements(given: Mapping[str, object]) -> dict[str, LayerPlacement]:
 def own_placements(model: object) -> dict[str, LayerPlacement]:
     """The placements that a model defines, by a method `tensor_placements()` or the `tp_plan` of transformers."""
     listing = getattr(model, "tensor_placements", None)
-    return as_placements(listing() if listing else tp_plan_of(model))
+    if listing:
+        return as_placements(listing())
+    if hasattr(model, "base_model_prefix"):
+        from hpctrain.parallel.tensor.torch_transformers_plans import placements_of
 
-
-def tp_plan_of(model: object) -> dict[str, object]:
-    """The `tp_plan` of a model of transformers; empty for other models."""
-    plan = getattr(model, "tp_plan", None) or {}
-    base = getattr(model, "base_model_prefix", "")
-    # transformers 4 lists the layers of the base model twice: by their names, and without this prefix.
-    return {pattern: style for pattern, style in plan.items() if f"{base}.{pattern}" not in plan}
+        return as_placements(placements_of(model))
+    return as_placements(getattr(model, "tp_plan", None) or {})
 
 
 def by_layer(
@@ -175,7 +186,7 @@ def by_layer(
     second = {name: (aliases or {}).get(name) or name for name in names}
     patterns: dict[str, str] = {}
     for pattern in placements:
-        fitting = [name for name in names if _fits(pattern, name) or _fits(pattern, second[name])]
+        fitting = [name for name in names if fits_pattern(pattern, name) or fits_pattern(pattern, second[name])]
         if not fitting:
             known = [*dict.fromkeys(map(as_pattern, second.values())), *names]
             meant = get_close_matches(pattern, known, n=1)
@@ -220,7 +231,8 @@ def parameter_parts(inputs: Part, outputs: Part, gathers: bool) -> dict[str, Par
     return parts
 
 
-def _fits(pattern: str, name: str) -> bool:
+def fits_pattern(pattern: str, name: str) -> bool:
+    """Whether a pattern of `by_layer` matches this name."""
     levels, own = pattern.split("."), name.split(".")
     if levels[0] == "*" and len(levels) > 1:
         levels, own = levels[1:], own[1:][1 - len(levels) :]

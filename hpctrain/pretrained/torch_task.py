@@ -27,6 +27,7 @@ from hpctrain.data.survey import measured_rows
 from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.job.settings import Data, Job, Model
 from hpctrain.layout.rank_group import RankGroup
+from hpctrain.parallel.tensor.torch_transformers_plans import known_placements, placements_of
 from hpctrain.pretrained.hub import (
     check_installed,
     commit_of,
@@ -38,7 +39,6 @@ from hpctrain.pretrained.hub import (
 )
 from hpctrain.pretrained.labels import ONE_CLASS, REGRESSION, WHOLE_NUMBER, doubts_about
 from hpctrain.pretrained.model_changes import changes_since, meaning_of
-from hpctrain.pretrained.placements import known_placements, placements_of
 from hpctrain.pretrained.record_files import RecordFiles
 from hpctrain.pretrained.records import CorpusRecord
 from hpctrain.pretrained.torch_added_tokens import (

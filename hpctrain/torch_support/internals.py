@@ -189,6 +189,12 @@ NAMES = {
     # The compiler
     "FrameAction": _of_frames("torch._C._dynamo.eval_frame:_FrameAction", probe="has_frame_actions"),
     "FrameExecStrategy": _of_frames("torch._C._dynamo.eval_frame:_FrameExecStrategy"),
+    "frame_compiler": PrivateName(
+        "torch._C._dynamo.eval_frame:get_eval_frame_callback",
+        (),
+        substitutes.do_nothing,
+        "torch.compile(model) skips divided layers",
+    ),
     "set_code_exec_strategy": _of_frames("torch._C._dynamo.eval_frame:set_code_exec_strategy"),
     "compile_context": PrivateName(
         "torch._guards:CompileContext.try_get",

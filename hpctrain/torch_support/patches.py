@@ -125,6 +125,12 @@ GATHER_OPERATOR = TorchPatch(
     "models with sharded parameters",
     Undone.NEVER,
 )
+TENSOR_OPERATOR = TorchPatch(
+    ("torch:ops.hpctrain.tensor_exchange",),
+    "Compiled graphs sum and gather activations with this new operator, and torch's caches keep such graphs.",
+    "compiled models with tensor parallelism",
+    Undone.NEVER,
+)
 DROPOUT_OPERATORS = TorchPatch(
     ("torch:ops.hpctrain.dropout_states", "torch:ops.hpctrain.to_device"),
     "Compiled graphs get the keys of dropout layers with these new operators, and torch's caches keep such graphs.",

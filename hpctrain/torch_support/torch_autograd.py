@@ -49,6 +49,14 @@ def eager_frame(function: Function) -> Function:
     return _skipped(function, with_callees=False)
 
 
+def inlined(function: Function) -> Function:
+    """Like `eager_frame`, but the function is traced if its caller is."""
+    skipped = eager_frame(function)
+    if skipped is function:
+        del function._torchdynamo_disable  # type: ignore[attr-defined]
+    return skipped
+
+
 def skip_frames(function: Callable[..., Any], *, with_callees: bool) -> None:
     """Let the compiler begin no graph in this function."""
     actions = internals.FrameAction

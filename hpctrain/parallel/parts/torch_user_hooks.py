@@ -20,7 +20,7 @@ from torch.nn.modules import module as torch_module
 
 from hpctrain.errors import ModelError
 from hpctrain.torch_support import internals
-from hpctrain.torch_support.torch_autograd import eager, eager_frame, is_transformed
+from hpctrain.torch_support.torch_autograd import eager, inlined, is_transformed
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, is_tensor
 
 Path = tuple[Any, ...]
@@ -258,7 +258,7 @@ class _Forward:
     def __wrapped__(self) -> Any:
         return self._call._inner_forward
 
-    @eager_frame
+    @inlined
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self._call.forward(*args, **kwargs)
 

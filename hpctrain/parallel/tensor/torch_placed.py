@@ -24,12 +24,14 @@ from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_encoder_padding import encoders_among, zero_padding
 from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.nn.torch_traced_operator import traceable
 from hpctrain.parallel.checks.lockstep import require_in_step
 from hpctrain.parallel.checks.torch_same_samples import SampleCheck
 from hpctrain.parallel.parts.torch_user_hooks import ShownTensors, refuse_pickle
 from hpctrain.parallel.placements import (
     Column,
     Divided,
+    Experts,
     LayerPlacement,
     Replicated,
     Row,
@@ -45,12 +47,14 @@ from hpctrain.parallel.tensor.torch_split_attention import attention_parts, is_a
 from hpctrain.parallel.tensor.torch_split_classes import SplitEmbedding, SplitLogits
 from hpctrain.parallel.tensor.torch_split_conv import share_channels
 from hpctrain.parallel.tensor.torch_split_dropout import Cuts, DropoutCalls, split_dropout
+from hpctrain.parallel.tensor.torch_split_experts import expert_parts, share_experts
 from hpctrain.parallel.tensor.torch_split_linear import Matrix, SplitLinear, split_linear
 from hpctrain.parallel.tensor.torch_split_norm import num_features, share_features
 from hpctrain.parallel.tensor.torch_used_in_parts import PartialGradients, refuse_input_gradients
 from hpctrain.parallel.tensor.torch_whole_module import WholeModule
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.torch_model_blocks import blocks_of
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_deferred_init import materialize
 from hpctrain.torch_support.tracing.torch_kept_tensors import kept_in, variables_of
@@ -100,9 +104,10 @@ class PlacedLayers:
 
         Raises ModelError if a layer does not support its placement.
         """
-        self.model, self.axis, self._ranks = model, axis, group
+        self.model, self.axis, self._ranks = model, traceable(axis), group
         self._layers: dict[str, torch.nn.Module] = dict(model.named_modules())
         self.placements = placed_layers(placements, self._layers)
+        self._blocks = blocks_of(model)
         self._place_embeddings()
         self.parts: dict[str, Parts] = {}
         self._matrices: dict[str, Matrix] = {}  # matrices of the linear layers with a placement
@@ -135,6 +140,10 @@ class PlacedLayers:
         if isinstance(placement, Divided):
             for attribute in placement.attributes:
                 number = getattr(layer, attribute, None)
+                if isinstance(number, torch.nn.Parameter) and number.dim():
+                    heads = Part.of(len(number), size, self.axis.rank)
+                    self.parts[f"{name}.{attribute}"] = (heads, *map(Part.whole, number.shape[1:]))
+                    number = len(number)
                 if not isinstance(number, int):
                     numbers = [key for key, value in vars(layer).items() if type(value) is int]
                     raise ModelError(
@@ -148,6 +157,8 @@ class PlacedLayers:
                     )
             if is_attention(layer):
                 self.parts |= {f"{name}.{own}": parts for own, parts in attention_parts(layer, self.axis).items()}
+        elif isinstance(placement, Experts):
+            self.parts |= expert_parts(name, layer, self.axis)
         elif isinstance(placement, Split):
             length = num_features(layer)
             groups = getattr(layer, "num_groups", 1)
@@ -189,7 +200,13 @@ class PlacedLayers:
     def has_whole_outputs(self, name: str) -> bool:
         """Whether ranks sum or gather the outputs of this layer."""
         placement = self.placements.get(name)
-        return isinstance(placement, Row) or (isinstance(placement, Column) and placement.gather)
+        return isinstance(placement, Row | Experts) or (isinstance(placement, Column) and placement.gather)
+
+    @property
+    def inside_experts(self) -> set[str]:
+        """The names of the layers that each rank calls for other tokens, and not equally often."""
+        experts = tuple(f"{name}." for name, placement in self.placements.items() if isinstance(placement, Experts))
+        return {name for name in self._layers if name.startswith(experts)}
 
     def parts_of_layer(self, name: str) -> tuple[Part, Part]:
         """This rank's parts of the inputs and outputs of a fully connected layer."""
@@ -270,6 +287,7 @@ class PlacedLayers:
         here = dict(stage.named_modules())
         self.model, self._found = stage, replace(self._found, partial_inputs=())  # it may get other inputs
         self._layers = {name: layer for name, layer in self._layers.items() if here.get(name) is layer}
+        self._blocks = [block for block in self._blocks if block in here.values()]
         self.placements = {name: placement for name, placement in self.placements.items() if name in self._layers}
         self._dropouts = {name: cuts for name, cuts in self._dropouts.items() if name in here}
         self._layers |= {name: here[name] for name in self._dropouts}  # dropout keyed by sample instead of torch's own
@@ -293,6 +311,7 @@ class PlacedLayers:
             placed,
             counted,
             readers,
+            self._blocks,
             self._found.layouts,
             self.axis,
             self._group,
@@ -342,6 +361,7 @@ class PlacedLayers:
 
     def _arrange(self) -> None:
         """Make layers compute this rank's part."""
+        has_fast_path = any(isinstance(layer, torch.nn.TransformerEncoderLayer) for layer in self._layers.values())
         for name, placement in self.placements.items():
             layer = self._layers[name]
             if is_attention(layer) and isinstance(placement, Divided):
@@ -350,10 +370,13 @@ class PlacedLayers:
             elif isinstance(placement, Divided):
                 for attribute in placement.attributes:
                     number = getattr(layer, attribute)
-                    setattr(layer, attribute, number // self.axis.size)
-                    self._undo.append(partial(setattr, layer, attribute, number))
+                    if isinstance(number, int):
+                        setattr(layer, attribute, number // self.axis.size)
+                        self._undo.append(partial(setattr, layer, attribute, number))
+            elif isinstance(placement, Experts):
+                self._undo.append(share_experts(layer, self.axis))
             elif isinstance(placement, Replicated):  # each rank uses a part of its outputs, so gradients are summed
-                self._undo.append(_end_forward_with(layer, partial(apply_operator, self.axis.made_by_all.transposed)))
+                self._undo.append(_end_forward_with(layer, partial(_used_by_all, self.axis, placement.last)))
             elif isinstance(placement, Split):
                 self._convert(name, partial(share_features, axis=self.axis))
             else:
@@ -361,7 +384,8 @@ class PlacedLayers:
                 gathers = getattr(placement, "gather", False)
                 self._convert(name, partial(_take, self._matrices[name], self.axis, inputs, outputs, gathers))
                 # torch.nn.TransformerEncoderLayer evaluates the weights of layers without hooks itself, not by them.
-                self._undo.append(layer.register_forward_pre_hook(_NoFastPath()).remove)
+                if has_fast_path:
+                    self._undo.append(layer.register_forward_pre_hook(_NoFastPath()).remove)
                 if self._ranks and isinstance(placement, Column) and placement.for_loss:
                     classes = SplitClasses(self.axis, outputs.ranges[0], outputs.length)
                     last = outermost(name, self._layers)
@@ -475,6 +499,13 @@ def _end_forward_with(layer: torch.nn.Module, change: Callable[[torch.Tensor], t
     before = vars(layer).get("forward")
     layer.forward = partial(_changed, layer.forward, change)
     return partial(setattr, layer, "forward", before) if before else partial(delattr, layer, "forward")
+
+
+def _used_by_all(axis: TensorAxis, last: int, output: torch.Tensor) -> torch.Tensor:
+    """Sum the gradient of an output over ranks. `last`: see `Replicated`."""
+    if not last:
+        return apply_operator(axis.used_by_all, output)
+    return torch.cat([output[..., :-last], apply_operator(axis.used_by_all, output[..., -last:])], -1)
 
 
 def _changed(forward: Callable[..., Any], change: Callable[[Any], Any], /, *args: Any, **kwargs: Any) -> Any:

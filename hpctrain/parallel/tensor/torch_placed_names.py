@@ -15,7 +15,7 @@ from itertools import chain
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.placements import Column, Divided, LayerPlacement, Replicated, Row, Split, by_layer
+from hpctrain.parallel.placements import Column, Divided, Experts, LayerPlacement, Replicated, Row, Split, by_layer
 from hpctrain.parallel.tensor.torch_split_attention import is_attention
 
 Layers = Mapping[str, torch.nn.Module]
@@ -29,7 +29,7 @@ def placed_layers(placements: Mapping[str, LayerPlacement], layers: Layers) -> d
     Raises ModelError as `by_layer` does, and for adapters that cannot be divided.
     """
     found: dict[str, LayerPlacement] = {}
-    for name, placement in by_layer(placements, layers, _unwrapped_names(layers)).items():
+    for name, placement in by_layer(placements, layers, unwrapped_names(layers)).items():
         found |= _inside(name, placement, layers)
     for name in [name for name in found if is_attention(layers[name.rpartition(".")[0]])]:
         attention = name.rpartition(".")[0]
@@ -70,7 +70,7 @@ def _wrapped(layer: torch.nn.Module) -> list[str]:
     return ["model"] if "model" in inner and hasattr(type(layer), "inject_adapter") else []  # its tuner
 
 
-def _unwrapped_names(layers: Layers) -> dict[str, str]:
+def unwrapped_names(layers: Layers) -> dict[str, str]:
     """The name that each layer had before wrappers were added."""
     names = {"": ""}
     for name, layer in layers.items():
@@ -88,6 +88,10 @@ def _inside(name: str, placement: LayerPlacement, layers: Layers) -> Iterator[tu
             yield from _inside(_joined(name, path), placement, layers)
     elif isinstance(placement, Replicated):
         yield name, placement
+    elif isinstance(placement, Experts):
+        yield name, placement
+        if "base_layer" in layer._modules:
+            yield from _inside(f"{name}.base_layer", placement, layers)
     elif "base_layer" in layer._modules:
         yield from _of_lora(name, placement, layer)
     elif is_attention(layer):

@@ -16,7 +16,7 @@ can be checked that is larger than the memory of this process.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, combinations, count, cycle
@@ -32,7 +32,7 @@ from hpctrain.layout.parts import Part
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_dropout import KeyedDropout, key_dropout
 from hpctrain.parallel.parts.torch_user_hooks import has_hooks, without_hooks
-from hpctrain.parallel.placements import Column, Divided, LayerPlacement, Row, as_pattern, replicated
+from hpctrain.parallel.placements import Column, Divided, Experts, LayerPlacement, Row, as_pattern, replicated
 from hpctrain.parallel.tensor.torch_layouts import Activations, readers_of
 from hpctrain.parallel.tensor.torch_placed import PlacedLayers, PlacementFindings, copy_structure
 from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks, UnmatchedSumError
@@ -112,7 +112,8 @@ def _check(
 ) -> PlacementFindings:
     with in_general_position(model), unchanged(model):
         key_dropout(model, 0, torch.arange(next(tensors_in(example_inputs)).shape[:1].numel()))
-        parts = [PlacedLayers(model, placements, TensorAxis(rank, num_ranks)).parts for rank in range(num_ranks)]
+        layers = [PlacedLayers(model, placements, TensorAxis(rank, num_ranks)) for rank in range(num_ranks)]
+        parts = [of_rank.parts for of_rank in layers]
         of_parts: list[dict[str, torch.Tensor]] = [{} for _ in parts]
 
         def keep(name: str, gradient: torch.Tensor) -> torch.Tensor:
@@ -124,7 +125,15 @@ def _check(
 
         derived = [number for number, x in enumerate(tensors_in(example_inputs)) if x.is_floating_point()]
         of_whole, of_last_rank = Activations(), Activations()
-        record = partial(_record, model, example_inputs, activations=of_whole, keep=keep, rounding=rounding)
+        record = partial(
+            _record,
+            model,
+            example_inputs,
+            activations=of_whole,
+            keep=keep,
+            rounding=rounding,
+            unrecorded=layers[0].inside_experts,
+        )
         with readers_of(model, parts[0]) as readers:
             whole = record(derived)
             if whole.error and derived:  # the model need not be differentiable with respect to its inputs
@@ -135,7 +144,9 @@ def _check(
             ) from whole.error
         smallest = _SMALLEST * max(map(typical, whole.gradients.values()), default=0.0)
         if compare:
-            _refuse_blind(whole, smallest)
+            # Experts sum all their gradients themselves, and a router may have none for some samples.
+            placed = [name for name, how in layers[0].placements.items() if not isinstance(how, Experts)]
+            _refuse_blind(whole, smallest, placed)
 
         def compute(placements: Mapping[str, LayerPlacement]) -> tuple[Sequence[_Explanation], PlacementFindings]:
             of_ranks = partial(_compute, model, placements, example_inputs, derived, num_ranks, whole, of_last_rank)
@@ -244,6 +255,7 @@ def _compute(
             directions=of_rank,
             keep=lambda _, gradient: condensed(gradient),
             rounding=whole.rounding,
+            unrecorded=placed[rank].inside_experts,
         )
 
     run = ranks.run_in_forward_mode if whole.has_forward_mode else ranks.run
@@ -258,20 +270,35 @@ def _of_rank(whole: torch.Tensor, axis: TensorAxis) -> torch.Tensor:
     return whole[..., own.start : own.stop]
 
 
-def _refuse_blind(whole: RecordedPass, smallest: float) -> None:
-    """Raise ModelError for samples that would not reveal errors."""
+def _refuse_blind(whole: RecordedPass, smallest: float, placed: Collection[str]) -> None:
+    """Raise ModelError for samples that would not reveal errors in the `placed` layers, or beside them."""
     if not whole.gradients:
         raise ModelError(
             "example_inputs: no output of the model depends on its weights, so nothing can be compared "
             "(outputs must be tensors, or tuples, lists or mappings of them)"
         )
     for name, gradient in whole.gradients.items():
-        if gradient.dim() > 1 and gradient.numel() and is_same(gradient, torch.zeros_like(gradient), smallest):
+        if (
+            gradient.dim() > 1
+            and gradient.numel()
+            and is_same(gradient, torch.zeros_like(gradient), smallest)
+            and _is_near(name, placed)
+        ):
             raise ModelError(
                 f'example_inputs: the gradient of "{name}" is 0 for these samples, so errors on several ranks would '
                 "not be detected: use random numbers, several positions, or more samples; freeze unused parameters "
                 "with requires_grad_(False)"
             )
+
+
+def _is_near(name: str, placed: Collection[str]) -> bool:
+    """Whether the innermost module that has both this parameter and a placed layer is that layer, or its parent."""
+    while name:
+        name = name.rpartition(".")[0]
+        inside = [layer for layer in placed if not name or f"{layer}.".startswith(f"{name}.")]
+        if inside:
+            return any(name in (layer, layer.rpartition(".")[0]) for layer in inside)
+    return False
 
 
 def _gradients(

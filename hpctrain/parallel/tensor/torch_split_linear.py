@@ -14,7 +14,8 @@ from hpctrain.layout.parts import Part
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_matmul import linear, matmul
 from hpctrain.nn.torch_operator import apply_operator, apply_transposed
-from hpctrain.torch_support.torch_autograd import eager, is_ordinary_backward, is_transformed
+from hpctrain.nn.torch_traced_operator import is_traced
+from hpctrain.torch_support.torch_autograd import eager, inlined, is_ordinary_backward, is_transformed
 from hpctrain.torch_support.torch_lost_hooks import safe_to_save
 from hpctrain.torch_support.torch_part import unmarked
 
@@ -114,12 +115,27 @@ class SplitLinear(torch.nn.Linear):
         """The layer may have had another class, without the attributes of Linear."""
         return f"weight={tuple(self.weight.shape)}, bias={self.bias is not None}"
 
-    @eager
+    @inlined
     def forward(self, input: torch.Tensor) -> torch.Tensor:
         """From (n, ..., inputs) to (n, ..., outputs), as many as this rank has of them."""
+        if is_traced(self._before) or is_traced(self._after):
+            return self._compute(_traced_linear, input)
+        return self._compute_eagerly(input)
+
+    @eager
+    def _compute_eagerly(self, input: torch.Tensor) -> torch.Tensor:
+        return self._compute(split_linear, input)
+
+    def _compute(self, multiply: Callable[..., torch.Tensor], input: torch.Tensor) -> torch.Tensor:
         weight = self.weight.T if self._is_transposed else self.weight
-        product = apply_operator(self._after, split_linear(input, weight, self._before))
+        product = apply_operator(self._after, multiply(input, weight, self._before))
         return product if self.bias is None else product + apply_operator(self._of_bias, self.bias).to(product.dtype)
+
+
+def _traced_linear(x: torch.Tensor, weight: torch.Tensor, before: Operator) -> torch.Tensor:
+    if x.dtype == torch.float32 and torch.is_autocast_enabled(x.device.type):
+        x = x.to(torch.get_autocast_dtype(x.device.type))  # first, so that its gradient is sent in 16 bits
+    return torch.nn.functional.linear(apply_operator(before, x), weight)
 
 
 def split_linear(x: torch.Tensor, weight: torch.Tensor, before: Operator) -> torch.Tensor:

@@ -6,15 +6,20 @@
     activations that it keeps     the part                      `SplitTensor`
 
 An activation that is no block of the whole one, such as a sum over the features of a rank, is an `UnknownPart`.
+
+The compiler cannot trace any of this. So while a compiled block without hooks runs, it has plain views in the places of
+its divided weights, and its layers call their own code directly.
 """
 
 from __future__ import annotations
 
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
+from functools import partial
 from itertools import dropwhile
 from traceback import walk_stack
 from typing import Any
@@ -47,7 +52,7 @@ from hpctrain.parallel.tensor.torch_layouts import UNKNOWN, USED_IN_PARTS, WHOLE
 from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
 from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor, own_part, whole_value
 from hpctrain.torch_support import internals
-from hpctrain.torch_support.torch_autograd import eager, eager_frame
+from hpctrain.torch_support.torch_autograd import eager, eager_frame, inlined, is_transformed
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain, typed, unmarked
 from hpctrain.torch_support.tracing.torch_kept_tensors import has_users_code
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor
@@ -141,6 +146,11 @@ class _Weight:
     cut: Cut
     held: tuple[int, ...]
 
+    @property
+    def is_adapted(self) -> bool:
+        """Whether peft is adding LoRA to these experts: it does that by a parametrization for one call."""
+        return "_is_expert_parallel" in vars(self.layer) and self.key not in self.layer._parameters
+
     def place(self) -> dict[str, Any]:
         """The dict that has it now: pruning makes it an attribute."""
         for tensors in (self.layer._parameters, self.layer._buffers, vars(self.layer)):
@@ -150,6 +160,15 @@ class _Weight:
             f'"{self.name}", of which each rank has a part, has got a parametrization or was deleted: do that before '
             "hpctrain.distribute()"
         )
+
+
+@dataclass(frozen=True)
+class _Block:
+    """What is inside a module that may be compiled as one graph."""
+
+    layers: list[torch.nn.Module]
+    calls: list[_SplitCall]
+    weights: list[_Weight]
 
 
 class WholeModule:
@@ -163,6 +182,7 @@ class WholeModule:
         placed: Collection[str],
         with_counts: Collection[str],
         readers: Collection[str],
+        blocks: Iterable[torch.nn.Module],
         layouts: Layouts,
         axis: TensorAxis,
         group: Group,
@@ -173,6 +193,7 @@ class WholeModule:
             placed: the layers that need other ranks, or their own part of the inputs.
             with_counts: those with numbers of this rank, such as its heads.
             readers: those whose own code computes with the parts of weights.
+            blocks: the modules that may be compiled as one graph.
             layouts: from the check of placements.
             axis, group: the ranks.
         """
@@ -184,10 +205,13 @@ class WholeModule:
         self.shown = ShownTensors()
         self._is_in_pass = False
         self._marked = [*tensors.values()]
-        weights = []
+        weights: list[_Weight] = []
+        weights_in: dict[str, list[_Weight]] = defaultdict(list)  # of a layer and those inside it
         for name, held in parts.items():
             owner, _, key = name.rpartition(".")
             weights.append(_Weight(layers[owner], key, name, Cut.of(held, group), held_shape(held)))
+            for parent in _with_parents(owner):
+                weights_in[parent].append(weights[-1])
             if not isinstance(tensors[name], SplitTensor):  # a tied weight has several names
                 SplitTensor.mark_weight(tensors[name], weights[-1].cut, name)
         readers = {*readers, *(name.rpartition(".")[0] for name in parts)}
@@ -200,9 +224,14 @@ class WholeModule:
         for name, layer in layers.items():
             own = layouts.get(name, {})
             if name in collective or _has_parts(own):
-                read = [w for w in weights if name in _with_parents(w.name)] if name in readers else None
+                read = weights_in[name] if name in readers else None
                 self._calls.append(_SplitCall(name, layer, self, own, read, is_collective=name in collective))
         self._call_of = {call.module: call for call in self._calls}
+        self._blocks: dict[_SplitCall, _Block] = {}
+        for call in (self._call_of[block] for block in blocks if block in self._call_of):
+            _, *inside = call.module.modules()
+            calls = [self._call_of[layer] for layer in inside if layer in self._call_of]
+            self._blocks[call] = _Block(inside, calls, weights_in[call.name])
         self._has_users_code = any(map(has_users_code, self._call_of))
         self._kept = KeptActivations(
             call.module
@@ -298,11 +327,14 @@ class WholeModule:
             if (new := children.get(key)) is not call.module and new is not None and not _is_watched(new, call):
                 self._calls.append(_InsertedCall(call.name, new, self, call.layouts, None, is_collective=False))
         hooked = [has_hooks(call.module) for call in self._calls]
+        hooked += [any(map(has_hooks, block.layers)) for block in self._blocks.values()]
         self.is_hooked = require_in_step(self.group, action, any(hooked))
         if self.is_hooked:  # a hook on one rank, as of a logger, needs all parts
             hooked = self.group.all_reduce(np.array(hooked, np.int8), Op.MAX).tolist()
-        for call, is_hooked in zip(self._calls, hooked, strict=True):
+        for call, is_hooked in zip(self._calls, hooked, strict=False):
             call.is_hooked = is_hooked
+        for (call, block), is_hooked in zip(self._blocks.items(), hooked[len(self._calls) :], strict=True):
+            call.block = None if is_hooked else block
         self._kept.begin_pass([x for x in arguments if type(x) in (list, dict)])
         self._is_in_pass = True
 
@@ -334,6 +366,7 @@ class _SplitCall(HookedCall):
         label: for messages.
         layouts: of its activations.
         is_hooked: whether any rank had hooks on it when the pass began.
+        block: its contents, if it is a block in which no rank had hooks then.
     """
 
     def __init__(
@@ -350,6 +383,8 @@ class _SplitCall(HookedCall):
         super().__init__(name, module, whole.shown)
         self.label, self.is_hooked = f'"{name}"' if name else "the model", False
         self._whole, self.layouts, self._weights, self._is_collective = whole, layouts, weights, is_collective
+        self.block: _Block | None = None
+        self._is_uncovered = False
         self._was_inside = True  # in its last call: checkpoint() repeats it in the backward pass
 
     @eager
@@ -365,7 +400,7 @@ class _SplitCall(HookedCall):
     def call(self, *args: Any, **kwargs: Any) -> Any:
         whole, is_inside = self._whole, self._is_inside()
         if is_inside and not self.is_hooked and whole.is_inside:
-            return self._inner_call(*args, **kwargs)
+            return self._call_with_parts(args, kwargs)
         if not is_inside and not self._is_collective:  # such as an activation function
             return self._inner_call(*args, **kwargs)
         return self._call_from_outside(is_inside, args, kwargs)
@@ -380,14 +415,58 @@ class _SplitCall(HookedCall):
                     return self._inner_call(*args, **kwargs)
                 whole.is_inside = not self.is_hooked
                 if not self.is_hooked:
-                    return self._inner_call(*args, **kwargs)
+                    return self._call_with_parts(args, kwargs)
                 with typed():
                     return self.call_with_wholes(args, kwargs)
             finally:
                 whole.is_inside = before
 
     @eager_frame
+    def _call_with_parts(self, args: Any, kwargs: Any) -> Any:
+        if self.block is None or not _is_compiled(self.module):
+            return self._inner_call(*args, **kwargs)
+        # The views are made after the hooks that gather shards, and outside of whatever has wrapped `forward`.
+        forward = self.module.forward
+        vars(self.module)["forward"] = partial(self._forward_of_compiled, forward)
+        try:
+            return self._inner_call(*args, **kwargs)
+        finally:
+            vars(self.module)["forward"] = forward
+
+    @eager_frame
+    def _forward_of_compiled(self, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        restore = self._uncover_block()
+        try:
+            return forward(*args, **kwargs)
+        finally:
+            restore()
+
+    @eager
+    def _uncover_block(self) -> Callable[[], None]:
+        """Give the layers of this block plain weights and their own methods. Returns what undoes this."""
+        assert self.block is not None
+        weights = _exchange(self._plain_parts(self.block.weights, with_trained=True))
+        methods = []
+        for call in self.block.calls:
+            attributes = vars(call.module)
+            methods.append((attributes, {key: attributes[key] for key in call._installed if key in attributes}))
+            call.remove()
+            call._was_inside = True
+        self._is_uncovered = True
+
+        @eager
+        def restore() -> None:
+            self._is_uncovered = False
+            _exchange(weights)
+            for attributes, installed in methods:
+                attributes.update(installed)
+
+        return restore
+
+    @inlined
     def forward(self, *args: Any, **kwargs: Any) -> Any:
+        if self._is_uncovered:
+            return self._inner_forward(*args, **kwargs)
         if self._of_inputs is not None:
             return self.forward_of_wholes(self._forward_of_parts, self._of_inputs, args, kwargs)
         if self._is_inside():
@@ -425,19 +504,26 @@ class _SplitCall(HookedCall):
             whole.is_inside = before
 
     @eager
-    def _forward_of_plain(self, weights: list[_Weight], args: Any, kwargs: Any) -> Any:
+    def _plain_parts(self, weights: list[_Weight], *, with_trained: bool) -> list[tuple[_Weight, torch.Tensor]]:
         """Whole weights in the place of its own, as from `torch.func.functional_call`, are reduced to their parts."""
         parts = []
         for weight in weights:
+            if weight.is_adapted:
+                continue
             tensor = weight.place()[weight.key]
             if isinstance(tensor, SplitTensor):
-                # checkpoint() keeps a frozen weight itself, and compares its shape outside of `plain()`.
                 with plain():
-                    if not tensor.requires_grad and (weight.layer is self.module or not self._whole.is_hooked):
-                        parts.append((weight, unmarked(tensor)))
+                    is_frozen = not tensor.requires_grad
+                if with_trained or (is_frozen and (weight.layer is self.module or not self._whole.is_hooked)):
+                    parts.append((weight, _plain_view(tensor)))
             elif tensor is not None and tensor.shape != weight.held:
                 parts.append((weight, _Split(weight.cut, f'"{weight.name}"').own(tensor)))
-        before = _exchange(parts)
+        return parts
+
+    @eager
+    def _forward_of_plain(self, weights: list[_Weight], args: Any, kwargs: Any) -> Any:
+        # checkpoint() keeps a frozen weight itself, and compares its shape outside of `plain()`: so it gets a view.
+        before = _exchange(self._plain_parts(weights, with_trained=False))
         try:
             with plain():
                 return self._inner_forward(*args, **kwargs)
@@ -516,6 +602,19 @@ class _InsertedCall(_SplitCall):
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         return self._inner_forward(*args, **kwargs)
+
+
+def _plain_view(weight: torch.Tensor) -> torch.Tensor:
+    view = unmarked(weight)
+    with plain():  # peft can only adapt a Parameter
+        is_frozen = isinstance(weight, torch.nn.Parameter) and not weight.requires_grad
+    return torch.nn.Parameter(view, requires_grad=False) if is_frozen and not is_transformed() else view
+
+
+@eager_frame
+def _is_compiled(block: torch.nn.Module) -> bool:
+    """Whether a job or the user has compiled this block, or a function that is calling it."""
+    return bool(vars(block).get("_has_compiled_forward") or block._compiled_call_impl or internals.frame_compiler())
 
 
 @eager

@@ -86,6 +86,7 @@ def _compile_blocks(blocks: Sequence[torch.nn.Module], backend: Callable[..., An
             code = _call_forward.__code__.replace(co_name=f"forward_of_block_{len(compiled)}")
             with_options = internals.dynamo_config.patch(options)
             compiled[kind] = with_options(torch.compile(FunctionType(code, globals()), backend=backend))
+        vars(block)["_has_compiled_forward"] = True  # divided layers then get plain weights
         block.forward = _CompiledForward(compiled[kind], block.forward)
 
 

@@ -134,14 +134,26 @@ def test_an_export_has_the_reported_loss(group, folder, name):
 
 
 @pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("name", ["experts", "experts_lora"])
+def test_divided_experts_resume_on_another_mesh(group, folder, name):
+    kind, options, settings = KINDS[name]
+    prepare(folder, kind, **options)
+    expected = train(folder / "whole", *settings)
+    run, tensor = folder / "run", f"parallel.tensor={2 - group.size % 2}"
+    train(run, *settings, tensor, "training.max_steps=1")
+    train(run, *settings, "parallel.tensor=1", "parallel.shard=parameters", "training.max_steps=2")
+    reported = train(run, *settings, tensor, "parallel.shard=none")
+    assert reported == pytest.approx(expected, abs=1e-5, rel=0)
+    assert once(lambda: reported == loss_of(export(run)))
+
+
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("name", ["experts_lora", "tokens", "tokens_lora", "tokens_lora_tied", "config", "config_tied"])
 def test_meshes_train_and_export_the_same(group, folder, name):
     kind, options, settings = KINDS[name]
     prepare(folder, kind, **options)
     expected = train(folder / "run", *settings)
     for mesh in ["shard=parameters", *["pipeline=2", "tensor=2"] * (group.size % 2 == 0)]:
-        if kind == "mixtral" and mesh == "tensor=2":
-            continue  # placements are checked in float64, which grouped_mm refuses
         run = folder / mesh[:5]
         train(run, *settings, f"parallel.{mesh}", "training.max_steps=2")
         reported = train(run, *settings, f"parallel.{mesh}")
