@@ -115,9 +115,11 @@ def test_compiled_blocks_share_one_graph_without_breaks(group, monkeypatch, name
     model = make(name, lora, num_hidden_layers=3)
     model.get_input_embeddings().requires_grad_()  # or the first block would differ, without a gradient of its input
     bf16 = "bf16" in features
-    expected = gradients(deepcopy(model), bf16=bf16)
+    expected = gradients(deepcopy(model))
     with torch.autocast("cpu", enabled=bf16):
         distribute(model, group)
+    if bf16:  # one process rounds at other places
+        expected = gradients(model, bf16=True)
     if "recompute" in features:
         recompute_activations(model)
     torch.compiler.reset()
