@@ -21,6 +21,7 @@ from hpctrain.parallel.step import StepPasses
 TEXT = "model.kind=transformer data.source=text data.context=12 model.layers=6 model.width=24 model.heads=12"
 IMAGES = "model.kind=cnn model.channels=[4] model.hidden=[8] model.norm=image"
 COMMON = "training.clip_norm=0.1 optimizer.name=momentum optimizer.lr=0.1 model.dropout=0.1 data.test_fraction=0.1"
+COMMON += " training.dropout_masks=by_sample"  # those of CPUs
 ONE_AXIS = [
     (f"{TEXT} model.tied=true", "pipeline=ALL schedule=zb_v"),
     (f"{TEXT} model.layers=1 model.kv_heads=1", "tensor=ALL"),

@@ -16,6 +16,7 @@ from hpctrain.checkpoint.__main__ import main as checkpoint_command
 from hpctrain.errors import ModelError, NonFiniteLossError
 from hpctrain.run.gpu import use_gpu
 from hpctrain.run.start.load import load_continued
+from hpctrain.run.tf32 import using_tf32
 from hpctrain.train.forecast import block_costs, node_model
 from hpctrain.train.run import run_job, run_of
 from hpctrain.train.trainer import Trainer
@@ -23,6 +24,7 @@ from hpctrain.train.trainer import Trainer
 pytestmark = pytest.mark.emulated
 
 COMMON = "run.curves=false run.progress=none run.log_every=1 run.resume=auto training.batch_size=8 training.max_steps=7"
+COMMON += " training.dropout_masks=by_sample"  # those of CPUs
 EXACT = "training.dtype=float64 training.clip_norm=0.5"
 STEADY = 5  # so many steps are before the one that is counted
 FEW_NUMBERS = 1024  # bytes
@@ -139,6 +141,39 @@ def test_a_job_in_16_bits(train, steps, settings):
     found, expected = (train(name, f"digits_mlp.toml {settings} run.device={name}")[1] for name in ("cuda", "cpu"))
     assert found == pytest.approx(expected, rel=2**-7)  # the last of bfloat16's bits
     check_budget(steps[0])
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected", "has_note"),
+    [
+        ("", (False, True), True),
+        ("training.tf32=true", (True, True), False),
+        pytest.param("training.tf32=false", (False, False), False, marks=pytest.mark.slow),
+        pytest.param("training.precision=bf16_mixed", (False, True), False, marks=pytest.mark.slow),
+    ],
+)
+def test_tf32_holds_while_the_job_trains(train, settings, expected, has_note):
+    def flags():
+        return torch.backends.cuda.matmul.allow_tf32, torch.backends.cudnn.allow_tf32
+
+    class Noting(Weighted):
+        def loss(self, outputs, batch):
+            self.flags = flags()
+            return super().loss(outputs, batch)
+
+    task = Noting()
+    trainer, _ = train("gpu", f"{settings} training.max_steps=1", task)
+    assert task.flags == expected
+    assert flags() == (False, True)
+    assert any("training.tf32=true" in note for note in trainer.notes) == has_note
+
+
+@pytest.mark.parametrize("is_on", [False, True])
+def test_the_header_of_a_loop_says_if_tf32_is_off(folder, device, is_on):
+    with using_tf32(is_on), hpctrain.Run("loop", dir=str(folder / "loop")) as run:
+        run.track(model=torch.nn.Linear(2, 2, device=device))
+        run.step(loss=1.0)
+    assert any("TF32" in note for note in run.info.notes) != is_on
 
 
 @cases(
