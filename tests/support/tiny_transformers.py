@@ -40,9 +40,10 @@ _OPTIONS: dict[str, dict[str, Any]] = {
     "deepseek_ocr2_text": {"mlp_layer_types": ["dense", "sparse"]},
     "embedding_gemma2_text": {"global_head_dim": 8, "num_global_key_value_heads": 2},
     "ernie4_5_vl_moe_text": {"moe_intermediate_size": [16, 16], "rope_parameters": _ROPE},
-    "glm5_next_text": {"qk_rope_head_dim": 0},
+    "glm5_next_text": {"qk_rope_head_dim": 0, "num_hidden_layers": 4},
     "higgs_audio_v2": {"audio_token_id": 5, "num_codebooks": 2, "codebook_size": 8},
-    "kolibri1_1": {"head_dim": 32},
+    "kolibri1_1": {"head_dim": 32, "index_num_heads": 1},
+    "diffusion_gemma_text": {"top_k_experts": 2},
     "lfm2_moe": {"layer_types": ["conv", "full_attention"]},
     "llama4_vision_model": {
         "image_size": 8,
@@ -69,7 +70,7 @@ _CLASSES = {
     "t5_gemma_module": "T5GemmaEncoder",
     "t5gemma2_text": "T5Gemma2TextEncoder",
 }
-_UNBUILT = ()
+_UNBUILT = ("ernie4_5_vl_moe_vision", "muse_spark", "weathernext2")  # they need sizes and inputs of their own
 
 
 def planned_architectures() -> list[str]:
@@ -130,4 +131,8 @@ def tiny_model(name: str, **options: Any) -> Any:
         size = build(config).num_parameters()
     assert size < 5e7, f"{name} still has {size} weights"
     torch.manual_seed(0)
-    return build(config).float()
+    model = build(config).float()
+    for key, weights in model.named_parameters():
+        if ".experts." in key and weights.dim() == 3:  # some base models leave them uninitialised
+            torch.nn.init.normal_(weights, std=0.02)
+    return model

@@ -43,7 +43,7 @@ _WITHOUT_PLAN: tuple[Mapping[str, Any], ...] = (
 # There, these layers take the number of heads from their attributes, and not from the shape of a tensor.
 _IN_TRANSFORMERS_4 = ({**_DISTILBERT, "*.attention": divided("n_heads", "dim")}, {**_BERT, "*.self": _HEADS})
 # Their plans overlook that these layers compute with all heads or with their whole weight.
-_INDIVISIBLE = ("DogeAttention", "DoryLMHead", "EsmcAttention")
+_INDIVISIBLE = ("DogeAttention", "DoryLMHead", "EsmcAttention", "Glm5NextTextLinearAttention", "NeoMMEAttention")
 
 
 def placements_of(model: Any) -> Mapping[str, Any]:
@@ -77,16 +77,19 @@ def _fitted(plan: Mapping[str, Any], layers: Layers) -> dict[str, Any]:
     for pattern, style in plan.items():
         outer, _, key = pattern.rpartition(".")
         owners = {name: layer for name, layer in layers.items() if fits_pattern(outer, name)}
-        meant = [layer for name, layer in layers.items() if fits_pattern(pattern, name)]
         for name, owner in owners.items():
             if style == "colwise" and owner._parameters.get(key) is not None and not has_stacked_experts(owner):
                 of_heads.setdefault(name, []).append(key)  # such as the sinks of attention
-        if not meant or style == "local_params" or any(layer._parameters.get("weight") in whole for layer in meant):
+        matches = [name for name in layers if name and fits_pattern(pattern, name)]
+        names = [name for name in matches if layers[name]._parameters.get("weight") not in whole]
+        if not names or style == "local_params":
             continue
-        placements[pattern] = style
         if style == "mla_kv_a_proj":  # all heads share the rotary part of its outputs; the rest goes to a column()
-            attention: Any = next(owner for owner in owners.values() if key in owner._modules)
-            placements[pattern] = Replicated(attention.qk_rope_head_dim)
+            for name in names:
+                if rotary := getattr(owners[name.rpartition(".")[0]], "qk_rope_head_dim", 0):
+                    placements[name] = Replicated(rotary)
+        else:
+            placements |= dict.fromkeys([pattern] if names == matches else names, style)
     return placements | {name: divided(*keys) for name, keys in of_heads.items()}
 
 

@@ -5,7 +5,9 @@ Each rank then computes only a part of their gradients. The check of placements 
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Sequence
+from contextlib import ExitStack
 from itertools import count
 from typing import Any, NoReturn
 
@@ -65,6 +67,20 @@ class PartialGradients:
             for (parameters, name), parameter in zip(self._places, self._before, strict=False):
                 parameters[name] = parameter
             self._before = []
+
+
+def suspend_partial_gradients(layers: Sequence[torch.nn.Module], undo: ExitStack) -> None:
+    """Remove its hooks from layers until `undo` closes. Those of a module around them must have run."""
+    for layer in layers:
+        for kind in ("_forward_pre_hooks", "_forward_hooks"):
+            hooks = vars(layer)[kind]
+            if hooks:
+                undo.callback(vars(layer).update, {kind: hooks})
+                vars(layer)[kind] = OrderedDict(
+                    (key, hook)
+                    for key, hook in hooks.items()
+                    if not isinstance(getattr(hook, "__self__", None), PartialGradients)
+                )
 
 
 @eager

@@ -16,7 +16,7 @@ from __future__ import annotations
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
@@ -51,6 +51,7 @@ from hpctrain.parallel.tensor.torch_cut import Cut
 from hpctrain.parallel.tensor.torch_layouts import UNKNOWN, USED_IN_PARTS, WHOLE, Layout, Layouts
 from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
 from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor, own_part, whole_value
+from hpctrain.parallel.tensor.torch_used_in_parts import suspend_partial_gradients
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager, eager_frame, inlined, is_transformed
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain, typed, unmarked
@@ -435,33 +436,31 @@ class _SplitCall(HookedCall):
 
     @eager_frame
     def _forward_of_compiled(self, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        restore = self._uncover_block()
+        undo = self._uncover_block()
         try:
             return forward(*args, **kwargs)
         finally:
-            restore()
+            self._cover_block(undo)
 
     @eager
-    def _uncover_block(self) -> Callable[[], None]:
+    def _uncover_block(self) -> ExitStack:
         """Give the layers of this block plain weights and their own methods. Returns what undoes this."""
         assert self.block is not None
-        weights = _exchange(self._plain_parts(self.block.weights, with_trained=True))
-        methods = []
+        undo = ExitStack()
+        undo.callback(_exchange, _exchange(self._plain_parts(self.block.weights, with_trained=True)))
         for call in self.block.calls:
             attributes = vars(call.module)
-            methods.append((attributes, {key: attributes[key] for key in call._installed if key in attributes}))
+            undo.callback(attributes.update, {key: attributes[key] for key in call._installed if key in attributes})
             call.remove()
             call._was_inside = True
+        suspend_partial_gradients(self.block.layers, undo)
         self._is_uncovered = True
+        return undo
 
-        @eager
-        def restore() -> None:
-            self._is_uncovered = False
-            _exchange(weights)
-            for attributes, installed in methods:
-                attributes.update(installed)
-
-        return restore
+    @eager
+    def _cover_block(self, undo: ExitStack) -> None:
+        self._is_uncovered = False
+        undo.close()
 
     @inlined
     def forward(self, *args: Any, **kwargs: Any) -> Any:

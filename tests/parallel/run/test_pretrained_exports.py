@@ -40,7 +40,7 @@ KINDS = {
     "lora_on_tied": ("llama", TIED, ['model.lora={r=2,targets=["embed_tokens","q_proj"]}']),
     "ema": ("gpt2", {}, [LORA, "training.ema=0.5"]),
     "experts": ("mixtral", {}, []),
-    "experts_lora": ("mixtral", {}, [LORA]),
+    "experts_lora": ("mixtral", {"num_local_experts": 5}, [LORA]),
     "experts_by_name": ("mixtral", {}, ['model.lora={r=2,targets=["w1","w3"]}']),
     "tokens": ("llama", {}, [TOKENS]),
     "tokens_tied": ("gpt2", {}, [TOKENS]),
