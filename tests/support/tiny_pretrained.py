@@ -32,7 +32,9 @@ def save_model(folder: Path, kind: str, **options: Any) -> Path:
     elif kind == "llama":
         model = hf.LlamaForCausalLM(hf.LlamaConfig(num_key_value_heads=2, **sizes | text | options)).bfloat16()
     elif kind == "mixtral":
-        model = hf.MixtralForCausalLM(hf.MixtralConfig(num_key_value_heads=2, num_local_experts=3, **sizes, **text))
+        model = hf.MixtralForCausalLM(
+            hf.MixtralConfig(num_key_value_heads=2, **{"num_local_experts": 3} | sizes | options, **text)
+        )
     elif kind == "bert":
         model = hf.BertForMaskedLM(hf.BertConfig(**sizes, **text))
     elif kind == "t5":
