@@ -91,3 +91,22 @@ def test_ranks_that_have_made_different_numbers_of_sums_begin_no_pass(group, dev
         with pytest.raises(ModelError, match=r"different points.*collective 0.*collective 1"):
             model(x)
     hpctrain.close(model)
+
+
+@pytest.mark.slow
+def test_compiled_blocks_train_as_one_process_also_with_shards(group):
+    from hpctrain.train.engines.torch_compile import compile_in_place
+
+    model, whole, x = Net(2), Net(2), torch.randn(8, WIDTH)
+    optimizers = [torch.optim.SGD(each.parameters(), 0.1) for each in (model, whole)]
+    mesh = {"tensor": 2, "shard": "parameters", "bucket_bytes": 1024} if group.size == 4 else {"tensor": group.size}
+    hpctrain.distribute(model, optimizers[0], group=group, placements=PLACEMENTS, example_inputs=(x,), **mesh)
+    torch.compiler.reset()
+    compile_in_place([model])
+    for each, optimizer in zip((model, whole), optimizers, strict=True):
+        for _ in range(3):
+            optimizer.zero_grad()
+            each(x).square().mean().backward()
+            optimizer.step()
+    torch.testing.assert_close(model(x), whole(x))
+    hpctrain.close(model)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from copy import deepcopy
 
 import pytest
@@ -58,11 +59,14 @@ def compare(model, group, inputs=TEXT):
         hpctrain.close(model)
 
 
-def test_all_architectures_with_a_plan(group):
+@pytest.mark.parametrize("part", range(8))
+def test_all_architectures_with_a_plan(group, request, part):
     from support.tiny_transformers import inputs_of, planned_architectures
 
     problems = []
-    for name in planned_architectures():
+    request.addfinalizer(gc.unfreeze)
+    for name in planned_architectures()[part::8]:
+        gc.freeze()  # close() searches all objects, which takes long after these imports
         try:
             compare(make(name), group, inputs_of(name) or TEXT)
         except Exception as error:
