@@ -16,7 +16,7 @@ import torch
 
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.torch_support import patches
-from hpctrain.torch_support.torch_autograd import inlined, is_transformed
+from hpctrain.torch_support.torch_autograd import inlined, is_transformed, refuse_second_derivative
 
 _NUMBERS = count(1)
 _AXES: WeakValueDictionary[int, TensorAxis] = WeakValueDictionary()
@@ -50,6 +50,7 @@ class TracedOperator(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
         """Apply the transposed change."""
+        refuse_second_derivative("a compiled block with divided layers", "do not compile it")
         return _traced(gradient, *ctx.arguments), None, None, None, None
 
 

@@ -53,7 +53,7 @@ def share_experts(layer: Any, axis: TensorAxis) -> Callable[[], None]:
     """Make a layer, whose parameters are those of this rank already, compute them. Returns what undoes this."""
     experts = Part.of(layer.num_experts, axis.size, axis.rank)
     changes: dict[str, Any] = {"num_experts": experts.size}
-    kind = type(layer)
+    kind: Any = type(layer)
     if "base_layer" not in layer._modules:
         changes["_is_expert_parallel"] = True  # or grouped kernels leave the rows of skipped choices uninitialised
         changes["_share"] = (axis.for_parts(experts), experts)

@@ -7,8 +7,8 @@
 
 An activation that is no block of the whole one, such as a sum over the features of a rank, is an `UnknownPart`.
 
-The compiler cannot trace any of this. So while a compiled block without hooks runs, it has plain views in the places of
-its divided weights, and its layers call their own code directly.
+The compiler cannot trace any of this. So while a compiled block without hooks runs, it has plain aliases in the places
+of its divided weights, and its layers call their own code directly.
 """
 
 from __future__ import annotations
@@ -426,7 +426,7 @@ class _SplitCall(HookedCall):
     def _call_with_parts(self, args: Any, kwargs: Any) -> Any:
         if self.block is None or not _is_compiled(self.module):
             return self._inner_call(*args, **kwargs)
-        # The views are made after the hooks that gather shards, and outside of whatever has wrapped `forward`.
+        # The aliases are made after the hooks that gather shards, and outside of whatever has wrapped `forward`.
         forward = self.module.forward
         vars(self.module)["forward"] = partial(self._forward_of_compiled, forward)
         try:
@@ -514,14 +514,14 @@ class _SplitCall(HookedCall):
                 with plain():
                     is_frozen = not tensor.requires_grad
                 if with_trained or (is_frozen and (weight.layer is self.module or not self._whole.is_hooked)):
-                    parts.append((weight, _plain_view(tensor)))
+                    parts.append((weight, _plain_alias(tensor)))
             elif tensor is not None and tensor.shape != weight.held:
                 parts.append((weight, _Split(weight.cut, f'"{weight.name}"').own(tensor)))
         return parts
 
     @eager
     def _forward_of_plain(self, weights: list[_Weight], args: Any, kwargs: Any) -> Any:
-        # checkpoint() keeps a frozen weight itself, and compares its shape outside of `plain()`: so it gets a view.
+        # checkpoint() keeps a frozen weight itself, and compares its shape outside of `plain()`: so it gets an alias.
         before = _exchange(self._plain_parts(weights, with_trained=False))
         try:
             with plain():
@@ -603,11 +603,14 @@ class _InsertedCall(_SplitCall):
         return self._inner_forward(*args, **kwargs)
 
 
-def _plain_view(weight: torch.Tensor) -> torch.Tensor:
-    view = unmarked(weight)
-    with plain():  # peft can only adapt a Parameter
-        is_frozen = isinstance(weight, torch.nn.Parameter) and not weight.requires_grad
-    return torch.nn.Parameter(view, requires_grad=False) if is_frozen and not is_transformed() else view
+def _plain_alias(weight: torch.Tensor) -> torch.Tensor:
+    """A plain tensor with the memory and the gradient of a weight. Of a view, the compiler would inspect the base."""
+    with plain():
+        if weight.requires_grad:
+            return apply_operator(Operator(torch.detach, takes_stacks=True), weight)
+        if isinstance(weight, torch.nn.Parameter) and not is_transformed():  # peft can only adapt a Parameter
+            return torch.nn.Parameter(weight.detach(), requires_grad=False)
+        return weight.detach()
 
 
 @eager_frame
