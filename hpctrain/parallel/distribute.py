@@ -31,7 +31,7 @@ from hpctrain.parallel.nn_user_model import NnLoopModel
 from hpctrain.parallel.optimizers.divisions import check_shards, check_stages, why_not_divided
 from hpctrain.parallel.optimizers.replicas_only import refuse_required_closures, refuse_wrappers
 from hpctrain.parallel.parallelize import parallelize
-from hpctrain.parallel.placements import LayerPlacement, as_placements, own_placements
+from hpctrain.parallel.placements import LayerPlacement, as_placements
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import (
     check_new,
@@ -44,6 +44,7 @@ from hpctrain.parallel.registry import (
 )
 from hpctrain.parallel.stage_copies import copies_in_stages, whole_copies
 from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.parallel.tensor.own_placements import own_placements
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.torch_support import patches
 

@@ -67,11 +67,11 @@ class Divided:
 
 
 @dataclass(frozen=True)
-class Experts:
+class StackedExperts:
     """The stacked experts of a model of transformers, of which each rank has some."""
 
 
-LayerPlacement = Column | Row | Split | Replicated | Divided | Experts
+LayerPlacement = Column | Row | Split | Replicated | Divided | StackedExperts
 
 
 def column(side_by_side: int = 1, *, gather: bool = False) -> Column:
@@ -133,7 +133,7 @@ _WORDS: Mapping[str, LayerPlacement | None] = {
     "embedding_colwise": Column(gather=True),
     "unit_colwise": Column(),
     "unit_rowwise": Row(),
-    "moe_tp_experts": Experts(),
+    "moe_tp_experts": StackedExperts(),
     **dict.fromkeys(["local_params", "rowwise_rep", "sequence_parallel"]),
     **dict.fromkeys(["replicate", "replicated_with_grad_allreduce", "rowwise_split_input", "mla_kv_a_proj"]),
 }
@@ -157,18 +157,6 @@ def as_placements(given: Mapping[str, object]) -> dict[str, LayerPlacement]:
         if its is not None:
             found[pattern] = its
     return found
-
-
-def own_placements(model: object) -> dict[str, LayerPlacement]:
-    """The placements that a model defines, by a method `tensor_placements()` or the `tp_plan` of transformers."""
-    listing = getattr(model, "tensor_placements", None)
-    if listing:
-        return as_placements(listing())
-    if hasattr(model, "base_model_prefix"):
-        from hpctrain.parallel.tensor.torch_transformers_plans import placements_of
-
-        return as_placements(placements_of(model))
-    return as_placements(getattr(model, "tp_plan", None) or {})
 
 
 def by_layer(

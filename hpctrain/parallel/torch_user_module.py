@@ -29,8 +29,9 @@ from hpctrain.parallel.adapters.torch_checks import check_trained
 from hpctrain.parallel.adapters.torch_precision import in_precision
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Stage, check_weights
-from hpctrain.parallel.placements import LayerPlacement, own_placements
+from hpctrain.parallel.placements import LayerPlacement
 from hpctrain.parallel.plan import schedule_of
+from hpctrain.parallel.tensor.own_placements import own_placements
 from hpctrain.parallel.trainable import SplitLayers
 from hpctrain.torch_support.tracing.torch_deferred_init import (
     materialize,

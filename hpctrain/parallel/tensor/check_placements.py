@@ -9,7 +9,8 @@ from hpctrain.errors import SettingsError
 from hpctrain.layout.parts import held_shape
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.memory import is_torch
-from hpctrain.parallel.placements import LayerPlacement, as_placements, own_placements
+from hpctrain.parallel.placements import LayerPlacement, as_placements
+from hpctrain.parallel.tensor.own_placements import own_placements
 
 
 def check_placements(

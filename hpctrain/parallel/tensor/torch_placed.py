@@ -31,11 +31,11 @@ from hpctrain.parallel.parts.torch_user_hooks import ShownTensors, refuse_pickle
 from hpctrain.parallel.placements import (
     Column,
     Divided,
-    Experts,
     LayerPlacement,
     Replicated,
     Row,
     Split,
+    StackedExperts,
     parameter_parts,
     parts_of_linear,
 )
@@ -157,7 +157,7 @@ class PlacedLayers:
                     )
             if is_attention(layer):
                 self.parts |= {f"{name}.{own}": parts for own, parts in attention_parts(layer, self.axis).items()}
-        elif isinstance(placement, Experts):
+        elif isinstance(placement, StackedExperts):
             self.parts |= expert_parts(name, layer, self.axis)
         elif isinstance(placement, Split):
             length = num_features(layer)
@@ -200,12 +200,14 @@ class PlacedLayers:
     def has_whole_outputs(self, name: str) -> bool:
         """Whether ranks sum or gather the outputs of this layer."""
         placement = self.placements.get(name)
-        return isinstance(placement, Row | Experts) or (isinstance(placement, Column) and placement.gather)
+        return isinstance(placement, Row | StackedExperts) or (isinstance(placement, Column) and placement.gather)
 
     @property
     def inside_experts(self) -> set[str]:
         """The names of the layers that each rank calls for other tokens, and not equally often."""
-        experts = tuple(f"{name}." for name, placement in self.placements.items() if isinstance(placement, Experts))
+        experts = tuple(
+            f"{name}." for name, placement in self.placements.items() if isinstance(placement, StackedExperts)
+        )
         return {name for name in self._layers if name.startswith(experts)}
 
     def parts_of_layer(self, name: str) -> tuple[Part, Part]:
@@ -373,7 +375,7 @@ class PlacedLayers:
                     if isinstance(number, int):
                         setattr(layer, attribute, number // self.axis.size)
                         self._undo.append(partial(setattr, layer, attribute, number))
-            elif isinstance(placement, Experts):
+            elif isinstance(placement, StackedExperts):
                 self._undo.append(share_experts(layer, self.axis))
             elif isinstance(placement, Replicated):  # each rank uses a part of its outputs, so gradients are summed
                 self._undo.append(_end_forward_with(layer, partial(_used_by_all, self.axis, placement.last)))

@@ -15,7 +15,16 @@ from itertools import chain
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.placements import Column, Divided, Experts, LayerPlacement, Replicated, Row, Split, by_layer
+from hpctrain.parallel.placements import (
+    Column,
+    Divided,
+    LayerPlacement,
+    Replicated,
+    Row,
+    Split,
+    StackedExperts,
+    by_layer,
+)
 from hpctrain.parallel.tensor.torch_split_attention import is_attention
 
 Layers = Mapping[str, torch.nn.Module]
@@ -88,7 +97,7 @@ def _inside(name: str, placement: LayerPlacement, layers: Layers) -> Iterator[tu
             yield from _inside(_joined(name, path), placement, layers)
     elif isinstance(placement, Replicated):
         yield name, placement
-    elif isinstance(placement, Experts):
+    elif isinstance(placement, StackedExperts):
         yield name, placement
         if "base_layer" in layer._modules:
             yield from _inside(f"{name}.base_layer", placement, layers)

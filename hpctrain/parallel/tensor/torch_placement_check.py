@@ -32,7 +32,7 @@ from hpctrain.layout.parts import Part
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_dropout import KeyedDropout, key_dropout
 from hpctrain.parallel.parts.torch_user_hooks import has_hooks, without_hooks
-from hpctrain.parallel.placements import Column, Divided, Experts, LayerPlacement, Row, as_pattern, replicated
+from hpctrain.parallel.placements import Column, Divided, LayerPlacement, Row, StackedExperts, as_pattern, replicated
 from hpctrain.parallel.tensor.torch_layouts import Activations, readers_of
 from hpctrain.parallel.tensor.torch_placed import PlacedLayers, PlacementFindings, copy_structure
 from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks, UnmatchedSumError
@@ -145,7 +145,7 @@ def _check(
         smallest = _SMALLEST * max(map(typical, whole.gradients.values()), default=0.0)
         if compare:
             # Experts sum all their gradients themselves, and a router may have none for some samples.
-            placed = [name for name, how in layers[0].placements.items() if not isinstance(how, Experts)]
+            placed = [name for name, how in layers[0].placements.items() if not isinstance(how, StackedExperts)]
             _refuse_blind(whole, smallest, placed)
 
         def compute(placements: Mapping[str, LayerPlacement]) -> tuple[Sequence[_Explanation], PlacementFindings]:

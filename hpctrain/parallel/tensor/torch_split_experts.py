@@ -74,7 +74,7 @@ def share_experts(layer: Any, axis: TensorAxis) -> Callable[[], None]:
 def _shared_class(kind: Any) -> type:
     """With a `forward` of its own instead, each layer would need another compiled graph."""
     return type(
-        kind.__name__, (kind,), {"forward": _forward, "_local_forward": kind.forward, "__module__": kind.__module__}
+        kind.__name__, (kind,), {"forward": _forward, "forward_of_held": kind.forward, "__module__": kind.__module__}
     )
 
 
@@ -89,13 +89,13 @@ def _forward(
     tokens = apply_operator(axis.used_by_all, hidden_states)
     if top_k_index is None or top_k_weights is None:  # Llama 4 repeats all tokens for each expert
         each = len(tokens) // experts.length
-        output = layer._local_forward(tokens[held.start * each : held.stop * each])
+        output = layer.forward_of_held(tokens[held.start * each : held.stop * each])
         output = torch.nn.functional.pad(output, (0, 0, held.start * each, len(tokens) - held.stop * each))
         return apply_operator(axis.made_by_all, output)
     is_elsewhere = (top_k_index < held.start) | (top_k_index >= held.stop)
     choices = (top_k_index - held.start).masked_fill(is_elsewhere, len(held))
     factors = apply_operator(axis.used_by_all, top_k_weights).masked_fill(is_elsewhere, 0)
-    output = layer._local_forward(tokens, choices, factors)
+    output = layer.forward_of_held(tokens, choices, factors)
     if torch.is_grad_enabled() and not output.requires_grad:
         # No token has chosen these experts, but the other ranks need this one in the sums of the backward pass.
         with_adapters = [getattr(layer, key) for key in getattr(layer, "parametrizations", ())]

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.placements import Experts, Replicated, as_pattern, column, divided, fits_pattern, row
+from hpctrain.parallel.placements import Replicated, StackedExperts, as_pattern, column, divided, fits_pattern, row
 from hpctrain.parallel.tensor.torch_placed_names import Layers, unwrapped_names
 from hpctrain.parallel.tensor.torch_split_experts import has_stacked_experts
 
@@ -55,7 +55,7 @@ def placements_of(model: Any) -> Mapping[str, Any]:
         placements = dict(_without_plan(layers))
     for name, layer in layers.items():
         if hasattr(layer, "has_gate") and has_stacked_experts(layer):  # the common interface of experts
-            placements[as_pattern(name)] = Experts()
+            placements[as_pattern(name)] = StackedExperts()
     return placements
 
 

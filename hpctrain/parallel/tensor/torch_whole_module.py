@@ -164,7 +164,7 @@ class _Weight:
 
 
 @dataclass(frozen=True)
-class _Block:
+class _BlockContents:
     """What is inside a module that may be compiled as one graph."""
 
     layers: list[torch.nn.Module]
@@ -228,11 +228,11 @@ class WholeModule:
                 read = weights_in[name] if name in readers else None
                 self._calls.append(_SplitCall(name, layer, self, own, read, is_collective=name in collective))
         self._call_of = {call.module: call for call in self._calls}
-        self._blocks: dict[_SplitCall, _Block] = {}
+        self._blocks: dict[_SplitCall, _BlockContents] = {}
         for call in (self._call_of[block] for block in blocks if block in self._call_of):
             _, *inside = call.module.modules()
             calls = [self._call_of[layer] for layer in inside if layer in self._call_of]
-            self._blocks[call] = _Block(inside, calls, weights_in[call.name])
+            self._blocks[call] = _BlockContents(inside, calls, weights_in[call.name])
         self._has_users_code = any(map(has_users_code, self._call_of))
         self._kept = KeptActivations(
             call.module
@@ -384,7 +384,7 @@ class _SplitCall(HookedCall):
         super().__init__(name, module, whole.shown)
         self.label, self.is_hooked = f'"{name}"' if name else "the model", False
         self._whole, self.layouts, self._weights, self._is_collective = whole, layouts, weights, is_collective
-        self.block: _Block | None = None
+        self.block: _BlockContents | None = None
         self._is_uncovered = False
         self._was_inside = True  # in its last call: checkpoint() repeats it in the backward pass
 
