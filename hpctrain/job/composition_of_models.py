@@ -105,11 +105,6 @@ RULES_OF_MODELS = (
     _not_for_a_gan("training.precision", lambda job: job.training.precision != "full"),
     _not_for_a_gan("training.checkpoint_activations", lambda job: job.training.checkpoint_activations),
     Rule(
-        ("parallel.domain", "training.checkpoint_activations", "model.factory"),
-        lambda job: _splits_samples(job) and job.training.checkpoint_activations and job.has_own_model,
-        "ranks only exchange the borders of your model's images in its first pass: use checkpoint_activations=false",
-    ),
-    Rule(
         ("training.compile", "parallel.domain", "parallel.experts"),
         lambda job: job.training.compile and (_splits_samples(job) or _splits_experts(job)),
         "what these ranks exchange between layers cannot be compiled: use training.compile=false",

@@ -13,7 +13,6 @@ def excluded_levers(job: Job) -> dict[str, str]:
     """Return why each lever that these settings exclude is off."""
     need_padded_logits = {
         "privacy": job.privacy.is_on,
-        "parallel.domain": job.parallel.domain != 1,
         "training.compile": job.training.compile,
         "training.metrics": job.training.metrics,
     }

@@ -231,7 +231,7 @@ def distribute_with(
             if parallel.shard != "none" and mesh.axes["data"] > 1:
                 check_shards(model, optimizer, parallel.shard)
         divisible = LoopModule(
-            module, example_inputs, placements, one_or_more(optimizer), parallel, seed, training.precision
+            module, example_inputs, placements, one_or_more(optimizer), parallel, seed, training.precision, warn
         )
     else:
         divisible = NnLoopModel(model, placed, one_or_more(optimizer))

@@ -25,12 +25,14 @@ class Stage:
             those of `model`.
         domain: the part of each batch that they take and return.
         classes: if the model returns the logits of only some classes: which ones, and which ranks have the others.
+        modules: if the chunks are functions that divide samples: the modules that they call.
     """
 
     model: Any
     chunks: Mapping[int, Any]
     domain: DomainPart = WHOLE
     classes: SplitClasses | None = None
+    modules: Mapping[int, Any] | None = None
 
 
 class DivisibleModel(Protocol):

@@ -119,7 +119,7 @@ def checkpoint_activations(stage: Stage) -> None:
     """Let the chunks of a torch model compute their activations again in the backward pass."""
     from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 
-    for chunk in stage.chunks.values():
+    for chunk in (stage.modules or stage.chunks).values():
         recompute_activations(chunk)
 
 

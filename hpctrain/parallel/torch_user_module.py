@@ -5,7 +5,7 @@ Its structure is unknown, so each way to divide it is tried with example inputs,
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from copy import copy as shallow_copy
 from dataclasses import replace
@@ -78,15 +78,17 @@ class LoopModule:
         settings: Parallel,
         seed: int,
         precision: str = "full",
+        warn: Callable[[str], None] | None = None,
     ) -> None:
         """`example_inputs`: see `torch_pytree.call_with`. `placements`: None for those that the module defines.
 
-        `precision`: that of training, in which the checks compute too.
+        `precision`: that of training, in which the checks compute too. `warn` gets notes during training.
         """
         check_trained(module)
         self._optimizers, self._settings, self._seed = optimizers, settings, seed
         self._module, self._inputs, self._placements = module, example_inputs, placements
         self._precision = precision
+        self._warn = warn
         self._axes = ModelAxes()
         self._layers: PlacedLayers | None = None
         self._samples: SplitSamples | None = None
@@ -97,8 +99,8 @@ class LoopModule:
         first, asked = next(tensors_in(self._inputs), None), f"domain={axes.domain.size}"
         if axes.domain.size > 1 and (first is None or first.dim() < 2 or len(first) < 2):
             raise SettingsError(
-                f"{asked} needs example inputs for a check, at least two images: distribute(..., {asked}, "
-                "example_inputs=(images[:2],))"
+                f"{asked} needs example inputs for a check, at least two samples: distribute(..., {asked}, "
+                "example_inputs=(inputs[:2],))"
             )
 
     def split_layers(self, axes: ModelAxes) -> None:
@@ -138,7 +140,10 @@ class LoopModule:
             from hpctrain.parallel.domain.torch_split_check import checked_split
 
             groups = [*self._guarding(axes).values()]
-            self._samples = checked_split(module, self._inputs, axes.domain, axes.ranks, self._layers, groups)
+            with self._as_in_training():
+                self._samples = checked_split(
+                    module, self._inputs, axes.domain, axes.ranks, self._layers, groups, compare=self._settings.check
+                )
 
     def _check_placements(self) -> Any:
         """On rank 0, while the others sleep: they may share cores. Returns `PlacementFindings` there."""
@@ -267,7 +272,7 @@ class LoopModule:
         allocate_initial_state(optimizers)
         if samples and chunks and is_cut:
             samples.keep(stage, chunks, self.names)
-        return replace(stage, chunks=samples.chunks, domain=samples.part) if samples else stage
+        return replace(stage, chunks=samples.chunks, domain=samples.part, modules=stage.chunks) if samples else stage
 
     def choose_cut(self, num_chunks: int) -> Sequence[range] | None:
         """As `parallel.cut` says; for "auto", with about the same work in each chunk, estimated without a pass."""
@@ -318,5 +323,6 @@ class LoopModule:
         if self._layers and self._axes.tensor.size > 1 and shows_wholes:
             self._layers.take_over([*self.stage.chunks.values()] if self.stage else ())
         if self._samples:
-            self._samples.take_over(shows_wholes=shows_wholes)
+            is_first = self._axes.world is not None and self._axes.world.rank == 0
+            self._samples.take_over(shows_wholes=shows_wholes, warn=self._warn if is_first else None)
         return self._samples or self._layers

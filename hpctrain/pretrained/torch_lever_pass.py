@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch.utils.checkpoint import checkpoint
 
+from hpctrain.parallel.domain.torch_positions import all_positions, by_position, divided, num_ranks
 from hpctrain.pretrained.torch_record_attention import attending_within
 from hpctrain.pretrained.torch_token_layout import TokenLayout
 from hpctrain.pretrained.torch_token_loss import token_losses
@@ -41,7 +42,9 @@ def call_unpadded(model: Any, input_ids: torch.Tensor, layout: TokenLayout) -> A
     # Without a mask, transformers would search the positions for records, and wait for the GPU.
     mask = torch.ones_like(row)
     with attending_within(layout.record_lengths):
-        return type(model).forward(model, input_ids=row, position_ids=layout.positions[None], attention_mask=mask)
+        return type(model).forward(
+            model, input_ids=divided(row, -1), position_ids=layout.positions[None], attention_mask=mask
+        )
 
 
 def sample_losses(
@@ -53,11 +56,14 @@ def sample_losses(
     rows = layout.labelled if "unpadded" in levers else places
     chunk_tokens = len(rows)
     if "chunked" in levers:
-        chunk_tokens = max(_CHUNK_LOGITS // model.config.get_text_config().vocab_size, _FEWEST_CHUNK_TOKENS)
+        chunk_tokens = num_ranks() * max(
+            _CHUNK_LOGITS // model.config.get_text_config().vocab_size, _FEWEST_CHUNK_TOKENS
+        )
     chunks: list[torch.Tensor] = []
 
     def select_labelled(_: Any, inputs: tuple[torch.Tensor]) -> torch.Tensor:
-        chunks.extend(torch.split(inputs[0].flatten(0, 1).index_select(0, rows), chunk_tokens))
+        labelled = all_positions(inputs[0]).flatten(0, 1).index_select(0, rows)
+        chunks.extend(divided(chunk, -2) for chunk in torch.split(labelled, chunk_tokens))
         return chunks[0][None]
 
     with head.register_forward_pre_hook(select_labelled, prepend=True) if "labelled" in levers else nullcontext():
@@ -67,7 +73,7 @@ def sample_losses(
             outputs = type(model).forward(model, input_ids=input_ids, **options)
     logits = outputs["logits"].flatten(0, 1)
     targets = torch.split(layout.targets, chunk_tokens)
-    losses = [token_losses(logits if "labelled" in levers else logits[rows], targets[0])]
+    losses = [by_position(token_losses, logits if "labelled" in levers else logits[rows], targets[0])]
     # The logits of further chunks are not kept, but computed again in the backward pass.
     for hidden, chunk_targets in zip(chunks[1:], targets[1:], strict=True):
         losses.append(checkpoint(_head_losses, head, hidden, chunk_targets, use_reentrant=False))
@@ -76,4 +82,4 @@ def sample_losses(
 
 
 def _head_losses(head: Any, hidden: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-    return token_losses(head(hidden[None]).flatten(0, 1), targets)
+    return by_position(token_losses, head(hidden[None]).flatten(0, 1), targets)

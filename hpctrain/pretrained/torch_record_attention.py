@@ -9,10 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from copy import copy
 from dataclasses import dataclass
 from typing import Any
 
 import torch
+
+from hpctrain.parallel.domain.torch_positions import by_head
 
 BY_RECORD = "sdpa_by_record"
 """The name of this implementation. Outside of `attending_within` it is "sdpa"."""
@@ -66,6 +69,18 @@ def _attention(layer: Any, query: Any, key: Any, value: Any, attention_mask: Any
 
     if not isinstance(attention_mask, _RecordMasks):
         return sdpa_attention_forward(layer, query, key, value, attention_mask, *others, **options)
-    parts = [tensor.split(attention_mask.lengths, dim=2) for tensor in (query, key, value)]
-    records = zip(*parts, attention_mask.masks, strict=True)
-    return torch.cat([sdpa_attention_forward(layer, *record, *others, **options)[0] for record in records], dim=1), None
+    groups = query.shape[1] // key.shape[1]
+
+    def attend(*tensors: torch.Tensor) -> torch.Tensor:
+        module = layer
+        if tensors[0].shape[1] != groups * tensors[1].shape[1]:  # several ranks of `domain` share a head of keys
+            module = copy(layer)
+            module.num_key_value_groups = tensors[0].shape[1] // tensors[1].shape[1]
+        parts = [tensor.split(attention_mask.lengths, dim=2) for tensor in tensors]  # type: ignore[no-untyped-call]
+        records = zip(*parts, attention_mask.masks, strict=True)
+        results = [sdpa_attention_forward(module, *record, *others, **options)[0] for record in records]
+        return torch.cat(results, dim=1).transpose(1, 2)
+
+    needs_all_heads = others or options.get("dropout") or options.get("position_bias") is not None
+    result = attend(query, key, value) if needs_all_heads else by_head(attend, query, key, value)
+    return result.transpose(1, 2).contiguous(), None

@@ -67,12 +67,15 @@ class TextTask(PretrainedTask):
         """Return the number of tokens in a sample, without padding."""
         raise NotImplementedError
 
-    def shortened(self, inputs: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    def shortened(self, inputs: Mapping[str, torch.Tensor], num_ranks: int = 1) -> dict[str, torch.Tensor]:
         """Inputs for the check of placements, which keeps all activations and logits several times, in float64.
 
         Their tokens all differ: texts may begin alike, or repeat one token, which would hide errors.
+        `num_ranks`: of `domain`, each of which needs some tokens.
         """
-        short = {name: tensor[:, :_CHECKED_TOKENS].contiguous() for name, tensor in inputs.items()}
+        short = {
+            name: tensor[:, : max(_CHECKED_TOKENS, 2 * num_ranks + 1)].contiguous() for name, tensor in inputs.items()
+        }
         tokens, known = short["input_ids"], self.config.get_text_config().vocab_size
         numbers = torch.arange(tokens.numel(), device=tokens.device).view_as(tokens)
         tokens = (known // 2 + numbers) % known

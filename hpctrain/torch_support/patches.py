@@ -9,10 +9,11 @@ from __future__ import annotations
 import gc
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
+from inspect import getattr_static
 from typing import Any
 
 from hpctrain.torch_support import internals, pass_end
@@ -129,6 +130,17 @@ RECOMPUTE_TAG = TorchPatch(
     ("torch.fx.traceback:current_meta",),
     "A compiled backward pass must gather weights again, instead of keeping them.",
     "compiled models with sharded parameters",
+    Undone.AT_ONCE,
+)
+UNSEEN_CALLS = TorchPatch(
+    (
+        internals.NAMES["apply_function"].path,
+        "torch:ScriptFunction.__call__",
+        "torch:ScriptMethod.__call__",
+        internals.NAMES["begin_checkpoint"].path,
+    ),
+    "Autograd Functions, TorchScript and checkpoints would silently take the rows of one rank for whole samples.",
+    "forward passes of a user's model with `domain`",
     Undone.AT_ONCE,
 )
 WORKER_INFO = TorchPatch(
@@ -293,6 +305,30 @@ def tagging_nodes(**tags: Any) -> Iterator[None]:
         yield
     finally:
         traceback.current_meta = before
+
+
+@contextmanager
+def seeing_calls(apply: Callable[..., Any], call: Callable[..., Any], begin: Callable[..., Any]) -> Iterator[None]:
+    """A context with UNSEEN_CALLS. Each function gets the class or script, if any, the original, and the arguments."""
+    places = [*map(internals.owner_of, UNSEEN_CALLS.targets)]
+    module, name = places[-1]
+    if hasattr(module, f"{name}_impl"):  # from torch 2.14 on, checkpoints call this function directly
+        places[-1] = module, f"{name}_impl"
+    originals = [getattr_static(owner, name) for owner, name in places]
+    replacements = (
+        classmethod(lambda kind, /, *args, **kwargs: apply(kind, originals[0].__get__(None, kind), *args, **kwargs)),
+        lambda script, /, *args, **kwargs: call(script, originals[1].__get__(script), *args, **kwargs),
+        lambda script, /, *args, **kwargs: call(script, originals[2].__get__(script), *args, **kwargs),
+        partial(begin, originals[3]),
+    )
+    with ExitStack() as undoing:
+        for (owner, name), original, replacement in zip(places, originals, replacements, strict=True):
+            if name in vars(owner):
+                undoing.callback(setattr, owner, name, original)
+            else:
+                undoing.callback(delattr, owner, name)
+            setattr(owner, name, replacement)
+        yield
 
 
 def check_assignments(check: Callable[..., Any]) -> None:

@@ -13,11 +13,12 @@ from typing import Any
 import torch
 from torch.nn import functional
 
-from hpctrain.errors import ModelError
 from hpctrain.parallel.domain.torch_layers import normalise, row_convolution
+from hpctrain.parallel.domain.torch_local import LOCAL, of_channels
+from hpctrain.parallel.domain.torch_rows import NeedsAllRows, Rows, whole_shape
 from hpctrain.parallel.domain.torch_sequences import OF_SEQUENCES
 from hpctrain.parallel.domain.torch_shapes import OF_SHAPES, mean
-from hpctrain.parallel.domain.torch_slabs import Handler, Rows, RowsMode
+from hpctrain.parallel.domain.torch_slabs import Handler, RowsMode
 
 Lengths = int | Sequence[int]
 """Lengths for the rows and each further dim, or one for all."""
@@ -47,7 +48,7 @@ def convolution(
         given = behind = [*_each(padding, dims)]
     halo = sizes[0] // 2
     keeps_size = halo and sizes == [2 * halo + 1] * dims and given == [halo] * dims
-    if keeps_size and {*strides, *dilations, groups} == {1}:
+    if keeps_size and input.dim() == weight.dim() and {*strides, *dilations, groups} == {1}:
         rows.check_border(halo)
         return ranks.mark(row_convolution(input, weight, bias, ranks.axis), rows)
     window, results = ranks.window(input, rows, sizes[0], strides[0], given[0], behind[0])
@@ -105,7 +106,8 @@ def max_pool(
 ) -> torch.Tensor:
     """Beyond the image is nothing that could be the maximum."""
     rows.check(dims)
-    _refuse(f"max_pool{dims}d", ceil_mode=ceil_mode, return_indices=return_indices)
+    if ceil_mode or return_indices:
+        raise NeedsAllRows
     sizes, dilations, (above, *given) = _each(kernel_size, dims), _each(dilation, dims), _each(padding, dims)
     strides = _each(stride or kernel_size, dims)
     size = dilations[0] * (sizes[0] - 1) + 1
@@ -130,7 +132,8 @@ def avg_pool(
     rows.check(dims)
     sizes, (above, *given) = _each(kernel_size, dims), _each(padding, dims)
     is_padded = any((above, *given))
-    _refuse(f"avg_pool{dims}d", ceil_mode=ceil_mode, count_include_pad=not count_include_pad and is_padded)
+    if ceil_mode or (is_padded and not count_include_pad):
+        raise NeedsAllRows
     strides = _each(stride or kernel_size, dims)
     window, results = ranks.window(input, rows, sizes[0], strides[0], above, above)
     divisor = () if divisor_override is None else (divisor_override,)  # not supported in one dim
@@ -150,7 +153,8 @@ def interpolate(
     antialias: bool = False,
 ) -> torch.Tensor:
     """Upsampling by an integer factor."""
-    _refuse("interpolate", align_corners=bool(align_corners), antialias=antialias)
+    if align_corners or antialias:
+        raise NeedsAllRows
     dims, number = input.dim() - 2, len(ranks.own(rows))
     rows.check(dims)
     if size is not None:
@@ -161,10 +165,7 @@ def interpolate(
         factor, *factors = scale_factor if isinstance(scale_factor, Sequence) else (scale_factor,) * dims
     times, halo = int(factor), _BORDER_OF.get(mode, 0)
     if times != factor or times < 1:
-        raise ModelError(
-            f"interpolate changes the number of rows by {factor:.3g}, but with domain=... the factor must be an "
-            "integer: use a scale_factor such as 2, a convolution with a stride, or pooling"
-        )
+        raise NeedsAllRows
     wanted = [(own.start - halo, own.stop + halo) for own in rows.ranges]
     x = ranks.take(input, rows, wanted, None)
     if size is not None:
@@ -192,12 +193,17 @@ def pad(
     """The first and the last rank add rows, or leave them out."""
     sides, at = [*pad, *[0, 0] * -rows.dim], 2 * (-rows.dim - 1)  # the last dim comes first
     above, below = sides[at : at + 2]
-    _refuse("pad", mode=mode == "circular" and bool(above or below))
+    if mode == "circular" and (above or below):
+        raise NeedsAllRows
+    if not above and not below:
+        return ranks.mark(func(input, pad, mode, value), rows)
+    rows.check_apart()
+    if mode == "reflect":
+        rows.check_border(max(above, below) + 1)
+    results = rows.cut([0, *(own.start + above for own in rows.ranges[1:])], rows.height + above + below)
     rank, last = ranks.axis.rank, len(rows.ranges) - 1
     sides[at : at + 2] = 0 if rank else above, below if rank == last else 0
-    sides = sides[: max(len(pad), at + 2 if above or below else 0)]
-    starts = [0, *(own.start + above for own in rows.ranges[1:])]
-    return ranks.mark(func(input, sides, mode, value), rows.cut(starts, rows.height + above + below))
+    return ranks.mark(func(input, sides[: len(pad)], mode, value), results)
 
 
 def group_norm(
@@ -235,7 +241,8 @@ def instance_norm(
     eps: float = 1e-5,
 ) -> torch.Tensor:
     """Each channel is a group."""
-    _refuse("instance_norm", track_running_stats=running_mean is not None)
+    if running_mean is not None:
+        raise NeedsAllRows
     return group_norm(ranks, func, rows, input, input.shape[1], weight, bias, eps)
 
 
@@ -254,7 +261,7 @@ def batch_norm(
 ) -> torch.Tensor:
     """Batch normalisation with sums over ranks: for each channel, over the samples that the ranks compute together."""
     if not training:
-        return ranks.mark(func(input, running_mean, running_var, weight, bias, False, momentum, eps), rows)
+        return of_channels(ranks, func, rows, input, running_mean, running_var, weight, bias, False, momentum, eps)
     rows.check(input.dim() - 2)
     others = 0, *range(2, input.dim())  # all dims except the channels
     number = len(input) * rows.height * input.shape[3:].numel()
@@ -278,7 +285,7 @@ def linear(
 ) -> torch.Tensor:
     """Computes each row independently, or complete images if the rows are its features."""
     if rows.dim == -1:
-        return func(ranks.whole(input, rows), weight, bias)  # type: ignore[no-any-return]
+        raise NeedsAllRows
     return ranks.mark(func(input, weight, bias), rows)
 
 
@@ -287,10 +294,7 @@ def adaptive_avg_pool(
 ) -> torch.Tensor:
     """The mean of each channel."""
     if {*_each(output_size, dims)} != {1}:
-        raise ModelError(
-            f"adaptive_avg_pool{dims}d returns images of {output_size}, which is not supported with domain=...: "
-            f"use an output_size of 1, or avg_pool{dims}d"
-        )
+        raise NeedsAllRows
     return mean(ranks, torch.mean, rows, input, [*range(-dims, 0)], keepdim=True)
 
 
@@ -306,17 +310,13 @@ def dropout(
     """The same mask as in one process: each rank draws it for complete images, with the same random numbers."""
     if not training or not p:
         return input
-    rows.check_apart()
-    own, shape = ranks.own(rows), list(input.shape)
-    shape[rows.dim] = rows.height
-    factors = func(_ones_in_order_of(input, shape), p).narrow(rows.dim, own.start, len(own))
-    return ranks.mark(input * factors, rows)
+    factors = ranks.own_part(rows, func(_ones_in_order_of(input, ranks.memory_order(input)), p)).clone()
+    return ranks.mark(input.mul_(factors) if inplace else input * factors, rows)
 
 
-def _ones_in_order_of(input: torch.Tensor, shape: Sequence[int]) -> torch.Tensor:
+def _ones_in_order_of(input: torch.Tensor, order: list[int]) -> torch.Tensor:
     """torch draws a mask in the order of the memory, and that of MultiheadAttention has positions first."""
-    strides = input.stride()
-    order = sorted(range(input.dim()), key=lambda dim: -strides[dim] if all(strides) else 0)
+    shape = whole_shape(input)
     ones = input.new_ones([shape[dim] for dim in order])
     return ones.movedim(tuple(range(input.dim())), order)
 
@@ -334,13 +334,6 @@ def _each(value: Lengths, dims: int) -> Sequence[int]:
     """A value for each dim."""
     values = [value] if isinstance(value, int) else [*value]
     return values * dims if len(values) == 1 else values
-
-
-def _refuse(name: str, **settings: bool) -> None:
-    """Raise ModelError for the first argument that is set."""
-    for setting, is_asked in settings.items():
-        if is_asked:
-            raise ModelError(f"with domain=..., {name} does not support this {setting}: omit it")
 
 
 _BORDER_OF = {"linear": 1, "bilinear": 1, "trilinear": 1, "bicubic": 2}
@@ -364,6 +357,7 @@ HANDLERS: Mapping[Any, Handler] = {
     functional.batch_norm: batch_norm,
     functional.dropout: dropout,
     functional.linear: linear,
+    **LOCAL,
     **OF_SHAPES,
     **OF_SEQUENCES,
 }

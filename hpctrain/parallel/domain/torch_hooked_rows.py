@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from itertools import compress
 from typing import Any, NoReturn
 
@@ -21,7 +22,8 @@ from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
 from hpctrain.nn.tensor_axis import Operator
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.checks.lockstep import require_in_step
-from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
+from hpctrain.parallel.domain.torch_rows import Rows, rows_of
+from hpctrain.parallel.domain.torch_slabs import RowsMode
 from hpctrain.parallel.parts.torch_kept_activations import KeptActivations
 from hpctrain.parallel.parts.torch_user_hooks import Conversions, HookedCall, ShownTensors, by_path, has_hooks
 from hpctrain.torch_support import internals
@@ -50,8 +52,17 @@ def compute_hooked(
             hooked = group.all_reduce(np.array(hooked, np.int8), Op.MAX).tolist()
     if not any(hooked):
         return forward()
+    with_hooks = partial(_show_wholes, [*compress(modules, hooked)], shown)
+    outputs = with_hooks(mode, forward)
+    mode.with_hooks = with_hooks
+    return outputs
+
+
+def _show_wholes(
+    modules: Sequence[tuple[str, torch.nn.Module]], shown: ShownTensors, mode: RowsMode, forward: Callable[[], Any]
+) -> Any:
     this = _Pass(mode, shown)
-    calls = [_RowsCall(name, module, this) for name, module in compress(modules, hooked)]
+    calls = [_RowsCall(name, module, this) for name, module in modules]
     try:
         outputs = forward()
         this.shown.end_pass()
@@ -154,12 +165,8 @@ class _AllRows:
                 f"{rows.dim} of {tuple(whole.shape)}: do that in a layer"
             )
         with internals.DisableTorchFunction():
-            whole = apply_operator(Operator(backward=self._mean), whole)
+            whole = apply_operator(Operator(backward=mode.mean_of), whole)
             return mode.mark(mode.own_part(rows, whole).clone(), rows) if rows else whole.clone()
-
-    def _mean(self, gradient: torch.Tensor) -> torch.Tensor:
-        axis = self.this.mode.axis
-        return axis.sum(gradient.clone(memory_format=torch.contiguous_format)) / axis.size  # type: ignore[no-any-return]
 
 
 class _RowsCall(HookedCall):

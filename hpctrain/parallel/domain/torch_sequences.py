@@ -2,41 +2,66 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import torch
 from torch.nn import functional
 
-from hpctrain.errors import ModelError
 from hpctrain.nn.torch_attention import additive, attend, attend_by_heads, causal_mask
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.domain.nn_attention import OwnHeads, heads_of_ranks
-from hpctrain.parallel.domain.torch_slabs import Handler, Rows, RowsMode, rows_of
+from hpctrain.parallel.domain.torch_local import of_elements
+from hpctrain.parallel.domain.torch_rows import NeedsAllRows, Rows, rows_of
+from hpctrain.parallel.domain.torch_slabs import Handler, RowsMode, takes_any_rows
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor
 
 
 def vectors(ranks: RowsMode, func: Any, rows: Rows, input: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
     """Vectors instead of numbers: one dim more."""
+    if kwargs.get("max_norm") is not None or kwargs.get("scale_grad_by_freq"):
+        raise NeedsAllRows
     return ranks.mark(func(input, *args, **kwargs), rows.at(rows.dim - 1))
+
+
+def one_hot(ranks: RowsMode, func: Any, rows: Rows, input: torch.Tensor, num_classes: int = -1) -> torch.Tensor:
+    """By default the number of classes depends on all positions."""
+    if num_classes < 0:
+        raise NeedsAllRows
+    return vectors(ranks, func, rows, input, num_classes)
+
+
+@takes_any_rows
+def cross_entropy(ranks: RowsMode, func: Any, rows: Rows, input: Any, target: Any, **options: Any) -> torch.Tensor:
+    """Compute the loss of each position, so that no rank needs all logits."""
+    place = input.dim() + rows.dim
+    is_for_each = options["reduction"] == "none" and options["reduce"] is None and options["size_average"] is None
+    if not is_for_each or not rows_of(input) or place == 1 or not 0 < target.dim() < input.dim():
+        raise NeedsAllRows
+    rows = rows.at(rows.dim + (place == 0))
+    return ranks.mark(func(input, ranks.aligned(rows, target), **each_tensor(options, ranks.complete)), rows)
 
 
 def as_complex(ranks: RowsMode, func: Any, rows: Rows, input: torch.Tensor) -> torch.Tensor:
     """Complex numbers instead of pairs, as for rotary positions: one dim less."""
+    if rows.dim == -1:
+        raise NeedsAllRows
     return ranks.mark(func(input), rows.at(rows.dim + 1))
 
 
 def cumsum(ranks: RowsMode, func: Any, rows: Rows, input: torch.Tensor, dim: int, **kwargs: Any) -> torch.Tensor:
     """Cumulative sum over all ranks: with it a model can count positions."""
-    rows.check_apart()
     x: torch.Tensor = func(input, dim, **kwargs)
     if dim % input.dim() != rows.dim % input.dim():
         return ranks.mark(x, rows)
+    rows.check_apart()
     one_each = Rows(tuple(range(rank, rank + 1) for rank in range(ranks.axis.size)), rows.dim)
     totals = ranks.whole(x.narrow(dim, x.shape[dim] - 1, 1), one_each)
-    return ranks.mark(x + totals.narrow(dim, 0, ranks.axis.rank).sum(dim, keepdim=True), rows)
+    return ranks.mark(x + totals.narrow(dim, 0, ranks.axis.rank).sum(dim, keepdim=True, dtype=x.dtype), rows)
 
 
+@takes_any_rows
 def attention(
     ranks: RowsMode,
     func: Any,
@@ -55,37 +80,60 @@ def attention(
 
     Where that is not possible, see `_of_own_queries`.
     """
-    size, heads, width = ranks.axis.size, query.shape[-3] if query.dim() > 3 else 1, query.shape[-1]
-    _check_queries(rows)
-    if dropout_p or heads < size or rows_of(key) != rows or rows_of(value) != rows or value.shape[-1] != width:
+    if rows.dim < -2 and not dropout_p and not enable_gqa:  # each rank has whole sequences, such as windows
+        return of_elements(ranks, func, rows, query, key, value, attn_mask, is_causal=is_causal, scale=scale)  # type: ignore[no-any-return]
+    _check_queries(rows, query)
+    heads = query.shape[-3] if query.dim() > 2 else 1
+    if dropout_p or not can_exchange(ranks, query, key, value) or (attn_mask is not None and query.dim() > 4):
         if enable_gqa:
-            key, value = (ranks.complete(x).repeat_interleave(heads // x.shape[-3], -3) for x in (key, value))
+            key, value = (x.repeat_interleave(heads // x.shape[-3], -3) for x in map(ranks.complete, (key, value)))
         if attn_mask is not None and attn_mask.dtype == torch.bool:
             attn_mask = additive(~ranks.complete(attn_mask), query)
         options = {"is_causal": is_causal, "dropout": dropout_p, "need_weights": False, "blocks": {}, "scale": scale}
         return _of_own_queries(ranks, rows, query, key, value, attn_mask, **options)[0]
+    if attn_mask is not None:
+        attn_mask = ranks.complete(attn_mask)
+        if attn_mask.dim() > 2 and attn_mask.shape[-3] > 1:
+            its, _ = heads_of_ranks(heads, key.shape[-3], ranks.axis.size)[ranks.axis.rank]
+            attn_mask = attn_mask.narrow(-3, its.start, len(its))
+    compute = partial(func, attn_mask=attn_mask, is_causal=is_causal, scale=scale, enable_gqa=enable_gqa)
+    return with_own_heads(ranks, rows, compute, query, key, value)
+
+
+def can_exchange(ranks: RowsMode, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor) -> bool:
+    """Whether these tensors suit `with_own_heads`."""
+    rows = rows_of(query)
+    if not rows or rows != Rows(rows.ranges, -2) or not rows == rows_of(key) == rows_of(value) or query.dim() < 4:
+        return False
+    are_alike = key.shape == value.shape and key.shape[:-3] == query.shape[:-3]
+    return are_alike and query.shape[-3] >= ranks.axis.size
+
+
+def with_own_heads(
+    ranks: RowsMode,
+    rows: Rows,
+    compute: Callable[..., Any],
+    query: torch.Tensor,
+    key: torch.Tensor,
+    value: torch.Tensor,
+) -> torch.Tensor:
+    """Call `compute` with all positions of this rank's heads, and return this rank's positions of all heads."""
+    heads, _, width = query.shape[-3:]
     own = OwnHeads.of(ranks.axis, rows.ranges, heads, key.shape[-3])
     given = [its.flatten(0, -4).transpose(1, 2).flatten(2) for its in (query, key, value)]
     whole = apply_operator(own.before, torch.cat(given, -1))
     numbers = own.heads, own.kv_heads, own.kv_heads
     each = whole.view(len(whole), rows.height, sum(numbers), width).transpose(1, 2).split_with_sizes(numbers, 1)
-    if attn_mask is not None:
-        attn_mask = ranks.complete(attn_mask)
-        if attn_mask.dim() > 2 and attn_mask.shape[-3] > 1:
-            its, _ = heads_of_ranks(heads, key.shape[-3], size)[ranks.axis.rank]
-            attn_mask = attn_mask.narrow(-3, its.start, len(its))
-    made = func(*each, attn_mask, is_causal=is_causal, scale=scale, enable_gqa=enable_gqa)
+    made = compute(*each)
     back = apply_operator(own.after, made.transpose(1, 2).flatten(2))
     back = back.view(len(back), len(ranks.own(rows)), heads, width).transpose(1, 2)
     return ranks.mark(back.reshape(query.shape), rows)
 
 
-def _check_queries(rows: Rows) -> None:
-    rows.check_apart()
-    if rows.dim != -2:
-        raise ModelError(
-            "with domain=..., the query of attention must have the shape (samples, heads, positions, width)"
-        )
+def _check_queries(rows: Rows, query: torch.Tensor) -> None:
+    rows.check(2)
+    if not rows_of(query):
+        raise NeedsAllRows
 
 
 def _of_own_queries(
@@ -109,11 +157,12 @@ def _of_own_queries(
     return ranks.mark(made, rows), None if weights is None else ranks.mark(weights, rows)
 
 
+@takes_any_rows
 def attention_with_weights(
     ranks: RowsMode, func: Any, rows: Rows, *tensors: Any, **options: Any
 ) -> tuple[torch.Tensor, torch.Tensor | None]:
     """`attend`, with query, key, value and mask."""
-    _check_queries(rows)
+    _check_queries(rows, tensors[0])
     if options["dropout"] or options["need_weights"]:
         return _of_own_queries(ranks, rows, *tensors, **options)
     query, key, value, mask = tensors
@@ -123,6 +172,7 @@ def attention_with_weights(
     ), None
 
 
+@takes_any_rows
 def multi_head_attention(
     ranks: RowsMode,
     func: Any,
@@ -155,7 +205,7 @@ def multi_head_attention(
 ) -> tuple[torch.Tensor, torch.Tensor | None]:
     """Attention for inputs (positions, samples, width), as `torch.nn.MultiheadAttention` calls it."""
     if static_k is not None or static_v is not None or query.dim() != 3:
-        raise ModelError("with domain=..., attention needs a dim for samples, and supports no static_k or static_v")
+        raise NeedsAllRows
     if bias_k is not None or add_zero_attn:  # they have more positions than the queries
         key, value = ranks.complete(key), ranks.complete(value)
     key_padding_mask, attn_mask = each_tensor((key_padding_mask, attn_mask), ranks.complete)
@@ -181,7 +231,9 @@ def multi_head_attention(
 
 
 OF_SEQUENCES: Mapping[Any, Handler] = {
-    **dict.fromkeys([functional.embedding, functional.one_hot, torch.view_as_real], vectors),
+    **dict.fromkeys([functional.embedding, torch.view_as_real], vectors),
+    functional.one_hot: one_hot,
+    functional.cross_entropy: cross_entropy,
     torch.view_as_complex: as_complex,
     functional.scaled_dot_product_attention: attention,
     attend: attention_with_weights,

@@ -8,10 +8,9 @@ rank has.
 
     convolution, pool, upsampling      gets the neighbouring rows that its kernels need
     norm, mean                         sums over the ranks
-    flatten                            needs whole images: every rank gets all rows, and continues like one process
     shape, size                        are those of whole images
-    anything else                      is assumed to compute each row independently, such as an activation function.
-                                       `torch_split_check` tests this before training
+    those listed in `torch_local`      compute each row independently, such as an activation function
+    anything else                      gets all rows on every rank, and computes like one process: `torch_gathered`
 
 So the code of the module sees whole images. Tensors that it makes itself, such as a mask or numbers of positions, are
 whole on each rank, which takes its rows of them where they meet those of images.
@@ -25,106 +24,53 @@ Dividing columns too would shorten borders only from 16 ranks on, and give a ran
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
 from functools import partial
-from itertools import pairwise
+from itertools import product
+from types import GetSetDescriptorType
 from typing import Any
 
+import numpy as np
 import torch
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from hpctrain.errors import ModelError
+from hpctrain.layout.slabs import slabs
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.tensor_axis import Operator
 from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.parallel.domain.torch_gathered import GatheredCall, current_copies
+from hpctrain.parallel.domain.torch_rows import NeedsAllRows, Rows, inside_transform, rows_of
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
-from hpctrain.torch_support.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
+from hpctrain.torch_support.torch_part import name_of
+from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
-_OF_ELEMENTS = {
-    *("add", "sub", "mul", "div", "truediv", "floordiv", "mod", "remainder", "pow", "maximum", "minimum", "lerp"),
-    *("eq", "ne", "lt", "le", "gt", "ge", "and", "or", "xor", "where", "masked_fill", "addcmul", "addcdiv"),
-    *(f"{kind}_{name}" for kind in ("logical", "bitwise") for name in ("and", "or", "xor")),
-}
-"""Functions of tensors of one shape, by their names. Operators have an r or i before them: `__radd__`, `__iadd__`."""
+_MODULES = torch, torch.Tensor, functional, torch.special, torch.linalg, torch.fft
+_NUMPY_KEYWORDS = {"axis": "dim", "keepdims": "keepdim", "x": "input", "a": "input", "x1": "input", "x2": "other"}
 
 Handler = Callable[..., Any]
-"""Called with the mode, the function of torch that it replaces, the rows of its input, and its arguments."""
+"""Called with the mode, the function of torch that it replaces, the rows of its input, and its arguments.
+
+For a call that it cannot compute by rows, it raises NeedsAllRows before it changes anything.
+"""
 
 
-@dataclass(frozen=True)
-class Rows:
-    """The rows of images that a tensor contains.
+def takes_any_rows(handler: Handler) -> Handler:
+    """Decorate a handler of which any argument may have rows. Other handlers get rows only in their first one."""
+    vars(handler)["takes_any_rows"] = True
+    return handler
 
-    Attributes:
-        ranges: of each rank, consecutive.
-        dim: of the tensor, counted from the end.
-        merged: number of images whose rows follow each other in this dim, as after `view(-1, width)`.
-    """
 
-    ranges: tuple[range, ...]
-    dim: int = -2
-    merged: int = 1
-
-    @property
-    def height(self) -> int:
-        """Height of a whole image."""
-        return self.ranges[-1].stop
-
-    def at(self, dim: int) -> Rows:
-        """These rows in another dim."""
-        return replace(self, dim=dim)
-
-    def cut(self, starts: Sequence[int], height: int) -> Rows:
-        """The rows of each rank for images of another height: from its start to the next one.
-
-        Raises ModelError if a rank has none.
-        """
-        ranges = tuple(range(start, stop) for start, stop in pairwise([*starts, height]))
-        if not all(ranges):
-            raise ModelError(
-                f"a layer returns images of {height} rows, too few for {len(ranges)} ranks: use fewer ranks, or "
-                "larger images"
-            )
-        return replace(self, ranges=ranges)
-
-    def multiplied(self, times: int) -> Rows:
-        """The rows of images whose height is multiplied by this factor."""
-        return replace(self, ranges=tuple(range(times * its.start, times * its.stop) for its in self.ranges))
-
-    def divided(self, by: int) -> Rows:
-        """The rows if `by` of them become one. Raises ModelError if a rank has only a part of such a row."""
-        if any(its.stop % by for its in self.ranges):
-            raise ModelError(f"with domain=..., {by} rows that become one must be on one rank: use a convolution")
-        return replace(self, ranges=tuple(range(its.start // by, its.stop // by) for its in self.ranges))
-
-    def check(self, dims: int) -> None:
-        """Raise ModelError unless rows are the first of the last `dims` dims, as in images after their channels."""
-        self.check_apart()
-        if self.dim != -dims:
-            expected = ", ".join(("samples", "channels", "rows", "columns", "depth")[: 2 + dims])
-            raise ModelError(
-                f"with domain=..., images must have the shape ({expected}) here: remove the permute() or "
-                "transpose() before"
-            )
-
-    def check_apart(self) -> None:
-        """Raise ModelError if rows of several images are in one dim."""
-        if self.merged > 1:
-            raise ModelError(
-                "with domain=..., rows of different images must not be in one dim here: remove the view() or flatten() "
-                "before"
-            )
-
-    def check_border(self, border: int) -> None:
-        """Raise ModelError unless each rank has this number of rows for its neighbours."""
-        fewest = min(map(len, self.ranges))
-        if fewest < border:
-            raise ModelError(
-                f"each of the {len(self.ranges)} ranks needs {border} rows of its neighbour, but one has only "
-                f"{fewest} of the {self.height} rows: use fewer ranks, or larger images"
-            )
+def spellings(names: str, handler: Handler) -> dict[Any, Handler]:
+    """Return the handler for each function, method and property of torch that has one of these names."""
+    handlers = {}
+    for name, module in product(names.split(), _MODULES):
+        func = getattr(module, name, None)
+        if isinstance(func, GetSetDescriptorType):
+            handlers[func.__get__] = handlers[func.__set__] = handler
+        elif callable(func):
+            handlers[func] = handler
+    return handlers
 
 
 class RowsMode(TorchFunctionMode):
@@ -132,19 +78,26 @@ class RowsMode(TorchFunctionMode):
 
     Attributes:
         uneven: strides for which the rows of this rank end between two rows of the result.
+        gathered: the name of each call that has gathered an activation, because no handler could avoid it.
+        has_copies: whether a copy stands for a view; see `torch_gathered`.
+        with_hooks: calls a part of the pass again, and shows the user's hooks what they saw the first time.
     """
 
     def __init__(self, axis: DomainAxis, handlers: Mapping[Any, Handler]) -> None:
-        """`handlers`: by the function of torch, for functions that do not compute each row independently."""
+        """`handlers`: by the function of torch, for all functions that need not gather."""
         super().__init__()
         self.axis, self._handlers = axis, handlers
         self.uneven: set[int] = set()
+        self.gathered: list[str] = []
+        self.has_copies = False
+        self.with_hooks: Callable[[RowsMode, Callable[[], Any]], Any] = lambda _, forward: forward()
+        self._function: Any = None
 
     def mark(self, x: torch.Tensor, rows: Rows) -> torch.Tensor:
         """The same tensor, marked as having these rows."""
         x._rows = rows  # type: ignore[attr-defined]
         if internals.is_wrapped(x):  # a transform returns the tensor inside
-            self.mark(_inside_transform(x, rows), rows)
+            self.mark(inside_transform(x, rows), rows)
         return x
 
     def own(self, rows: Rows) -> range:
@@ -156,35 +109,63 @@ class RowsMode(TorchFunctionMode):
         """Called by torch instead of `func`."""
         kwargs = kwargs or {}
         if func is torch.autograd.grad:
+            self._function = func
             return self._differentiate(*args, **kwargs)
-        found = [its for tensor in tensors_in((args, kwargs)) if (its := rows_of(tensor))]
-        if not found:
-            return func(*args, **kwargs)
-        name = getattr(func, "__name__", str(func))
-        if len({its.ranges for its in found}) > 1:
-            heights = " and ".join(str(height) for height in dict.fromkeys(its.height for its in found))
-            raise ModelError(f"{name} gets images of {heights} rows, which are cut at different positions")
-        handler, short = self._handlers.get(func), name.strip("_")
-        of_elements = short in _OF_ELEMENTS or (name.startswith("__") and short[1:] in _OF_ELEMENTS)
-        first = args[0] if args else kwargs.get("input")
-        rows = rows_of(first) or found[0]
-        if len({*found}) > 1:
-            if not handler and not of_elements:
-                raise ModelError(
-                    f"{name} combines all rows of an image, or positions of a sequence, which are on several ranks: "
-                    "for attention, use torch's scaled_dot_product_attention"
-                )
-            args, kwargs = each_tensor((args, kwargs), lambda its: its if rows_of(its) == rows else self.complete(its))
-        if isinstance(first, torch.Tensor) and not rows_of(first):
-            in_place = name.startswith("__i") or name.endswith("_") > name.startswith("__")
-            if handler or (of_elements and in_place):  # its result is whole
-                args, kwargs = each_tensor((args, kwargs), self.complete)
-                return func(*args, **kwargs)
-        elif handler:
-            return handler(self, func, rows, *args, **kwargs)
-        if of_elements:
-            args = each_tensor(args, partial(self.own_part, rows))
-        return self.keep(func(*args, **kwargs), rows)
+        tensors = [*tensors_in((args, kwargs))]
+        copies = current_copies(tensors) if self.has_copies else ()
+        all_rows = [*filter(None, map(rows_of, tensors))]
+        results = self._compute(func, all_rows, args, kwargs) if all_rows else func(*args, **kwargs)
+        for copy, link in copies:
+            link.write_back(copy)
+        return results
+
+    def _compute(self, func: Any, all_rows: Sequence[Rows], args: Any, kwargs: Any) -> Any:
+        self._function = func
+        if func in self._handlers and kwargs.get("out") is None:
+            try:
+                return self._handle(func, all_rows, args, kwargs)
+            except (NeedsAllRows, TypeError):  # a TypeError is a spelling that the handler lacks, or is raised again
+                pass
+        call = GatheredCall(self, name_of(func), args, kwargs)
+        return call.finish(func(*call.args, **call.kwargs))
+
+    def _handle(self, func: Any, all_rows: Sequence[Rows], args: Any, kwargs: Any) -> Any:
+        handler = self._handlers[func]
+        kwargs = {_NUMPY_KEYWORDS.get(name, name): value for name, value in kwargs.items()}
+        if not args:
+            args = [kwargs.pop(name) for name in ("condition", "input", "tensors", "query") if name in kwargs]
+        first_rows = rows_of(args[0]) if args else None
+        if not hasattr(handler, "takes_any_rows") and (len(all_rows) > 1 or not first_rows):
+            raise NeedsAllRows
+        return handler(self, func, first_rows or all_rows[0], *args, **kwargs)
+
+    def aligned(self, rows: Rows | None, x: torch.Tensor) -> torch.Tensor:
+        """Return these rows of another argument of the current function; for None, all of its rows."""
+        if rows_of(x) not in (None, rows):
+            self.note_gather(name_of(self._function), x)
+            x = self.complete(x)
+        part = self.own_part(rows, x) if rows else x
+        return part.clone() if part is not x and x.is_contiguous() else part  # a saved view would keep all rows alive
+
+    def note_gather(self, name: str, x: torch.Tensor) -> None:
+        """Add a call to `gathered`, unless it only reads tokens or masks, which are small."""
+        if x.is_floating_point() or x.is_complex():
+            self.gathered.append(name)
+
+    def memory_order(self, x: torch.Tensor) -> list[int]:
+        """Return the dims from the outermost in memory to the innermost. torch draws random numbers in this order."""
+        strides, rows = x.stride(), rows_of(x)
+        lengths = [*map(len, rows.ranges)] if rows else []
+        if 1 in lengths:  # the stride of a single row is arbitrary, so the rank with the most rows decides
+            strides = self.axis.sum(np.array(strides) * (self.axis.rank == lengths.index(max(lengths))))
+        return sorted(range(x.dim()), key=lambda dim: -strides[dim] if all(strides) else 0)
+
+    def divide(self, whole: torch.Tensor, dim: int) -> torch.Tensor:
+        """Return a copy of an even share of the rows in `dim`, from the end. Too few rows stay whole."""
+        if whole.shape[dim] < self.axis.size:
+            return whole
+        rows = Rows(tuple(slabs(whole.shape[dim], self.axis.size, 1)), dim)
+        return self.mark(self.own_part(rows, whole).clone(), rows)
 
     def _differentiate(
         self, outputs: Sequence[torch.Tensor], inputs: Sequence[torch.Tensor], grad_outputs: Any = None, **options: Any
@@ -200,7 +181,7 @@ class RowsMode(TorchFunctionMode):
             if gradient is None and output.numel() == 1:
                 gradient = torch.ones_like(output)
             if gradient is not None:
-                gradient = self.own_part(rows, gradient) if rows else self.complete(gradient) / self.axis.size
+                gradient = self.aligned(rows, gradient) if rows else self.complete(gradient) / self.axis.size
             begun.append(gradient)
         found = torch.autograd.grad(outputs, inputs, begun, **options)
         return tuple(
@@ -218,9 +199,8 @@ class RowsMode(TorchFunctionMode):
 
     def keep(self, results: Any, rows: Rows) -> Any:
         """Mark the result of a function that computes each row independently."""
-        for its in tensors_in(results):
-            if its.dim() >= -rows.dim and its.shape[rows.dim] == rows.merged * len(self.own(rows)):
-                self.mark(its, rows)
+        for result in tensors_in(results):
+            self.mark(result, rows)
         return results
 
     def take(
@@ -233,6 +213,8 @@ class RowsMode(TorchFunctionMode):
         rank, height, dim = self.axis.rank, rows.height, rows.dim
         before = [own.start - first for own, (first, _) in zip(rows.ranges[1:], wanted[1:], strict=True)]
         after = [last - own.stop for own, (_, last) in zip(rows.ranges[:-1], wanted[:-1], strict=True)]
+        if any(first >= height or last <= 0 for first, last in wanted):
+            raise NeedsAllRows
         number, start = max(0, *before, *after), self.own(rows).start
         rows.check_border(number)
         if number:
@@ -242,7 +224,8 @@ class RowsMode(TorchFunctionMode):
         begin = max(first, 0)
         x = x.narrow(dim, begin - start, min(last, height) - begin)
         above, below = max(-first, 0), max(last - height, 0)
-        if not above and not below:
+        # All ranks must save the same tensors, or a checkpoint would repeat other exchanges on each.
+        if not above and not below and (outside is not None or not number):
             return x
         sides = [0, 0] * (-dim - 1) + [above, below]
         if outside is None:
@@ -268,6 +251,10 @@ class RowsMode(TorchFunctionMode):
         add_up = partial(_sum_of_copy, self.axis)
         return apply_operator(Operator(add_up, add_up, takes_stacks=True), x)
 
+    def mean_of(self, gradient: torch.Tensor) -> torch.Tensor:
+        """Return the gradient that a whole tensor has in one process: the mean of those on all ranks."""
+        return _sum_of_copy(self.axis, gradient) / self.axis.size
+
     def whole(self, x: torch.Tensor, rows: Rows) -> torch.Tensor:
         """All rows, on each rank."""
         apart = x.unflatten(rows.dim, (rows.merged, len(self.own(rows))))  # type: ignore[no-untyped-call]
@@ -278,22 +265,6 @@ class RowsMode(TorchFunctionMode):
         """The same tensor, with all rows if it has those of images."""
         rows = rows_of(x)
         return self.whole(x, rows) if rows else x
-
-
-def rows_of(x: Any) -> Rows | None:
-    """Which rows of images it has, if it does."""
-    rows: Rows | None = getattr(x, "_rows", None)
-    if rows is None and is_tensor(x) and internals.is_wrapped(x) and (rows := rows_of(internals.get_unwrapped(x))):
-        _inside_transform(x, rows)
-    return rows
-
-
-def _inside_transform(x: torch.Tensor, rows: Rows) -> torch.Tensor:
-    """The tensor that a transform of `torch.func` has wrapped. Raises ModelError if its rows are in another dim."""
-    inside = internals.get_unwrapped(x)
-    if internals.is_batchedtensor(x) and internals.maybe_get_bdim(x) - inside.dim() >= rows.dim:
-        raise ModelError("with domain=..., vmap must map over a dim before the rows, such as that of the samples")
-    return inside  # type: ignore[no-any-return]
 
 
 def with_borders(axis: DomainAxis, number: int, dim: int) -> Operator:
@@ -328,13 +299,13 @@ def _gather(axis: DomainAxis, rows: Rows, x: torch.Tensor) -> torch.Tensor:
     """All rows, on all ranks."""
     at = x.dim() + rows.dim
     shapes = [torch.Size([*x.shape[:at], len(own), *x.shape[at + 1 :]]) for own in rows.ranges]
-    arrays = axis.all_to_all([x] * axis.size, [shape.numel() for shape in shapes])
+    arrays = axis.all_to_all([x.resolve_conj().resolve_neg()] * axis.size, [shape.numel() for shape in shapes])
     return torch.cat([array.reshape(shape) for array, shape in zip(arrays, shapes, strict=True)], at)
 
 
 def _sum_own_rows(axis: DomainAxis, rows: Rows, gradient: torch.Tensor) -> torch.Tensor:
     """The transpose of `_gather`: all ranks use the rows of this one."""
-    parts = gradient.split_with_sizes([*map(len, rows.ranges)], rows.dim)
+    parts = gradient.resolve_conj().resolve_neg().split_with_sizes([*map(len, rows.ranges)], rows.dim)
     own = parts[axis.rank]
     arrays = axis.all_to_all(parts, [own.numel()] * axis.size)
     return torch.stack(arrays).sum(0).reshape(own.shape)

@@ -8,7 +8,8 @@ split layers too, both passes use the split layers, which have been compared wit
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from operator import itemgetter
@@ -25,8 +26,10 @@ from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.without_communication import without_communication
 from hpctrain.parallel.checks.same_samples import check_same_samples
 from hpctrain.parallel.checks.torch_same_samples import checksum
-from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
+from hpctrain.parallel.domain.torch_rows import Rows, rows_of
+from hpctrain.parallel.domain.torch_slabs import RowsMode
 from hpctrain.parallel.domain.torch_split_samples import RowLayout, SplitSamples
+from hpctrain.parallel.domain.torch_unseen_calls import computing_rows
 from hpctrain.torch_support.tracing.torch_deferred_init import standing_in
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_recorded_pass import (
@@ -65,23 +68,56 @@ def checked_split(
     ranks: RankGroup,
     layers: PlacedLayers | None = None,
     groups: Sequence[Group] = (),
+    *,
+    compare: bool = True,
 ) -> SplitSamples:
     """Find how the samples of a module can be split among the ranks of `axis`, and check it with these `inputs`.
 
     All of `ranks`, with the same weights; one process that stands for several ranks checks nothing. `layers`, before
     their `place`, and `groups`: see `SplitSamples`. The module is not changed. Raises ModelError, on all ranks, if they
-    would not compute the same as one process.
+    would not compute the same as one process. Without `compare` it only finds the layout.
+
+    The passes use 16 bits inside autocast or with such weights, as some kernels require, and otherwise float64.
     """
     if groups:
         ranks.each(lambda: check_same_samples(groups[0], checksum(inputs), across=groups[1:]))
     with standing_in(model):
         copy = ranks.each(layers.placed_copy) if layers else None
         tried = copy.model if copy else model
-        with in_64_bits(tried):
-            layout = ranks.each(lambda: _find_layout(tried, widened(inputs), copy))
-            if ranks.size >= axis.size:
-                _check(SplitSamples(tried, layout, axis, copy), widened(inputs), ranks)
+        wide = compare and not _has_16_bits(tried)
+        with _in_precision(tried, inputs, wide=wide) as example:
+            layout = ranks.each(lambda: _find_layout(tried, example, copy, wide=wide))
+        if compare and ranks.size >= axis.size:
+            check = partial(_check, SplitSamples(tried, layout, axis, copy), inputs, ranks)
+            try:
+                check(wide=wide)
+            except ModelError:
+                # In 16 bits, rounding alone can choose another expert or maximum.
+                if wide or not _passes(partial(check, wide=True)):
+                    raise
     return SplitSamples(model, layout, axis, layers, groups)
+
+
+def _has_16_bits(model: torch.nn.Module) -> bool:
+    return any(x.itemsize == 2 or torch.is_autocast_enabled(x.device.type) for x in model.parameters())
+
+
+def _passes(check: Callable[[], None]) -> bool:
+    try:
+        check()
+    except ModelError:
+        return False
+    return True
+
+
+@contextmanager
+def _in_precision(model: torch.nn.Module, inputs: Any, *, wide: bool) -> Iterator[Any]:
+    """Context that gives the inputs. With `wide`, they and the model have 64 bits."""
+    try:
+        with in_64_bits(model) if wide else nullcontext():
+            yield widened(inputs) if wide else inputs
+    finally:
+        torch.clear_autocast_cache()  # it has copies of the weights, which `in_general_position` changes
 
 
 def _alone(axis: DomainAxis) -> DomainAxis:
@@ -89,50 +125,48 @@ def _alone(axis: DomainAxis) -> DomainAxis:
     return without_communication(axis, TensorAxis(), ExpertAxis(), lambda exchange: None)[0]
 
 
-def _find_layout(model: torch.nn.Module, inputs: Any, layers: PlacedLayers | None) -> RowLayout:
-    """Find the dim of the inputs that contains rows, and the multiple at which they may be cut.
+def _find_layout(model: torch.nn.Module, inputs: Any, layers: PlacedLayers | None, *, wide: bool) -> RowLayout:
+    """Find the dim of the inputs that contains rows, and the multiple at which they are best cut.
 
-    The result holds for any number of ranks and any image size. Rows follow the channels, (n, channels, rows, ...), or
-    only one more dim follows them: columns, as in (n, rows, columns), or the vector of a token. Raises ModelError, with
-    the name of a layer, if neither works.
+    Rows follow the channels, (n, channels, rows, ...), or only one more dim follows them: columns, as in (n, rows,
+    columns), or the vector of a token. The first layout that never gathers wins, or else the one that divides the most
+    layers. Raises ModelError, with the name of a layer, if none works.
     """
-    dims = next(tensors_in(inputs)).dim()
-    refusals: list[tuple[int, ModelError]] = []
-    for dim in dict.fromkeys([min(2 - dims, -1), max(1 - dims, -2)]):
-        passes: list[RecordedPass] = []
+    shape = tuple(next(tensors_in(inputs)).shape)
+    too_small = f"example_inputs: the shape {shape} has no two rows or positions to divide: use larger samples"
+    refusals: list[tuple[int, str, Exception | None]] = [(-1, too_small, None)]
+    scored: list[tuple[int, RowLayout]] = []
+    for dim in dict.fromkeys([min(2 - len(shape), -1), max(1 - len(shape), -2)]):
         first_of_two = SplitSamples(model, RowLayout.of(inputs, dim), _alone(DomainAxis(0, 2)), layers)
-        try:
-            grain = _find_grain(first_of_two, inputs, passes)
-        except ModelError as refusal:
-            refusals.append((len(passes[-1].ended) if passes else 0, refusal))
-        else:
-            return replace(first_of_two.layout, grain=grain, layer_dims=_layer_dims(model, passes[-1]))
-    raise max(refusals, key=itemgetter(0))[1]  # the error of the attempt that got farther
+        for grain, mode, seen in _try_grains(first_of_two, inputs, wide=wide):
+            if seen.error:
+                refusals.append((len(seen.ended), _message(model, seen, str(seen.error)), seen.error))
+                continue
+            layout = replace(first_of_two.layout, grain=grain, layer_dims=_layer_dims(model, seen))
+            if not mode.gathered:
+                return layout
+            num_divided = sum(rows_of(call.outputs) is not None for call in seen.calls)
+            scored.append((num_divided - len(mode.gathered), layout))
+    if scored:
+        return max(scored, key=itemgetter(0))[1]
+    _, message, error = max(refusals, key=itemgetter(0))  # the error of the attempt that got farther
+    raise ModelError(message) from error
 
 
-def _find_grain(first_of_two: SplitSamples, inputs: Any, passes: list[RecordedPass]) -> int:
-    """The multiple at which rows may be cut. `passes` gets each pass.
+def _try_grains(first_of_two: SplitSamples, inputs: Any, *, wide: bool) -> Iterator[tuple[int, RowsMode, RecordedPass]]:
+    """Yield growing multiples at which rows may be cut, each with a pass, until they suit all strides.
 
     The first of two ranks computes its rows of these images alone, cut at the most difficult position: an odd multiple.
     """
-    model, layout = first_of_two.model, first_of_two.layout
-    height, grain, why = layout.height(inputs), 1, ""
-    while True:
+    height, grain = first_of_two.layout.height(inputs), 1
+    while grain < height:
         middle = height // (2 * grain)
         border = grain * max(middle - (middle % 2 == 0), 1)
-        if border >= height:
-            raise ModelError(
-                f"example_inputs: images of {height} rows are too small to be cut at multiples of {grain}, and "
-                f"elsewhere {why}: use larger ones"
-            )
-        mode, rows = first_of_two.mode(), Rows((range(border), range(border, height)), layout.dim)
-        seen = record_pass(model, _refusing(partial(_without_backward, first_of_two, mode, rows, inputs)))
-        passes.append(seen)
-        if not seen.error:
-            return grain
-        why = _message(model, seen, str(seen.error))
+        mode, rows = first_of_two.mode(), Rows((range(border), range(border, height)), first_of_two.layout.dim)
+        forward = _refusing(partial(_without_backward, first_of_two, mode, rows, inputs))
+        yield grain, mode, record_pass(first_of_two.model, forward, wide=wide)
         if not mode.uneven:
-            raise ModelError(why) from seen.error
+            return
         grain *= min(mode.uneven)
 
 
@@ -150,18 +184,26 @@ def _layer_dims(model: torch.nn.Module, seen: RecordedPass) -> dict[str, set[int
     return {name: dims[layer] for name, layer in model.named_modules(remove_duplicate=False)}
 
 
-def _check(split: SplitSamples, inputs: Any, ranks: RankGroup) -> None:
+def _check(split: SplitSamples, inputs: Any, ranks: RankGroup, *, wide: bool) -> None:
     """Raise ModelError, on all of `ranks`, if rows give other results than whole samples."""
     model, axis, number = split.model, split.axis, len(next(tensors_in(inputs)))
     own = split.part.samples(number)
-    with in_general_position(model):
+    rows = split.layout.rows(inputs, axis.size)
+    agree: _Agree = is_same if wide else _is_close
+    with _in_precision(model, inputs, wide=wide) as inputs, in_general_position(model):
 
         def keep(_: str, gradient: torch.Tensor) -> torch.Tensor:
-            return condensed(gradient)
+            return condensed(gradient.float() if gradient.itemsize == 2 else gradient)
 
-        whole = record_pass(model, lambda: call_with(model, inputs), keep=keep)
+        def compute_whole() -> Any:
+            with computing_rows(
+                RowsMode(DomainAxis(), {})
+            ):  # `record_pass` could not differentiate a reentrant checkpoint
+                return call_with(model, each_tensor(inputs, torch.clone))
+
+        whole = record_pass(model, compute_whole, keep=keep, wide=wide)
         without_others = SplitSamples(model, split.layout, _alone(axis), split.layers)
-        alone = record_pass(model, _refusing(lambda: without_others.compute(inputs)), keep=keep)
+        alone = record_pass(model, _refusing(lambda: without_others.compute(inputs)), keep=keep, wide=wide)
 
         def refuse() -> None:
             if whole.error:
@@ -173,29 +215,36 @@ def _check(split: SplitSamples, inputs: Any, ranks: RankGroup) -> None:
         def directions(_: int, output: torch.Tensor) -> torch.Tensor:
             return torch.randn_like(output.new_empty((number, *output.shape[1:])))[own]
 
-        found = record_pass(model, _refusing(lambda: split.compute(inputs)), directions, keep)
+        found = record_pass(
+            model, _refusing(lambda: split.compute_rows(split.mode(), rows, inputs)), directions, keep, wide=wide
+        )
 
         def look() -> int:
             """Number of layers, in the order in which they end, whose results equal those of one process."""
             _check_error(model, found)
-            same = all(is_same(x, expected[own]) for x, expected in zip(found.outputs, whole.outputs, strict=False))
-            return len(found.ended) if same else _num_same(found, whole, axis.rank)
+            same = all(agree(x, expected[own]) for x, expected in zip(found.outputs, whole.outputs, strict=False))
+            return len(found.ended) if same else _num_same(found, whole, split.mode(), agree)
 
         if (first := min(ranks.collect(look))) < len(found.ended):
-            raise ModelError(_message(model, found, _OTHER_NUMBERS, found.ended[first]))
-        ranks.each(lambda: _check_buffers(model, found, whole, axis.size))
-        ranks.each(lambda: _check_gradients(found, whole, axis))
+            raise ModelError(_message(model, found, f"its result {_DIFFERS}", found.ended[first]))
+        ranks.each(lambda: _check_buffers(model, found, whole, axis.size, agree))
+        ranks.each(lambda: _check_gradients(found, whole, axis, agree))
 
 
 _SMALLEST = 0.01  # fraction of the norm of all gradients below which one may be only rounding
-_OTHER_NUMBERS = (
-    "its result differs from that of one process, because it combines several rows of an image, or positions of a "
-    "sequence (use torch's scaled_dot_product_attention for attention)"
+_ROUNDING_IN_16_BITS = 16 * torch.finfo(torch.bfloat16).eps  # it adds up over the layers
+_DIFFERS = (
+    "differs from that of one process. Code that torch does not see, such as a compiled extension, gets only one "
+    "rank's rows or positions: call it in a torch.autograd.Function, which gets all, or use domain=1"
 )
-_OTHER_GRADIENT = (
-    "the gradient differs from that of one process: a later layer combines several rows of an image, "
-    "or recomputes its activations in the backward pass (torch.utils.checkpoint)"
-)
+_Agree = Callable[..., bool]
+
+
+def _is_close(tensor: torch.Tensor, expected: torch.Tensor, smallest: float = 0.0) -> bool:
+    """Like `is_same`, for passes in 16 bits."""
+    if tensor.shape != expected.shape or not expected.is_floating_point():
+        return is_same(tensor, expected)
+    return typical(tensor - expected) <= _ROUNDING_IN_16_BITS * max(typical(expected), smallest)
 
 
 def _check_error(model: torch.nn.Module, seen: RecordedPass) -> None:
@@ -203,40 +252,35 @@ def _check_error(model: torch.nn.Module, seen: RecordedPass) -> None:
         raise ModelError(_message(model, seen, str(seen.error))) from seen.error
 
 
-def _check_buffers(model: torch.nn.Module, found: RecordedPass, whole: RecordedPass, size: int) -> None:
+def _check_buffers(model: torch.nn.Module, found: RecordedPass, whole: RecordedPass, size: int, agree: _Agree) -> None:
     """For buffers that a pass changes."""
     before = dict(model.named_buffers())
     changed = {name: x for name, x in whole.buffers.items() if not torch.equal(x, before[name])}
     smallest = _SMALLEST * max(map(typical, changed.values()), default=0.0)
     for name, expected in changed.items():
-        if not is_same(found.buffers[name], expected, smallest):
-            raise ModelError(
-                f'domain={size}: the buffer "{name}" differs from that of one process, because it combines several '
-                "rows of an image, or positions of a sequence: compute it from means or sums over them, or use "
-                "domain=1"
-            )
+        if not agree(found.buffers[name], expected, smallest):
+            raise ModelError(f'domain={size}: the buffer "{name}" {_DIFFERS}')
 
 
-def _check_gradients(found: RecordedPass, whole: RecordedPass, axis: DomainAxis) -> None:
+def _check_gradients(found: RecordedPass, whole: RecordedPass, axis: DomainAxis, agree: _Agree) -> None:
     """All ranks of the axis."""
     smallest = _SMALLEST * max(map(typical, whole.gradients.values()), default=0.0)
     for name, expected in whole.gradients.items():
         gradient = found.gradients.get(name)
         total = axis.sum(torch.zeros_like(expected) if gradient is None else gradient)
-        if not is_same(total, expected, smallest):
-            raise ModelError(f'domain={axis.size}: of "{name.rpartition(".")[0]}" {_OTHER_GRADIENT}')
+        if not agree(total, expected, smallest):
+            raise ModelError(f'domain={axis.size}: the gradient of "{name}" {_DIFFERS}')
 
 
-def _num_same(found: RecordedPass, whole: RecordedPass, rank: int) -> int:
+def _num_same(found: RecordedPass, whole: RecordedPass, mode: RowsMode, agree: _Agree) -> int:
     """Number of layers before the first whose outputs are neither those of one process nor this rank's rows of them."""
     for position, number in enumerate(found.ended):
         own, expected = found.calls[number].outputs, whole.calls[number].outputs
         if own is None or expected is None:
             continue
         if rows := rows_of(own):
-            slab = rows.ranges[rank]
-            own, expected = own.movedim(rows.dim, 0), expected.movedim(rows.dim, 0)[slab.start : slab.stop]
-        if not is_same(own, expected):
+            expected = mode.own_part(rows, expected)
+        if not agree(own, expected):
             return position
     return len(found.ended) - 1
 
@@ -247,4 +291,6 @@ def _message(model: torch.nn.Module, seen: RecordedPass, why: str, number: int |
         number = max(set(range(len(seen.calls))) - {*seen.ended}, default=0)
     name = seen.calls[number].name if seen.calls else ""
     layer = f'"{name}", a {type(model.get_submodule(name)).__qualname__},' if name else type(model).__qualname__
-    return f"{layer} cannot be computed by rows on several ranks: {why}"
+    if seen.error and not isinstance(seen.error, _Refusal):
+        why = f'it raised "{type(seen.error).__name__}: {why}". If it computes example_inputs in one process, use domain=1'
+    return f"{layer} cannot be computed by rows or positions on several ranks: {why}"

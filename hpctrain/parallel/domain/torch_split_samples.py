@@ -32,7 +32,9 @@ from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.domain.torch_functions import HANDLERS
 from hpctrain.parallel.domain.torch_hooked_rows import compute_hooked, hiding_rows
 from hpctrain.parallel.domain.torch_layers import to_samples
-from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
+from hpctrain.parallel.domain.torch_rows import Rows, rows_of, whole_shape
+from hpctrain.parallel.domain.torch_slabs import RowsMode
+from hpctrain.parallel.domain.torch_unseen_calls import computing_rows
 from hpctrain.parallel.parts.torch_kept_activations import KeptActivations
 from hpctrain.parallel.parts.torch_user_hooks import ShownTensors, refuse_pickle
 from hpctrain.torch_support import internals
@@ -83,13 +85,13 @@ class RowLayout:
     def rows(self, inputs: Any, size: int) -> Rows:
         """The rows of each of `size` ranks. Raises ModelError if there are too few."""
         height = self.height(inputs)
-        if height < size * self.grain:
-            cells = f", which the model reduces by a factor of up to {self.grain}," * (self.grain > 1)
+        if height < size:
             raise ModelError(
-                f"domain={size}: images of {height} rows{cells} are too small for {size} ranks: use "
-                f"domain={max(height // self.grain, 1)} or less, or larger images"
+                f"domain={size}: samples of {height} rows or positions are too small for {size} ranks: use "
+                f"domain={max(height, 1)}, or larger samples"
             )
-        return Rows(tuple(slabs(height, size, self.grain)), self.dim)
+        grain = self.grain if height >= size * self.grain else 1  # layers that cannot follow then gather
+        return Rows(tuple(slabs(height, size, grain)), self.dim)
 
 
 class SplitSamples:
@@ -122,6 +124,8 @@ class SplitSamples:
         self._samples = SampleCheck(groups)
         self._may_call = False
         self._hook: Any = None
+        self._warn: Callable[[str], None] | None = None
+        self._reported: set[str] = set()
         self._shows_wholes = False  # whether hooks get whole images
         self._kept = KeptActivations(())
         self._hooked = model  # in stages too: a chunk calls the modules around its blocks
@@ -144,14 +148,28 @@ class SplitSamples:
         All ranks of the axis. Raises ModelError, on all of them, for samples that cannot be split.
         """
         self.agree(inputs)
-        return self.compute_rows(self.mode(), self.layout.rows(inputs, self.axis.size), inputs)
+        is_short = self.layout.height(inputs) < self.axis.size  # one short text must not end a run
+        return self.compute_rows(self.mode(), None if is_short else self.layout.rows(inputs, self.axis.size), inputs)
 
-    def compute_rows(self, mode: RowsMode, rows: Rows, inputs: Any) -> Any:
-        """As `compute`, with these `rows` of the inputs."""
+    def compute_rows(self, mode: RowsMode, rows: Rows | None, inputs: Any) -> Any:
+        """As `compute`, with these `rows` of the inputs. For None, every rank computes all."""
         own = self._own_rows(mode, inputs, rows)
-        with self._calls(), mode:
+        with self._calls(), self._pass(mode):
             outputs = self._with_hooks(mode, partial(call_with, self.model, own))
-        return self._own_samples(outputs, len(next(tensors_in(inputs))))
+        return self._own_samples(mode, outputs, len(next(tensors_in(inputs))))
+
+    @contextmanager
+    def _pass(self, mode: RowsMode) -> Iterator[None]:
+        """Context of a forward pass, after which the user learns of operations that gathered for the first time."""
+        with computing_rows(mode):
+            yield
+        names = sorted({*mode.gathered} - self._reported)
+        if names and self._warn:
+            self._reported.update(names)
+            self._warn(
+                f"domain={self.axis.size}: every rank gathers all rows or positions for {', '.join(names)}. The "
+                "results are right, but this part saves neither memory nor time: see docs/domain.md"
+            )
 
     def _with_hooks(self, mode: RowsMode, forward: Callable[[], Any]) -> Any:
         """In the user's own loop, hooks get whole images."""
@@ -166,7 +184,8 @@ class SplitSamples:
 
     def check_cut(self, chunks: Mapping[int, range], names: Sequence[str]) -> None:
         """Raise ModelError if one of these `chunks`, ranges of the blocks with these `names`, cannot find its rows."""
-        for name in (names[blocks.start] for blocks in chunks.values() if blocks.start):
+        borders = {border for blocks in chunks.values() for border in (blocks.start, blocks.stop)}
+        for name in (names[border] for border in sorted(borders - {0, len(names)})):
             if len(self.layout.layer_dims[name]) != 1:
                 raise ModelError(
                     f'domain={self.axis.size}: a stage begins with "{name}", which the model calls for activations of '
@@ -179,23 +198,44 @@ class SplitSamples:
         for number, blocks in chunks.items():
             is_first, is_last = blocks.start == 0, blocks.stop == len(names)
             (dim,) = {None} if is_first else self.layout.layer_dims[names[blocks.start]]
+            (next_dim,) = {None} if is_last else self.layout.layer_dims[names[blocks.stop]]
             chunk = stage.chunks[number]
-            computing[number] = partial(self._compute_chunk, chunk, dim, is_first=is_first, is_last=is_last)
+            computing[number] = partial(self._compute_chunk, chunk, dim, next_dim, is_first=is_first, is_last=is_last)
         self.model, self.chunks = stage.model, computing
         self._hooked = getattr(chunk, "module", stage.model)
 
-    def _compute_chunk(self, chunk: Any, dim: int | None, x: Any, *, is_first: bool, is_last: bool) -> Any:
+    def _compute_chunk(
+        self, chunk: Any, dim: int | None, next_dim: int | None, x: Any, *, is_first: bool, is_last: bool
+    ) -> Any:
         """From whole samples, or from the result of the previous chunk, which has its rows in `dim`."""
         mode, num_samples = self.mode(), len(next(tensors_in(x)))
         if is_first:
-            x = self._own_rows(mode, x)
+            x = self._own_rows(mode, x, self.layout.rows(x, self.axis.size))
         elif dim is not None:
             mode.mark(x, self._rows_of_ranks(x.shape[dim], dim))
         if not is_first and getattr(chunk, "inputs", None) is not None:  # it runs the `forward` of the whole module
-            chunk.inputs = self._own_rows(mode, chunk.inputs)
-        with mode:
+            num_samples = len(next(tensors_in(chunk.inputs)))
+            chunk.inputs = self._own_rows(mode, chunk.inputs, self.layout.rows(chunk.inputs, self.axis.size))
+        with self._pass(mode):
             outputs = self._with_hooks(mode, partial(chunk, x))
-        return self._own_samples(outputs, num_samples) if is_last else outputs
+        if is_last:
+            return self._own_samples(mode, outputs, num_samples)
+        return each_tensor(outputs, partial(self._for_next_stage, mode, next_dim))
+
+    def _for_next_stage(self, mode: RowsMode, dim: int | None, x: torch.Tensor) -> torch.Tensor:
+        """The next stage expects rows in `dim`, as for the example, whatever has gathered them in this pass."""
+        rows = rows_of(x)
+        if rows and rows.dim == dim and rows.merged == 1:
+            return x
+        whole = mode.complete(x)
+        if dim is None:
+            return whole
+        if whole.shape[dim] < self.axis.size:
+            raise ModelError(
+                f"domain={self.axis.size}: a stage ends with {whole.shape[dim]} rows or positions, too few for its "
+                "ranks: use larger samples, or another parallel.cut"
+            )
+        return mode.divide(whole, dim)
 
     def _rows_of_ranks(self, num_own: int, dim: int) -> Rows:
         """The rows of an activation from another stage, of which each rank only knows its own number."""
@@ -204,17 +244,19 @@ class SplitSamples:
         of_ranks = [number or num_own for number in self.axis.sum(numbers).tolist()]  # 0 if a rank is timed alone
         return Rows(tuple(range(start, stop) for start, stop in pairwise([0, *accumulate(of_ranks)])), dim)
 
-    def _own_rows(self, mode: RowsMode, inputs: Any, rows: Rows | None = None) -> Any:
+    def _own_rows(self, mode: RowsMode, inputs: Any, rows: Rows | None) -> Any:
         """This rank's part of whole inputs."""
-        of_ranks = rows or self.layout.rows(inputs, self.axis.size)
-        numbers, own = count(), mode.own(of_ranks)
+        numbers = count()
 
         def take(whole: torch.Tensor) -> torch.Tensor:
             if whole.requires_grad:
                 whole = apply_operator(Operator(backward=self._complete_gradient), whole)
-            if next(numbers) not in self.layout.which:
+            if next(numbers) not in self.layout.which or rows is None:
                 return whole
-            return mode.mark(whole.narrow(self.layout.dim, own.start, len(own)).contiguous(), of_ranks)
+            own = mode.own(rows)
+            return mode.mark(
+                whole.narrow(self.layout.dim, own.start, len(own)).clone(memory_format=torch.contiguous_format), rows
+            )
 
         return each_tensor(inputs, take)
 
@@ -227,17 +269,22 @@ class SplitSamples:
             )
         return self.axis.sum(gradient.clone(memory_format=torch.contiguous_format)) / self.axis.size  # type: ignore[no-any-return]
 
-    def _own_samples(self, outputs: Any, num_samples: int) -> Any:
+    def _own_samples(self, mode: RowsMode, outputs: Any, num_samples: int) -> Any:
         """Exchange the rows of outputs for samples."""
-        found = [*tensors_in(outputs)]
-        has_rows_first = any((rows := rows_of(x)) and rows.dim == -x.dim() for x in found)
-        if not found or has_rows_first or any(x.shape[:1] != (num_samples,) for x in found):
-            raise ModelError("with domain=..., a model must return tensors of shape (samples, ...)")
+        shapes = [tuple(whole_shape(x)) for x in tensors_in(outputs)]
+        if not shapes or any(shape[:1] != (num_samples,) for shape in shapes):
+            raise ModelError(
+                f"with domain=..., a model must return tensors of shape (samples, ...), but for {num_samples} samples "
+                f"it returns {', '.join(map(str, shapes)) or 'none'}: return only results for each sample"
+            )
 
         def exchange(rows: Rows | None, x: torch.Tensor) -> torch.Tensor:
             return to_samples(x, self.axis, rows.ranges, rows.dim) if rows else x[self.part.samples(num_samples)]
 
         def of_output(x: torch.Tensor) -> torch.Tensor:
+            rows = rows_of(x)
+            if rows and (rows.merged > 1 or rows.dim == -x.dim()):
+                x = mode.complete(x)
             change = partial(exchange, rows_of(x))
             return self.layers.change_samples(x, change) if self.layers else change(x)
 
@@ -248,19 +295,20 @@ class SplitSamples:
         if self._groups:
             self._samples.agree(self.model, *samples)
 
-    def take_over(self, *, shows_wholes: bool) -> None:
+    def take_over(self, *, shows_wholes: bool, warn: Callable[[str], None] | None = None) -> None:
         """From now on refuse calls of the module that would compute the gradients of whole samples on each rank."""
         self._hook = self.model.register_forward_pre_hook(self._refuse_call)
         self._shows_wholes = shows_wholes
+        self._warn = warn
         self._kept = KeptActivations(filter(has_users_code, self.model.modules()))
         self._groups[0].calls.recorder.divides_model = True
 
     def _refuse_call(self, *_: Any) -> None:
         if torch.is_grad_enabled() and not self._may_call:
             raise ModelError(
-                "several ranks compute the images of this model together: call hpctrain.forward_backward(model, "
+                "several ranks compute the samples of this model together: call hpctrain.forward_backward(model, "
                 "loss_fn, inputs, targets) instead of forward, loss and backward. In torch.no_grad() a rank "
-                "computes complete images"
+                "computes whole samples"
             )
 
     @contextmanager

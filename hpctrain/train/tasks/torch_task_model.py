@@ -135,8 +135,10 @@ def trial_pass(module: torch.nn.Module, precision: str = "full") -> Iterator[Non
 
 
 def checked_inputs(task: Task, example: Any, parallel: Parallel) -> Any:
-    """Those with which a division of the model is checked. `domain` needs all positions, and `tensor` does not."""
+    """Those with which a division of the model is checked. For `domain` and `tensor`, short texts are enough."""
     inputs, shortened = task.inputs(example), getattr(task, "shortened", None)
+    if shortened and parallel.domain != 1 and type(task).__module__.startswith("hpctrain."):
+        return shortened(inputs, parallel.domain)
     return shortened(inputs) if shortened and parallel.tensor != 1 and parallel.domain == 1 else inputs
 
 

@@ -294,18 +294,44 @@ class Called(nn.Module):
         return self.function(x)
 
 
+def unseen_flip(x: torch.Tensor) -> torch.Tensor:
+    """Like a compiled extension, of which a `TorchFunctionMode` sees nothing."""
+    result = x.clone()
+    with torch._C.DisableTorchFunction():
+        return result.copy_(x.flip(2))
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("way", ["autocast", "precision"])
+def test_the_check_has_the_16_bits_of_training(group: Group, way: str) -> None:
+    dtypes = set()
+
+    def kernel(x: torch.Tensor) -> torch.Tensor:
+        dtypes.add(x.dtype)
+        return x.float().tanh().to(x.dtype)
+
+    def distribute(inner: Any, **settings: Any) -> None:
+        model = Wrapped(inner)
+        settings |= {"precision": "bf16_mixed"} if way == "precision" else {}
+        settings |= {"domain": group.size, "example_inputs": (images(2).float(),)}
+        with torch.autocast("cpu", torch.bfloat16, enabled=way == "autocast"):
+            hpctrain.distribute(model, torch.optim.SGD(model.parameters()), group=group, **settings)
+        hpctrain.close(model)
+
+    torch.manual_seed(3)
+    distribute(kernel)
+    assert dtypes == {torch.bfloat16}
+    with pytest.raises(hpctrain.ModelError, match=r'"inner", a Called, .* differs from that of one process'):
+        distribute(unseen_flip)
+    distribute(unseen_flip, check=False)
+
+
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
     ("inner", "message"),
     [
-        (lambda x: x.softmax(2), '"inner", a Called, .* differs from that of one process'),
-        (lambda x: x.flip(2), '"inner", a Called, .* differs from that of one process'),
-        (lambda x: x.cummax(-2)[0], '"inner", a Called, .* differs from that of one process'),
-        (lambda x: functional.interpolate(x, size=(30, 12)), '"inner", a Called,'),
-        (nn.Upsample(scale_factor=2, mode="bilinear", align_corners=True), '"inner", a Upsample, .* align_corners'),
-        (nn.AdaptiveAvgPool2d(6), r'"inner", a AdaptiveAvgPool2d, .* images of 6'),
-        (nn.Conv2d(4, 4, 41, padding=20), '"inner", a Conv2d, .* needs 20 rows of its neighbour'),
-        (nn.MaxPool2d(2, ceil_mode=True), '"inner", a MaxPool2d, .* ceil_mode'),
+        (unseen_flip, '"inner", a Called, .* differs from that of one process.* call it in a torch.autograd.Function'),
+        (lambda x: x.as_strided(x.shape, x.stride()), '"inner", a Called, .* as_strided .* use unfold'),
     ],
 )
 def test_what_cannot_be_shared_out_is_refused_by_name(group: Group, inner: Any, message: str) -> None:
@@ -376,8 +402,6 @@ def test_ways_of_use_that_would_go_wrong(group: Group) -> None:
         torch.testing.assert_close(deepcopy(model)(images()), model(images()))
     with pytest.raises(hpctrain.ModelError, match="the ranks of a replica got different samples"):
         hpctrain.forward_backward(model, mse, images() + group.rank, torch.zeros(SAMPLES, 3).double())
-    with pytest.raises(hpctrain.ModelError, match="images of 1 rows are too small"):
-        hpctrain.forward_backward(model, mse, images(height=1), torch.zeros(SAMPLES, 3).double())
     with pytest.raises(hpctrain.ModelError, match="several ranks compute each image together"):
         hpctrain.uneven(model).__enter__()
     hpctrain.close(model)
@@ -395,8 +419,8 @@ class Spread(nn.Module):
     def forward(self, x: torch.Tensor) -> Any:
         x = self.first(x)
         if self.keeps:
-            self.spread = x.detach().std()
-        return x.mean((2, 3)), x.detach().std((1, 2, 3)) * (not self.keeps)
+            self.spread = unseen_flip(x.detach())[:, :, 0].std()
+        return x.mean((2, 3)), unseen_flip(x.detach())[:, :, 0] * (not self.keeps)
 
 
 @pytest.mark.mpi(min_size=2)
@@ -462,7 +486,7 @@ def test_a_refusal_closes_the_groups_of_the_axes(group: Group, monkeypatch: pyte
         return made[-1]
 
     monkeypatch.setattr(Group, "split", noted)
-    model = Wrapped(lambda x: x.softmax(2)).double()
+    model = Wrapped(unseen_flip).double()
     shared = partial(hpctrain.distribute, model, torch.optim.SGD(model.parameters()), group=group)
     with pytest.raises(hpctrain.ModelError, match=r'"inner", a Called, .* differs from that of one process'):
         shared(domain=2, example_inputs=(images(2),))

@@ -7,13 +7,13 @@ from collections.abc import Callable
 import pytest
 import torch
 
-from hpctrain.errors import ModelError
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.without_communication import without_communication
 from hpctrain.parallel.domain.torch_functions import HANDLERS
-from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
+from hpctrain.parallel.domain.torch_rows import Rows, rows_of
+from hpctrain.parallel.domain.torch_slabs import RowsMode
 
 SAMPLES, CHANNELS = 3, 4
 OWN = range(4), range(4, 9)
@@ -67,5 +67,4 @@ def test_positions_of_sequences() -> None:
 
     assert found((SAMPLES, 4, 6), -2, product) == Rows(OWN)
     assert found((SAMPLES, 4), -1, lambda x: x.view(-1, x.shape[1]).view(-1)) == Rows(OWN, -1, SAMPLES)
-    with pytest.raises(ModelError, match=r"matmul combines all rows .* scaled_dot_product_attention"):
-        found((SAMPLES, 4, 6), -2, lambda x: torch.matmul(x, x.transpose(1, 2)))
+    assert found((SAMPLES, 4, 6), -2, lambda x: torch.matmul(x, x.transpose(1, 2))) == Rows(OWN)

@@ -1,0 +1,130 @@
+"""Computes any call as one process does: every rank gathers all rows of the arguments.
+
+The gathered tensors are copies. So a change in place is written back to the rows, and a copy of which the model has got
+a view stays linked to them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from hpctrain.errors import ModelError
+from hpctrain.parallel.domain.torch_rows import is_slice, rows_of, whole_shape
+from hpctrain.torch_support.torch_part import plain
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
+
+if TYPE_CHECKING:
+    from hpctrain.parallel.domain.torch_slabs import RowsMode
+
+_OF_MEMORY = "as_strided", "as_strided_", "as_strided_copy", "as_strided_scatter", "set_", "resize_", "resize_as_"
+
+
+class Link:
+    """Keeps a copy and its source equal, where one process has a single memory."""
+
+    def __init__(
+        self, source: torch.Tensor, copy: torch.Tensor, read: Callable[[], torch.Tensor], write: Callable[[Any], object]
+    ) -> None:
+        """`read` returns a new copy, and `write` puts one into the source."""
+        self.source = source
+        self._read = read
+        self._write = write
+        self._note_versions(copy)
+
+    def _note_versions(self, copy: torch.Tensor) -> None:
+        self._source_version = _version(self.source)
+        self._copy_version = _version(copy)
+
+    def attach(self, ranks: RowsMode, copy: torch.Tensor) -> None:
+        """Let the mode find this link whenever a function gets the copy, or a view of it."""
+        vars(copy)["_link"] = self
+        ranks.has_copies = True
+
+    def refresh(self, copy: torch.Tensor) -> None:
+        """Follow a change of the source. All ranks."""
+        if _version(self.source) != self._source_version:
+            with torch.set_grad_enabled(self.source.requires_grad):
+                copy.copy_(self._read())
+            self._note_versions(copy)
+
+    def write_back(self, copy: torch.Tensor) -> None:
+        """Follow a change of the copy."""
+        if _version(copy) != self._copy_version:
+            self._write(copy)
+            self._note_versions(copy)
+
+
+def _version(x: torch.Tensor) -> int:
+    return 0 if x.is_inference() else x._version
+
+
+def current_copies(tensors: Sequence[torch.Tensor]) -> list[tuple[torch.Tensor, Link]]:
+    """Refresh and return the linked copies of which these tensors are views."""
+    with plain():
+        bases = [x._base for x in tensors if x._base is not None]
+    copies = [(base, vars(base)["_link"]) for base in bases if "_link" in vars(base)]
+    for copy, link in copies:
+        link.refresh(copy)
+    return copies
+
+
+class GatheredCall:
+    """One call with whole `args` and `kwargs`. All ranks, outside the mode."""
+
+    def __init__(self, ranks: RowsMode, name: str, args: Any, kwargs: Any) -> None:
+        """Gather the arguments. Raises ModelError for a function that depends on their places in memory."""
+        if name in _OF_MEMORY:
+            raise ModelError(
+                f"with domain=..., {name} addresses the memory of a tensor, of which each rank has some rows or "
+                "positions: use unfold(), reshape() or indexing, or domain=1"
+            )
+        self._ranks = ranks
+        self._name = name
+        self._copies: dict[int, tuple[torch.Tensor, Link]] = {}
+        self.args, self.kwargs = each_tensor((args, kwargs), self._gather)
+
+    def _gather(self, x: torch.Tensor) -> torch.Tensor:
+        if not rows_of(x):
+            return x
+        if id(x) not in self._copies:
+            self._ranks.note_gather(self._name, x)
+            read = partial(self._ranks.complete, x)
+            order = self._ranks.memory_order(x)
+            copy = read().permute(order).contiguous().movedim(tuple(range(x.dim())), order).clone()
+            self._copies[id(x)] = copy, Link(x, copy, read, partial(_write, self._ranks, self._name, x))
+        return self._copies[id(x)][0]
+
+    def finish(self, results: Any) -> Any:
+        """Write changes back, and return the results. Of those as high as an argument, each rank keeps its rows."""
+        for copy, link in self._copies.values():
+            link.write_back(copy)
+        return each_tensor(results, self._own_result)
+
+    def _own_result(self, result: torch.Tensor) -> torch.Tensor:
+        for copy, link in self._copies.values():
+            if result is copy:
+                return link.source
+            if result._base is copy:
+                if not (self._name in ("reshape", "reshape_as", "flatten", "ravel") and is_slice(link.source)):
+                    link.attach(self._ranks, copy)
+                return result
+        if result.dim() < 3 or result.layout != torch.strided or self._is_argument(result):
+            return result
+        for copy, link in self._copies.values():
+            rows = rows_of(link.source)
+            if rows and result.dim() == copy.dim() and result.shape[rows.dim] == copy.shape[rows.dim]:
+                return self._ranks.mark(self._ranks.own_part(rows, result).clone(), rows)
+        return result
+
+    def _is_argument(self, result: torch.Tensor) -> bool:
+        return any(result is x for x in tensors_in((self.args, self.kwargs)))
+
+
+def _write(ranks: RowsMode, name: str, source: torch.Tensor, copy: torch.Tensor) -> None:
+    if copy.shape != whole_shape(source):
+        raise ModelError(f"with domain=..., {name} cannot change the shape of a tensor in place: create a new tensor")
+    source.copy_(ranks.aligned(rows_of(source), copy))

@@ -1,0 +1,222 @@
+"""Operations that the example inputs never reach give the results and gradients of one process."""
+
+from __future__ import annotations
+
+import warnings
+from copy import deepcopy
+from functools import cache, partial
+from random import Random
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+from torch.utils.checkpoint import checkpoint
+
+import hpctrain
+
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.filterwarnings("ignore:domain=")]
+
+# Statements that change x, of shape (2, 4, rows, 6). w is a whole tensor of that shape, and m a 6 x 6 weight.
+LOCAL = """
+x = x.reshape(shape=x.shape).view(size=(2, 4, -1)).unflatten(dim=2, sizes=(-1, 6))
+x = torch.reshape(input=x, shape=(2, 2, 2, -1, 6)).sum(axis=1, keepdims=True)
+x = x - torch.mean(input=x, axis=2, keepdims=True) + x.sum(()) / x.numel()
+x = torch.concatenate(tensors=[w, x], axis=1)
+x = torch.stack([x, w], axis=-1).cumsum(axis=2)
+x = torch.cat([w[:, :, :1], x], 2)
+x = torch.add(input=w, other=x).clamp(min=w).max(other=-w)
+x = torch.where(condition=w > 0, input=x, other=w) + torch.min(w, x)
+x = x[:, :1].expand(size=x.shape) + m[0].expand_as(x) + w.flatten().view_as(x) + w.type_as(x) + w.to(x)
+x = x[:, :1].squeeze().mT.swapaxes(1, 2).repeat(1, 1, 2)
+x = x.softmax(1).flip(1, 3).roll(shifts=1, dims=3) * x.std(-1, keepdim=True)
+x = sum(x.unbind(3)) + x.norm(dim=-1) + x.select(3, 1) + x.topk(2).values.prod(3)
+x = F.normalize(x) + F.layer_norm(x, (6,), m[0]) + F.rms_norm(x, (6,)) + F.prelu(x, m[0, :4])
+x = x @ m + (m @ x.mT).mT + torch.einsum("...w,vw->...v", x, m)
+x = torch.einsum("nchw,nchv->nhwv", w, x)
+x = torch.fft.irfft(torch.fft.rfft(x).conj())
+x = x[:, [2, 0]][..., torch.tensor([1, 1, 4])][:, 0, :, [0, 2]]
+x[:, 1] = w[:, 0]; x[..., 0] += x[..., 1]
+x += w; x.unsqueeze_(-1).transpose_(1, 2)
+x[:, :, -1].mul_(3)
+v = x[:, :, 0]; x += w; x = x * v[:, :, None]
+x = x * x.mean().item() * len(x.transpose(0, 2)) / x.size(dim=2)
+x = F.dropout2d(x); F.dropout(x, inplace=True)
+x = F.scaled_dot_product_attention(query=x, key=x, value=x, is_causal=True)
+v = x.transpose(1, 2); x = F.scaled_dot_product_attention(v, v, v)
+x = F.cross_entropy(x, (w[:, 0] > 0).long(), reduction="none")
+x = F.cross_entropy(x[:, 0].flatten(0, 1), (x[:, 1, :, 0] > 0).long().flatten(), reduction="none").view(2, -1)
+x.register_hook(lambda gradient: gradient - gradient.mean(2, keepdim=True))
+x = checkpoint(lambda v: v.cumsum(2).sin()[:, :, -1], x, use_reentrant=True)
+x = again(lambda v: F.interpolate(v.sin(), scale_factor=2, mode="bilinear"), x)
+x = again(lambda v: again(lambda u: u.cumsum(2).sin(), v.sin()).cos(), x)
+""".strip().splitlines()
+OTHERS = """
+x = x.roll(4, 2) + x.roll(5) + x.flip(2) + x.softmax(axis=2) + x.tril()
+x = x.sort(2).values + x.cummax(2)[0] + x.cumprod(2) + x.gather(2, x.argsort(2))
+x = x / x.std() + x.var(False) + x.norm() + x.median() + x.amax((2, 3), True) + x.logsumexp(2, True)
+x = torch.cat(x.chunk(2, 2)[::-1], 2)
+x = x.repeat(1, 1, 2, 1) + x.repeat_interleave(2, 2)
+x = x[:, :, 1:] - x[:, :, :-1] + x.diff(dim=2)
+x = x[:, :, 1:].contiguous().mul_(2).sum(2, True) + x
+x = x[:, :, 1:].flatten(1).mul_(2).mean() + x
+x = x.mT.flatten(1).mul_(2).mean() + x
+x = x.unfold(2, 2, 1)
+x = x.rot90(1, (2, 3))
+x = torch.fft.irfft2(torch.fft.rfft2(x) * w[..., :4])
+x = torch.fft.fft(torch.fft.fft(x).conj(), dim=2).real
+x = (x @ x.mT).softmax(-1) @ x
+x = x.mT @ x + torch.einsum("nchw,nchv->ncwv", x, w)
+x = torch.einsum("nchw,ncgw->nchg", x, x) + F.linear(x, x[0, 0])
+x = x[..., :1] * x[..., :1].mT
+x = F.layer_norm(x, x.shape[2:]) + F.normalize(x, dim=2)
+x = F.pad(x, (1, 1, 2, 1), "circular") + F.pad(x, (1, 1, 2, 1), "reflect")
+x = F.pad(x, (0, 0, 1 - x.shape[2], 2))
+x = F.pad(x.flatten(0, 2), (0, 0, 1, 1)).view(2, -1)
+x = F.interpolate(x, size=(7, 5), mode="bilinear", align_corners=True) + F.adaptive_avg_pool2d(x, (7, 5))
+x = F.max_pool2d(x, 2, ceil_mode=True)
+x = F.max_unpool2d(*F.max_pool2d(x, 2, return_indices=True), 2)
+x = F.conv2d(x, m.view(1, 4, 3, 3), dilation=8, padding=8) + F.conv2d(x[0], m.view(1, 4, 3, 3), padding=1)
+x = F.conv2d(x.mT, m.view(1, 4, 3, 3), padding=5, stride=2)
+x = F.conv2d(x, x)
+x = F.unfold(x, 3)
+x = F.grid_sample(x, x[:, :2].permute(0, 2, 3, 1), align_corners=False)
+x = F.scaled_dot_product_attention(w, x, x) + F.scaled_dot_product_attention(x, w, w)
+x = x * F.one_hot((x * 9).abs().long()).shape[-1]
+x = x + torch.randn_like(x) + torch.empty_like(x.mT).uniform_().mT + F.alpha_dropout(x, training=True)
+x = x + x[x > 0].mean() + torch.where(x > 0)[2].sum() / 99 + x.nonzero().sum() / 999
+x = x[[0, 1], :, :, [1, 2]]
+x = x + m[(x[..., 0] > 0).long()]
+x = x * torch.tensor(x.tolist()) + torch.from_numpy(x.detach().numpy()).flip(2)
+x[:, :, 0] = 0; x[:, :, 1:] += w[:, :, :-1]; x[x > 0.5] = 1
+x[:, :, :1].zero_(); x.narrow(2, 1, 2).mul_(2); x.diagonal(0, 2, 3).add_(1)
+v = x.contiguous(); v.view(2, -1)[:, ::5] *= 2; x = v
+v = x[:, :, :1]; x.mul_(2); x = x + v
+x.index_add_(2, torch.tensor([0, 2]), w[:, :, :2]); x.cumsum_(2)
+v = w.clone(); v += x; v[:, 0] = x[:, 1]; x = v
+v = torch.empty_like(x); torch.cumsum(x.detach(), 2, out=v); x = x * v
+x = Rolled.apply(x, w)
+x = rolled(x)
+x = scripted()(x)
+x = again(lambda v: Rolled.apply(v.sin(), w).flip(2).sin(), x)
+""".strip().splitlines()
+
+
+class Rolled(torch.autograd.Function):
+    """Only its backward pass combines rows, and is not linear."""
+
+    @staticmethod
+    def forward(ctx, x, factors):
+        ctx.save_for_backward(factors)
+        return x * factors
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient.roll(1, 2).abs() * ctx.saved_tensors[0], None
+
+
+@torch.library.custom_op("domain_tests::rolled", mutates_args=())
+def rolled(x: torch.Tensor) -> torch.Tensor:
+    return x.roll(1, 2)
+
+
+rolled.register_autograd(lambda _, gradient: gradient.roll(-1, 2))
+
+
+@cache
+def scripted():
+    return torch.jit.CompilationUnit("def flipped(x):\n    return x.flip(2)\n").flipped
+
+
+class Hidden(nn.Module):
+    """Runs the statements that it gets after `distribute`."""
+
+    def __init__(self):
+        super().__init__()
+        self.first = nn.Conv2d(2, 4, 3, padding=1)
+        self.matrix = nn.Parameter(torch.randn(6, 6))
+        self.statements = []
+
+    def forward(self, x):
+        x = self.first(x)
+        names = {"F": functional, "again": partial(checkpoint, use_reentrant=False), "w": torch.randn(x.shape).double()}
+        for statement in self.statements:
+            scope = {**globals(), **names, "x": x.tanh() * 1, "m": self.matrix}
+            exec(statement, scope)
+            result = scope["x"]
+            x = result if result.shape == x.shape else x * (result * torch.randn(result.shape)).mean()
+        return x + self.matrix[0]
+
+
+def loss(outputs, targets):
+    return (outputs - targets).square().mean((1, 2, 3))
+
+
+@pytest.fixture
+def compare(group):
+    """A function that compares a pass with that of one process."""
+    torch.manual_seed(0)
+    model = Hidden().double()
+    alone = deepcopy(model)
+    optimizer = torch.optim.SGD(model.parameters(), 0.0)
+    example = torch.randn(2, 2, 8, 6).double()
+    hpctrain.distribute(model, optimizer, group=group, domain=group.size, example_inputs=(example,))
+
+    def run(statements, height):
+        model.statements = alone.statements = statements
+        inputs, targets = torch.randn(2, 6, height, 6).double().split([2, 4], 1)
+        alone.zero_grad()
+        optimizer.zero_grad()
+        try:
+            torch.manual_seed(height)
+            expected = loss(alone(inputs), targets).mean()
+            expected.backward()
+            torch.manual_seed(height)
+            assert hpctrain.forward_backward(model, loss, inputs, targets) == pytest.approx(expected.item(), rel=1e-10)
+            for parameter, other in zip(model.parameters(), alone.parameters(), strict=True):
+                torch.testing.assert_close(parameter.grad, other.grad, rtol=1e-9, atol=1e-11)
+        except Exception as error:
+            error.add_note(f"{statements} with {height} rows")
+            raise
+        optimizer.step()
+
+    yield run
+    hpctrain.close(model)
+
+
+@pytest.mark.filterwarnings("error:domain=")
+def test_local_operations_gather_nothing(compare):
+    for statement in LOCAL:
+        if "checkpoint" not in statement and "again" not in statement:  # they load torch's compiler
+            compare([statement], 11)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("statement", LOCAL + OTHERS)
+def test_each_operation(compare, statement):
+    for height in (3, 8, 13):  # ranks with a single row, with as many rows as channels, and with unequal numbers
+        compare([statement], height)
+
+
+@pytest.mark.slow
+def test_random_chains_of_operations(compare):
+    random = Random(0)
+    for _ in range(80):
+        compare([f"x = x.contiguous(); {line}" for line in random.sample(LOCAL + OTHERS, 3)], random.randint(3, 14))
+
+
+def test_an_operation_that_gathers_is_named_once(group, compare):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for height in (9, 10):
+            compare(["x = x.roll(4, 2)", "x = Rolled.apply(x, w)"], height)
+    assert sum("positions for Rolled, roll." in str(warning.message) for warning in caught) == (group.rank == 0)
+
+
+def test_a_sample_with_fewer_rows_than_ranks_is_computed_whole(compare):
+    compare([], 1)
+
+
+def test_places_in_memory_are_refused_by_name(compare):
+    with pytest.raises(hpctrain.ModelError, match=r"as_strided addresses the memory .* use unfold"):
+        compare(["x = x.as_strided(x.shape, x.stride())"], 9)
