@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from operator import itemgetter
@@ -77,22 +77,30 @@ def checked_split(
     their `place`, and `groups`: see `SplitSamples`. The module is not changed. Raises ModelError, on all ranks, if they
     would not compute the same as one process. Without `compare` it only finds the layout.
 
-    The passes use 16 bits inside autocast or with such weights, as some kernels require, and otherwise float64.
+    The passes use 16 bits inside autocast or with such weights, and otherwise float64 if the module can.
     """
     if groups:
         ranks.each(lambda: check_same_samples(groups[0], checksum(inputs), across=groups[1:]))
     with standing_in(model):
         copy = ranks.each(layers.placed_copy) if layers else None
         tried = copy.model if copy else model
-        wide = compare and not _has_16_bits(tried)
-        with _in_precision(tried, inputs, wide=wide) as example:
-            layout = ranks.each(lambda: _find_layout(tried, example, copy, wide=wide))
+
+        def find_layout(*, wide: bool) -> RowLayout:
+            with _in_precision(tried, inputs, wide=wide) as example:
+                return ranks.each(lambda: _find_layout(tried, example, copy, wide=wide))
+
+        layout = None
+        if compare and not _has_16_bits(tried):
+            with suppress(ModelError):  # some kernels take no float64, such as those for experts
+                layout = find_layout(wide=True)
+        wide = layout is not None
+        layout = layout or find_layout(wide=False)
         if compare and ranks.size >= axis.size:
             check = partial(_check, SplitSamples(tried, layout, axis, copy), inputs, ranks)
             try:
                 check(wide=wide)
             except ModelError:
-                # In 16 bits, rounding alone can choose another expert or maximum.
+                # With fewer bits, rounding alone can choose another expert or maximum.
                 if wide or not _passes(partial(check, wide=True)):
                     raise
     return SplitSamples(model, layout, axis, layers, groups)
@@ -189,7 +197,8 @@ def _check(split: SplitSamples, inputs: Any, ranks: RankGroup, *, wide: bool) ->
     model, axis, number = split.model, split.axis, len(next(tensors_in(inputs)))
     own = split.part.samples(number)
     rows = split.layout.rows(inputs, axis.size)
-    agree: _Agree = is_same if wide else _is_close
+    rounding = _ROUNDING_IN_16_BITS if _has_16_bits(model) else _ROUNDING_IN_32_BITS
+    agree: _Agree = is_same if wide else partial(_is_close, rounding)
     with _in_precision(model, inputs, wide=wide) as inputs, in_general_position(model):
 
         def keep(_: str, gradient: torch.Tensor) -> torch.Tensor:
@@ -233,6 +242,7 @@ def _check(split: SplitSamples, inputs: Any, ranks: RankGroup, *, wide: bool) ->
 
 _SMALLEST = 0.01  # fraction of the norm of all gradients below which one may be only rounding
 _ROUNDING_IN_16_BITS = 16 * torch.finfo(torch.bfloat16).eps  # it adds up over the layers
+_ROUNDING_IN_32_BITS = 16 * 2.0**-10  # a GPU may use TF32
 _DIFFERS = (
     "differs from that of one process. Code that torch does not see, such as a compiled extension, gets only one "
     "rank's rows or positions: call it in a torch.autograd.Function, which gets all, or use domain=1"
@@ -240,11 +250,11 @@ _DIFFERS = (
 _Agree = Callable[..., bool]
 
 
-def _is_close(tensor: torch.Tensor, expected: torch.Tensor, smallest: float = 0.0) -> bool:
-    """Like `is_same`, for passes in 16 bits."""
+def _is_close(rounding: float, tensor: torch.Tensor, expected: torch.Tensor, smallest: float = 0.0) -> bool:
+    """Like `is_same`, for passes with fewer than 64 bits."""
     if tensor.shape != expected.shape or not expected.is_floating_point():
         return is_same(tensor, expected)
-    return typical(tensor - expected) <= _ROUNDING_IN_16_BITS * max(typical(expected), smallest)
+    return typical(tensor - expected) <= rounding * max(typical(expected), smallest)
 
 
 def _check_error(model: torch.nn.Module, seen: RecordedPass) -> None:

@@ -220,3 +220,31 @@ def test_a_sample_with_fewer_rows_than_ranks_is_computed_whole(compare):
 def test_places_in_memory_are_refused_by_name(compare):
     with pytest.raises(hpctrain.ModelError, match=r"as_strided addresses the memory .* use unfold"):
         compare(["x = x.as_strided(x.shape, x.stride())"], 9)
+
+
+@pytest.mark.slow
+def test_calls_that_torch_hides_from_modes(compare):
+    """They depend on private names, so the oldest and the newest torch run this test too."""
+    compare(["x = again(lambda v: Rolled.apply(scripted()(v.sin()), w).sin(), x)"], 9)
+    assert "apply" not in vars(torch.autograd.function._SingleLevelFunction)
+
+
+class GathersLarge(nn.Conv2d):
+    """Returns whole images on every rank, unless they are small."""
+
+    def forward(self, x):
+        x = super().forward(x)
+        return x.flatten(1).roll(5, 1).view(x.shape) if x.shape[2] > 8 else x
+
+
+@pytest.mark.slow
+@pytest.mark.mpi(min_size=4)
+def test_a_stage_sends_rows_also_after_a_gather(group):
+    torch.manual_seed(0)
+    model = nn.Sequential(GathersLarge(2, 2, 1), nn.Conv2d(2, 2, 3, padding=1)).double()
+    inputs = torch.randn(4, 2, 11, 6).double()
+    expected = loss(model(inputs), inputs).mean().item()
+    optimizer = torch.optim.SGD(model.parameters(), 0.0)
+    hpctrain.distribute(model, optimizer, group=group, domain=2, pipeline=2, example_inputs=(inputs[:2, :, :8],))
+    assert hpctrain.forward_backward(model, loss, inputs, inputs) == pytest.approx(expected, rel=1e-10)
+    hpctrain.close(model)
