@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from operator import itemgetter
@@ -33,11 +33,14 @@ from hpctrain.parallel.domain.torch_unseen_calls import computing_rows
 from hpctrain.torch_support.tracing.torch_deferred_init import standing_in
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_recorded_pass import (
+    WIDE_ROUNDING,
     RecordedPass,
     condensed,
     in_64_bits,
     in_general_position,
+    in_training_precision,
     is_same,
+    may_widen,
     record_pass,
     typical,
     widened,
@@ -77,7 +80,7 @@ def checked_split(
     their `place`, and `groups`: see `SplitSamples`. The module is not changed. Raises ModelError, on all ranks, if they
     would not compute the same as one process. Without `compare` it only finds the layout.
 
-    The passes use 16 bits inside autocast or with such weights, and otherwise float64 if the module can.
+    The passes use float64 if `may_widen` and the module allow it, and otherwise the precision of training.
     """
     if groups:
         ranks.each(lambda: check_same_samples(groups[0], checksum(inputs), across=groups[1:]))
@@ -86,11 +89,11 @@ def checked_split(
         tried = copy.model if copy else model
 
         def find_layout(*, wide: bool) -> RowLayout:
-            with _in_precision(tried, inputs, wide=wide) as example:
-                return ranks.each(lambda: _find_layout(tried, example, copy, wide=wide))
+            with _in_precision(tried, inputs, wide=wide) as (example, rounding):
+                return ranks.each(lambda: _find_layout(tried, example, copy, rounding))
 
         layout = None
-        if compare and not _has_16_bits(tried):
+        if compare and may_widen(tried):
             with suppress(ModelError):  # some kernels take no float64, such as those for experts
                 layout = find_layout(wide=True)
         wide = layout is not None
@@ -106,10 +109,6 @@ def checked_split(
     return SplitSamples(model, layout, axis, layers, groups)
 
 
-def _has_16_bits(model: torch.nn.Module) -> bool:
-    return any(x.itemsize == 2 or torch.is_autocast_enabled(x.device.type) for x in model.parameters())
-
-
 def _passes(check: Callable[[], None]) -> bool:
     try:
         check()
@@ -119,13 +118,14 @@ def _passes(check: Callable[[], None]) -> bool:
 
 
 @contextmanager
-def _in_precision(model: torch.nn.Module, inputs: Any, *, wide: bool) -> Iterator[Any]:
-    """Context that gives the inputs. With `wide`, they and the model have 64 bits."""
-    try:
-        with in_64_bits(model) if wide else nullcontext():
-            yield widened(inputs) if wide else inputs
-    finally:
-        torch.clear_autocast_cache()  # it has copies of the weights, which `in_general_position` changes
+def _in_precision(model: torch.nn.Module, inputs: Any, *, wide: bool) -> Iterator[tuple[Any, float]]:
+    """Context that gives the inputs, and the rounding of passes. With `wide`, they have 64 bits."""
+    if wide:
+        with in_64_bits(model):
+            yield widened(inputs), WIDE_ROUNDING
+    else:
+        with in_training_precision(model) as rounding:
+            yield inputs, rounding
 
 
 def _alone(axis: DomainAxis) -> DomainAxis:
@@ -133,7 +133,7 @@ def _alone(axis: DomainAxis) -> DomainAxis:
     return without_communication(axis, TensorAxis(), ExpertAxis(), lambda exchange: None)[0]
 
 
-def _find_layout(model: torch.nn.Module, inputs: Any, layers: PlacedLayers | None, *, wide: bool) -> RowLayout:
+def _find_layout(model: torch.nn.Module, inputs: Any, layers: PlacedLayers | None, rounding: float) -> RowLayout:
     """Find the dim of the inputs that contains rows, and the multiple at which they are best cut.
 
     Rows follow the channels, (n, channels, rows, ...), or only one more dim follows them: columns, as in (n, rows,
@@ -146,7 +146,7 @@ def _find_layout(model: torch.nn.Module, inputs: Any, layers: PlacedLayers | Non
     scored: list[tuple[int, RowLayout]] = []
     for dim in dict.fromkeys([min(2 - len(shape), -1), max(1 - len(shape), -2)]):
         first_of_two = SplitSamples(model, RowLayout.of(inputs, dim), _alone(DomainAxis(0, 2)), layers)
-        for grain, mode, seen in _try_grains(first_of_two, inputs, wide=wide):
+        for grain, mode, seen in _try_grains(first_of_two, inputs, rounding):
             if seen.error:
                 refusals.append((len(seen.ended), _message(model, seen, str(seen.error)), seen.error))
                 continue
@@ -161,7 +161,9 @@ def _find_layout(model: torch.nn.Module, inputs: Any, layers: PlacedLayers | Non
     raise ModelError(message) from error
 
 
-def _try_grains(first_of_two: SplitSamples, inputs: Any, *, wide: bool) -> Iterator[tuple[int, RowsMode, RecordedPass]]:
+def _try_grains(
+    first_of_two: SplitSamples, inputs: Any, rounding: float
+) -> Iterator[tuple[int, RowsMode, RecordedPass]]:
     """Yield growing multiples at which rows may be cut, each with a pass, until they suit all strides.
 
     The first of two ranks computes its rows of these images alone, cut at the most difficult position: an odd multiple.
@@ -172,7 +174,7 @@ def _try_grains(first_of_two: SplitSamples, inputs: Any, *, wide: bool) -> Itera
         border = grain * max(middle - (middle % 2 == 0), 1)
         mode, rows = first_of_two.mode(), Rows((range(border), range(border, height)), first_of_two.layout.dim)
         forward = _refusing(partial(_without_backward, first_of_two, mode, rows, inputs))
-        yield grain, mode, record_pass(first_of_two.model, forward, wide=wide)
+        yield grain, mode, record_pass(first_of_two.model, forward, rounding=rounding)
         if not mode.uneven:
             return
         grain *= min(mode.uneven)
@@ -197,12 +199,10 @@ def _check(split: SplitSamples, inputs: Any, ranks: RankGroup, *, wide: bool) ->
     model, axis, number = split.model, split.axis, len(next(tensors_in(inputs)))
     own = split.part.samples(number)
     rows = split.layout.rows(inputs, axis.size)
-    rounding = _ROUNDING_IN_16_BITS if _has_16_bits(model) else _ROUNDING_IN_32_BITS
-    agree: _Agree = is_same if wide else partial(_is_close, rounding)
-    with _in_precision(model, inputs, wide=wide) as inputs, in_general_position(model):
+    with _in_precision(model, inputs, wide=wide) as (inputs, rounding), in_general_position(model):
 
         def keep(_: str, gradient: torch.Tensor) -> torch.Tensor:
-            return condensed(gradient.float() if gradient.itemsize == 2 else gradient)
+            return condensed(gradient)
 
         def compute_whole() -> Any:
             with computing_rows(
@@ -210,9 +210,9 @@ def _check(split: SplitSamples, inputs: Any, ranks: RankGroup, *, wide: bool) ->
             ):  # `record_pass` could not differentiate a reentrant checkpoint
                 return call_with(model, each_tensor(inputs, torch.clone))
 
-        whole = record_pass(model, compute_whole, keep=keep, wide=wide)
+        whole = record_pass(model, compute_whole, keep=keep, rounding=rounding)
         without_others = SplitSamples(model, split.layout, _alone(axis), split.layers)
-        alone = record_pass(model, _refusing(lambda: without_others.compute(inputs)), keep=keep, wide=wide)
+        alone = record_pass(model, _refusing(lambda: without_others.compute(inputs)), keep=keep, rounding=rounding)
 
         def refuse() -> None:
             if whole.error:
@@ -225,36 +225,33 @@ def _check(split: SplitSamples, inputs: Any, ranks: RankGroup, *, wide: bool) ->
             return torch.randn_like(output.new_empty((number, *output.shape[1:])))[own]
 
         found = record_pass(
-            model, _refusing(lambda: split.compute_rows(split.mode(), rows, inputs)), directions, keep, wide=wide
+            model,
+            _refusing(lambda: split.compute_rows(split.mode(), rows, inputs)),
+            directions,
+            keep,
+            rounding=rounding,
         )
 
         def look() -> int:
             """Number of layers, in the order in which they end, whose results equal those of one process."""
             _check_error(model, found)
-            same = all(agree(x, expected[own]) for x, expected in zip(found.outputs, whole.outputs, strict=False))
-            return len(found.ended) if same else _num_same(found, whole, split.mode(), agree)
+            same = all(
+                is_same(x, expected[own], rounding=whole.rounding)
+                for x, expected in zip(found.outputs, whole.outputs, strict=False)
+            )
+            return len(found.ended) if same else _num_same(found, whole, split.mode())
 
         if (first := min(ranks.collect(look))) < len(found.ended):
             raise ModelError(_message(model, found, f"its result {_DIFFERS}", found.ended[first]))
-        ranks.each(lambda: _check_buffers(model, found, whole, axis.size, agree))
-        ranks.each(lambda: _check_gradients(found, whole, axis, agree))
+        ranks.each(lambda: _check_buffers(model, found, whole, axis.size))
+        ranks.each(lambda: _check_gradients(found, whole, axis))
 
 
 _SMALLEST = 0.01  # fraction of the norm of all gradients below which one may be only rounding
-_ROUNDING_IN_16_BITS = 16 * torch.finfo(torch.bfloat16).eps  # it adds up over the layers
-_ROUNDING_IN_32_BITS = 16 * 2.0**-10  # a GPU may use TF32
 _DIFFERS = (
     "differs from that of one process. Code that torch does not see, such as a compiled extension, gets only one "
     "rank's rows or positions: call it in a torch.autograd.Function, which gets all, or use domain=1"
 )
-_Agree = Callable[..., bool]
-
-
-def _is_close(rounding: float, tensor: torch.Tensor, expected: torch.Tensor, smallest: float = 0.0) -> bool:
-    """Like `is_same`, for passes with fewer than 64 bits."""
-    if tensor.shape != expected.shape or not expected.is_floating_point():
-        return is_same(tensor, expected)
-    return typical(tensor - expected) <= rounding * max(typical(expected), smallest)
 
 
 def _check_error(model: torch.nn.Module, seen: RecordedPass) -> None:
@@ -262,27 +259,27 @@ def _check_error(model: torch.nn.Module, seen: RecordedPass) -> None:
         raise ModelError(_message(model, seen, str(seen.error))) from seen.error
 
 
-def _check_buffers(model: torch.nn.Module, found: RecordedPass, whole: RecordedPass, size: int, agree: _Agree) -> None:
+def _check_buffers(model: torch.nn.Module, found: RecordedPass, whole: RecordedPass, size: int) -> None:
     """For buffers that a pass changes."""
     before = dict(model.named_buffers())
     changed = {name: x for name, x in whole.buffers.items() if not torch.equal(x, before[name])}
     smallest = _SMALLEST * max(map(typical, changed.values()), default=0.0)
     for name, expected in changed.items():
-        if not agree(found.buffers[name], expected, smallest):
+        if not is_same(found.buffers[name], expected, smallest, rounding=whole.rounding):
             raise ModelError(f'domain={size}: the buffer "{name}" {_DIFFERS}')
 
 
-def _check_gradients(found: RecordedPass, whole: RecordedPass, axis: DomainAxis, agree: _Agree) -> None:
+def _check_gradients(found: RecordedPass, whole: RecordedPass, axis: DomainAxis) -> None:
     """All ranks of the axis."""
     smallest = _SMALLEST * max(map(typical, whole.gradients.values()), default=0.0)
     for name, expected in whole.gradients.items():
         gradient = found.gradients.get(name)
         total = axis.sum(torch.zeros_like(expected) if gradient is None else gradient)
-        if not agree(total, expected, smallest):
+        if not is_same(total, expected, smallest, rounding=whole.rounding):
             raise ModelError(f'domain={axis.size}: the gradient of "{name}" {_DIFFERS}')
 
 
-def _num_same(found: RecordedPass, whole: RecordedPass, mode: RowsMode, agree: _Agree) -> int:
+def _num_same(found: RecordedPass, whole: RecordedPass, mode: RowsMode) -> int:
     """Number of layers before the first whose outputs are neither those of one process nor this rank's rows of them."""
     for position, number in enumerate(found.ended):
         own, expected = found.calls[number].outputs, whole.calls[number].outputs
@@ -290,7 +287,7 @@ def _num_same(found: RecordedPass, whole: RecordedPass, mode: RowsMode, agree: _
             continue
         if rows := rows_of(own):
             expected = mode.own_part(rows, expected)
-        if not agree(own, expected):
+        if not is_same(own, expected, rounding=whole.rounding):
             return position
     return len(found.ended) - 1
 
@@ -302,5 +299,5 @@ def _message(model: torch.nn.Module, seen: RecordedPass, why: str, number: int |
     name = seen.calls[number].name if seen.calls else ""
     layer = f'"{name}", a {type(model.get_submodule(name)).__qualname__},' if name else type(model).__qualname__
     if seen.error and not isinstance(seen.error, _Refusal):
-        why = f'it raised "{type(seen.error).__name__}: {why}". If it computes example_inputs in one process, use domain=1'
+        why = f'it raised "{type(seen.error).__name__}: {why}". If one process has no such error, use domain=1'
     return f"{layer} cannot be computed by rows or positions on several ranks: {why}"

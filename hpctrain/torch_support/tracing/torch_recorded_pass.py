@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from math import floor, log2, sqrt
@@ -67,13 +67,10 @@ def record_pass(
     directions: Directions = lambda _, output: torch.randn_like(output, memory_format=torch.contiguous_format),
     keep: Keep = lambda _, gradient: gradient,
     leaves: Sequence[torch.Tensor] = (),
-    *,
-    wide: bool = True,
 ) -> RecordedPass:
     """Make a pass in training mode, always with the same random numbers. Changes nothing.
 
     `forward` runs the model, and returns its outputs. `leaves`: inputs of it whose gradients are recorded too.
-    `wide`: whether conversions to fewer than 64 bits are ignored.
     """
     seen, handles = RecordedPass(), []  # the hooks of layers are removed by `unchanged`
     running: list[int] = []
@@ -98,7 +95,7 @@ def record_pass(
     device = next(model.parameters()).device
     random_states = torch.random.fork_rng([device] if device.type == "cuda" else [])
     try:
-        with unchanged(model), random_states, _StayWide() if wide else nullcontext():  # type: ignore[no-untyped-call]
+        with unchanged(model), random_states, _StayWide():  # type: ignore[no-untyped-call]
             for name, layer in model.named_modules():
                 layer.register_forward_pre_hook(partial(begin, name), with_kwargs=True)
                 layer.register_forward_hook(end)
