@@ -6,7 +6,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any
@@ -44,6 +44,7 @@ from hpctrain.parallel.adapters.torch_precision import Untrained, convert_inputs
 from hpctrain.parallel.adapters.torch_state import TorchState
 from hpctrain.parallel.adapters.torch_sync_batch_norm import SyncedLayers
 from hpctrain.parallel.adapters.torch_whole_step import WholeStep, load_in_full, refuse_state
+from hpctrain.parallel.data.weight_sync.torch_sharded_blocks import block_numbers
 from hpctrain.parallel.memory import is_standard
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource
@@ -83,7 +84,8 @@ class TorchTrainable:
         self._optimizers = optimizers
         self._parameters = [parameter for _, parameter in named]
         kept_as = kept_dtypes(model, plan.precision)
-        self._frozen = FrozenShards(model, plan, kept_as)
+        blocks = block_numbers(model) if plan.cuts_by_block else {}
+        self._frozen = FrozenShards(model, plan, kept_as, blocks)
         self._untrained = Untrained(model, plan.precision, self._group)
         entries = [
             BucketParameter(
@@ -91,6 +93,7 @@ class TorchTrainable:
                 p.numel(),
                 kept_as[p].itemsize,
                 f"{kept_as[p]} on {p.device}, held by {plan.num_holders(name)}",
+                blocks.get(p),
             )
             for name, p in named
         ]
@@ -147,13 +150,15 @@ class TorchTrainable:
         self._missing: list[int] = []  # for each bucket, number of gradients that the current pass has not computed yet
         self._left: set[int] = set()  # buckets that are already being summed in this pass
         # Reentrant checkpoints may compute a gradient in several parts. The first pass on a transport shows which do.
-        self._learns_parts = plan.transport is not None and not plan.gradient_sync.temporary_buffers
+        self.learns_parts = plan.transport is not None and not plan.gradient_sync.temporary_buffers
         self._computed: set[torch.Tensor] = set()  # in that pass
         self._in_parts: set[int] = set()  # their buckets, which are sent after backward
         self._are_complete = False  # whether the gradient buffers are, for the next average
+        self._nodes: list[Any] = []  # of autograd, which add to each `p.grad`
         self._dropping = threading.RLock()
         self._is_partial = False  # whether the last pass was that of a reentrant checkpoint, for some layers only
         self._pass: weakref.ref[Any] | None = None  # called by autograd at the end of a pass
+        self._idle_task = -1  # a task of autograd that computes no further gradient of this model
         self._handles: list[Any] = [SyncedLayers(model, plan)]  # and hooks
         for optimizer in optimizers if plan.precision.sixteen_bits else ():
             self._handles += load_in_full(optimizer)
@@ -250,9 +255,22 @@ class TorchTrainable:
         """All trained parameters."""
         return self._names
 
+    def is_in_pass(self) -> bool:
+        """Before the first gradient, autograd is asked whether there will be one."""
+        task = internals.graph_task_id()
+        if task != -1 and self._pass is not None:
+            return True
+        if task in (-1, self._idle_task) or (self._typed and self._typed.is_beginning):
+            return False
+        with suppress(RuntimeError):  # raised in torch.autograd.grad, which adds to no `p.grad`
+            if any(map(internals.will_execute, self._nodes)):
+                return True
+        self._idle_task = task
+        return False
+
     def before_send(self, number: int) -> bool:
         """Rounds the float32 sums of several passes."""
-        if self._learns_parts or number in self._in_parts:
+        if self.learns_parts or number in self._in_parts:
             return False
         if isinstance(self._gradients, GradientsOfPasses):
             self._gradients.round_sums(self._parameters[slot.index] for slot in self._cuts[number])
@@ -454,6 +472,7 @@ class TorchTrainable:
             )
         for handle in self._handles:
             handle.remove()
+        self._nodes = []
         if self._on_demand:
             self._on_demand.unwatch()
         for step, optimizer in zip(self._steps, self._optimizers, strict=True):
@@ -497,7 +516,7 @@ class TorchTrainable:
                 "backward() computes the gradient of a layer in several parts, but the first part has already been "
                 "sent: if the model calls torch.utils.checkpoint, use use_reentrant=False"
             )
-        if self._learns_parts:
+        if self.learns_parts:
             if parameter in self._computed:
                 self._in_parts.add(place.bucket)
             self._computed.add(parameter)
@@ -532,7 +551,8 @@ class TorchTrainable:
         internals.queue_callback(end)
 
     def _end_pass(self) -> None:
-        self._pass, self._learns_parts = None, False
+        self._pass, self.learns_parts = None, False
+        self._idle_task = internals.graph_task_id()
         self._close_buckets()
         if self._on_demand:
             self._on_demand.end_pass()
