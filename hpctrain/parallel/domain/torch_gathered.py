@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _OF_MEMORY = "as_strided", "as_strided_", "as_strided_copy", "as_strided_scatter", "set_", "resize_", "resize_as_"
 
 
-class Link:
+class CopyLink:
     """Keeps a copy and its source equal, where one process has a single memory."""
 
     def __init__(
@@ -62,7 +62,7 @@ def _version(x: torch.Tensor) -> int:
     return 0 if x.is_inference() else x._version
 
 
-def current_copies(tensors: Sequence[torch.Tensor]) -> list[tuple[torch.Tensor, Link]]:
+def current_copies(tensors: Sequence[torch.Tensor]) -> list[tuple[torch.Tensor, CopyLink]]:
     """Refresh and return the linked copies of which these tensors are views."""
     with plain():
         bases = [x._base for x in tensors if x._base is not None]
@@ -84,7 +84,7 @@ class GatheredCall:
             )
         self._ranks = ranks
         self._name = name
-        self._copies: dict[int, tuple[torch.Tensor, Link]] = {}
+        self._copies: dict[int, tuple[torch.Tensor, CopyLink]] = {}
         self.args, self.kwargs = each_tensor((args, kwargs), self._gather)
 
     def _gather(self, x: torch.Tensor) -> torch.Tensor:
@@ -95,7 +95,7 @@ class GatheredCall:
             read = partial(self._ranks.complete, x)
             order = self._ranks.memory_order(x)
             copy = read().permute(order).contiguous().movedim(tuple(range(x.dim())), order).clone()
-            self._copies[id(x)] = copy, Link(x, copy, read, partial(_write, self._ranks, self._name, x))
+            self._copies[id(x)] = copy, CopyLink(x, copy, read, partial(_write, self._ranks, self._name, x))
         return self._copies[id(x)][0]
 
     def finish(self, results: Any) -> Any:

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from hpctrain.parallel.domain.torch_gathered import Link
+from hpctrain.parallel.domain.torch_gathered import CopyLink
 from hpctrain.parallel.domain.torch_local import along, combined_dims
 from hpctrain.parallel.domain.torch_rows import NeedsAllRows, Rows, rows_of, whole_shape
 from hpctrain.parallel.domain.torch_slabs import Handler, RowsMode, spellings, takes_any_rows
@@ -182,7 +182,7 @@ def _one_row(ranks: RowsMode, rows: Rows, input: torch.Tensor, number: int) -> t
         return ranks.add_up(torch.where(has_row, row(), 0))
 
     copy = read()
-    Link(input, copy, read, lambda changed: row().copy_(torch.where(has_row, changed, row()))).attach(ranks, copy)
+    CopyLink(input, copy, read, lambda changed: row().copy_(torch.where(has_row, changed, row()))).attach(ranks, copy)
     return copy
 
 

@@ -35,7 +35,7 @@ def computing_rows(mode: RowsMode) -> Iterator[None]:
     with ExitStack() as stack:
         if CURRENT_MODE.get() is None:
             stack.enter_context(patches.seeing_calls(_apply_function, _call_script, _begin_checkpoint))
-        if torch.is_inference_mode_enabled():  # its tensors do not count their changes, which a `Link` needs
+        if torch.is_inference_mode_enabled():  # its tensors do not count their changes, which a `CopyLink` needs
             stack.enter_context(torch.inference_mode(False))
             stack.enter_context(torch.no_grad())
         stack.callback(CURRENT_MODE.reset, CURRENT_MODE.set(mode))
