@@ -34,14 +34,17 @@ COMMON = f"""task.kind=causal_lm run.curves=false run.progress=none run.log_ever
     training.batch_size=2 training.max_steps={LAST} checkpoint.every_steps={SAVED} comm.bucket_bytes=200000
     optimizer.name=adam optimizer.eps=1 optimizer.lr=0.1 schedule.name=constant training.clip_norm=100"""
 MESHES = {"shards": "parallel.shard=parameters", "tensor": "parallel.tensor=2"}
+# One column and one row layer have adapters. Packed samples have one length, which saves half of the graphs.
+LORA = 'model.lora.r=2 model.lora.targets=["v_proj","down_proj"] data.packing=true data.max_tokens=8'
 FEATURES = {
     "bf16": "training.precision=bf16_mixed",
     "recompute": "training.checkpoint_activations=true",
-    "lora": "model.lora.r=2",
-    "dropout": "model.lora.r=2 model.lora.dropout=0.3",  # a Llama has no other layers of dropout
+    "lora": LORA,
+    "dropout": f"{LORA} model.lora.dropout=0.3",  # a Llama has no other layers of dropout
     "compile": "training.compile=true",
 }
 BY_SAMPLE = "training.dropout_masks=by_sample"
+ALONE = {}  # the outcomes of one process, by the features that change them
 
 
 @dataclass
@@ -139,7 +142,7 @@ def check_compiled(outcome):
 
 @pytest.mark.emulated
 @pytest.mark.parametrize("mesh", MESHES)
-@pytest.mark.parametrize("features", [*combinations(FEATURES, 2), tuple(FEATURES)], ids="+".join)
+@pytest.mark.parametrize("features", [tuple(FEATURES), *combinations(FEATURES, 2)], ids="+".join)
 def test_features_on_gpus(train, on_ranks, folder, mesh, features):  # noqa: F811
     with torch.compiler.set_stance(force_backend="aot_eager"):
         outcome = train("mesh", features, MESHES[mesh])
@@ -150,9 +153,10 @@ def test_features_on_gpus(train, on_ranks, folder, mesh, features):  # noqa: F81
     if "dropout" in features and "compile" not in features:
         comparable = train("by-sample", features, f"{MESHES[mesh]} {BY_SAMPLE}")
     for _ in on_ranks(1):
-        alone = train("alone", [name for name in features if name not in ("recompute", "compile")], BY_SAMPLE)
-    if outcome.change is not None:
-        check_close(comparable, alone, features)
+        plain = tuple(name for name in features if name not in ("recompute", "compile"))
+        if plain not in ALONE:
+            ALONE[plain] = train("alone", plain, BY_SAMPLE)
+        check_close(comparable, ALONE[plain], features)
         assert torch.equal(resumed.change, outcome.change)
     check_budgets(outcome, features)
 
@@ -161,10 +165,7 @@ def test_features_on_gpus(train, on_ranks, folder, mesh, features):  # noqa: F81
 def test_all_features_with_generated_code(train, on_ranks, device, mesh):  # noqa: F811
     if device.type == "cuda":
         pytest.skip("the emulator has no Triton")
-    packed = "data.packing=true data.max_tokens=8"  # one length needs fewer graphs
-    outcome = train("mesh", FEATURES, f"{MESHES[mesh]} {packed}")
+    outcome = train("mesh", FEATURES, MESHES[mesh])
     check_compiled(outcome)
     for _ in on_ranks(1):
-        alone = train("alone", ["bf16", "dropout"], packed)
-    if outcome.change is not None:
-        check_close(outcome, alone, FEATURES)
+        check_close(outcome, train("alone", ["bf16", "dropout"]), FEATURES)
