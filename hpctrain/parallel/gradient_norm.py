@@ -16,6 +16,7 @@ from hpctrain.arrays.library import device_arrays_of, library_of, namespace_of, 
 from hpctrain.comm.operation import Op
 from hpctrain.parallel.data.weight_partition import ReplicatedPartition, ShardedPartition
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.wide_gradients import WideGradients
 from hpctrain.torch_support import internals
 
 _TO_NORM = 1e-6  # as in torch.nn.utils.clip_grad_norm_, so that results stay the same
@@ -91,7 +92,11 @@ def clipping_factor(norm: Number, clip_norm: float) -> Number:
 
 def multiply(gradients: Iterable[Any], factor: Number) -> None:
     """In place."""
-    if package_of(factor) or factor != 1.0:
+    if not package_of(factor) and factor == 1.0:
+        return
+    if isinstance(gradients, WideGradients):
+        gradients.multiply(factor)
+    else:
         for gradient in filter(len, gradients):
             gradient *= factor
 
@@ -99,7 +104,7 @@ def multiply(gradients: Iterable[Any], factor: Number) -> None:
 def not_updated(buffers: Sequence[Any], owned: Sequence[slice], updated: Sequence[Any]) -> Iterator[Any]:
     """What a loop can read of the gradient buffers, but this rank's optimizer does not get.
 
-    `updated`: their `owned` parts, or copies of these with more bits.
+    `updated`: arrays with the dtypes in which the optimizer gets their `owned` parts.
     """
     for buffer, own, gradient in zip(buffers, owned, updated, strict=False):
         yield from [buffer[: own.start], buffer[own.stop :]] if gradient.dtype == buffer.dtype else [buffer]

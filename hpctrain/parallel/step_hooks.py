@@ -37,6 +37,7 @@ class StepHooks:
         self,
         optimizer: Any,
         before: Callable[[], None],
+        inside: Callable[[], None],
         after: Callable[[bool], None],
         around: Callable[[], AbstractContextManager[object]],
         for_all_ranks: Callable[[Closure], Closure],
@@ -44,12 +45,14 @@ class StepHooks:
     ) -> None:
         """`after` is called with whether the step has raised an exception. Both and the step run in `around()`.
 
+        `inside` follows `before`, and counts as a part of the step.
         `for_all_ranks` returns a closure that the optimizer may call in its step, or raises ModelError.
         """
         self._for_all_ranks = for_all_ranks
         self._around, self._entered = around, ExitStack()
         self._optimizer = optimizer
         self._before = before
+        self._inside = inside
         self._after = after
         self._depth = 0  # of nested steps
         begin = optimizer.register_step_pre_hook(self._begin)
@@ -115,6 +118,8 @@ class StepHooks:
             self._entered.enter_context(self._around())
             self._before()
         self._depth += 1
+        if self._depth == 1:
+            self._inside()
 
     def _end(self, *_: Any) -> None:
         self._depth -= 1
@@ -127,6 +132,7 @@ class StepHooks:
         while self._hooks:
             self._hooks.pop().remove()
         self._before, self._after, self._around = lambda: None, lambda _: None, nullcontext  # they hold the buckets
+        self._inside = lambda: None
         self._for_all_ranks = lambda closure: closure
         if vars(self._optimizer).get("step") is self._step:
             del self._optimizer.step

@@ -65,6 +65,7 @@ from hpctrain.parallel.trainable import (
     one_or_more,
     refuse_pass,
 )
+from hpctrain.parallel.wide_gradients import WideGradients
 
 if TYPE_CHECKING:
     from hpctrain.job.settings import Parallel
@@ -151,6 +152,7 @@ class Synchronizer:
         self._to_step: set[int] = set()  # optimizers that have not used the current averages yet
         self._gradients: Sequence[Any] = ()  # this rank's part of the averages, ready for the optimizers
         self._is_rescaled = False  # whether they are divided by the loss scale, and clipped
+        self._shown_factor: Number | None = None  # the clipping that 16-bit gradient buffers still lack
         self._loop_gradients: LoopGradients | None = None
         self._num_changes: int | None = None  # of the gradients of the last step, if its norm is not computed yet
         self.serves_loop = False
@@ -185,7 +187,10 @@ class Synchronizer:
         optimizer = self.optimizers[number]
         before, after = partial(self._before_step, number), partial(self._after_step, number)
         wrapped = wrapped_optimizers(optimizer, self.optimizers)
-        steps = StepHooks(optimizer, before, after, self._stepping, partial(self._common_closure, optimizer), wrapped)
+        closure = partial(self._common_closure, optimizer)
+        steps = StepHooks(
+            optimizer, before, partial(self._begin_update, number), after, self._stepping, closure, wrapped
+        )
         self._handles.append(steps)
         if has_modes(optimizer) and not self.plan.updates_whole_parameters:
             self._handles.append(ModeHooks(optimizer, steps.is_in_step, partial(self.state.updating, number)))
@@ -587,6 +592,14 @@ class Synchronizer:
             self._end_step(number)
             raise
 
+    def _begin_update(self, number: int) -> None:
+        self._trainable.begin_update(number, self._gradients)
+        # The loop sees clipped gradients too. Any earlier, the update would have got their rounded values.
+        if self._shown_factor is not None:
+            shown = not_updated(self._buffers, self._trainable.owned, self._trainable.owned_weights())
+            multiply(shown, self._shown_factor)
+            self._shown_factor = None
+
     def _end_step(self, number: int) -> None:
         if self.loop_state:
             self.loop_state.end_step(number)
@@ -609,6 +622,8 @@ class Synchronizer:
         return [bucket.gradient_buffer for bucket in self._trainable.buckets]
 
     def _counted(self, gradients: Sequence[Any]) -> Sequence[Any]:
+        if isinstance(gradients, WideGradients):
+            gradients = gradients.for_reading()
         return self._tied.counted(gradients, self._tensor.counted_elsewhere)
 
     def _rescale(self, gradients: Sequence[Any], optimizer: Any) -> bool:
@@ -625,7 +640,9 @@ class Synchronizer:
             norm = self._unscaled_norm(gradients) / left_scale if norm is None else norm
             factor = clipping_factor(norm, self._clip_norm)
             multiply(gradients, factor / precision.loss_scale)
-            if self._read_gradients:
+            if self._read_gradients and isinstance(gradients, WideGradients):
+                self._shown_factor = factor
+            elif self._read_gradients:
                 multiply(not_updated(self._buffers, self._trainable.owned, gradients), factor)
         if self._has_unused_means:  # a further optimizer gets clipped gradients
             self._norm, self._num_changes = norm, None

@@ -295,6 +295,9 @@ class Trainable(Protocol):
         `number` is its place among the optimizers of the model.
         """
 
+    def begin_update(self, number: int, gradients: Sequence[Any]) -> None:
+        """Called after `before_step`, as a part of the step: `after_step` follows also if it raises."""
+
     def after_step(self, number: int, raised: bool) -> None:
         """Undo `before_step`, and copy the updated weights to this rank's part of the buckets.
 

@@ -269,6 +269,9 @@ class NnTrainable:
         for parameter, _, value in self._weights:
             parameter.value = value
 
+    def begin_update(self, number: int, gradients: Sequence[Any]) -> None:
+        """Does nothing: the optimizer makes the whole update."""
+
     def after_step(self, number: int, raised: bool) -> None:
         """Nothing to undo: the state is in memory that all ranks see."""
         for parameter, seen, _ in self._weights:

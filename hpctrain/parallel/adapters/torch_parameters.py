@@ -27,6 +27,8 @@ PIECE = 2**17
 On a GPU, where each piece costs launches of kernels, parameters are not cut.
 """
 
+COMPARED_ON_GPU = 2**24  # elements at a time in `take_over_changes`, whose temporaries take 7 bytes for each
+
 Name = tuple[int, str]  # number of a parameter, and name of a state: (3, "exp_avg")
 _SIXTEEN_BITS = {torch.float16: "float16", torch.bfloat16: "uint16"}
 # states of torch's optimizers with one number for a parameter, not for each element
@@ -201,9 +203,10 @@ def from_host(array: np.ndarray, like: torch.Tensor) -> torch.Tensor:
 @torch.no_grad()
 def take_over_changes(own: torch.Tensor, shown: torch.Tensor) -> None:
     """Copy changes that the user has made to `shown` into `own`, of which it was a copy, possibly in 16 bits."""
-    is_long = own.is_cpu and own.dim() == 1 and len(own) > PIECE
+    length = PIECE if own.is_cpu else COMPARED_ON_GPU
+    is_long = own.dim() == 1 and len(own) > length
     for exact, copy in (
-        zip(torch.split(own, PIECE), torch.split(shown, PIECE), strict=True) if is_long else [(own, shown)]
+        zip(torch.split(own, length), torch.split(shown, length), strict=True) if is_long else [(own, shown)]
     ):
         rounded = exact.to(copy.dtype)
         if not _has_same_bits(rounded, copy):  # writing to a view of the node's memory would copy its pages

@@ -164,9 +164,10 @@ class PieceStep:
 
     def begin(self, gradients: Sequence[torch.Tensor], state_changed: bool) -> None:
         """Replace the optimizer's parameters by the pieces of those with a gradient, including changes that the loop
-        made to copies.
+        made to copies. Without `gradients`, `StepRounds` gives them.
         """
-        self._give_gradients(gradients)
+        if gradients:
+            self._give_gradients(gradients)
         self._swap_in(self._has_gradient, state_changed)
 
     def begin_without_gradients(self) -> None:

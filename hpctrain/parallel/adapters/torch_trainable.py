@@ -42,12 +42,14 @@ from hpctrain.parallel.adapters.torch_parameters import (
 from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep
 from hpctrain.parallel.adapters.torch_precision import Untrained, convert_inputs, kept_dtypes
 from hpctrain.parallel.adapters.torch_state import TorchState
+from hpctrain.parallel.adapters.torch_step_rounds import StepRounds, cut_rounds
 from hpctrain.parallel.adapters.torch_sync_batch_norm import SyncedLayers
 from hpctrain.parallel.adapters.torch_whole_step import WholeStep, load_in_full, refuse_state
 from hpctrain.parallel.memory import is_standard
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource
 from hpctrain.parallel.trainable import BackwardHooks, Bucket, Notes, check_cleared
+from hpctrain.parallel.wide_gradients import WideGradients
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import on_plain_tensors, plain
 
@@ -123,6 +125,11 @@ class TorchTrainable:
                 pieces = [[piece.weights for piece in its] for its in step.pieces]
             connect_matrices(optimizer, pieces, plan, self._names, self._places, self.buckets, self._gradients.has)
         self._fused = [FusedStep(optimizer) for optimizer in optimizers]
+        self._widens = any(
+            bucket.gradient_buffer.dtype != part.weights.dtype
+            for bucket, part in zip(self.buckets, self._parts, strict=True)
+        )
+        self._rounds = [self._make_rounds(number, plan) for number in range(len(optimizers))]
         self._views = ParameterViews(self._names, self._parameters)
         self._shares_buffers = plan.execution_mode.together and not plan.weight_sync.has_replicas
         self._statistics, self._buffers = self._make_buffers(plan)
@@ -221,6 +228,15 @@ class TorchTrainable:
             hidden_as=hidden_as,
         )
 
+    def _make_rounds(self, number: int, plan: Plan) -> StepRounds | None:
+        optimizer = self._optimizers[number]
+        step = self._steps[number]
+        is_elementwise = is_standard(optimizer) and not hasattr(optimizer, "over_matrices")
+        if not (self._widens and is_elementwise and isinstance(step, PieceStep)) or plan.gradient_sync.is_reproducible:
+            return None
+        rounds = cut_rounds([len(part.weights) for part in self._parts], plan.bucket_bytes)
+        return StepRounds(optimizer, self._places, step.pieces, rounds, self._fused[number])
+
     def optimizer_state(self) -> Mapping[str, Mapping[str, torch.Tensor]]:
         """The tensors of the optimizers."""
         return {
@@ -314,7 +330,9 @@ class TorchTrainable:
 
     def owned_gradients(self) -> Sequence[torch.Tensor]:
         """For 16-bit gradient buffers, float32 copies for the next step."""
-        return [buffer.to(part.weights.dtype) for buffer, part in zip(self.owned_buffers(), self._parts, strict=True)]
+        if self._widens:
+            return WideGradients(self.owned_buffers(), [part.weights.dtype for part in self._parts], _converted)
+        return self.owned_buffers()
 
     def owned_weights(self) -> Sequence[torch.Tensor]:
         """For weights that the model uses in 16 bits, the 32-bit master weights."""
@@ -404,8 +422,14 @@ class TorchTrainable:
             parameter, gradient = self._graphs.popitem()
             place = self._place_of[parameter]
             gradient.data.copy_(place.view(self.buckets[place.bucket].gradient_buffer))
-        self._steps[number].begin(gradients, self._state_changed[number])
-        if not self._gradient_sync.is_reproducible:  # it keeps the bits of the user's optimizer
+        self._steps[number].begin(() if self._rounds[number] else gradients, self._state_changed[number])
+
+    def begin_update(self, number: int, gradients: Sequence[torch.Tensor]) -> None:
+        """Updates master weights in rounds, if the optimizer permits it."""
+        if rounds := self._rounds[number]:
+            assert isinstance(gradients, WideGradients)
+            rounds.run(gradients)
+        elif not self._gradient_sync.is_reproducible:  # it keeps the bits of the user's optimizer
             self._fused[number].begin()
 
     def after_step(self, number: int, raised: bool) -> None:
@@ -575,6 +599,11 @@ def _owned_part(weights: torch.Tensor, whole: torch.Tensor, plan: Plan) -> Owned
     is_watched = sync.watch_changes(partial(take_over_changes, own, weights[owned]))
     is_watched &= plan.verify_action != "resync"  # a repair writes to the weights themselves
     return OwnedPart(own, owned.start, is_apart=True, is_watched=is_watched, of_node=shared[1] if shared else None)
+
+
+def _converted(gradient: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+    with torch.inference_mode(False):  # the loop may read it in that mode, and the step changes it in place
+        return gradient.to(dtype)
 
 
 def _on_dropped(trainable: weakref.ref[TorchTrainable], dropped: weakref.ref[Any]) -> None:

@@ -7,8 +7,9 @@ sends 2 (N-1)/N of the gradients to others.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
-from hpctrain.arrays.library import host_buffer
+from hpctrain.arrays.library import host_buffer, namespace_of
 from hpctrain.collectives import by_size
 from hpctrain.collectives.all_reduce import choose
 from hpctrain.collectives.device import operations
@@ -67,6 +68,7 @@ class DeviceAllReduce(PrivateGradientBuffers):
         super().__init__(group)
         self._transport = transport
         self._queue = DeviceBucketQueue(self._average)
+        self._stream: Any = None
         self.description = f"all_reduce ({transport.description})"
 
     def start(self, number: int) -> None:
@@ -85,7 +87,20 @@ class DeviceAllReduce(PrivateGradientBuffers):
         self._queue.finish(len(self._gradient_buffers))
 
     def _average(self, number: int) -> Callable[[], object]:
-        return operations.all_reduce(self._transport, self._gradient_buffers[number], Op.MEAN).run
+        whole = self._gradient_buffers[number]
+        if whole.itemsize > 2 or not getattr(whole, "is_cuda", False):
+            return self._start(whole).run
+        # Another stream waits at once, so that the float32 copies of all buckets take turns in the same memory.
+        cuda = namespace_of(whole).cuda
+        stream = self._stream = self._stream or cuda.Stream(whole.device)
+        stream.wait_stream(cuda.current_stream(whole.device))
+        whole.record_stream(stream)  # the model may be deleted before its step
+        with cuda.stream(stream):
+            self._start(whole).run()
+        return lambda: cuda.current_stream(whole.device).wait_stream(stream)
+
+    def _start(self, whole: Any) -> operations.Queued[Any]:
+        return operations.all_reduce(self._transport, whole, Op.MEAN)
 
 
 class BackwardAllReduce(PrivateGradientBuffers):

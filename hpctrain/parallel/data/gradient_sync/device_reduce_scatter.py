@@ -6,14 +6,13 @@ Buckets are padded to equal parts, and start in the order of their numbers. 16-b
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 
 from hpctrain.arrays.library import device_arrays_of, namespace_of
 from hpctrain.collectives.agreement import DifferentCallsError, fingerprint
-from hpctrain.collectives.device.operations import Queued, all_reduce
+from hpctrain.collectives.device.operations import Queued
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
@@ -59,29 +58,15 @@ class DeviceReduceScatter(DeviceAllReduce):
         super().__init__(group, transport)
         self._scatters = hybrid or transport
         self._shards = shards
-        self._stream: Any = None
         self.description = f"reduce_scatter ({describe_shards(group, shards)} of the optimizer's state)"
 
     def add_owners(self, number: float) -> float:
         """The sum over a shard group."""
         return sum_over_shards(self._group, self._shards, number)
 
-    def _average(self, number: int) -> Callable[[], object]:
-        whole = self._gradient_buffers[number]
-        if whole.itemsize > 2 or not getattr(whole, "is_cuda", False):
-            return self._start(whole).run
-        # Another stream waits at once, so that the float32 copies of all buckets take turns in the same memory.
-        cuda = namespace_of(whole).cuda
-        stream = self._stream = self._stream or cuda.Stream(whole.device)
-        stream.wait_stream(cuda.current_stream(whole.device))
-        whole.record_stream(stream)  # the model may be deleted before its step
-        with cuda.stream(stream):
-            self._start(whole).run()
-        return lambda: cuda.current_stream(whole.device).wait_stream(stream)
-
     def _start(self, whole: Any) -> Queued[Any]:
         if self.read_gradients:
-            return all_reduce(self._transport, whole, Op.MEAN)
+            return super()._start(whole)
         return _reduce_scatter(self._scatters, whole, whole[self._shards.owned(len(whole), whole.itemsize)])
 
 
