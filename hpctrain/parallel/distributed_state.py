@@ -11,7 +11,15 @@ from hpctrain.errors import CommunicationError
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.open_contexts import OpenContexts
 from hpctrain.parallel.partial_state import PartsByName, in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
-from hpctrain.parallel.state import Segment, StateSource, WholeState, sha256
+from hpctrain.parallel.state import (
+    Segment,
+    StateSource,
+    WholeState,
+    full_state,
+    names_held_first,
+    sha256,
+    sha256_on_rank_0,
+)
 from hpctrain.parallel.tied_weights import TiedWeights
 
 if TYPE_CHECKING:
@@ -204,10 +212,26 @@ class DistributedState:
         with self.with_plain_layers("the end of the run"), self._stored():
             if name := self._tied.differing():
                 raise CommunicationError(f'stages have different copies of the shared weights "{name}" at the end')
-            weights = (x for x in self._trainable.state.weights() if x.name not in self._tied.counted_elsewhere)
+            comm = self._plan.world.comm
             gathers = self._plan.weight_sync.passes_are_collective and not self._plan.parts
-            whole = cast("TorchState", self._trainable.state).gathered_weights() if gathers else None
-            return sha256(self._plan.world.comm, [*in_whole_arrays(weights, self._plan.parts)], whole)
+            whole = cast("TorchState", self._trainable.state).gathered_weights(comm.rank) if gathers else None
+            if all(comm.gather_objects(getattr(self._plan.device_array, "is_cuda", False))):
+                needed = self._compare_on_gpus()
+                return sha256_on_rank_0(comm, whole or full_state(comm, needed))
+            weights = (x for x in self._trainable.state.weights() if x.name not in self._tied.counted_elsewhere)
+            return sha256(comm, [*in_whole_arrays(weights, self._plan.parts)], whole)
+
+    def _compare_on_gpus(self) -> Iterator[Segment]:
+        """Compare the weights of ranks. The result copies those to the host that no earlier rank has. All ranks."""
+        from hpctrain.parallel.adapters.torch_checksum import checksum
+        from hpctrain.parallel.adapters.torch_state import weights_on_host
+
+        stored = [*cast("TorchState", self._trainable.state).stored_weights()]
+        dtypes = {segment.name: dtype for segment, dtype in stored}
+        counted = (segment for segment, _ in stored if segment.name not in self._tied.counted_elsewhere)
+        segments = [*in_whole_arrays(counted, self._plan.parts)]
+        names = names_held_first(self._plan.world.comm, segments, checksum)
+        return (weights_on_host(segment, dtypes[segment.name]) for segment in segments if segment.name in names)
 
     def num_weights(self) -> int:
         """Number of trained weights of the whole model. All ranks."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import prod
 from typing import Any, Protocol
@@ -249,21 +249,50 @@ def sha256(
 ) -> str:
     """The hash of all arrays with their names. It does not depend on how ranks share them. All ranks.
 
-    `gathered_arrays`: the whole arrays in the order of names, from collectives; else each part is sent to rank 0.
+    `gathered_arrays`: see `sha256_on_rank_0`; else each part is sent to rank 0.
 
     Raises CommunicationError, on every rank, if ranks have different values for the same elements.
     """
-    # arrays with the same number of parts are gathered together
+    gathered = _compare(comm, _by_elements(segments), _sha256_of)
+    mine = gathered[comm.rank]
+    is_everywhere = len(mine) == 1 and all(other == mine for other in gathered)
+    if is_everywhere and not any(segment.order for segment in segments):
+        return next(iter(mine.values()))
+    return sha256_on_rank_0(comm, gathered_arrays or full_state(comm, segments))
+
+
+def sha256_on_rank_0(comm: Communicator, arrays: Iterable[tuple[str, np.ndarray]]) -> str:
+    """The same hash of whole arrays that rank 0 gets in the order of names. All ranks iterate, and get the result."""
+    digest = hashlib.sha256()
+    for name, array in arrays:
+        _update(digest, name, array.shape, array)
+    return comm.gather_objects(digest.hexdigest())[0]
+
+
+def names_held_first(comm: Communicator, segments: Sequence[Segment], checksum: Callable[[list[Any]], str]) -> set[str]:
+    """Compare copies by a checksum of their values; return the names of the segments that no earlier rank has.
+
+    All ranks. Raises CommunicationError as `sha256` does.
+    """
+    held = _by_elements(segments)
+    gathered = _compare(comm, held, lambda alike: checksum([segment.values for segment in alike]))
+    earlier = {elements for of_rank in gathered[: comm.rank] for elements in of_rank}
+    return {segment.name for elements in held.keys() - earlier for segment in held[elements]}
+
+
+def _by_elements(segments: Sequence[Segment]) -> dict[str, list[Segment]]:
+    """Group the segments that the same number of ranks hold, under a key that is equal for equal elements."""
     held: defaultdict[int, list[Segment]] = defaultdict(list)
     for segment in sorted(segments, key=lambda its: its.place):
         held[num_holders(segment.parts)].append(segment)
-    mine = {}
-    for its in held.values():
-        digest = hashlib.sha256()
-        for segment in its:
-            _update(digest, segment.name, segment.global_shape, on_host(segment.values))
-        mine[_digest([segment.place for segment in its])] = digest.hexdigest()
-    gathered = comm.gather_objects(mine)
+    return {_digest([segment.place for segment in alike]): alike for alike in held.values()}
+
+
+def _compare(
+    comm: Communicator, held: Mapping[str, list[Segment]], digest_of: Callable[[list[Segment]], str]
+) -> list[dict[str, str]]:
+    """Return the digests of each rank, or raise CommunicationError if two differ for the same elements."""
+    gathered = comm.gather_objects({elements: digest_of(segments) for elements, segments in held.items()})
     by_elements: defaultdict[str, dict[int, str]] = defaultdict(dict)
     for rank, of_rank in enumerate(gathered):
         for elements, values_digest in of_rank.items():
@@ -272,14 +301,14 @@ def sha256(
         first = min(digests)
         if different := [rank for rank, digest in digests.items() if digest != digests[first]]:
             raise CommunicationError(f"ranks ended with different weights: {different[:10]} differ from rank {first}")
-    is_everywhere = len(mine) == 1 and all(other == mine for other in gathered)
-    if is_everywhere and not any(segment.order for segment in segments):
-        return next(iter(mine.values()))
-    whole_arrays = hashlib.sha256()
-    for name, array in gathered_arrays or full_state(comm, segments):
-        if comm.rank == 0:
-            _update(whole_arrays, name, array.shape, array)
-    return comm.gather_objects(whole_arrays.hexdigest())[0]
+    return gathered
+
+
+def _sha256_of(segments: Sequence[Segment]) -> str:
+    digest = hashlib.sha256()
+    for segment in segments:
+        _update(digest, segment.name, segment.global_shape, on_host(segment.values))
+    return digest.hexdigest()
 
 
 def _update(digest: hashlib._Hash, name: str, shape: tuple[int, ...], values: np.ndarray) -> None:

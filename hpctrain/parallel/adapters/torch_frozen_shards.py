@@ -11,6 +11,7 @@ import torch
 from hpctrain.comm.shared_memory import copy_on_write
 from hpctrain.errors import SharedMemoryError
 from hpctrain.layout.buckets import BucketParameter
+from hpctrain.parallel.adapters.torch_initial_readers import readers_in_turn
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, channels_last_order, initial_bucket
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
@@ -56,10 +57,12 @@ class FrozenShards:
         ]
         orders = [() if name in plan.parts else channels_last_order(p) for p, name in names.items()]
         orders = group.comm.gather_objects(None if group.rank else orders)[0] or []
-        for number, slots in enumerate(plan.cut_buckets(entries)):
+        cuts = plan.cut_buckets(entries)
+        readers = readers_in_turn([[parameters[slot.index] for slot in slots] for slots in cuts], group)
+        for number, slots in enumerate(cuts):
             places = [ParameterPlace(parameters[s.index], number, s.start, s.stop, orders[s.index]) for s in slots]
             dtype = kept_as[places[0].parameter]
-            values = initial_bucket(places, plan.bucket_length(slots, dtype.itemsize), group)
+            values = initial_bucket(places, plan.bucket_length(slots, dtype.itemsize), group, next(readers))
             owned = plan.partition.owned(len(values), dtype.itemsize)
             self._parts.append(OwnedPart(values[owned].clone(), owned.start, is_apart=True))
             weights = torch.empty_like(values, dtype=dtype)

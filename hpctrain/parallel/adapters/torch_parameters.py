@@ -68,19 +68,19 @@ class ParameterPlace:
         return (tensor.permute(self.order) if self.order else tensor).reshape(-1)
 
 
-def initial_bucket(places: Sequence[ParameterPlace], length: int, group: Group) -> torch.Tensor:
-    """The values that these parameters have on rank 0, which alone draws or reads deferred ones: 1-D. All ranks."""
+def initial_bucket(places: Sequence[ParameterPlace], length: int, group: Group, reader: int) -> torch.Tensor:
+    """The values that these parameters have on `reader`, which alone draws or reads deferred ones: 1-D. All ranks."""
     parameters = [place.parameter for place in places]
-    if group.rank:
+    if group.rank != reader:
         for parameter in parameters:
             leave_without_memory(parameter)
     elif waiting := [*filter(is_deferred, parameters)]:
         materialize(waiting)
     dtype = reduce(torch.promote_types, (parameter.dtype for parameter in parameters))
     whole = torch.zeros(length, dtype=dtype, device=parameters[0].device)
-    for place in () if group.rank else places:
+    for place in places if group.rank == reader else ():
         place.view(whole).copy_(place.parameter.detach())
-    group.broadcast(whole)
+    group.broadcast(whole, reader)
     return whole
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 
 import numpy as np
 import torch
@@ -165,22 +166,30 @@ class TorchState:
 
     def weights(self) -> Iterator[Segment]:
         """Numbers of bfloat16, which NumPy lacks, are returned as their bits."""
+        return (weights_on_host(segment, dtype) for segment, dtype in self.stored_weights())
+
+    def stored_weights(self) -> Iterator[tuple[Segment, torch.dtype]]:
+        """The elements of `weights` without a copy, each with the dtype in which the model uses them."""
         for name, parameter in self.model.named_parameters():
             place, shape = self._place_of.get(parameter), tuple(parameter.shape)
             if place is None:
-                yield Segment(name, shape, 0, _bits(parameter))
+                yield Segment(name, shape, 0, parameter.detach()), parameter.dtype
                 continue
             weights = self._buckets[place.bucket].weights
             part = OwnedPart(weights, 0) if self._has_all_weights else self._parts[place.bucket]
             elements = part.within(place)
             if elements.start < elements.stop or not parameter.numel():
-                values = _bits(part.of(elements).to(weights.dtype))
-                yield Segment(name, shape, elements.start - place.start, values, order=place.order)
+                start = elements.start - place.start
+                yield Segment(name, shape, start, part.of(elements), order=place.order), weights.dtype
 
-    def gathered_weights(self) -> Iterator[tuple[str, np.ndarray]]:
-        """The whole `weights` of parameters that gather themselves, one at a time, in the order of names. All ranks."""
+    def gathered_weights(self, rank: int) -> Iterator[tuple[str, np.ndarray]]:
+        """On rank 0, the `weights` of parameters that gather themselves, sorted by name. All ranks."""
         parameters = dict(self.model.named_parameters())
-        return ((name, _bits(parameters[name])) for name in sorted(parameters))
+        for name in sorted(parameters):
+            whole = parameters[name].detach().clone()
+            if rank == 0:
+                yield name, _bits(whole)
+            del whole  # before the next one is gathered
 
     @torch.no_grad()
     def load(self, source: StateSource) -> None:
@@ -236,6 +245,11 @@ class TorchState:
                 raise CheckpointError(
                     f"{name} is a {type(tensor).__name__}, but checkpoints hold only tensors: use a buffer"
                 )
+
+
+def weights_on_host(segment: Segment, dtype: torch.dtype) -> Segment:
+    """Convert a result of `stored_weights` to one of `weights`."""
+    return replace(segment, values=_bits(segment.values.to(dtype)))
 
 
 def _bits(tensor: torch.Tensor) -> np.ndarray:

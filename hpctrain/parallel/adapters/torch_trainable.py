@@ -28,6 +28,7 @@ from hpctrain.parallel.adapters.torch_device_buffers import DeviceBuffers, Devic
 from hpctrain.parallel.adapters.torch_frozen_shards import FrozenShards
 from hpctrain.parallel.adapters.torch_fused_step import FusedStep
 from hpctrain.parallel.adapters.torch_hidden_state import HiddenState, visible
+from hpctrain.parallel.adapters.torch_initial_readers import readers_in_turn
 from hpctrain.parallel.adapters.torch_matrices import connect_matrices, disconnect_matrices
 from hpctrain.parallel.adapters.torch_parameters import (
     Name,
@@ -107,7 +108,8 @@ class TorchTrainable:
         }
         self._places = [in_order[index] for index in range(len(named))]
         self._place_of: dict[torch.Tensor, ParameterPlace] = {place.parameter: place for place in self._places}
-        filled = [self._fill_bucket(slots, plan, kept_as) for slots in cuts]
+        readers = readers_in_turn([[self._parameters[slot.index] for slot in slots] for slots in cuts], self._group)
+        filled = [self._fill_bucket(slots, plan, kept_as, next(readers)) for slots in cuts]
         self.buckets = [bucket for bucket, _ in filled]
         self._parts = [part for _, part in filled]
         self.owned = [slice(part.start, part.start + len(part.weights)) for part in self._parts]
@@ -174,14 +176,14 @@ class TorchTrainable:
             self._warn(note)
 
     def _fill_bucket(
-        self, slots: Sequence[Slot], plan: Plan, kept_as: Mapping[torch.Tensor, torch.dtype]
+        self, slots: Sequence[Slot], plan: Plan, kept_as: Mapping[torch.Tensor, torch.dtype], reader: int
     ) -> tuple[Bucket, OwnedPart]:
-        """Fill a bucket with rank 0's weights; returns this rank's part: a view, or a copy with more bits."""
+        """Fill a bucket with the reader's weights; returns this rank's part: a view, or a copy with more bits."""
         parameters = [self._parameters[slot.index] for slot in slots]
         places = [(slot.start, tuple(parameter.shape)) for slot, parameter in zip(slots, parameters, strict=True)]
         like = torch.empty(0, dtype=kept_as[parameters[0]], device=parameters[0].device)
         weights, seen = plan.weight_sync.allocate_weights(like, plan.bucket_length(slots, like.itemsize))
-        whole = initial_bucket([self._places[slot.index] for slot in slots], len(weights), self._group)
+        whole = initial_bucket([self._places[slot.index] for slot in slots], len(weights), self._group, reader)
         weights.copy_(whole)  # ranks with shared weights all write them
         part = _owned_part(weights, whole, plan)
         gradients_like = part.weights if plan.gradient_sync.temporary_buffers else like

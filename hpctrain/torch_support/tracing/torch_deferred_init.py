@@ -90,6 +90,13 @@ def defer(weights: torch.Tensor, compute: Callable[[], torch.Tensor]) -> None:
     setattr(weights, RECORDER, _DeferredValues(compute))
 
 
+def read_ahead(parameters: Iterable[torch.Tensor]) -> None:
+    """Compute the values of those that were passed to `defer` now. They stay in host memory until `materialize`."""
+    for weights in filter(deferred_function, parameters):
+        values = getattr(weights, RECORDER).compute().to(future_dtype(weights))
+        setattr(weights, RECORDER, _DeferredValues(values.detach))
+
+
 def materialize_as(weights: torch.Tensor, dtype: torch.dtype) -> None:
     """Let a parameter that was passed to `defer` get this dtype with its values. Its stand-ins keep the present one."""
     setattr(weights, _DTYPE, dtype)
