@@ -223,8 +223,7 @@ class DistributedState:
 
     def _compare_on_gpus(self) -> Iterator[Segment]:
         """Compare the weights of ranks. The result copies those to the host that no earlier rank has. All ranks."""
-        from hpctrain.parallel.adapters.torch_checksum import checksum
-        from hpctrain.parallel.adapters.torch_state import weights_on_host
+        from hpctrain.parallel.adapters.torch_state import checksum, weights_on_host
 
         stored = [*cast("TorchState", self._trainable.state).stored_weights()]
         dtypes = {segment.name: dtype for segment, dtype in stored}

@@ -81,7 +81,7 @@ def test_the_hash_is_that_of_the_whole_weights(
     expected = hashlib.sha256()
     for name, weights in sorted(layers(2).state_dict().items()):
         used = {"full": weights, "fp16_mixed": weights.half(), "bf16_mixed": weights.bfloat16().view(torch.uint16)}
-        array = used[precision].numpy()
+        array = (used[precision].float() if precision == "fp16_mixed" else used[precision]).numpy()
         expected.update(f"{name} {array.dtype} {array.shape}\n".encode() + array.tobytes())
     if settings is TENSOR:
         settings = {**settings, "tensor": group.size, "example_inputs": (torch.randn(2, 64).to(device),)}
@@ -89,7 +89,7 @@ def test_the_hash_is_that_of_the_whole_weights(
     state = distribute(model, group, precision=precision, **settings)
     with state.consensus(whole_layers=False), emulator.counted() as counts:
         assert state.weights_sha256() == expected.hexdigest()
-    assert sum(group.comm.gather_objects(counts.bytes_to_host)) < 2.1 * array.nbytes
+    assert sum(group.comm.gather_objects(counts.bytes_to_host)) < 2.1 * used[precision].nbytes
     hpctrain.close(model)
 
 
