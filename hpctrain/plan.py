@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import re
 import shutil
 import sys
 from argparse import Namespace
@@ -43,6 +44,11 @@ strategy that would be selected, and the alternatives.
 Does not start MPI. It times the blocks of the model on this machine, and assumes that all nodes are like this one.
 For a model that is too large to be timed here, it shows memory and bytes from the shapes alone.
 On a machine with a GPU, each rank gets one like it. Elsewhere --gpu-memory shows memory and bytes of a job on GPUs.
+
+For a pretrained model, --gpu-memory needs only its config.json. It says whether the job fits, and which settings would
+make it fit. With --gpu-link, it loads the model and the data as for other jobs.
+
+  python -m hpctrain.plan tune.toml --ranks 4 --gpu-memory 40GB
 """
 
 
@@ -71,8 +77,12 @@ def _parser() -> Parser:
     parser.add_argument(
         "--gpu-link", help=f"link between the GPUs of a node: a name, such as nvlink4, or values; default: {_GPU_LINK}"
     )
-    parser.add_argument("--gpu-memory", type=positive, metavar="GB", help="of each GPU; default: what is free here")
+    parser.add_argument("--gpu-memory", type=_gigabytes, metavar="GB", help="of each GPU; default: what is free here")
     return parser
+
+
+def _gigabytes(text: str) -> int:
+    return positive(re.sub(r"(?i)(?<=\d) ?G(i?B)?$", "", text))
 
 
 def _text(job: Job, given: Namespace) -> str:
@@ -113,6 +123,12 @@ def _plan(job: Job, given: Namespace) -> Iterator[str]:
     # with the same number of threads as ranks
     set_threads(chosen_threads(job.run.threads) or max(1, cores_of_node() // nodes.ranks_per_node))
     import_library(job.model.engine)
+    if job.task.kind and given.gpu_memory and not given.gpu_link and job.run.device != "cpu":
+        if setting := _needs_weights(job):
+            say(f"hpctrain: with {setting}, the plan needs the model's weights and the data", file=sys.stderr)
+        else:
+            yield from _from_config(given)
+            return
     gpu_is_here = has_gpu(job.model.engine, job.run.device)
     if gpu_is_here or given.gpu_memory or given.gpu_link:
         job, nodes = _on_gpus(job, nodes, given, gpu_is_here=gpu_is_here)
@@ -138,6 +154,29 @@ def _plan(job: Job, given: Namespace) -> Iterator[str]:
     if forecast.asked.num_stages > 1:
         yield from _schedule(job, forecast.asked)
     yield from _seconds(forecast, link if num_nodes > 1 else "")
+
+
+def _needs_weights(job: Job) -> str:
+    """The first setting whose memory is not counted from a config; empty if there is none."""
+    are_set = {
+        "parallel.pipeline": job.parallel.pipeline != 1,
+        "parallel.strategy": job.parallel.strategy != type(job.parallel)().strategy,
+        "parallel.compression": job.parallel.compression != "none",
+        "training.reproducible": job.training.reproducible,
+        "privacy": job.privacy.is_on,
+    }
+    return next((setting for setting, is_set in are_set.items() if is_set), "")
+
+
+def _from_config(given: Namespace) -> Iterator[str]:
+    from hpctrain.pretrained.memory.torch_advice import MemoryAdvice
+
+    request = parse(given.job)
+
+    def job_with(settings: Sequence[str]) -> Job:
+        return load_job(request.job, [*request.overrides, *settings])
+
+    return MemoryAdvice(job_with, given.ranks, given.ranks // given.nodes, given.gpu_memory * 1e9).lines()
 
 
 def _on_gpus(job: Job, nodes: NodeModel, given: Namespace, *, gpu_is_here: bool) -> tuple[Job, NodeModel]:

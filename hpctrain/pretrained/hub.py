@@ -50,6 +50,21 @@ def model_folder(
     return Path(found[hosts.index(host)] if host else folder)
 
 
+def config_folder(name: str, revision: str) -> Path:
+    """Return a folder with the model's config.json. Nothing else is downloaded."""
+    from huggingface_hub import hf_hub_download, try_to_load_from_cache
+
+    if Path(name).is_dir():
+        if not (Path(name) / "config.json").exists():
+            raise ModelError(f'model.pretrained "{name}" {_lack(Path(name), for_images=False, with_weights=False)}')
+        return Path(name)
+    with loading(f'model.pretrained "{without_credentials(name)}" is no folder, and its config.json on the hub'):
+        file = try_to_load_from_cache(name, "config.json", revision=revision or None)
+        if not isinstance(file, str):
+            file = hf_hub_download(name, "config.json", revision=revision or None)
+    return Path(file).parent
+
+
 def commit_of(name: str, folder: Path) -> str:
     """The commit of a result of `model_folder`, after which the cache names it; empty for the user's own folder."""
     return "" if Path(name) == folder else folder.name

@@ -30,6 +30,7 @@ from hpctrain.layout.rank_group import RankGroup
 from hpctrain.pretrained.hub import (
     check_installed,
     commit_of,
+    config_folder,
     has_transformers_4,
     loading,
     model_files,
@@ -78,15 +79,30 @@ class PretrainedTask(Task):
     column_use: ColumnUse | None = None
     class_counts: ClassCounts | None = None
 
-    def __init__(self, data: Data, model: Model, ranks: RankGroup, saved: Mapping[str, Any], is_resumed: bool) -> None:
-        """`saved`: what `describe_model` returned for the weights that will be loaded, if any. Raises InputError."""
+    def __init__(
+        self,
+        data: Data,
+        model: Model,
+        ranks: RankGroup,
+        saved: Mapping[str, Any],
+        is_resumed: bool,
+        *,
+        config_only: bool = False,
+    ) -> None:
+        """`saved`: what `describe_model` returned for the weights that will be loaded, if any. Raises InputError.
+
+        `config_only`: no other file is needed, and the only model is `meta_model`.
+        """
         self._saved, self._is_resumed = saved, is_resumed
         self._data, self._settings, self._ranks = data, model, ranks
         self._name = f'model.pretrained "{model.pretrained}"'
         ranks.each(lambda: check_installed(lora=bool(model.lora)))
         revision = ranks.once(lambda: revision_to_load(model, saved, is_resumed=is_resumed))
         self.saved_base = saved.get("frozen_base")
-        if "folder" in saved:  # see `with_base_folder`
+        if config_only:
+            self.folder = config_folder(model.pretrained, revision)
+            self.commit = ""
+        elif "folder" in saved:  # see `with_base_folder`
             self.folder = saved["folder"]
             self.commit = saved["commit"] if model.pretrained == saved["name"] else ""
         else:
@@ -103,11 +119,13 @@ class PretrainedTask(Task):
         self.report: list[str] = []
         self.replaced_config: dict[str, Any] = {}
         self.config = ranks.each(self._config)
+        self._lora_by_peft = bool(saved.get("lora_by_peft", not (saved or is_resumed)))
+        if config_only:
+            return
         ranks.each(lambda: self.preprocessor)
         self._meaning = ranks.once(lambda: meaning_of(model, self.folder))
         self.report += ranks.once(lambda: changes_since(saved, self._meaning))
         self.model_notes: list[str] = []
-        self._lora_by_peft = bool(saved.get("lora_by_peft", not (saved or is_resumed)))
         if model.added_tokens:
             add_tokens(self.preprocessor, model.added_tokens, str(self.preprocessor.chat_template))
         if data.chat_template and end_of_turn(self.preprocessor) is None:
@@ -262,6 +280,17 @@ class PretrainedTask(Task):
         self.unchanged_weights = unchanged_weights(model)
         trainable: torch.nn.Module = model
         return trainable
+
+    def meta_model(self) -> Any:
+        """Return the model on the meta device, with its adapters."""
+        text = self.config.get_text_config()
+        if getattr(text, "pad_token_id", 0) is None and isinstance(self, Classifier):
+            text.pad_token_id = 0  # training takes it from the tokenizer
+        if "flash" in str(self.config._attn_implementation):  # it needs a GPU, and keeps the same tensors
+            self.config._attn_implementation = "sdpa"
+        with torch.device("meta"):
+            model = self._random_model()
+            return self._with_lora(model, set()) if self._settings.lora else model
 
     def _random_model(self) -> torch.nn.Module:
         import transformers

@@ -10,6 +10,7 @@ import torch
 from hpctrain.torch_support.torch_autograd import refuse_second_derivative
 
 _CACHED_ELEMENTS = 2**18
+_ROWS_ON_GPU = 1024
 
 
 def token_losses(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -45,5 +46,5 @@ class TokenLosses(torch.autograd.Function):
 
 def _rows(logits: torch.Tensor) -> Iterator[slice]:
     for_all_threads = max(_CACHED_ELEMENTS // logits.shape[1], 1) * torch.get_num_threads()
-    number = for_all_threads if logits.is_cpu else 1024
+    number = for_all_threads if logits.is_cpu else _ROWS_ON_GPU
     return (slice(start, start + number) for start in range(0, len(logits), number))

@@ -68,6 +68,12 @@ def create_task(
     return task
 
 
+def task_of_config(whole: job.Job) -> Any:
+    """Return the task of `task.kind` without weights, tokenizer and added tokens, for a forecast of its memory."""
+    model = whole.model.model_copy(update={"added_tokens": []})
+    return find_function("task.kind", _KINDS[whole.task.kind])(whole.data, model, ALONE, {}, False, config_only=True)
+
+
 def check_arguments(task: Task, whole: job.Job, state: Mapping[str, Any], settings: Sequence[str]) -> list[str]:
     """A script may have passed `fit` a task with other arguments than the defaults, such as another fold.
 

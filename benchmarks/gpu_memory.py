@@ -1,0 +1,1 @@
+harness/run_by_path.py

@@ -1,0 +1,1 @@
+"""The memory that a pretrained job needs on each GPU, from the config of its model alone."""
