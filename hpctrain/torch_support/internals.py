@@ -86,6 +86,11 @@ NAMES = {
         "torch.autograd.backward is wrapped, and only one thread at a time may call it",
     ),
     "graph_task_id": PrivateName("torch._C:_current_graph_task_id", _DIVIDED, substitutes.graph_task_id),
+    "will_execute": PrivateName(
+        "torch._C:_will_engine_execute_node",
+        substitute=lambda _: False,
+        effect="on GPUs, ranks must use the same parameters if backward() contains other collectives",
+    ),
     "is_checkpoint_valid": PrivateName(
         "torch.autograd:_is_checkpoint_valid",
         (PIPELINE, DOMAIN),
@@ -200,6 +205,10 @@ NAMES = {
     "default_cache_dir": PrivateName("torch._inductor.runtime.cache_dir_utils:default_cache_dir", (COMPILE,)),
     "lookup_backend": PrivateName("torch._dynamo:lookup_backend", (COMPILE,)),
     "dynamo_config": _attribute("torch._dynamo.config:accumulated_recompile_limit", needed_by=(COMPILE,)),
+    "checkpoint_side_effects": _attribute(
+        "torch._dynamo.config:skip_fwd_side_effects_in_bwd_under_checkpoint",
+        effect="with activation checkpointing, blocks that set attributes are not compiled",
+    ),
     "functorch_config": _attribute(
         "torch._functorch.config:force_non_lazy_backward_lowering",
         effect="each rank compiles the backward pass itself (as with torch 2.8)",
@@ -273,7 +282,7 @@ NOT_RISKY = {
 _FIRST_USED_IN_STEPS = (
     *("graph_task_id", "checkpoint_code", "is_checkpoint_valid", "is_legacy_batchedtensor", "forward_ad"),
     *("foreach_copy", "foreach_norm", "profiler_enabled", "compile_context", "pin_memory", "DisableFuncTorch"),
-    *("are_transforms_active", "set_initial_seed", "queue_callback"),
+    *("are_transforms_active", "set_initial_seed", "queue_callback", "will_execute"),
 )
 _MISSING = object()
 _notes: list[str] = []

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 from functools import cached_property
 from typing import Any
 from weakref import WeakMethod
 
 import numpy as np
 
-from hpctrain.arrays.library import device_arrays_of, namespace_of
+from hpctrain.arrays.library import device_arrays_of, namespace_of, stream_of
 from hpctrain.collectives.agreement import DifferentCallsError, fingerprint
 from hpctrain.collectives.device.operations import Queued
 from hpctrain.collectives.device.transport import DeviceTransport
@@ -22,6 +23,7 @@ from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.layout.blocks import block
 from hpctrain.parallel.data.gradient_sync.all_reduce import DeviceAllReduce
+from hpctrain.parallel.data.gradient_sync.device_bucket_queue import DeviceBucketQueue
 from hpctrain.parallel.data.gradient_sync.reduce_scatter import ShardedGradients, describe_shards, sum_over_shards
 from hpctrain.parallel.data.hybrid_transport import HybridTransport
 from hpctrain.parallel.data.weight_partition import DisjointPartition
@@ -67,10 +69,13 @@ class DeviceReduceScatter(DeviceAllReduce):
         """The sum over a shard group."""
         return sum_over_shards(self._group, self._shards, number)
 
-    def _start(self, whole: Any) -> Queued[Any]:
+    def _part(self, whole: Any) -> tuple[slice, int]:
+        return self._shards.owned(len(whole), whole.itemsize), self._scatters.size
+
+    def _start(self, whole: Any) -> Callable[[], object]:
         if self.read_gradients:
             return super()._start(whole)
-        return _reduce_scatter(self._scatters, whole, whole[self._shards.owned(len(whole), whole.itemsize)])
+        return _reduce_scatter(self._scatters, whole, whole[self._shards.owned(len(whole), whole.itemsize)]).run
 
 
 class DeviceBackwardReduceScatter(ShardedGradients):
@@ -86,11 +91,6 @@ class DeviceBackwardReduceScatter(ShardedGradients):
         super().__init__(group, shards)
         self._transport = transport
         self._queued: deque[Queued[None]] = deque()
-
-    def start(self, number: int) -> None:
-        """Queue the buffer, once the earlier ones are full too."""
-        self._full.add(number)
-        self._send(self._num_ready())
 
     def _send(self, stop: int) -> None:
         for number in range(self._next, stop):
@@ -115,7 +115,42 @@ class DeviceBackwardReduceScatter(ShardedGradients):
             self._queued.popleft().run()
 
 
-class DeviceStepReduceScatter(DeviceBackwardReduceScatter):
+class DeviceReduceScatterInTurns(DeviceBackwardReduceScatter):
+    """Implements `GradientSync` for ZeRO stage 2, with a `DeviceBucketQueue`."""
+
+    def __init__(self, group: Group, shards: DisjointPartition, transport: DeviceTransport | HybridTransport) -> None:
+        super().__init__(group, shards, transport)
+        self._bucket_queue = self.device_queue = DeviceBucketQueue(group, self._start_bucket, self._start_zeros)
+        self._first_means: dict[int, Any] = {}  # of the buckets that are late on this rank
+
+    def start(self, number: int) -> None:
+        """Add the buffer to the queue."""
+        self._bucket_queue.fill(number)
+
+    def _start_bucket(self, number: int) -> None:
+        self._queue(number, self._gradient_buffers.pop(number, None), adds=not self._is_new)
+
+    def _start_zeros(self, number: int) -> None:
+        """The mean gets new memory: before the first gradient of a pass, the loop may still need the last one."""
+        own = self._own[number]
+        mean = self._first_means[number] = private(own, len(own))
+        _reduce_scatter(self._transport, private(own, self._lengths[number]), mean).run()
+
+    def _send_all(self) -> None:
+        self._bucket_queue.start_all()
+        num_late = self._group.all_reduce(np.array([len(self._first_means)]), Op.SUM)[0]
+        for number in self._bucket_queue.end_pass(any_late=num_late > 0):
+            if number in self._first_means:
+                self._start_bucket(number)
+            else:
+                self._queue(number, None, adds=True)
+        self._wait_for_queued()
+        while self._first_means:
+            number, mean = self._first_means.popitem()
+            self._own[number] += mean
+
+
+class DeviceStepReduceScatter(DeviceReduceScatterInTurns):
     """Implements `GradientSync` for a pipeline stage: see `StepReduceScatter`."""
 
     last_for_step = True
@@ -166,6 +201,7 @@ class DeviceReduceScatterBetweenGathers(DeviceBackwardReduceScatter):
 
     def start(self, number: int) -> None:
         """The buffer waits for the next gather."""
+        self._on_stream = stream_of(self._own[number])
         self._full.add(number)
         self._waiting[number] = self._lengths[number]
         if not self.has_promises and sum(self._waiting.values()) > self._most_waiting:
@@ -185,10 +221,12 @@ class DeviceReduceScatterBetweenGathers(DeviceBackwardReduceScatter):
             if number in self._waiting:
                 del self._waiting[number]
                 whole = self._gradient_buffers.pop(number, None)
-            self._queue(number, whole, adds=number in self._sent or not self._is_new)
+            with self._on_stream():  # the gather may be that of a branch on another stream
+                self._queue(number, whole, adds=number in self._sent or not self._is_new)
             self._sent.add(number)
 
     def _send_all(self) -> None:
+        self._on_stream = nullcontext  # the current stream has waited for all streams of the pass
         keep_promises = self.keep_promises and self.keep_promises()
         if keep_promises:
             keep_promises()
