@@ -28,6 +28,7 @@ from hpctrain.parallel.adapters.torch_device_buffers import DeviceBuffers, Devic
 from hpctrain.parallel.adapters.torch_frozen_shards import FrozenShards
 from hpctrain.parallel.adapters.torch_fused_step import FusedStep
 from hpctrain.parallel.adapters.torch_hidden_state import HiddenState, visible
+from hpctrain.parallel.adapters.torch_initial_readers import readers_in_turn
 from hpctrain.parallel.adapters.torch_matrices import connect_matrices, disconnect_matrices
 from hpctrain.parallel.adapters.torch_parameters import (
     Name,
@@ -42,6 +43,7 @@ from hpctrain.parallel.adapters.torch_parameters import (
 from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep
 from hpctrain.parallel.adapters.torch_precision import Untrained, convert_inputs, kept_dtypes
 from hpctrain.parallel.adapters.torch_state import TorchState
+from hpctrain.parallel.adapters.torch_step_rounds import StepRounds, cut_rounds
 from hpctrain.parallel.adapters.torch_sync_batch_norm import SyncedLayers
 from hpctrain.parallel.adapters.torch_whole_step import WholeStep, load_in_full, refuse_state
 from hpctrain.parallel.data.weight_sync.torch_sharded_blocks import block_numbers
@@ -49,6 +51,7 @@ from hpctrain.parallel.memory import is_standard
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource
 from hpctrain.parallel.trainable import BackwardHooks, Bucket, Notes, check_cleared
+from hpctrain.parallel.wide_gradients import WideGradients
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import on_plain_tensors, plain
 
@@ -108,7 +111,8 @@ class TorchTrainable:
         }
         self._places = [in_order[index] for index in range(len(named))]
         self._place_of: dict[torch.Tensor, ParameterPlace] = {place.parameter: place for place in self._places}
-        filled = [self._fill_bucket(slots, plan, kept_as) for slots in cuts]
+        readers = readers_in_turn([[self._parameters[slot.index] for slot in slots] for slots in cuts], self._group)
+        filled = [self._fill_bucket(slots, plan, kept_as, next(readers)) for slots in cuts]
         self.buckets = [bucket for bucket, _ in filled]
         self._parts = [part for _, part in filled]
         self.owned = [slice(part.start, part.start + len(part.weights)) for part in self._parts]
@@ -126,6 +130,11 @@ class TorchTrainable:
                 pieces = [[piece.weights for piece in its] for its in step.pieces]
             connect_matrices(optimizer, pieces, plan, self._names, self._places, self.buckets, self._gradients.has)
         self._fused = [FusedStep(optimizer) for optimizer in optimizers]
+        self._widens = any(
+            bucket.gradient_buffer.dtype != part.weights.dtype
+            for bucket, part in zip(self.buckets, self._parts, strict=True)
+        )
+        self._rounds = [self._make_rounds(number, plan) for number in range(len(optimizers))]
         self._views = ParameterViews(self._names, self._parameters)
         self._shares_buffers = plan.execution_mode.together and not plan.weight_sync.has_replicas
         self._statistics, self._buffers = self._make_buffers(plan)
@@ -172,14 +181,14 @@ class TorchTrainable:
             self._warn(note)
 
     def _fill_bucket(
-        self, slots: Sequence[Slot], plan: Plan, kept_as: Mapping[torch.Tensor, torch.dtype]
+        self, slots: Sequence[Slot], plan: Plan, kept_as: Mapping[torch.Tensor, torch.dtype], reader: int
     ) -> tuple[Bucket, OwnedPart]:
-        """Fill a bucket with rank 0's weights; returns this rank's part: a view, or a copy with more bits."""
+        """Fill a bucket with the reader's weights; returns this rank's part: a view, or a copy with more bits."""
         parameters = [self._parameters[slot.index] for slot in slots]
         places = [(slot.start, tuple(parameter.shape)) for slot, parameter in zip(slots, parameters, strict=True)]
         like = torch.empty(0, dtype=kept_as[parameters[0]], device=parameters[0].device)
         weights, seen = plan.weight_sync.allocate_weights(like, plan.bucket_length(slots, like.itemsize))
-        whole = initial_bucket([self._places[slot.index] for slot in slots], len(weights), self._group)
+        whole = initial_bucket([self._places[slot.index] for slot in slots], len(weights), self._group, reader)
         weights.copy_(whole)  # ranks with shared weights all write them
         part = _owned_part(weights, whole, plan)
         gradients_like = part.weights if plan.gradient_sync.temporary_buffers else like
@@ -225,6 +234,15 @@ class TorchTrainable:
             group,
             hidden_as=hidden_as,
         )
+
+    def _make_rounds(self, number: int, plan: Plan) -> StepRounds | None:
+        optimizer = self._optimizers[number]
+        step = self._steps[number]
+        is_elementwise = is_standard(optimizer) and not hasattr(optimizer, "over_matrices")
+        if not (self._widens and is_elementwise and isinstance(step, PieceStep)) or plan.gradient_sync.is_reproducible:
+            return None
+        rounds = cut_rounds([len(part.weights) for part in self._parts], plan.bucket_bytes)
+        return StepRounds(optimizer, self._places, step.pieces, rounds, self._fused[number])
 
     def optimizer_state(self) -> Mapping[str, Mapping[str, torch.Tensor]]:
         """The tensors of the optimizers."""
@@ -332,7 +350,9 @@ class TorchTrainable:
 
     def owned_gradients(self) -> Sequence[torch.Tensor]:
         """For 16-bit gradient buffers, float32 copies for the next step."""
-        return [buffer.to(part.weights.dtype) for buffer, part in zip(self.owned_buffers(), self._parts, strict=True)]
+        if self._widens:
+            return WideGradients(self.owned_buffers(), [part.weights.dtype for part in self._parts], _converted)
+        return self.owned_buffers()
 
     def owned_weights(self) -> Sequence[torch.Tensor]:
         """For weights that the model uses in 16 bits, the 32-bit master weights."""
@@ -422,8 +442,14 @@ class TorchTrainable:
             parameter, gradient = self._graphs.popitem()
             place = self._place_of[parameter]
             gradient.data.copy_(place.view(self.buckets[place.bucket].gradient_buffer))
-        self._steps[number].begin(gradients, self._state_changed[number])
-        if not self._gradient_sync.is_reproducible:  # it keeps the bits of the user's optimizer
+        self._steps[number].begin(() if self._rounds[number] else gradients, self._state_changed[number])
+
+    def begin_update(self, number: int, gradients: Sequence[torch.Tensor]) -> None:
+        """Updates master weights in rounds, if the optimizer permits it."""
+        if rounds := self._rounds[number]:
+            assert isinstance(gradients, WideGradients)
+            rounds.run(gradients)
+        elif not self._gradient_sync.is_reproducible:  # it keeps the bits of the user's optimizer
             self._fused[number].begin()
 
     def after_step(self, number: int, raised: bool) -> None:
@@ -595,6 +621,11 @@ def _owned_part(weights: torch.Tensor, whole: torch.Tensor, plan: Plan) -> Owned
     is_watched = sync.watch_changes(partial(take_over_changes, own, weights[owned]))
     is_watched &= plan.verify_action != "resync"  # a repair writes to the weights themselves
     return OwnedPart(own, owned.start, is_apart=True, is_watched=is_watched, of_node=shared[1] if shared else None)
+
+
+def _converted(gradient: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+    with torch.inference_mode(False):  # the loop may read it in that mode, and the step changes it in place
+        return gradient.to(dtype)
 
 
 def _on_dropped(trainable: weakref.ref[TorchTrainable], dropped: weakref.ref[Any]) -> None:
