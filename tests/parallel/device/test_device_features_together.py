@@ -15,7 +15,7 @@ from itertools import combinations
 import pytest
 import torch
 from support.runs_on_ranks import on_ranks  # noqa: F401
-from support.tiny_pretrained import save_model, texts, write_jsonl
+from support.tiny_pretrained import VOCABULARY, save_model, texts, write_jsonl
 
 import hpctrain
 from hpctrain.pretrained import torch_lever_pass
@@ -26,16 +26,17 @@ from hpctrain.train.trainer import Trainer
 
 pytestmark = [pytest.mark.slow, pytest.mark.mpi(min_size=2), pytest.mark.most_ranks(2)]
 
-LAYERS, WIDTH, HIDDEN = 4, 128, 512
+LAYERS, WIDTH, HIDDEN = 4, 192, 256
 BLOCK_WEIGHTS = 3 * WIDTH * (WIDTH + HIDDEN)
+TABLE_WEIGHTS = 2 * WIDTH * len(VOCABULARY)
 SAVED, STEADY, LAST = 3, 3, 5  # the steps before the checkpoint, before the counted step, and in all
 # With this epsilon, Adam's updates are proportional to the gradients, so the weights show their errors.
 COMMON = f"""task.kind=causal_lm run.curves=false run.progress=none run.log_every=1 data.test_fraction=0
     training.batch_size=2 training.max_steps={LAST} checkpoint.every_steps={SAVED} comm.bucket_bytes=200000
     optimizer.name=adam optimizer.eps=1 optimizer.lr=0.1 schedule.name=constant training.clip_norm=100"""
 MESHES = {"shards": "parallel.shard=parameters", "tensor": "parallel.tensor=2"}
-# One column and one row layer have adapters. Packed samples have one length, which saves half of the graphs.
-LORA = 'model.lora.r=2 model.lora.targets=["v_proj","down_proj"] data.packing=true data.max_tokens=8'
+PACKED = "data.packing=true data.max_tokens=8"  # samples of one length need half as many graphs
+LORA = f'model.lora.r=2 model.lora.targets=["v_proj","down_proj"] {PACKED}'  # a column layer and a row layer
 FEATURES = {
     "bf16": "training.precision=bf16_mixed",
     "recompute": "training.checkpoint_activations=true",
@@ -66,16 +67,17 @@ def train(world, folder, device, monkeypatch):
     monkeypatch.setattr(torch_lever_pass, "_CHUNK_LOGITS", 0)
     monkeypatch.setattr(torch_lever_pass, "_FEWEST_CHUNK_TOKENS", 7)
     if world.group.rank == 0:
-        save_model(folder / "model", "llama", num_hidden_layers=LAYERS, hidden_size=WIDTH, intermediate_size=HIDDEN)
+        for name, layers in (("model", LAYERS), ("deep", 2 * LAYERS)):
+            save_model(folder / name, "llama", num_hidden_layers=layers, hidden_size=WIDTH, intermediate_size=HIDDEN)
         write_jsonl(folder / "a.jsonl", [{"text": text} for text in texts(20)])
     world.comm.idle_barrier()
     torch.compiler.reset()
     counters.clear()
 
-    def run(name, features, settings=""):
+    def run(name, features, settings="", model="model"):
         ranks, outcome = fit.joined_world(), Outcome()
         words = " ".join([COMMON, *map(FEATURES.get, features), settings]).split()
-        words += [f"run.dir={folder / name}", f"model.pretrained={folder}/model", f"data.path={folder}/a.jsonl"]
+        words += [f"run.dir={folder / name}", f"model.pretrained={folder / model}", f"data.path={folder}/a.jsonl"]
         words += [f"data.cache_dir={folder}/cache", f"comm.device_path={'gloo' if device.type == 'cpu' else 'auto'}"]
         loaded = ranks.ranks.collect(lambda: load_continued(None, [*dict.fromkeys(words)], ranks.group.size))[0]
         with monkeypatch.context() as patch, ExitStack() as counting:
@@ -119,16 +121,23 @@ def weights(path):
 
 def check_close(outcome, expected, features):
     # bfloat16 has 8 bits. The roundings of all layers add up in each gradient, and mostly cancel in their norm.
-    of_metrics, of_weights = (2**-6, 2**-4) if "bf16" in features else (1e-5, 1e-4)
-    print("ERR", features, float((outcome.change - expected.change).norm() / expected.change.norm()))
+    of_metrics, of_weights = (2**-6, 2**-5) if "bf16" in features else (1e-5, 1e-4)
     assert outcome.metrics == pytest.approx(expected.metrics, rel=of_metrics)
     assert (outcome.change - expected.change).norm() < of_weights * expected.change.norm()
+
+
+def bytes_per_weight(features):
+    if "lora" in features or "dropout" in features:
+        return 2 if "bf16" in features else 4
+    return 16
 
 
 def check_budgets(outcome, features):
     # In each forward pass, transformers looks on the host whether sequences are packed.
     assert len([wait for wait in outcome.waits if "masking_utils.py" not in wait]) == 1, "\n".join(outcome.waits)
-    print("BYTES", features, outcome.peak_bytes / (LAYERS * BLOCK_WEIGHTS), len(outcome.waits))
+    # Beside the parts there are the weights and gradients of three blocks, or activations, and perhaps whole tables.
+    of_parts = bytes_per_weight(features) * (LAYERS * BLOCK_WEIGHTS / 2 + TABLE_WEIGHTS)
+    assert outcome.peak_bytes < of_parts + 3 * BLOCK_WEIGHTS * (2 + 4 if "bf16" in features else 4 + 4)
 
 
 def check_compiled(outcome):
@@ -159,6 +168,19 @@ def test_features_on_gpus(train, on_ranks, folder, mesh, features):  # noqa: F81
         check_close(comparable, ALONE[plain], features)
         assert torch.equal(resumed.change, outcome.change)
     check_budgets(outcome, features)
+
+
+@pytest.mark.emulated
+@pytest.mark.parametrize("mesh", MESHES)
+@pytest.mark.parametrize("features", [tuple(FEATURES), ("bf16", "recompute", "compile")], ids="+".join)
+def test_further_blocks_take_only_the_bytes_of_their_parts(train, mesh, features):
+    with torch.compiler.set_stance(force_backend="aot_eager"):
+        shallow, deep = (train(name, features, f"{MESHES[mesh]} {PACKED}", name) for name in ("model", "deep"))
+    # Frozen weights as small as these keys and values stay whole. Adapters and the inputs of blocks come on top.
+    small_things = 0.35
+    measured = (deep.peak_bytes - shallow.peak_bytes) / (LAYERS * BLOCK_WEIGHTS)
+    print("SLOPE", measured)
+    assert measured < bytes_per_weight(features) / 2 + small_things
 
 
 @pytest.mark.parametrize("mesh", MESHES)
