@@ -61,7 +61,7 @@ def write_inputs(folder: Path, layers: int) -> None:
     sizes = ("hidden_size", "intermediate_size", "vocab_size", "max_position_embeddings")
     scaled = {key: config[key] // SCALE for key in sizes}
     tiny.save_model(folder / "model", "llama", num_hidden_layers=layers, num_attention_heads=8, **scaled)
-    tiny.write_jsonl(folder / "texts.jsonl", [{"text": " ".join(tiny.WORDS[: TOKENS // SCALE - 2])}] * 80)
+    tiny.write_jsonl(folder / "texts.jsonl", [{"text": " ".join(tiny.WORDS[: TOKENS // SCALE - 2])}] * 40)
 
 
 def scaled_peaks(folder: Path, settings: str) -> list[int]:

@@ -24,6 +24,11 @@ def fused_attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=
     return kernel(query, key, value, dropout_p, is_causal, attn_mask=attn_mask, scale=scale)[0]
 
 
+def product_on_host(left, right):
+    """Most CPUs multiply bfloat16 very slowly. Only the result takes memory of the device."""
+    return (left.cpu().float() @ right.cpu().float()).to(left.dtype).to(left.device)
+
+
 def peaks_of_job(world: Any, folder: Path, settings: list[str]) -> tuple[int, int]:
     """The most bytes of any rank in the steps, and in the whole run. All ranks."""
     overrides = [*SHORT_RUN, f"run.dir={folder / 'run'}", *settings]
@@ -46,7 +51,8 @@ def peaks_of_job(world: Any, folder: Path, settings: list[str]) -> tuple[int, in
         return result
 
     attention = patch("torch.nn.functional.scaled_dot_product_attention", fused_attention)
-    with patch.object(Trainer, "_run_step", step), attention:
+    with patch.object(Trainer, "_run_step", step), attention, torch.library._scoped_library("aten", "IMPL") as aten:
+        aten.impl("mm", product_on_host, "CUDA")
         trainer = run_job(run, loaded)
     note_peak()
     print("PEAKS", world.group.rank, [round(p*1024/1e9,2) for p in peaks], before, flush=True)

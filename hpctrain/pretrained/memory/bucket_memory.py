@@ -27,9 +27,10 @@ def bytes_in_pass(
     gathers = _gathers(moments, buckets) if shard == "parameters" else {}
     queued: deque[int] = deque(maxlen={"parameters": 1, "gradients": 2}.get(shard, 0))
     opened: dict[BucketSize, int] = {}
-    gathered = 0
+    whole: set[BucketSize] = set()
     for number, moment in enumerate(moments):
-        gathered = gathers.get(number, gathered)
+        whole = {bucket for bucket in gathers.get(number, whole) if missing.get(bucket) != 0}
+        gathered = sum(bucket.used_bytes for bucket in whole)
         if moment.gradient_bytes:
             bucket = buckets[moment.name]
             missing[bucket] -= 1
@@ -44,17 +45,17 @@ def bytes_in_pass(
         yield moment.peak_bytes, gathered, sum(opened.values()) + sum(queued)
 
 
-def _gathers(moments: Sequence[Moment], buckets: Mapping[str, BucketSize]) -> dict[int, int]:
-    """For each moment with a gather, the bytes of that bucket, the next, and the last trained and frozen ones."""
+def _gathers(moments: Sequence[Moment], buckets: Mapping[str, BucketSize]) -> dict[int, set[BucketSize]]:
+    """For each moment with a gather: that bucket, the next, and the last trained and frozen ones."""
     newest: dict[bool, BucketSize] = {}
     whole: set[BucketSize] = set()
-    gathers: dict[int, int] = {}
+    gathers: dict[int, set[BucketSize]] = {}
     for number, moment in enumerate(moments):
         bucket = buckets.get(moment.name)
         if bucket and not moment.gradient_bytes and bucket not in whole:
             if gathers:
-                gathers[max(gathers)] += bucket.used_bytes
+                gathers[max(gathers)].add(bucket)
             whole = {bucket, *newest.values()}
             newest[bucket.summed_bytes > 0] = bucket
-            gathers[number] = sum(kept.used_bytes for kept in whole)
+            gathers[number] = whole
     return gathers

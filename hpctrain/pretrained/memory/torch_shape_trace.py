@@ -77,7 +77,8 @@ class ShapeTrace(internals.TorchDispatchMode):
         for blocks in map(blocks_in, outermost_chains(model)):
             kinds = [[weights.shape for weights in block.parameters()] for block in blocks]
             for number, block in enumerate(blocks[:-1]):
-                repeats = number > 2 and kinds[number - 2 : number + 2] == [kinds[number]] * 4
+                # The first two show what a block keeps, and the peak is usually in one of the last two.
+                repeats = number > 1 and kinds[number - 1 : number + 3] == [kinds[number]] * 4
                 block.forward = self._repeat_block if repeats else partial(self._run_block, block.forward)
             for last in blocks[-1:]:
                 last.register_forward_pre_hook(lambda *_: setattr(self, "_last_outputs", None))

@@ -193,6 +193,11 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         """Drops all gathered buckets."""
         self.release()
 
+    def drop(self, number: int) -> None:
+        """The head of a language model would otherwise stay for two more blocks, at the peak of a GPU's memory."""
+        if self._transport and self.passes_are_collective:
+            self._whole.pop(number, None)
+
     def before_step(self) -> None:
         """Drops what was gathered since the backward pass: nothing may read this rank's part while it changes."""
         self.release()
