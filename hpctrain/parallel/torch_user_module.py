@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import torch
 
-from hpctrain.arrays.freed_memory import keep_freed_memory
+from hpctrain.arrays.freed_memory import freeing_everything, keep_freed_memory
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job.settings import Parallel
@@ -148,7 +148,7 @@ class LoopModule:
         try:
             if world and world.rank:
                 return None
-            with standing_in(self._module):
+            with freeing_everything(), standing_in(self._module):  # copies of the model would stay on the GPU
                 placements, degree = self._placements or {}, self._axes.tensor.size
                 return check(self._module, placements, self._inputs, degree, in_loop=True)
         finally:
