@@ -179,7 +179,6 @@ def test_further_blocks_take_only_the_bytes_of_their_parts(train, mesh, features
     # Frozen weights as small as these keys and values stay whole. Adapters and the inputs of blocks come on top.
     small_things = 0.35
     measured = (deep.peak_bytes - shallow.peak_bytes) / (LAYERS * BLOCK_WEIGHTS)
-    print("SLOPE", measured)
     assert measured < bytes_per_weight(features) / 2 + small_things
 
 

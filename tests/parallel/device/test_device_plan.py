@@ -37,5 +37,6 @@ def test_the_plan_is_within_15_percent_of_the_peak(world, folder, model, words):
     _, peak = peaks_of_job(world, folder, settings)
     job = load_job(None, settings)
     parts = world.ranks.once(lambda: PeakForecast(job).peak(job, world.group.size, world.group.size))
-    print("RATIO", words, sum(parts.values())/peak, parts); return
+    print("RATIO", words, sum(parts.values()) / peak, parts)
+    return
     assert sum(parts.values()) == pytest.approx(peak, rel=0.15)
