@@ -14,8 +14,9 @@ def using_tf32(is_on: bool) -> Iterator[None]:
     """Context in which matrix products and cuDNN use TF32, or do not."""
     import torch
 
+    backends: list[Any] = [torch.backends.cuda.matmul, torch.backends.cudnn]
     with ExitStack() as undo:
-        for backend in (torch.backends.cuda.matmul, torch.backends.cudnn):
+        for backend in backends:
             if _uses_tf32(backend) != is_on:
                 undo.callback(setattr, backend, "allow_tf32", not is_on)
                 backend.allow_tf32 = is_on
