@@ -10,13 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from typing import Any, ClassVar, cast
-from weakref import WeakValueDictionary
+from typing import Any, cast
 
 import numpy as np
 import torch
 
 from hpctrain.arrays.keyed_random import keep_mask, keep_masks, mask_of_states, name_key, row_states, uniform
+from hpctrain.nn.dropout_handles import LAYERS_BY_HANDLE
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager, is_transformed
 
@@ -43,8 +43,6 @@ class KeyedDropout(torch.nn.Dropout):
         name: of the layer; layers with different names drop different activations.
         number: see `hpctrain.nn.dropout`.
     """
-
-    by_handle: ClassVar[WeakValueDictionary[int, KeyedDropout]] = WeakValueDictionary()
 
     _number: Callable[[torch.Tensor], torch.Tensor]
     _allows_masks_by_pass = False
@@ -75,7 +73,7 @@ class KeyedDropout(torch.nn.Dropout):
     def _register(self) -> None:
         """The handle names this layer in compiled code. As an input of the graph, it lets equal blocks share one."""
         self._handle = torch.from_numpy(np.array([id(self)]))
-        self.by_handle[id(self)] = self
+        LAYERS_BY_HANDLE[id(self)] = self
 
     def key(self, epoch: int, ids: torch.Tensor, *, by_sample: bool = False) -> None:
         """Set the next samples, `ids` being (n,) int64. `by_sample`: even after `allow_masks_by_pass`."""

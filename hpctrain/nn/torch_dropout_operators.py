@@ -9,7 +9,7 @@ from __future__ import annotations
 import torch
 
 from hpctrain.arrays.host_transfers import to_device
-from hpctrain.nn.torch_dropout import KeyedDropout
+from hpctrain.nn.dropout_handles import LAYERS_BY_HANDLE
 from hpctrain.torch_support import patches
 
 
@@ -24,7 +24,7 @@ def traced_states(handle: torch.Tensor, input: torch.Tensor) -> torch.Tensor:
 
 
 def _states(handle: torch.Tensor, _: torch.Tensor) -> torch.Tensor:
-    return torch.from_numpy(KeyedDropout.by_handle[int(handle)].next_states())
+    return torch.from_numpy(LAYERS_BY_HANDLE[int(handle)].next_states())
 
 
 # Activation checkpointing repeats a random operator of the CPU with the same generator, by which it finds its key.
