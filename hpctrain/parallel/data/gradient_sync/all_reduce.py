@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.library import host_buffer
+from hpctrain.arrays.library import host_buffer, namespace_of
 from hpctrain.collectives import by_size
 from hpctrain.collectives.all_reduce import choose
 from hpctrain.collectives.device import operations
@@ -74,6 +74,7 @@ class DeviceAllReduce(PrivateGradientBuffers):
         self._transport = transport
         self._queue = self.device_queue = DeviceBucketQueue(group, self._start_bucket, self._start_zeros)
         self._waits: deque[Callable[[], object]] = deque()
+        self._stream: Any = None
         self._shares: dict[int, Any] = {}  # of the buckets that are late on this rank
         self.description = f"all_reduce ({transport.description})"
 
@@ -98,6 +99,18 @@ class DeviceAllReduce(PrivateGradientBuffers):
 
     def _average(self, whole: Any) -> Callable[[], object]:
         """Launch the mean of a buffer, and return a function that lets the stream wait for it."""
+        if whole.itemsize > 2 or not getattr(whole, "is_cuda", False):
+            return self._start(whole)
+        # Another stream waits at once, so that the float32 copies of all buckets take turns in the same memory.
+        cuda = namespace_of(whole).cuda
+        stream = self._stream = self._stream or cuda.Stream(whole.device)
+        stream.wait_stream(cuda.current_stream(whole.device))
+        whole.record_stream(stream)  # the model may be deleted before its step
+        with cuda.stream(stream):
+            self._start(whole)()
+        return lambda: cuda.current_stream(whole.device).wait_stream(stream)
+
+    def _start(self, whole: Any) -> Callable[[], object]:
         if whole.itemsize > 2:
             return self._transport.all_reduce(whole, Op.MEAN).wait
         return operations.all_reduce(self._transport, whole, Op.MEAN).run

@@ -16,7 +16,7 @@ import numpy as np
 
 from hpctrain.arrays.library import device_arrays_of, namespace_of, stream_of
 from hpctrain.collectives.agreement import DifferentCallsError, fingerprint
-from hpctrain.collectives.device.operations import Queued, all_reduce
+from hpctrain.collectives.device.operations import Queued
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
@@ -63,7 +63,6 @@ class DeviceReduceScatter(DeviceAllReduce):
         super().__init__(group, transport)
         self._scatters = hybrid or transport
         self._shards = shards
-        self._stream: Any = None
         self.description = f"reduce_scatter ({describe_shards(group, shards)} of the optimizer's state)"
 
     def add_owners(self, number: float) -> float:
@@ -73,22 +72,10 @@ class DeviceReduceScatter(DeviceAllReduce):
     def _part(self, whole: Any) -> tuple[slice, int]:
         return self._shards.owned(len(whole), whole.itemsize), self._scatters.size
 
-    def _average(self, whole: Any) -> Callable[[], object]:
-        if whole.itemsize > 2 or not getattr(whole, "is_cuda", False):
-            return self._start(whole).run
-        # Another stream waits at once, so that the float32 copies of all buckets take turns in the same memory.
-        cuda = namespace_of(whole).cuda
-        stream = self._stream = self._stream or cuda.Stream(whole.device)
-        stream.wait_stream(cuda.current_stream(whole.device))
-        whole.record_stream(stream)  # the model may be deleted before its step
-        with cuda.stream(stream):
-            self._start(whole).run()
-        return lambda: cuda.current_stream(whole.device).wait_stream(stream)
-
-    def _start(self, whole: Any) -> Queued[Any]:
+    def _start(self, whole: Any) -> Callable[[], object]:
         if self.read_gradients:
-            return all_reduce(self._transport, whole, Op.MEAN)
-        return _reduce_scatter(self._scatters, whole, whole[self._shards.owned(len(whole), whole.itemsize)])
+            return super()._start(whole)
+        return _reduce_scatter(self._scatters, whole, whole[self._shards.owned(len(whole), whole.itemsize)]).run
 
 
 class DeviceBackwardReduceScatter(ShardedGradients):
