@@ -1,9 +1,9 @@
 """Does `hpctrain plan` foretell the peak memory of tuning Llama 3 8B on texts of 8,192 tokens, on 4 GPUs?
 
 No GPU has measured this. The plan is that of the real config. The job runs on emulated GPUs, with a model whose widths,
-vocabulary and texts are 32 times shorter, and with buckets and chunks of logits to match. So its tensors are 1,024 times
-smaller, and "measured" is 1,024 times the most that any rank has allocated in the steps. "whole run" includes the start,
-an evaluation, a checkpoint and the final hash. CUDA's context, NCCL's buffers and fragmentation are not included.
+vocabulary and texts are 32 times shorter, and with buckets and chunks of logits to match. So its tensors are 1,024
+times smaller, and "measured" is 1,024 times the most that any rank has allocated in two steps. "whole run" includes the
+start, an evaluation, a checkpoint and the final hash. CUDA's context, NCCL's buffers and fragmentation are left out.
 """
 
 from __future__ import annotations
@@ -31,7 +31,6 @@ CASES = {
     "lora": (6, f"{MIXED} model.lora.r=64"),
     "sharded_lora": (6, f"{FRUGAL} model.lora.r=64"),
     "tensor": (6, f"{FRUGAL} parallel.tensor=2"),
-    "domain": (6, f"{MIXED} parallel.domain=2"),
 }
 """The number of layers and the settings of each case."""
 
@@ -48,7 +47,9 @@ def main() -> None:
         table = [["layers", "settings", "plan GB", "measured", "whole run", "plan / whole run"]]
         for name in asked.cases:
             values = [sample.value / 1e9 for sample in samples if sample.case["case"] == name]
-            table.append([*map(str, CASES[name]), *(f"{value:.1f}" for value in values), f"{values[0] / values[2]:.2f}"])
+            table.append(
+                [*map(str, CASES[name]), *(f"{value:.1f}" for value in values), f"{values[0] / values[2]:.2f}"]
+            )
         print(aligned(table))
         text = page("gpu_memory", (__doc__ or "").strip(), {"Peak of a GPU": table}, read_environment(files.data))
         files.page.write_text(text, encoding="utf-8")

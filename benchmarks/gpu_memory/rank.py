@@ -47,7 +47,11 @@ def main() -> None:
         world.barrier()
         steps, whole_run = scaled_peaks(folder, settings)
         if world.rank == 0:
-            real = [f"model.pretrained={MODEL}", f"model.options.num_hidden_layers={layers}", f"data.max_tokens={TOKENS}"]
+            real = [
+                f"model.pretrained={MODEL}",
+                f"model.options.num_hidden_layers={layers}",
+                f"data.max_tokens={TOKENS}",
+            ]
             job = load_job(None, [*settings.split(), *real])
             plan = sum(PeakForecast(job).peak(job, world.size, world.size).values())
             values = {"plan": plan, "steps": steps, "whole run": whole_run}

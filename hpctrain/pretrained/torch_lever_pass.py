@@ -76,4 +76,19 @@ def sample_losses(
 
 
 def _head_losses(head: Any, hidden: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-    return token_losses(head(hidden[None]).flatten(0, 1), targets)
+    logits = head(hidden[None])
+    if type(logits) is torch.Tensor and logits.is_cuda:
+        _sum_in_place(logits.grad_fn)
+    return token_losses(logits.flatten(0, 1), targets)
+
+
+def _sum_in_place(node: Any, depth: int = 2) -> None:
+    """The gradient of a Linear's weight is a transposed view, and autograd sums two views into a third tensor.
+
+    For the chunks of a head that would be the peak of a step. `.data` has the same memory, but is no view.
+    """
+    if node is not None and node.name() == "TBackward0":
+        node.register_hook(lambda gradients, _: None if gradients[0] is None else (gradients[0].data,))
+    elif node is not None and depth:
+        for earlier, _ in node.next_functions:
+            _sum_in_place(earlier, depth - 1)

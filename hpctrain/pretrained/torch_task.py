@@ -118,10 +118,11 @@ class PretrainedTask(Task):
         self.test_fingerprint = ""
         self.report: list[str] = []
         self.replaced_config: dict[str, Any] = {}
-        self.config = ranks.each(self._config)
         self._lora_by_peft = bool(saved.get("lora_by_peft", not (saved or is_resumed)))
         if config_only:
+            self.config = PretrainedTask._config(self)  # subclasses also check the tokenizer
             return
+        self.config = ranks.each(self._config)
         ranks.each(lambda: self.preprocessor)
         self._meaning = ranks.once(lambda: meaning_of(model, self.folder))
         self.report += ranks.once(lambda: changes_since(saved, self._meaning))

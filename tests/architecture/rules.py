@@ -129,6 +129,7 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     *("pretrained.torch_task", "pretrained.torch_causal_lm"),  # find the levers that fit one
     "train.scores.score",  # finds the metrics that fit one
     *("preview.__main__", "preview.content"),  # open its data
+    *("pretrained.memory.torch_peak", "pretrained.memory.torch_advice"),  # find one that fits a GPU
     "train.forecast.auto_strategy",  # times two of them
     *("launch.user_script", "study.runs.options"),  # load the part of one that a command line gives
     *(f"study.runs.{name}" for name in ("finished", "launch", "slurm_jobs", "study_plan", "target")),  # run several

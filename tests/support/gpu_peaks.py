@@ -50,11 +50,11 @@ def peaks_of_job(world: Any, folder: Path, settings: list[str]) -> tuple[int, in
         note_peak()
         return result
 
-    attention = patch("torch.nn.functional.scaled_dot_product_attention", fused_attention)
-    with patch.object(Trainer, "_run_step", step), attention, torch.library._scoped_library("aten", "IMPL") as aten:
+    with patch.object(Trainer, "_run_step", step), torch.library._scoped_library("aten", "IMPL") as aten:
         aten.impl("mm", product_on_host, "CUDA")
+        for key in ("AutogradCUDA", "CUDA"):
+            aten.impl("scaled_dot_product_attention", fused_attention, key)
         trainer = run_job(run, loaded)
     note_peak()
-    print("PEAKS", world.group.rank, [round(p*1024/1e9,2) for p in peaks], before, flush=True)
     trainer.synchronizer.close()
     return max(world.ranks.gather(max(peaks[1::2]))), max(world.ranks.gather(max(peaks)))

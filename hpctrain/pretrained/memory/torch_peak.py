@@ -45,9 +45,9 @@ class PeakForecast:
         training = job.training
         of_rank = training.batch_per_rank or training.batch_size / Plan.fit(job.parallel, num_ranks).axes["data"]
         number = ceil(of_rank / training.accumulate)
-        return (
-            min(number, max(1, training.micro_batch_tokens // self.length)) if training.micro_batch_tokens else number
-        )
+        if training.micro_batch_tokens:
+            return min(number, max(1, training.micro_batch_tokens // self.length))
+        return number
 
     def lasting(self, job: Job, num_ranks: int, per_node: int) -> Parts:
         """Return what a rank holds between steps, which needs no pass: the table of docs/sharding.md."""
@@ -60,14 +60,12 @@ class PeakForecast:
         frozen = sum(weights.numel() for weights in parameters) - trained
         owned_bytes = trained * wide / shards
         weights = (trained + frozen) * narrow + (owned_bytes if narrow < wide else 0)
+        averaged = owned_bytes if shard == "parameters" else trained * wide / max(shards, axes["data"])
         return {
             "weights": owned_bytes + frozen * narrow / shards if shard == "parameters" else weights,
             "gradients": owned_bytes if shard in ("gradients", "parameters") else trained * narrow,
             "optimizer": owned_bytes * len(build_optimizer(job.optimizer, []).slots),
-            "average of weights": trained
-            * wide
-            / max(shards, axes["data"] * (shard != "parameters"))
-            * bool(job.training.ema),
+            "average of weights": averaged if job.training.ema else 0,
         }
 
     def peak(self, job: Job, num_ranks: int, per_node: int) -> Parts:
@@ -97,7 +95,8 @@ class PeakForecast:
                 in_pass["float32 sums of micro-batches"] = sum(summed)
         if axes["tensor"] * axes["domain"] > 1 or job.parallel.shard != "parameters":
             loaded = [bucket.summed_bytes or bucket.used_bytes for bucket in {*buckets.values()}]
-            peaks.append({"weights at the start, before sharding": sum(loaded) + 1.5 * max(summed)})
+            filled = max(bucket.summed_bytes + bucket.used_bytes for bucket in buckets.values())
+            peaks.append({"weights at the start, before sharding": sum(loaded) + filled})
         return max(peaks, key=lambda parts: sum(parts.values()))
 
 

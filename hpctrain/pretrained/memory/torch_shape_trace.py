@@ -37,7 +37,7 @@ class ShapeTensor(torch.Tensor):
         return tensor
 
     @classmethod
-    def __torch_dispatch__(cls, *_: Any, **__: Any) -> Any:  # type: ignore[override]
+    def __torch_dispatch__(cls, *_: Any, **__: Any) -> Any:
         """torch requires this method, but asks the `ShapeTrace` first."""
         return NotImplemented
 
@@ -68,7 +68,7 @@ class ShapeTrace(internals.TorchDispatchMode):
         shapes = {}
         for name, tensor in (*model.named_parameters(), *model.named_buffers()):
             shapes[tensor] = shape = ShapeTensor.of(_on_meta(tensor)).requires_grad_(tensor.requires_grad)
-            self._names[shape.meta.untyped_storage()] = name if isinstance(tensor, torch.nn.Parameter) else ""
+            self._names[_storage_of(shape)] = name if isinstance(tensor, torch.nn.Parameter) else ""
             if tensor.requires_grad:
                 shape.register_post_accumulate_grad_hook(partial(self._take_gradient, name))  # type: ignore[no-untyped-call]
         for layer in model.modules():

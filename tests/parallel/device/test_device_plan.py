@@ -24,18 +24,19 @@ MIXED = "training.precision=bf16_mixed"
         ("gpt2", "parallel.shard=gradients"),
         ("mixtral", "parallel.shard=optimizer"),
         ("bert", "task.kind=masked_lm"),
+        ("llama", "parallel.domain=ALL"),
     ],
 )
 def test_the_plan_is_within_15_percent_of_the_peak(world, folder, model, words):
     def write():
         save_model(folder / "model", model, **({"num_hidden_layers": 7} if model == "llama" else {}))
-        write_jsonl(folder / "texts.jsonl", [{"text": " ".join(WORDS[:30])}] * 100)
+        write_jsonl(folder / "texts.jsonl", [{"text": " ".join(WORDS[:30])}] * 50)
 
     world.ranks.once(write)
+    words = words.replace("ALL", "1" if world.group.size % 2 else "2")
     files = f"model.pretrained={folder}/model data.path={folder}/texts.jsonl"
     settings = f"task.kind=causal_lm {files} training.batch_per_rank=4 {words}".split()
     _, peak = peaks_of_job(world, folder, settings)
     job = load_job(None, settings)
     parts = world.ranks.once(lambda: PeakForecast(job).peak(job, world.group.size, world.group.size))
-    print("RATIO", words, sum(parts.values())/peak, parts); return
     assert sum(parts.values()) == pytest.approx(peak, rel=0.15)
