@@ -223,13 +223,14 @@ class DistributedState:
 
     def _compare_on_gpus(self) -> Iterator[Segment]:
         """Compare the weights of ranks. The result copies those to the host that no earlier rank has. All ranks."""
-        from hpctrain.parallel.adapters.torch_state import checksum, weights_on_host
+        from hpctrain.parallel.adapters.torch_state import weights_on_host
+        from hpctrain.parallel.checks.torch_same_samples import weights_checksum
 
         stored = [*cast("TorchState", self._trainable.state).stored_weights()]
         dtypes = {segment.name: dtype for segment, dtype in stored}
         counted = (segment for segment, _ in stored if segment.name not in self._tied.counted_elsewhere)
         segments = [*in_whole_arrays(counted, self._plan.parts)]
-        names = names_held_first(self._plan.world.comm, segments, checksum)
+        names = names_held_first(self._plan.world.comm, segments, weights_checksum)
         return (weights_on_host(segment, dtypes[segment.name]) for segment in segments if segment.name in names)
 
     def num_weights(self) -> int:

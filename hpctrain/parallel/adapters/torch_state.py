@@ -22,7 +22,6 @@ from hpctrain.parallel.adapters.torch_parameters import (
     take_over_changes,
 )
 from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep, find_state, state_segment
-from hpctrain.parallel.checks.torch_same_samples import device_checksum
 from hpctrain.parallel.state import GivenState, Segment, StateSource, check_model, read_elements
 from hpctrain.parallel.trainable import Bucket
 
@@ -251,13 +250,6 @@ class TorchState:
 def weights_on_host(segment: Segment, dtype: torch.dtype) -> Segment:
     """Convert a result of `stored_weights` to one of `weights`."""
     return replace(segment, values=_bits(segment.values.to(dtype)))
-
-
-def checksum(tensors: Sequence[torch.Tensor]) -> str:
-    """Return a checksum of their bits, which is computed on their GPU."""
-    length = 2**16 + sum(tensor.numel() for tensor in tensors) // 1024  # each element takes 16 bytes meanwhile
-    parts = [part for tensor in tensors for part in torch.split(tensor.reshape(-1), length)]
-    return str(device_checksum(parts, tensors[0].device).item())
 
 
 def _bits(tensor: torch.Tensor) -> np.ndarray:

@@ -33,6 +33,13 @@ def checksum(samples: Any) -> int:
     return found
 
 
+def weights_checksum(tensors: Sequence[torch.Tensor]) -> str:
+    """Return a checksum of their bits, which is computed on their GPU."""
+    length = 2**16 + sum(tensor.numel() for tensor in tensors) // 1024  # each element takes 16 bytes meanwhile
+    parts = [part for tensor in tensors for part in torch.split(tensor.reshape(-1), length)]
+    return str(device_checksum(parts, tensors[0].device).item())
+
+
 def device_checksum(samples: Any, device: torch.device) -> torch.Tensor:
     """Another checksum, 0-D int64 on a GPU: a sum of the bits with odd, scattered factors, modulo 2**64."""
     total = torch.zeros((), dtype=torch.int64, device=device)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from hpctrain.pretrained.memory.torch_shape_trace import Moment
+    from hpctrain.pretrained.memory.torch_shape_trace import PassMoment
 
 
 @dataclass(frozen=True, eq=False)
@@ -20,7 +20,7 @@ class BucketSize:
 
 
 def bytes_in_pass(
-    moments: Sequence[Moment], buckets: Mapping[str, BucketSize], shard: str
+    moments: Sequence[PassMoment], buckets: Mapping[str, BucketSize], shard: str
 ) -> Iterator[tuple[int, int, int]]:
     """Yield the bytes of activations, gathered weights and gradients in transit, wherever their sum may be greatest."""
     missing = Counter(buckets[moment.name] for moment in moments if moment.gradient_bytes)
@@ -45,7 +45,7 @@ def bytes_in_pass(
         yield moment.peak_bytes, gathered, sum(opened.values()) + sum(queued)
 
 
-def _gathers(moments: Sequence[Moment], buckets: Mapping[str, BucketSize]) -> dict[int, set[BucketSize]]:
+def _gathers(moments: Sequence[PassMoment], buckets: Mapping[str, BucketSize]) -> dict[int, set[BucketSize]]:
     """For each moment with a gather: that bucket, the next, and the last trained and frozen ones."""
     newest: dict[bool, BucketSize] = {}
     whole: set[BucketSize] = set()

@@ -19,7 +19,7 @@ from hpctrain.parallel.tensor.torch_placed import PlacedLayers, copy_structure
 from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 from hpctrain.parallel.torch_user_module import required_placements
 from hpctrain.pretrained.hub import quiet
-from hpctrain.pretrained.memory.torch_shape_trace import Moment, ShapeTrace
+from hpctrain.pretrained.memory.torch_shape_trace import PassMoment, ShapeTrace
 from hpctrain.pretrained.torch_lever_pass import accept_layouts
 from hpctrain.pretrained.torch_lever_trials import attend_by_record
 from hpctrain.pretrained.torch_token_loss import token_losses
@@ -48,7 +48,7 @@ def part_of_rank(whole: torch.nn.Module, degree: int) -> torch.nn.Module:
     return model
 
 
-def trace_pass(task: Any, whole: torch.nn.Module, shape: PassShape) -> list[Moment]:
+def trace_pass(task: Any, whole: torch.nn.Module, shape: PassShape) -> list[PassMoment]:
     """Return the moments of a forward and a backward pass. Raises ModelError."""
     model = part_of_rank(whole, shape.tensor)
     if shape.recomputes:

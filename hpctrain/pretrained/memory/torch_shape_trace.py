@@ -43,7 +43,7 @@ class ShapeTensor(torch.Tensor):
 
 
 @dataclass
-class Moment:
+class PassMoment:
     """A parameter is used, or gets `gradient_bytes`. `live_bytes` are alive then, and `peak_bytes` before the next."""
 
     name: str
@@ -57,7 +57,7 @@ class ShapeTrace(internals.TorchDispatchMode):
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.moments: list[Moment] = []
+        self.moments: list[PassMoment] = []
         self._live_bytes = 0
         self._names: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()  # of storages; "": no weight
         self._last_outputs: Any = None
@@ -99,7 +99,7 @@ class ShapeTrace(internals.TorchDispatchMode):
         return self._last_outputs
 
     def _take_gradient(self, name: str, weights: torch.Tensor) -> None:
-        self.moments.append(Moment(name, weights.nbytes, self._live_bytes))
+        self.moments.append(PassMoment(name, weights.nbytes, self._live_bytes))
         weights.grad = None
 
     def _add(self, num_bytes: int) -> None:
@@ -112,7 +112,7 @@ class ShapeTrace(internals.TorchDispatchMode):
         for tensor in tensors_in(args):
             name = self._names.get(_storage_of(tensor))
             if name and not func.is_view:
-                self.moments.append(Moment(name, 0, self._live_bytes))
+                self.moments.append(PassMoment(name, 0, self._live_bytes))
         result = _apply(func, args, kwargs or {})
         for storage in map(_storage_of, tensors_in(result)):
             if storage not in self._names:

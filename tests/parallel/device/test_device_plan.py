@@ -22,9 +22,9 @@ MIXED = "training.precision=bf16_mixed"
         ("llama", f"{MIXED} training.micro_batch_tokens=64 training.ema=0.9"),
         ("llama", f"{MIXED} model.lora.r=2 model.lora.dropout=0.1"),
         ("gpt2", "parallel.shard=gradients"),
-        ("mixtral", "parallel.shard=optimizer"),
         ("bert", "task.kind=masked_lm"),
         ("llama", "parallel.domain=ALL"),
+        ("mixtral", "parallel.shard=optimizer model.options._experts_implementation=grouped_mm"),
     ],
 )
 def test_the_plan_is_within_15_percent_of_the_peak(world, folder, model, words):
