@@ -26,7 +26,8 @@ def fused_attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=
 
 def product_on_host(left, right):
     """Most CPUs multiply bfloat16 very slowly. Only the result takes memory of the device."""
-    return (left.cpu().float() @ right.cpu().float()).to(left.dtype).to(left.device)
+    wide = torch.promote_types(left.dtype, torch.float32)
+    return (left.cpu().to(wide) @ right.cpu().to(wide)).to(left.dtype).to(left.device)
 
 
 def peaks_of_job(world: Any, folder: Path, settings: list[str]) -> tuple[int, int]:
