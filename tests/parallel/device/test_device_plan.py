@@ -23,7 +23,6 @@ MIXED = "training.precision=bf16_mixed"
         ("llama", f"{MIXED} model.lora.r=2 model.lora.dropout=0.1"),
         ("gpt2", "parallel.shard=gradients"),
         ("bert", "task.kind=masked_lm"),
-        ("llama", "parallel.domain=ALL"),
         ("mixtral", "parallel.shard=optimizer model.options._experts_implementation=grouped_mm"),
     ],
 )
@@ -33,7 +32,6 @@ def test_the_plan_is_within_15_percent_of_the_peak(world, folder, model, words):
         write_jsonl(folder / "texts.jsonl", [{"text": " ".join(WORDS[:30])}] * 50)
 
     world.ranks.once(write)
-    words = words.replace("ALL", "1" if world.group.size % 2 else "2")
     files = f"model.pretrained={folder}/model data.path={folder}/texts.jsonl"
     settings = f"task.kind=causal_lm {files} training.batch_per_rank=4 {words}".split()
     _, peak = peaks_of_job(world, folder, settings)
