@@ -26,7 +26,8 @@ def fused_attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=
 
 def product_on_host(left, right):
     """Most CPUs multiply bfloat16 very slowly. Only the result takes memory of the device."""
-    return (left.cpu().float() @ right.cpu().float()).to(left.dtype).to(left.device)
+    wide = torch.promote_types(left.dtype, torch.float32)
+    return (left.cpu().to(wide) @ right.cpu().to(wide)).to(left.dtype).to(left.device)
 
 
 def peaks_of_job(world: Any, folder: Path, settings: list[str]) -> tuple[int, int]:
@@ -50,11 +51,11 @@ def peaks_of_job(world: Any, folder: Path, settings: list[str]) -> tuple[int, in
         note_peak()
         return result
 
-    attention = patch("torch.nn.functional.scaled_dot_product_attention", fused_attention)
-    with patch.object(Trainer, "_run_step", step), attention, torch.library._scoped_library("aten", "IMPL") as aten:
+    with patch.object(Trainer, "_run_step", step), torch.library._scoped_library("aten", "IMPL") as aten:
         aten.impl("mm", product_on_host, "CUDA")
+        for key in ("AutogradCUDA", "CUDA"):
+            aten.impl("scaled_dot_product_attention", fused_attention, key)
         trainer = run_job(run, loaded)
     note_peak()
-    print("PEAKS", world.group.rank, [round(p*1024/1e9,2) for p in peaks], before, flush=True)
     trainer.synchronizer.close()
     return max(world.ranks.gather(max(peaks[1::2]))), max(world.ranks.gather(max(peaks)))

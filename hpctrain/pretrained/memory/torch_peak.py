@@ -12,9 +12,9 @@ from hpctrain.job.levers import chosen_levers, excluded_levers
 from hpctrain.job.settings import Job
 from hpctrain.layout.buckets import BucketParameter, cut_buckets
 from hpctrain.optim.build import build_optimizer
+from hpctrain.parallel.adapters.torch_sharded_blocks import block_numbers
 from hpctrain.parallel.adapters.torch_step_rounds import NUM_ROUNDS
 from hpctrain.parallel.data.gradient_sync.gradient_sync import BUCKETS_IN_BACKWARD, BUCKETS_ON_DEVICE
-from hpctrain.parallel.data.weight_sync.torch_sharded_blocks import block_numbers
 from hpctrain.parallel.plan import DEFAULT_BUCKET_BYTES, DEVICE_BUCKET_BYTES, Plan
 from hpctrain.pretrained.memory.bucket_memory import BucketSize, bytes_in_pass
 from hpctrain.pretrained.memory.torch_shape_pass import PassShape, part_of_rank, trace_pass
@@ -45,9 +45,9 @@ class PeakForecast:
         training = job.training
         of_rank = training.batch_per_rank or training.batch_size / Plan.fit(job.parallel, num_ranks).axes["data"]
         number = ceil(of_rank / training.accumulate)
-        return (
-            min(number, max(1, training.micro_batch_tokens // self.length)) if training.micro_batch_tokens else number
-        )
+        if training.micro_batch_tokens:
+            return min(number, max(1, training.micro_batch_tokens // self.length))
+        return number
 
     def lasting(self, job: Job, num_ranks: int, per_node: int) -> Parts:
         """Return what a rank holds between steps, which needs no pass: the table of docs/sharding.md."""
@@ -60,14 +60,12 @@ class PeakForecast:
         frozen = sum(weights.numel() for weights in parameters) - trained
         owned_bytes = trained * wide / shards
         weights = (trained + frozen) * narrow + (owned_bytes if narrow < wide else 0)
+        averaged = owned_bytes if shard == "parameters" else trained * wide / max(shards, axes["data"])
         return {
             "weights": owned_bytes + frozen * narrow / shards if shard == "parameters" else weights,
             "gradients": owned_bytes if shard in ("gradients", "parameters") else trained * narrow,
             "optimizer": owned_bytes * len(build_optimizer(job.optimizer, []).slots),
-            "average of weights": trained
-            * wide
-            / max(shards, axes["data"] * (shard != "parameters"))
-            * bool(job.training.ema),
+            "average of weights": averaged if job.training.ema else 0,
         }
 
     def peak(self, job: Job, num_ranks: int, per_node: int) -> Parts:
@@ -78,7 +76,7 @@ class PeakForecast:
         shape = PassShape(
             kind=job.task.kind,
             num_samples=self.num_samples(job, num_ranks),
-            length=max(2, ceil(self.length / axes["domain"])),
+            length=self.length,
             precision=training.precision,
             recomputes=training.checkpoint_activations,
             tensor=axes["tensor"],
@@ -95,9 +93,10 @@ class PeakForecast:
             peaks.append({**lasting, "float32 gradients of the update": copies})
             if num_accumulated(training, axes["data"]) > 1:
                 in_pass["float32 sums of micro-batches"] = sum(summed)
-        if axes["tensor"] * axes["domain"] > 1 or job.parallel.shard != "parameters":
+        if axes["tensor"] > 1 or job.parallel.shard != "parameters":
             loaded = [bucket.summed_bytes or bucket.used_bytes for bucket in {*buckets.values()}]
-            peaks.append({"weights at the start, before sharding": sum(loaded) + 1.5 * max(summed)})
+            filled = max(bucket.summed_bytes + bucket.used_bytes for bucket in buckets.values())
+            peaks.append({"weights at the start, before sharding": sum(loaded) + filled})
         return max(peaks, key=lambda parts: sum(parts.values()))
 
 

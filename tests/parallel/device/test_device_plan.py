@@ -22,14 +22,14 @@ MIXED = "training.precision=bf16_mixed"
         ("llama", f"{MIXED} training.micro_batch_tokens=64 training.ema=0.9"),
         ("llama", f"{MIXED} model.lora.r=2 model.lora.dropout=0.1"),
         ("gpt2", "parallel.shard=gradients"),
-        ("mixtral", "parallel.shard=optimizer"),
         ("bert", "task.kind=masked_lm"),
+        ("mixtral", "parallel.shard=optimizer model.options._experts_implementation=grouped_mm"),
     ],
 )
 def test_the_plan_is_within_15_percent_of_the_peak(world, folder, model, words):
     def write():
         save_model(folder / "model", model, **({"num_hidden_layers": 7} if model == "llama" else {}))
-        write_jsonl(folder / "texts.jsonl", [{"text": " ".join(WORDS[:30])}] * 100)
+        write_jsonl(folder / "texts.jsonl", [{"text": " ".join(WORDS[:30])}] * 50)
 
     world.ranks.once(write)
     files = f"model.pretrained={folder}/model data.path={folder}/texts.jsonl"
@@ -37,6 +37,4 @@ def test_the_plan_is_within_15_percent_of_the_peak(world, folder, model, words):
     _, peak = peaks_of_job(world, folder, settings)
     job = load_job(None, settings)
     parts = world.ranks.once(lambda: PeakForecast(job).peak(job, world.group.size, world.group.size))
-    print("RATIO", words, sum(parts.values()) / peak, parts)
-    return
     assert sum(parts.values()) == pytest.approx(peak, rel=0.15)
