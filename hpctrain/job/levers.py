@@ -18,11 +18,12 @@ def excluded_levers(job: Job) -> dict[str, str]:
     for name, is_set in need_padded_logits.items():
         if is_set:
             return dict.fromkeys(job.training.levers, f"not with {name}")
+    reasons = {}
     if job.training.compile:  # the other levers act on the head, which is in no block
-        return {"unpadded": "training.compile would need a graph for each batch"}
+        reasons["unpadded"] = "training.compile would need a graph for each batch"
     if job.training.reproducible or job.parallel.balance == "measured":
-        return {"balanced": "training.reproducible or parallel.balance divides the batches"}
-    return {}
+        reasons["balanced"] = "training.reproducible or parallel.balance divides the batches"
+    return reasons
 
 
 def chosen_levers(wanted: Sequence[str], reasons: Mapping[str, str]) -> tuple[tuple[str, ...], str]:

@@ -290,7 +290,7 @@ def _check_tensor(model: Any, optimizer: Any, degree: int, placements: Mapping[s
         raise SettingsError(
             f"tensor={degree} needs placements of the layers, and example inputs to check them: distribute(..., "
             'placements={"blocks.*.expansion": hpctrain.column(), "blocks.*.projection": hpctrain.row()}, '
-            "example_inputs=(inputs[:2],))"
+            'example_inputs=(inputs[:2],)). shard="parameters" needs neither'
         )
     if degree > 1 and (obstacle := why_not_divided(model, optimizer, "tensor")):
         raise SettingsError(

@@ -154,9 +154,10 @@ class LoopModule:
         try:
             if world and world.rank:
                 return None
-            with freeing_everything(), standing_in(self._module):  # copies of the model would stay on the GPU
+            # Without `freeing_everything`, copies of the model would stay on the GPU.
+            with freeing_everything(), standing_in(self._module), self._as_in_training():
                 placements, degree = self._placements or {}, self._axes.tensor.size
-                return check(self._module, placements, self._inputs, degree, in_loop=True)
+                return check(self._module, placements, self._inputs, degree, in_loop=True, compare=self._settings.check)
         finally:
             if world:
                 world.comm.idle_barrier()

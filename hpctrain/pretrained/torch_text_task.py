@@ -68,7 +68,7 @@ class TextTask(PretrainedTask):
         raise NotImplementedError
 
     def shortened(self, inputs: Mapping[str, torch.Tensor], num_ranks: int = 1) -> dict[str, torch.Tensor]:
-        """Inputs for the check of placements, which keeps all activations and logits several times, in float64.
+        """Inputs for the checks of a mesh, which keep all activations and logits several times.
 
         Their tokens all differ: texts may begin alike, or repeat one token, which would hide errors.
         `num_ranks`: of `domain`, each of which needs some tokens.

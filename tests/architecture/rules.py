@@ -120,6 +120,7 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     *("train.preflight", "train.tasks.find_task", "train.forecast.memory_check"),  # check one, and name its settings
     *("train.forecast.workload", "train.tasks.torch_task_workload"),  # create its model
     *("inference.torch_restored_task", "inference.settings"),  # read one from its record
+    "train.tasks.torch_task_model",  # its kind, batches, precision and mesh decide how the model is tried
     "train.tasks.torch_trained_task",  # creates it again
     "train.tasks.torch_constant_weights",  # its model, precision and initial weights decide what checkpoints hold
     *("inference.file_data", "inference.file_inputs"),  # open new data for its model

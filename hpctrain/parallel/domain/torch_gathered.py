@@ -14,7 +14,7 @@ import torch
 
 from hpctrain.errors import ModelError
 from hpctrain.parallel.domain.torch_rows import is_slice, rows_of, whole_shape
-from hpctrain.torch_support.torch_part import plain
+from hpctrain.torch_support.torch_part import name_of, plain
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 if TYPE_CHECKING:
@@ -70,6 +70,19 @@ def current_copies(tensors: Sequence[torch.Tensor]) -> list[tuple[torch.Tensor, 
     for copy, link in copies:
         link.refresh(copy)
     return copies
+
+
+def mark_detached(func: Any, result: Any) -> None:
+    """Note the result of `.data` or `detach()` of a linked copy, whose changes its link could not follow."""
+    if name_of(func) in ("data", "detach") and isinstance(result, torch.Tensor):
+        vars(result)["_is_detached_copy"] = True
+
+
+def detached_versions(tensors: Sequence[torch.Tensor]) -> list[int]:
+    """Return the number of changes of each tensor that is such a result, or a view of one."""
+    with plain():
+        bases = [x if x._base is None else x._base for x in tensors]
+        return [_version(base) for base in bases if "_is_detached_copy" in vars(base)]
 
 
 class GatheredCall:

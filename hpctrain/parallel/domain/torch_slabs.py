@@ -34,11 +34,12 @@ import torch
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from hpctrain.errors import ModelError
 from hpctrain.layout.slabs import slabs
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.tensor_axis import Operator
 from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.parallel.domain.torch_gathered import GatheredCall, current_copies
+from hpctrain.parallel.domain.torch_gathered import GatheredCall, current_copies, detached_versions, mark_detached
 from hpctrain.parallel.domain.torch_rows import NeedsAllRows, Rows, inside_transform, rows_of
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
@@ -113,10 +114,18 @@ class RowsMode(TorchFunctionMode):
             return self._differentiate(*args, **kwargs)
         tensors = [*tensors_in((args, kwargs))]
         copies = current_copies(tensors) if self.has_copies else ()
+        versions = detached_versions(tensors) if self.has_copies else ()
         all_rows = [*filter(None, map(rows_of, tensors))]
         results = self._compute(func, all_rows, args, kwargs) if all_rows else func(*args, **kwargs)
         for copy, link in copies:
             link.write_back(copy)
+        if copies or versions:
+            mark_detached(func, results)
+        if versions and versions != detached_versions(tensors):
+            raise ModelError(
+                f"with domain=..., {name_of(func)} cannot change selected rows or positions through .data or detach(): "
+                "select them afterwards, as in x.data[..., 0, :]"
+            )
         return results
 
     def _compute(self, func: Any, all_rows: Sequence[Rows], args: Any, kwargs: Any) -> Any:

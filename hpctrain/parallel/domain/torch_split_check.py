@@ -205,9 +205,8 @@ def _check(split: SplitSamples, inputs: Any, ranks: RankGroup, *, wide: bool) ->
             return condensed(gradient)
 
         def compute_whole() -> Any:
-            with computing_rows(
-                RowsMode(DomainAxis(), {})
-            ):  # `record_pass` could not differentiate a reentrant checkpoint
+            # Outside of a mode, `record_pass` could not differentiate a reentrant checkpoint.
+            with computing_rows(RowsMode(DomainAxis(), {})):
                 return call_with(model, each_tensor(inputs, torch.clone))
 
         whole = record_pass(model, compute_whole, keep=keep, rounding=rounding)

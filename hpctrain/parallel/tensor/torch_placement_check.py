@@ -8,7 +8,7 @@ from the outputs may change them by a millionth only.
 
 On a device and in 16 bits it uses the precision of training. There each summed output is compared at once, and then
 replaced by that of one process, so that rounding neither grows with the depth nor makes a router choose other experts.
-A missing sum of gradients shows between the ranks, which round alike.
+A missing sum of gradients shows between the ranks, which round alike. If a sum is off by a little, 64 bits decide.
 
 Weights that `deferred_init` has left without memory have stand-ins, and of gradients a few sums are kept: so a model
 can be checked that is larger than the memory of this process.
@@ -90,9 +90,23 @@ class _WholeModelError(ModelError):
 def _check_in_some_precision(
     model: torch.nn.Module, placements: Mapping[str, LayerPlacement], example_inputs: Any, num_ranks: int, compare: bool
 ) -> PlacementFindings:
-    if may_widen(model):
+    def in_float64() -> PlacementFindings | None:
         with suppress(_WholeModelError), in_64_bits(model):  # a kernel may lack float64
-            return _check(model, placements, widened(example_inputs), num_ranks, compare, WIDE_ROUNDING)
+            return _check(model, placements, widened(example_inputs), num_ranks, compare, WIDE_ROUNDING)[0]
+        return None
+
+    as_in_training = partial(_check_as_in_training, model, placements, example_inputs, num_ranks, compare)
+    if may_widen(model):
+        return in_float64() or as_in_training()[0]
+    findings, is_doubtful = as_in_training()
+    if is_doubtful and compare:
+        return in_float64() or findings
+    return findings
+
+
+def _check_as_in_training(
+    model: torch.nn.Module, placements: Mapping[str, LayerPlacement], example_inputs: Any, num_ranks: int, compare: bool
+) -> tuple[PlacementFindings, bool]:
     with in_training_precision(model) as rounding:
         dtype = next(model.parameters()).dtype
         if any(x.is_floating_point() and x.dtype != dtype for x in tensors_in(example_inputs)):
@@ -109,7 +123,8 @@ def _check(
     num_ranks: int,
     compare: bool,
     rounding: float,
-) -> PlacementFindings:
+) -> tuple[PlacementFindings, bool]:
+    """Also returns whether a sum over ranks has passed, but differs by more than rounding usually explains."""
     with in_general_position(model), unchanged(model):
         key_dropout(model, 0, torch.arange(next(tensors_in(example_inputs)).shape[:1].numel()))
         layers = [PlacedLayers(model, placements, TensorAxis(rank, num_ranks)) for rank in range(num_ranks)]
@@ -181,7 +196,7 @@ def _check(
         side_by_side = {1, *(placed.side_by_side for placed in placements.values() if isinstance(placed, Column))}
         layouts = of_last_rank.layouts(of_whole, TensorAxis(num_ranks - 1, num_ranks), side_by_side, rounding)
         inputs = [derived[place] for place in sorted(differing)]
-        return PlacementFindings(found.dropouts, in_parts, inputs, layouts, readers)
+        return PlacementFindings(found.dropouts, in_parts, inputs, layouts, readers), ranks[0].has_doubtful_sums()
 
 
 def _record(
@@ -369,6 +384,16 @@ class _Explanation:
             f'column(gather=True) for "{last[-1] if last else "the last layer"}", with row(), or with classes() '
             "and hpctrain.cross_entropy as the loss"
         )
+
+    def has_doubtful_sums(self) -> bool:
+        """Whether one is off by a little, as after a norm over a rank's half of many features."""
+        usual = self._whole.rounding / 16  # in bfloat16, about twice the rounding of a sum of two terms
+        for call, expected in zip(self.own.calls, self._whole.calls, strict=False):
+            if call.outputs is None or expected.outputs is None or not self._placed.has_whole_outputs(call.name):
+                continue
+            if not is_same(call.outputs, expected.outputs, rounding=usual):
+                return True
+        return False
 
     def _has_right_sums(self) -> bool:
         """With few bits, the error of one layer may vanish in the outputs of the model."""

@@ -72,9 +72,7 @@ def distribute_task(
     if mesh.axes["tensor"] > 1:
         ranks.each(lambda: required_placements(module, mesh.axes["tensor"]))
     example = ranks.each(lambda: prepare(samples.example.collated))
-    inputs = ranks.each(
-        lambda: checked_inputs(task, example, job.parallel) if is_divided or mesh.axes["domain"] > 1 else ()
-    )
+    inputs = ranks.each(lambda: checked_inputs(task, example, job) if is_divided or mesh.axes["domain"] > 1 else ())
     levers = ""
     if job.task.kind:  # after `checked_inputs`: the checks of a mesh take single samples out of a padded batch
         with trial_pass(module, cast(Any, task).trial_precision(module, job)):

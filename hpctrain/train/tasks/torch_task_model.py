@@ -12,7 +12,7 @@ import torch
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.arrays.global_generators import seed_generator
 from hpctrain.errors import ModelError
-from hpctrain.job.settings import Job, Optimizer, Parallel
+from hpctrain.job.settings import Job, Optimizer
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.models.torch_weight_count import checked_model
 from hpctrain.nn.torch_dropout import replace_dropout
@@ -134,10 +134,11 @@ def trial_pass(module: torch.nn.Module, precision: str = "full") -> Iterator[Non
         yield
 
 
-def checked_inputs(task: Task, example: Any, parallel: Parallel) -> Any:
-    """Those with which a division of the model is checked. For `domain` and `tensor`, short texts are enough."""
+def checked_inputs(task: Task, example: Any, job: Job) -> Any:
+    """Those with which a division of the model is checked. Short texts are enough."""
     inputs, shortened = task.inputs(example), getattr(task, "shortened", None)
-    if shortened and parallel.domain != 1 and type(task).__module__.startswith("hpctrain."):
+    parallel = job.parallel
+    if shortened and job.task.kind:
         return shortened(inputs, parallel.domain)
     return shortened(inputs) if shortened and parallel.tensor != 1 and parallel.domain == 1 else inputs
 

@@ -165,7 +165,7 @@ class TaskWorkload:
         self._size_check = size_check
         self._model.restore()
         example = self._prepare(self.train.example.collated, _CPU)
-        inputs = () if overrides(self._task, "step") else checked_inputs(self._task, example, job.parallel)
+        inputs = () if overrides(self._task, "step") else checked_inputs(self._task, example, job)
         sixteen_bits = Precision(self.training.precision).sixteen_bits
         dtype = getattr(torch, sixteen_bits) if sixteen_bits else None
         blocks = _TaskBlocks(self._model, inputs, job, partial(self._model.lend, device=self._device, dtype=dtype))

@@ -99,6 +99,43 @@ def test_16_bits_do_not_hide_that_samples_are_mixed_and_the_check_can_be_off(gro
     assert first_loss(model, group, tokens, **settings) == pytest.approx(one_by_one, rel=1e-5)
 
 
+class NormOfSplitFeatures(nn.Sequential):
+    def forward(self, tokens):
+        hidden = self[1](self[0](tokens))
+        return self[2](hidden / hidden.std(-1, keepdim=True))
+
+
+def test_16_bits_do_not_hide_a_norm_over_the_features_of_one_rank(group, device):
+    torch.manual_seed(0)
+    model = NormOfSplitFeatures(nn.Embedding(20, WIDTH), nn.Linear(WIDTH, 1200), nn.Linear(1200, WIDTH)).to(device)
+    tokens = tokens_on(device)
+    settings = {"tensor": group.size, "precision": "bf16_mixed", "example_inputs": (tokens[:2],)}
+    settings["placements"] = {"1": hpctrain.column(), "2": hpctrain.row()}
+    with pytest.raises(ModelError, match="placements"):
+        first_loss(model, group, tokens, **settings)
+    expected = losses(model(tokens), None).mean().item()
+    assert first_loss(model, group, tokens, check=False, **settings) == pytest.approx(expected, rel=0.05)
+
+
+@pytest.mark.parametrize("detach", [torch.detach, lambda x: x.data], ids=["detach", "data"])
+def test_a_change_of_one_position_outside_of_autograd_is_not_lost(group, device, detach):
+    def kernel(x, is_selected_first):
+        x = x.clone()
+        if x.shape[1] > 4:  # unlike the example
+            (detach(x[:, 0]) if is_selected_first else detach(x)[:, 0]).zero_()
+        return x
+
+    tokens = tokens_on(device)
+    settings = {"domain": group.size, "example_inputs": (tokens[:2, :4],)}
+    model = Text(lambda x: kernel(x, False)).to(device)
+    expected = losses(model(tokens), None).mean().item()
+    assert first_loss(model, group, tokens, **settings) == pytest.approx(expected, rel=1e-5)
+    model = Text(lambda x: kernel(x, True)).to(device)
+    with pytest.raises(ModelError, match="zero_ cannot change selected rows"):
+        first_loss(model, group, tokens, **settings)
+    hpctrain.close(model)
+
+
 def test_rounding_that_depends_on_the_batch_size_is_no_mixing(group, device):
     def kernel(x):
         return x * (1 + 2**-6) if len(x) == 1 and torch.is_autocast_enabled(device.type) else x
