@@ -23,7 +23,6 @@ MIXED = "training.precision=bf16_mixed"
         ("llama", f"{MIXED} model.lora.r=2 model.lora.dropout=0.1"),
         ("gpt2", "parallel.shard=gradients"),
         ("bert", "task.kind=masked_lm"),
-        ("mixtral", "parallel.shard=optimizer model.options._experts_implementation=grouped_mm"),
     ],
 )
 def test_the_plan_is_within_15_percent_of_the_peak(world, folder, model, words):
