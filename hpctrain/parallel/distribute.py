@@ -31,7 +31,7 @@ from hpctrain.parallel.nn_user_model import NnLoopModel
 from hpctrain.parallel.optimizers.divisions import check_shards, check_stages, why_not_divided
 from hpctrain.parallel.optimizers.replicas_only import refuse_required_closures, refuse_wrappers
 from hpctrain.parallel.parallelize import parallelize
-from hpctrain.parallel.placements import LayerPlacement, as_placements, own_placements
+from hpctrain.parallel.placements import LayerPlacement, as_placements
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import (
     check_new,
@@ -44,6 +44,7 @@ from hpctrain.parallel.registry import (
 )
 from hpctrain.parallel.stage_copies import copies_in_stages, whole_copies
 from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.parallel.tensor.own_placements import own_placements
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.torch_support import patches
 
@@ -231,7 +232,7 @@ def distribute_with(
             if parallel.shard != "none" and mesh.axes["data"] > 1:
                 check_shards(model, optimizer, parallel.shard)
         divisible = LoopModule(
-            module, example_inputs, placements, one_or_more(optimizer), parallel, seed, training.precision
+            module, example_inputs, placements, one_or_more(optimizer), parallel, seed, training.precision, warn
         )
     else:
         divisible = NnLoopModel(model, placed, one_or_more(optimizer))

@@ -7,8 +7,8 @@
 
 An activation that is no block of the whole one, such as a sum over the features of a rank, is an `UnknownPart`.
 
-The compiler cannot trace any of this. So while a compiled block without hooks runs, it has plain views in the places of
-its divided weights, and its layers call their own code directly.
+The compiler cannot trace any of this. So while a compiled block without hooks runs, it has plain aliases in the places
+of its divided weights, and its layers call their own code directly.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from __future__ import annotations
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
@@ -51,6 +51,7 @@ from hpctrain.parallel.tensor.torch_cut import Cut
 from hpctrain.parallel.tensor.torch_layouts import UNKNOWN, USED_IN_PARTS, WHOLE, Layout, Layouts
 from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
 from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor, own_part, whole_value
+from hpctrain.parallel.tensor.torch_used_in_parts import suspend_partial_gradients
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager, eager_frame, inlined, is_transformed
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain, typed, unmarked
@@ -163,7 +164,7 @@ class _Weight:
 
 
 @dataclass(frozen=True)
-class _Block:
+class _BlockContents:
     """What is inside a module that may be compiled as one graph."""
 
     layers: list[torch.nn.Module]
@@ -227,11 +228,11 @@ class WholeModule:
                 read = weights_in[name] if name in readers else None
                 self._calls.append(_SplitCall(name, layer, self, own, read, is_collective=name in collective))
         self._call_of = {call.module: call for call in self._calls}
-        self._blocks: dict[_SplitCall, _Block] = {}
+        self._blocks: dict[_SplitCall, _BlockContents] = {}
         for call in (self._call_of[block] for block in blocks if block in self._call_of):
             _, *inside = call.module.modules()
             calls = [self._call_of[layer] for layer in inside if layer in self._call_of]
-            self._blocks[call] = _Block(inside, calls, weights_in[call.name])
+            self._blocks[call] = _BlockContents(inside, calls, weights_in[call.name])
         self._has_users_code = any(map(has_users_code, self._call_of))
         self._kept = KeptActivations(
             call.module
@@ -383,7 +384,7 @@ class _SplitCall(HookedCall):
         super().__init__(name, module, whole.shown)
         self.label, self.is_hooked = f'"{name}"' if name else "the model", False
         self._whole, self.layouts, self._weights, self._is_collective = whole, layouts, weights, is_collective
-        self.block: _Block | None = None
+        self.block: _BlockContents | None = None
         self._is_uncovered = False
         self._was_inside = True  # in its last call: checkpoint() repeats it in the backward pass
 
@@ -425,7 +426,7 @@ class _SplitCall(HookedCall):
     def _call_with_parts(self, args: Any, kwargs: Any) -> Any:
         if self.block is None or not _is_compiled(self.module):
             return self._inner_call(*args, **kwargs)
-        # The views are made after the hooks that gather shards, and outside of whatever has wrapped `forward`.
+        # The aliases are made after the hooks that gather shards, and outside of whatever has wrapped `forward`.
         forward = self.module.forward
         vars(self.module)["forward"] = partial(self._forward_of_compiled, forward)
         try:
@@ -435,33 +436,31 @@ class _SplitCall(HookedCall):
 
     @eager_frame
     def _forward_of_compiled(self, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        restore = self._uncover_block()
+        undo = self._uncover_block()
         try:
             return forward(*args, **kwargs)
         finally:
-            restore()
+            self._cover_block(undo)
 
     @eager
-    def _uncover_block(self) -> Callable[[], None]:
+    def _uncover_block(self) -> ExitStack:
         """Give the layers of this block plain weights and their own methods. Returns what undoes this."""
         assert self.block is not None
-        weights = _exchange(self._plain_parts(self.block.weights, with_trained=True))
-        methods = []
+        undo = ExitStack()
+        undo.callback(_exchange, _exchange(self._plain_parts(self.block.weights, with_trained=True)))
         for call in self.block.calls:
             attributes = vars(call.module)
-            methods.append((attributes, {key: attributes[key] for key in call._installed if key in attributes}))
+            undo.callback(attributes.update, {key: attributes[key] for key in call._installed if key in attributes})
             call.remove()
             call._was_inside = True
+        suspend_partial_gradients(self.block.layers, undo)
         self._is_uncovered = True
+        return undo
 
-        @eager
-        def restore() -> None:
-            self._is_uncovered = False
-            _exchange(weights)
-            for attributes, installed in methods:
-                attributes.update(installed)
-
-        return restore
+    @eager
+    def _cover_block(self, undo: ExitStack) -> None:
+        self._is_uncovered = False
+        undo.close()
 
     @inlined
     def forward(self, *args: Any, **kwargs: Any) -> Any:
@@ -515,14 +514,14 @@ class _SplitCall(HookedCall):
                 with plain():
                     is_frozen = not tensor.requires_grad
                 if with_trained or (is_frozen and (weight.layer is self.module or not self._whole.is_hooked)):
-                    parts.append((weight, _plain_view(tensor)))
+                    parts.append((weight, _plain_alias(tensor)))
             elif tensor is not None and tensor.shape != weight.held:
                 parts.append((weight, _Split(weight.cut, f'"{weight.name}"').own(tensor)))
         return parts
 
     @eager
     def _forward_of_plain(self, weights: list[_Weight], args: Any, kwargs: Any) -> Any:
-        # checkpoint() keeps a frozen weight itself, and compares its shape outside of `plain()`: so it gets a view.
+        # checkpoint() keeps a frozen weight itself, and compares its shape outside of `plain()`: so it gets an alias.
         before = _exchange(self._plain_parts(weights, with_trained=False))
         try:
             with plain():
@@ -604,11 +603,14 @@ class _InsertedCall(_SplitCall):
         return self._inner_forward(*args, **kwargs)
 
 
-def _plain_view(weight: torch.Tensor) -> torch.Tensor:
-    view = unmarked(weight)
-    with plain():  # peft can only adapt a Parameter
-        is_frozen = isinstance(weight, torch.nn.Parameter) and not weight.requires_grad
-    return torch.nn.Parameter(view, requires_grad=False) if is_frozen and not is_transformed() else view
+def _plain_alias(weight: torch.Tensor) -> torch.Tensor:
+    """A plain tensor with the memory and the gradient of a weight. Of a view, the compiler would inspect the base."""
+    with plain():
+        if weight.requires_grad:
+            return apply_operator(Operator(torch.detach, takes_stacks=True), weight)
+        if isinstance(weight, torch.nn.Parameter) and not is_transformed():  # peft can only adapt a Parameter
+            return torch.nn.Parameter(weight.detach(), requires_grad=False)
+        return weight.detach()
 
 
 @eager_frame
