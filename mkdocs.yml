@@ -33,7 +33,7 @@ nav:
   - Results: [metrics.md, results.md, sweeps.md]
   - Cluster: [slurm.md, failures.md, gpus.md, studies.md]
   - Private data: [security.md, encryption.md, privacy.md]
-  - Scale: [strategies.md, sharding.md, pipeline.md, tensor.md, domain.md, slow_networks.md, collectives.md, scale.md]
+  - Scale: [strategies.md, sharding.md, fast_steps.md, pipeline.md, tensor.md, domain.md, slow_networks.md, collectives.md, scale.md]
   - Migrate: [from_torchrun.md, from_horovod.md]
   - Look up: [performance.md, limits.md, compatibility.md, architecture.md, glossary.md]
   - Reference:

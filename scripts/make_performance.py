@@ -35,6 +35,7 @@ NAMES = {
     "trl": "TRL",
     "torch_1f1b": "torch's 1F1B",
     "dtensor": "DTensor",
+    "shards_bf16": "shards, `bf16_mixed`",
     "fully_shard": "FSDP2",
     "mpi_param": "mpi4py",
     "opacus": "Opacus",
@@ -194,6 +195,10 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "shards": partial(
         excerpt, "sharded_memory/result", "Memory", "shard", "formula MiB", "measured", ranks="4", precision="full"
     ),
+    "host": partial(
+        compare, Pair("host_overhead/result", "{mesh}", "hpctrain", ["ddp", "fully_shard", "dtensor", "torch_1f1b"])
+    ),
+    "gpu_memory": partial(excerpt, "gpu_memory/result", "Peak", "layers", "settings", "plan GB", "whole run"),
     "strategies": strategies,
     "compression": partial(
         excerpt, "sending_less/result-compression-stdlib_gpt", "Medians", "contender", "MiB sent", "test loss"

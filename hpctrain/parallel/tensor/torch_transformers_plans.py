@@ -28,6 +28,12 @@ _BERT = {  # also RoBERTa
 _HEADS = divided("num_attention_heads", "all_head_size")
 _WITHOUT_PLAN: tuple[Mapping[str, Any], ...] = (
     {"*.attn": divided("split_size"), "*.c_attn": column(3), "*.c_fc": column(), "*.c_proj": row()},  # GPT-2
+    {"*.relative_position_bias": "replicate", "*.fc1": column(), "*.fc2": row()},  # Swin, whose bias has all heads
+    {  # BART, Whisper
+        **dict.fromkeys(("*.q_proj", "*.k_proj", "*.v_proj", "*.fc1"), column()),
+        **dict.fromkeys(("*.out_proj", "*.fc2"), row()),
+        **dict.fromkeys(("*.self_attn", "*.encoder_attn"), divided("num_heads")),
+    },
     {  # ViT, DINOv2
         **dict.fromkeys(("*.q_proj", "*.k_proj", "*.v_proj", "*.fc1"), column()),
         **dict.fromkeys(("*.o_proj", "*.fc2"), row()),
