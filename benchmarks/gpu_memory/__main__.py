@@ -2,7 +2,7 @@
 
 No GPU has measured this. The plan is that of the real config. The job runs on emulated GPUs, with a model whose widths,
 vocabulary and texts are 32 times shorter, and with buckets and chunks of logits to match. So its tensors are 1,024
-times smaller, and "measured" is 1,024 times the most that any rank has allocated in two steps. "whole run" includes the
+times smaller, and "measured" is 1,024 times the most that any rank has allocated in 4 steps. "whole run" includes the
 start, an evaluation, a checkpoint and the final hash. CUDA's context, NCCL's buffers and fragmentation are left out.
 """
 

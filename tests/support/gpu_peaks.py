@@ -13,7 +13,7 @@ from hpctrain.run.start.load import load_continued
 from hpctrain.train.run import run_job, run_of
 from hpctrain.train.trainer import Trainer
 
-SHORT_RUN = ["run.curves=false", "run.progress=none", "run.device=cuda", "training.max_steps=2", "training.clip_norm=1"]
+SHORT_RUN = ["run.curves=false", "run.progress=none", "run.device=cuda", "training.max_steps=4", "training.clip_norm=1"]
 
 
 def fused_attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False, scale=None, enable_gqa=False):

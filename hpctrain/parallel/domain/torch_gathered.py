@@ -8,19 +8,40 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.domain.torch_rows import is_slice, rows_of, whole_shape
+from hpctrain.parallel.domain.torch_rows import Rows, is_slice, rows_of, whole_shape
 from hpctrain.torch_support.torch_part import name_of, plain
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
-if TYPE_CHECKING:
-    from hpctrain.parallel.domain.torch_slabs import RowsMode
-
 _OF_MEMORY = "as_strided", "as_strided_", "as_strided_copy", "as_strided_scatter", "set_", "resize_", "resize_as_"
+
+
+class RowRanks(Protocol):
+    """The ranks of a pass, as `torch_slabs` implements them."""
+
+    has_copies: bool
+
+    def mark(self, x: torch.Tensor, rows: Rows) -> torch.Tensor:
+        """Note which rows a tensor has."""
+
+    def complete(self, x: torch.Tensor) -> torch.Tensor:
+        """Gather all rows."""
+
+    def own_part(self, rows: Rows, x: torch.Tensor, /) -> torch.Tensor:
+        """Return this rank's rows of a whole tensor."""
+
+    def aligned(self, rows: Rows | None, x: torch.Tensor) -> torch.Tensor:
+        """Return these rows of any tensor."""
+
+    def memory_order(self, x: torch.Tensor) -> list[int]:
+        """Return the dims from the outermost in memory to the innermost."""
+
+    def note_gather(self, name: str, x: torch.Tensor) -> None:
+        """Note for the user that this function gathers."""
 
 
 class CopyLink:
@@ -39,7 +60,7 @@ class CopyLink:
         self._source_version = _version(self.source)
         self._copy_version = _version(copy)
 
-    def attach(self, ranks: RowsMode, copy: torch.Tensor) -> None:
+    def attach(self, ranks: RowRanks, copy: torch.Tensor) -> None:
         """Let the mode find this link whenever a function gets the copy, or a view of it."""
         vars(copy)["_link"] = self
         ranks.has_copies = True
@@ -88,7 +109,7 @@ def detached_versions(tensors: Sequence[torch.Tensor]) -> list[int]:
 class GatheredCall:
     """One call with whole `args` and `kwargs`. All ranks, outside the mode."""
 
-    def __init__(self, ranks: RowsMode, name: str, args: Any, kwargs: Any) -> None:
+    def __init__(self, ranks: RowRanks, name: str, args: Any, kwargs: Any) -> None:
         """Gather the arguments. Raises ModelError for a function that depends on their places in memory."""
         if name in _OF_MEMORY:
             raise ModelError(
@@ -137,7 +158,7 @@ class GatheredCall:
         return any(result is x for x in tensors_in((self.args, self.kwargs)))
 
 
-def _write(ranks: RowsMode, name: str, source: torch.Tensor, copy: torch.Tensor) -> None:
+def _write(ranks: RowRanks, name: str, source: torch.Tensor, copy: torch.Tensor) -> None:
     if copy.shape != whole_shape(source):
         raise ModelError(f"with domain=..., {name} cannot change the shape of a tensor in place: create a new tensor")
     source.copy_(ranks.aligned(rows_of(source), copy))
