@@ -160,7 +160,7 @@ def _needs_weights(job: Job) -> str:
     """The first setting whose memory is not counted from a config; empty if there is none."""
     are_set = {
         "parallel.pipeline": job.parallel.pipeline != 1,
-        "parallel.domain": job.parallel.domain != 1,
+        "parallel.domain": job.parallel.domain != 1 and job.task.kind != "causal_lm",
         "parallel.strategy": job.parallel.strategy != type(job.parallel)().strategy,
         "parallel.compression": job.parallel.compression != "none",
         "training.reproducible": job.training.reproducible,

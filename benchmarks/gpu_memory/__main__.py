@@ -31,6 +31,7 @@ CASES = {
     "lora": (6, f"{MIXED} model.lora.r=64"),
     "sharded_lora": (6, f"{FRUGAL} model.lora.r=64"),
     "tensor": (6, f"{FRUGAL} parallel.tensor=2"),
+    "domain": (6, f"{FRUGAL} parallel.domain=2"),
 }
 """The number of layers and the settings of each case."""
 

@@ -39,8 +39,6 @@ class MemoryAdvice:
         yield f"{count(self._num_ranks, 'GPU')}, micro-batches of {samples} of {forecast.length:,} {unit}"
         yield "\nmemory of a rank at its peak, from the config alone"
         yield from columns([[name, size(part)] for name, part in (*parts.items(), ("total", total)) if part])
-        if job.parallel.tensor != 1:
-            yield "  At the start, rank 0 may need more for the check of parallel.tensor, unless parallel.check=false."
         if total <= self._room:
             yield f"\nIt fits a GPU with {size(self._room)}."
             if total > _TIGHT * self._room:

@@ -76,7 +76,7 @@ class PeakForecast:
         shape = PassShape(
             kind=job.task.kind,
             num_samples=self.num_samples(job, num_ranks),
-            length=self.length,
+            length=ceil(self.length / axes["domain"]),
             precision=training.precision,
             recomputes=training.checkpoint_activations,
             tensor=axes["tensor"],
@@ -93,7 +93,7 @@ class PeakForecast:
             peaks.append({**lasting, "float32 gradients of the update": copies})
             if num_accumulated(training, axes["data"]) > 1:
                 in_pass["float32 sums of micro-batches"] = sum(summed)
-        if axes["tensor"] > 1 or job.parallel.shard != "parameters":
+        if axes["tensor"] * axes["domain"] > 1 or job.parallel.shard != "parameters":
             loaded = [bucket.summed_bytes or bucket.used_bytes for bucket in {*buckets.values()}]
             filled = max(bucket.summed_bytes + bucket.used_bytes for bucket in buckets.values())
             peaks.append({"weights at the start, before sharding": sum(loaded) + filled})
