@@ -30,9 +30,6 @@ DIVISORS = {
 }
 """The constants that shrink with the model."""
 
-tiny = import_module("support.tiny_pretrained")
-peaks = import_module("support.gpu_peaks")
-
 
 def main() -> None:
     """Rank 0 writes the samples into the folder."""
@@ -61,6 +58,7 @@ def main() -> None:
 
 def write_inputs(folder: Path, layers: int) -> None:
     """Save the scaled-down model, and texts of its full length."""
+    tiny = import_module("support.tiny_pretrained")  # only the ranks have the tests on their path
     config = json.loads((MODEL / "config.json").read_text())
     sizes = ("hidden_size", "intermediate_size", "vocab_size", "max_position_embeddings")
     scaled = {key: config[key] // SCALE for key in sizes}
@@ -70,6 +68,7 @@ def write_inputs(folder: Path, layers: int) -> None:
 
 def scaled_peaks(folder: Path, settings: str) -> list[int]:
     """The peaks of the steps and of the whole run, scaled up again. All ranks."""
+    peaks = import_module("support.gpu_peaks")
     words = settings.replace("lora.r=64", f"lora.r={64 // SCALE}").split()
     words += [f"model.pretrained={folder}/model", f"comm.bucket_bytes={DEVICE_BUCKET_BYTES // SCALE**2}"]
     with ExitStack() as stack:

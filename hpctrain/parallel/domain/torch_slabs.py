@@ -112,6 +112,8 @@ class RowsMode(TorchFunctionMode):
         if func is torch.autograd.grad:
             self._function = func
             return self._differentiate(*args, **kwargs)
+        if func is torch.Tensor.register_hook and not rows_of(args[0]) and not args[0].is_leaf:
+            return func(args[0], partial(self._hook_of_whole, args[1]))
         tensors = [*tensors_in((args, kwargs))]
         copies = current_copies(tensors) if self.has_copies else ()
         versions = detached_versions(tensors) if self.has_copies else ()
@@ -127,6 +129,11 @@ class RowsMode(TorchFunctionMode):
                 "select them afterwards, as in x.data[..., 0, :]"
             )
         return results
+
+    def _hook_of_whole(self, hook: Callable[[Any], Any], term: torch.Tensor | None) -> Any:
+        """A hook need not be linear, so it gets the gradient of one process. One that only looks may be on one rank."""
+        result = hook(term)
+        return result if result is None or term is None else hook(self.mean_of(term))
 
     def _compute(self, func: Any, all_rows: Sequence[Rows], args: Any, kwargs: Any) -> Any:
         self._function = func

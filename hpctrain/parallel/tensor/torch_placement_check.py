@@ -16,6 +16,7 @@ can be checked that is larger than the memory of this process.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -100,7 +101,15 @@ def _check_in_some_precision(
         return in_float64() or as_in_training()[0]
     findings, is_doubtful = as_in_training()
     if is_doubtful and compare:
-        return in_float64() or findings
+        exact = in_float64()
+        if exact is not None:
+            return exact
+        warnings.warn(
+            "placements: the outputs of a divided layer differ a little from those of one process, and the model "
+            "cannot compute in float64 to show that this is only rounding. Look for a norm or a softmax over divided "
+            "features, between a column() and a row()",
+            stacklevel=2,
+        )
     return findings
 
 

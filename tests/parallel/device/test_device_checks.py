@@ -115,6 +115,9 @@ def test_16_bits_do_not_hide_a_norm_over_the_features_of_one_rank(group, device)
         first_loss(model, group, tokens, **settings)
     expected = losses(model(tokens), None).mean().item()
     assert first_loss(model, group, tokens, check=False, **settings) == pytest.approx(expected, rel=0.05)
+    model[1].register_forward_hook(lambda *call: only_16_bits(call[2]))
+    with pytest.warns(UserWarning, match="differ a little"):
+        hpctrain.check_placements(model.bfloat16(), settings["placements"], tokens[:2], tensor=2)
 
 
 @pytest.mark.parametrize("detach", [torch.detach, lambda x: x.data], ids=["detach", "data"])
@@ -134,6 +137,21 @@ def test_a_change_of_one_position_outside_of_autograd_is_not_lost(group, device,
     with pytest.raises(ModelError, match="zero_ cannot change selected rows"):
         first_loss(model, group, tokens, **settings)
     hpctrain.close(model)
+
+
+def test_a_hook_on_a_mean_over_positions_gets_its_whole_gradient(group, device):
+    def kernel(x):
+        mean = x.mean(1, keepdim=True)
+        if x.shape[1] > 4:  # unlike the example
+            mean.register_hook(torch.relu)
+        return x * mean
+
+    tokens = tokens_on(device)
+    model, alone = Text(kernel).to(device), Text(kernel).to(device)
+    losses(alone(tokens), None).mean().backward()
+    torch.optim.SGD(alone.parameters(), 0.1).step()
+    first_loss(model, group, tokens, domain=group.size, example_inputs=(tokens[:2, :4],))
+    torch.testing.assert_close(model.state_dict(), alone.state_dict(), rtol=0, atol=1e-6)
 
 
 def test_rounding_that_depends_on_the_batch_size_is_no_mixing(group, device):

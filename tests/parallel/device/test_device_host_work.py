@@ -14,6 +14,7 @@ import hpctrain
 from hpctrain.collectives.call_watchers import announce
 from hpctrain.collectives.group import Group
 from hpctrain.parallel.registry import synchronizer_of
+from hpctrain.torch_support import torch_assignments
 
 pytestmark = pytest.mark.mpi(min_size=2)
 PACKAGE = str(Path(hpctrain.__file__).parent)
@@ -27,7 +28,9 @@ class CallCounter:
         self._skipped = None
 
     def __call__(self, frame, event, _):
-        if event == "call" and self._skipped is None:
+        if event == "call" and self._skipped is None and frame.f_code is torch_assignments._check.__code__:
+            self._skipped = frame  # a patch for the divided models of other tests
+        elif event == "call" and self._skipped is None:
             self.num_calls += frame.f_back is not None and frame.f_back.f_code.co_filename.startswith(PACKAGE)
             # The calls of `announce` depend on the models that other tests have left.
             if frame.f_code in (Group.all_reduce.__code__, announce.__code__):

@@ -167,7 +167,7 @@ def _bias_before_sum(self: Any, input: torch.Tensor) -> torch.Tensor:
             (TensorAxis, "made_by_all", Operator()),
             r'"blocks.0.projection" is row\(\), and its result differs',
         ),
-        ((TensorAxis, "used_by_all", Operator()), 'the gradient of "blocks.1.norm.bias"'),
+        ((TensorAxis, "used_by_all", Operator()), 'the gradient of "blocks.0.value.bias" differs'),
     ],
     ids=["bias added by each rank", "no sum forward", "no sum backward"],
 )
@@ -244,8 +244,8 @@ def test_a_model_of_transformers_brings_its_placements() -> None:
     assert shapes == check_placements(Tied(), TIED, tokens(), tensor=3)
     with pytest.raises(ModelError, match='"norm" needs complete activations'):
         check_placements(model, None, tokens(), tensor=3)
-    with pytest.raises(ModelError, match=r"\"norm\" must be column.*, not 'moe_tp_experts'"):
-        check_placements(model, {"norm": "moe_tp_experts"}, tokens(), tensor=3)
+    with pytest.raises(ModelError, match=r"\"norm\" must be column.*, not 'diagonal'"):
+        check_placements(model, {"norm": "diagonal"}, tokens(), tensor=3)
 
 
 def test_shared_weights_may_lie_in_several_stages() -> None:

@@ -18,6 +18,7 @@ def install() -> None:
         batch_norm_elemt,
         batch_norm_backward_reduce,
         batch_norm_backward_elemt,
+        histc,
     ):
         _aten.impl(kernel.__name__, kernel, "CUDA")
 
@@ -94,6 +95,12 @@ def batch_norm_backward_elemt(
     through_statistics = (sum_dy + (_channels_last(inputs) - mean) * invstd**2 * sum_dy_xmu) / counts.sum()
     scale = invstd if weight is None else invstd * weight
     return ((_channels_last(gradient) - through_statistics) * scale).movedim(-1, 1).to(inputs.dtype)
+
+
+def histc(values: Tensor, bins: int = 100, min: float = 0, max: float = 0) -> Tensor:
+    """Unlike the CPU's, it takes integers: mixtures of experts count their tokens with it."""
+    counts = values.new_empty(bins, dtype=torch.float64)
+    return torch.histc(values.double(), bins, min, max, out=counts).to(values.dtype)
 
 
 def _biased(values: Tensor, bias: Tensor | None) -> Tensor:

@@ -118,6 +118,8 @@ def _properties_of(gpu: str) -> SimpleNamespace:
         minor=0,
         multi_processor_count=108,
         max_threads_per_multi_processor=2048,
+        memory_clock_rate=1_215_000,
+        memory_bus_width=5120,
         warp_size=32,
         is_integrated=0,
         pci_domain_id=0,
