@@ -8,7 +8,7 @@ from the outputs may change them by a millionth only.
 
 On a device and in 16 bits it uses the precision of training. There each summed output is compared at once, and then
 replaced by that of one process, so that rounding neither grows with the depth nor makes a router choose other experts.
-A missing sum of gradients shows between the ranks, which round alike. If a sum is off by a little, 64 bits decide.
+A missing sum of gradients shows between the ranks, which round alike. More bits decide any difference, if they can.
 
 Weights that `deferred_init` has left without memory have stand-ins, and of gradients a few sums are kept: so a model
 can be checked that is larger than the memory of this process.
@@ -47,6 +47,7 @@ from hpctrain.torch_support.tracing.torch_recorded_pass import (
     LayerCall,
     RecordedPass,
     condensed,
+    in_32_bits,
     in_64_bits,
     in_general_position,
     in_training_precision,
@@ -99,14 +100,29 @@ def _check_in_some_precision(
     as_in_training = partial(_check_as_in_training, model, placements, example_inputs, num_ranks, compare)
     if may_widen(model):
         return in_float64() or as_in_training()[0]
-    findings, is_doubtful = as_in_training()
+
+    def in_float32() -> PlacementFindings | None:
+        if any(weights.itemsize == 2 for weights in model.parameters()):
+            with suppress(_WholeModelError), in_32_bits(model):
+                return as_in_training()[0]
+        return None
+
+    try:
+        findings, is_doubtful = as_in_training()
+    except ModelError as refusal:
+        exact = in_float64() or in_float32()  # rounding alone can dominate a gradient whose terms cancel
+        if exact is not None:
+            return exact
+        if isinstance(refusal, _WholeModelError) or not compare:
+            raise
+        raise ModelError(f"{refusal}. If this is only rounding, set parallel.check=false, or check=False") from refusal
     if is_doubtful and compare:
-        exact = in_float64()
+        exact = in_float64() or in_float32()
         if exact is not None:
             return exact
         warnings.warn(
             "placements: the outputs of a divided layer differ a little from those of one process, and the model "
-            "cannot compute in float64 to show that this is only rounding. Look for a norm or a softmax over divided "
+            "cannot use more bits to show that this is only rounding. Look for a norm or a softmax over divided "
             "features, between a column() and a row()",
             stacklevel=2,
         )

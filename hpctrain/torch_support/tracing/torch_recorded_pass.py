@@ -174,6 +174,12 @@ def in_64_bits(model: torch.nn.Module) -> Iterator[None]:
         torch.set_default_dtype(default)
 
 
+def in_32_bits(model: torch.nn.Module) -> AbstractContextManager[None]:
+    """Inside this context, the 16-bit tensors of a model are float32."""
+    tensors = (*model.parameters(), *model.buffers())
+    return _converted({x: torch.float32 for x in tensors if x.dtype in (torch.float16, torch.bfloat16)})
+
+
 def may_widen(model: torch.nn.Module) -> bool:
     """Whether to try `in_64_bits`: not on a device, and not for a model that trains in 16 bits."""
     is_narrow = torch.is_autocast_enabled("cpu") or any(weights.itemsize == 2 for weights in model.parameters())

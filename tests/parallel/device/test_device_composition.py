@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.emulated, pytest.mark.mpi(min_size=2)]
 
 JOB = (
     "model.kind=mlp model.hidden=[16] data.prefetch=0 training.batch_size=48 training.max_steps=4 "
-    "training.evaluate_every=0 run.progress=none run.curves=false run.log_every=1"
+    "training.evaluate_every=0 run.progress=none run.curves=false run.log_every=1 training.dropout_masks=by_sample"
 )
 BY_CHANCE = {"… asynchronous", "… bounded", "hogwild"}  # no two runs are the same
 IN_PAIRS = {"pipeline=2", "tensor=2", "domain=2"}
