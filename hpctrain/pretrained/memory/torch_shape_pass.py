@@ -63,10 +63,15 @@ def trace_pass(task: Any, whole: torch.nn.Module, shape: PassShape) -> list[Pass
                     trace.moments.clear()
                 _losses(task, model, shape).sum().backward()
     except Exception as error:  # a model may raise anything
+        text = task.config.get_text_config()
+        for key in ("num_attention_heads", "num_key_value_heads"):
+            heads = getattr(text, key, None)
+            if isinstance(heads, int) and heads % shape.tensor:
+                raise ModelError(f"parallel.tensor={shape.tensor} must divide the model's {key}, {heads}") from error
         reason = str(error).partition("\n")[0]
         raise ModelError(
             f"the activations of a {task.config.model_type} cannot be counted from its config ({reason:.200}): check "
-            "model.options and that parallel.tensor divides its heads, or omit --gpu-memory to plan with its weights"
+            "model.options, or omit --gpu-memory to plan with its weights"
         ) from error
     return trace.moments
 

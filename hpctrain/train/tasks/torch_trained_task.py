@@ -96,6 +96,10 @@ def load_task(
     def read(array: str) -> torch.Tensor:
         return torch.from_numpy(checkpoint.read(array))
 
+    if job.task.kind and job.model.options.get("attn_implementation", "eager") != "eager":
+        # The kernel of training may need a GPU and 16 bits.
+        options = {name: value for name, value in job.model.options.items() if name != "attn_implementation"}
+        job = job.model_copy(update={"model": job.model.model_copy(update={"options": options})})
     with generators_kept():
         try:
             saved = with_base_folder(checkpoint, job.model.pretrained) if job.task.kind else None

@@ -8,6 +8,7 @@ from torch import nn
 
 import hpctrain
 from hpctrain.errors import ModelError
+from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 pytestmark = pytest.mark.mpi(min_size=2)
 WIDTH = 12
@@ -65,7 +66,7 @@ def tokens_on(device):
 
 def first_loss(model, group, inputs, **settings):
     hpctrain.distribute(model, optimizer := torch.optim.SGD(model.parameters(), 0.1), group=group, **settings)
-    loss = hpctrain.forward_backward(model, losses, inputs, torch.zeros(4))
+    loss = hpctrain.forward_backward(model, losses, inputs, next(tensors_in(inputs)))
     optimizer.step()
     hpctrain.close(model)
     return loss
@@ -161,7 +162,7 @@ def test_rounding_that_depends_on_the_batch_size_is_no_mixing(group, device):
     model, tokens = listed(kernel).to(device), tokens_on(device)
     with torch.autocast(device.type, torch.bfloat16, cache_enabled=False):
         expected = losses(model(tokens), None).mean().item()
-        loss = first_loss(model, group, tokens, pipeline=group.size, micro_batches=2)
+        loss = first_loss(model, group, tokens.repeat(2, 1), pipeline=group.size, micro_batches=4)
     assert loss == pytest.approx(expected, rel=2**-7)
 
 

@@ -20,6 +20,7 @@ import hpctrain
 from hpctrain import Group
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.optim.torch_muon import Muon
+from hpctrain.parallel.adapters.gradients import torch_gradient_part
 from hpctrain.parallel.registry import synchronizer_of
 
 SHARDS = ("optimizer", "gradients", "parameters")
@@ -399,3 +400,23 @@ def test_a_steady_step_does_not_need_the_host(
     assert step.waits == []
     assert step.bytes_to_host + step.bytes_to_device <= 64  # checks that are read later
     assert emulator.contexts() == {device.index}
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_gradient_is_read_alike_whenever_the_transport_lets_go_of_it(group, device, monkeypatch):
+    held = []
+    gather, call = torch_gradient_part.GradientLayout.gather, torch_gradient_part._call_with_wholes
+
+    def gather_and_hold(*args):
+        whole = gather(*args)
+        held.extend([whole.data] * group.rank)
+        return whole
+
+    monkeypatch.setattr(torch_gradient_part.GradientLayout, "gather", gather_and_hold)
+    monkeypatch.setattr(torch_gradient_part, "_call_with_wholes", lambda *args: held.clear() or call(*args))
+    model = torch.nn.Linear(3, 4).to(device)
+    hpctrain.distribute(model, torch.optim.SGD(model.parameters(), 0.1), group=group, shard="gradients")
+    model(torch.ones(1, 3, device=device)).sum().backward()
+    assert model.weight.grad.clone().tolist() == [[1.0] * 3] * 4
+    assert torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0).item() == pytest.approx(4.0)
+    hpctrain.close(model)

@@ -208,7 +208,7 @@ def test_a_run_from_before_the_loss_of_routers_keeps_its_loss_and_its_stages(gro
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mesh", ["data", "pipeline", "tensor"])
-def test_an_attention_that_takes_only_16_bits_trains(group, jobs, mesh):
+def test_an_attention_that_takes_only_16_bits_trains(group, jobs, folder, mesh):
     from transformers import AttentionInterface
     from transformers.integrations.sdpa_attention import sdpa_attention_forward
 
@@ -224,5 +224,6 @@ def test_an_attention_that_takes_only_16_bits_trains(group, jobs, mesh):
     expected = jobs.train("plain", settings)
     results = jobs.train("run", f"{settings} model.options.attn_implementation=sixteen_bits")
     assert results == pytest.approx(expected, rel=2**-5)
+    hpctrain.load_model(folder / "run").outputs(torch.ones(1, 3, dtype=torch.int64))  # in float32, without the kernel
     assert dtypes == {torch.bfloat16}
     assert jobs.header.startswith("labelled, chunked")

@@ -432,7 +432,8 @@ def _with_wholes(
     gathered: list[tuple[GradientValues, torch.UntypedStorage, int]] = []
     for part in parts:
         if (source := part.source).whole is None:
-            source.whole = source.layout.gather(source.piece, _meet(name, [part])).to(part._dtype)
+            # A copy, because ranks must count its uses alike, and a transport lets go of its arrays at any time.
+            source.whole = source.layout.gather(source.piece, _meet(name, [part])).to(part._dtype, copy=True)
             storage = source.whole.untyped_storage()
             gathered.append((source, storage, internals.storage_use_count(storage._cdata)))
     try:
