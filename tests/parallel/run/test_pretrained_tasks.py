@@ -213,7 +213,8 @@ def test_sharded_weights_are_read_bucket_by_bucket(group, folder, monkeypatch):
     _, expected = train(folder, "whole", *settings)
     monkeypatch.setattr(_DeferredValues, "give_memory", counting)
     _, losses = train(folder, "sharded", *settings, "parallel.shard=parameters", "comm.bucket_bytes=50000")
-    assert held == [1] * 8 * (group.rank == 0)
+    assert {*held} == {1}  # each rank reads some, and holds one at a time
+    assert sum(group.comm.gather_objects(len(held))) == 8
     assert losses == expected
 
 

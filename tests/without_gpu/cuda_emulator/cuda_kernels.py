@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import warnings
+
 import torch
 from torch import Tensor
 
@@ -18,9 +20,10 @@ def install() -> None:
         batch_norm_elemt,
         batch_norm_backward_reduce,
         batch_norm_backward_elemt,
-        histc,
     ):
         _aten.impl(kernel.__name__, kernel, "CUDA")
+    with warnings.catch_warnings(action="ignore"):  # that it replaces the kernel of the CPU
+        _aten.impl("histc", histc, "CUDA")
 
 
 def _thnn_fused_lstm_cell(

@@ -198,11 +198,6 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         """Drops all gathered buckets."""
         self.release()
 
-    def drop(self, number: int) -> None:
-        """The head of a language model would otherwise stay for two more blocks, at the peak of a GPU's memory."""
-        if self._transport and self.passes_are_collective:
-            self._whole.pop(number, None)
-
     def before_step(self) -> None:
         """Drops what was gathered since the backward pass: nothing may read this rank's part while it changes."""
         self.release()
@@ -224,6 +219,9 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         assert self._coming is not None
         _, gathering = self._coming
         self._coming = None
+        # The head of a language model would otherwise stay for two more blocks, at the peak of a GPU's memory.
+        for complete in {*turn.reduced} - self._kept[index]:
+            self._whole.pop(complete, None)
         self._whole[number] = gathering()
         self._order.record(turn, is_backward=is_backward)
         self._launch(turn)
