@@ -31,6 +31,10 @@ def test_the_requirements_accept_what_vendors_install(name: str, version: str) -
     assert [need for need in needs if not need.specifier.contains(version, prereleases=True)] == []
 
 
+def test_every_requirement_of_users_has_a_lowest_version() -> None:
+    assert {*SCRIPT["lowest_versions"]()} == {need.partition(">=")[0] for need in SCRIPT["user_requirements"]()}
+
+
 def test_installed_pins_accept_every_supported_python() -> None:
     """`make check-pins` also finds missing wheels, but needs the package index."""
     pythons = re.findall(r"^PINNED_PYTHONS := (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)[0].split()

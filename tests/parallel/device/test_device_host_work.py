@@ -13,8 +13,7 @@ from torch import nn
 import hpctrain
 from hpctrain.collectives.call_watchers import announce
 from hpctrain.collectives.group import Group
-from hpctrain.parallel.registry import synchronizer_of
-from hpctrain.torch_support import torch_assignments
+from hpctrain.parallel.registry import DistributedModel, synchronizer_of
 
 pytestmark = pytest.mark.mpi(min_size=2)
 PACKAGE = str(Path(hpctrain.__file__).parent)
@@ -28,12 +27,10 @@ class CallCounter:
         self._skipped = None
 
     def __call__(self, frame, event, _):
-        if event == "call" and self._skipped is None and frame.f_code is torch_assignments._check.__code__:
-            self._skipped = frame  # a patch for the divided models of other tests
-        elif event == "call" and self._skipped is None:
+        if event == "call" and self._skipped is None:
             self.num_calls += frame.f_back is not None and frame.f_back.f_code.co_filename.startswith(PACKAGE)
-            # The calls of `announce` depend on the models that other tests have left.
-            if frame.f_code in (Group.all_reduce.__code__, announce.__code__):
+            # The calls of the last two depend on the models that other tests have left.
+            if frame.f_code in (Group.all_reduce.__code__, announce.__code__, DistributedModel.first_of.__code__):
                 self._skipped = frame
         elif event == "return" and frame is self._skipped:
             self._skipped = None
