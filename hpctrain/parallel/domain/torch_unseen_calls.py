@@ -26,7 +26,8 @@ from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 CURRENT_MODE: ContextVar[RowsMode | None] = ContextVar("the mode of the running pass", default=None)
 
-_TAKE_ROWS = "hpctrain.", "torch.nn.modules."  # the Function of torch's modules only attaches backward hooks
+# These Functions of torch only attach backward hooks, and in older versions save the inputs of a checkpoint.
+_TAKE_ROWS = "hpctrain.", "torch.nn.modules.", "torch.utils.checkpoint"
 
 
 @contextmanager
