@@ -557,6 +557,8 @@ class TorchTrainable:
         self._missing[place.bucket] -= 1
         if self._missing[place.bucket] == 0:
             self._gradients.close(place.bucket)
+            if self._on_demand:
+                self._on_demand.drop(place.bucket)
             if self._hooks.filled(place.bucket):
                 self._left.add(place.bucket)
 

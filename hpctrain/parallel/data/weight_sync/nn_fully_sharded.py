@@ -40,6 +40,9 @@ class NnWeightsForStep(FullyShardedWeights):
         self._places, self._own, self._lengths = places, own, [len(its) for its in weights]
         self._let_go()
 
+    def drop(self, number: int) -> None:
+        """Does nothing: other passes need them."""
+
     def end_pass(self) -> None:
         """Does nothing: other passes need them."""
 

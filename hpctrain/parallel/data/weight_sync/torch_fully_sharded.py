@@ -89,6 +89,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         self._versions: dict[int, int] = {}  # of this rank's part of each, when its gather began
         self._frozen: set[int] = set()  # buckets
         self._newest: dict[bool, int] = {}  # the last bucket that was gathered, by whether it is frozen
+        self._with_siblings: set[int] = set()  # buckets that are gathered together with others
         self._order = GatherOrder(0)
         self._computing_thread: int | None = None  # that of the last gather; None during the calls of this object
         self._world_ranks = set(group.calls.world_ranks)
@@ -120,6 +121,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         self._names = [names[place.parameter] for place in places]
         blocks = block_numbers(model) if self._transport else {}
         self._needed, self._kept = buckets_of_modules(model, places, blocks)
+        self._with_siblings = {number for needed in self._needed if len(needed) > 1 for number in needed}
         self._order = GatherOrder(len(weights))
         if self._reductions:
             WATCHERS.append(ref(self, WATCHERS.remove))
@@ -198,6 +200,12 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         """Drops all gathered buckets."""
         self.release()
 
+    def drop(self, number: int) -> None:
+        """The head of a language model would otherwise stay for two more blocks, at the peak of a GPU's memory."""
+        # A sibling would gather it again, but not on a rank that lacks one of its gradients, and so has kept it.
+        if self._transport and self.passes_are_collective and number not in self._with_siblings:
+            self._whole.pop(number, None)
+
     def before_step(self) -> None:
         """Drops what was gathered since the backward pass: nothing may read this rank's part while it changes."""
         self.release()
@@ -219,9 +227,6 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         assert self._coming is not None
         _, gathering = self._coming
         self._coming = None
-        # The head of a language model would otherwise stay for two more blocks, at the peak of a GPU's memory.
-        for complete in {*turn.reduced} - self._kept[index]:
-            self._whole.pop(complete, None)
         self._whole[number] = gathering()
         self._order.record(turn, is_backward=is_backward)
         self._launch(turn)

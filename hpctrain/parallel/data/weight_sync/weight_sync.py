@@ -26,6 +26,9 @@ class WeightsOnDemand(Protocol):
             own: the part of each that this rank updates, 1-D in separate memory, possibly with more bits.
         """
 
+    def drop(self, number: int) -> None:
+        """A bucket has all its gradients, so this pass is not expected to use its weights again."""
+
     def end_pass(self) -> None:
         """A backward pass has ended: no module is computing any more."""
 
