@@ -113,7 +113,7 @@ class RowsMode(TorchFunctionMode):
             self._function = func
             return self._differentiate(*args, **kwargs)
         if func is torch.Tensor.register_hook and not rows_of(args[0]) and not args[0].is_leaf:
-            return func(args[0], partial(self._hook_of_whole, args[1]))
+            return func(args[0], partial(self._hook_of_whole, args[1]))  # type: ignore[no-untyped-call]
         tensors = [*tensors_in((args, kwargs))]
         copies = current_copies(tensors) if self.has_copies else ()
         versions = detached_versions(tensors) if self.has_copies else ()
