@@ -353,16 +353,9 @@ def check_assignments(check: Callable[..., Any]) -> None:
 
 def define_gather(gather: Callable[..., Any], fake: Callable[..., Any]) -> None:
     """Apply GATHER_OPERATOR. The compiler traces `fake`."""
-    import torch
-
     if GATHER_OPERATOR not in _applied:
-        library = _library(GATHER_OPERATOR, "hpctrain", "FRAGMENT")
-        library.define(
-            "gather(Tensor key, int numel, ScalarType dtype, Device device) -> Tensor",
-            tags=(torch.Tag.cudagraph_unsafe,),  # a replay would not gather
-        )
-        library.impl("gather", gather, "CompositeExplicitAutograd")
-        torch.library.register_fake("hpctrain::gather", fake, lib=library)
+        schema = "gather(Tensor key, int numel, ScalarType dtype, Device device) -> Tensor"
+        define_operator(GATHER_OPERATOR, schema, gather, fake)
 
 
 def define_operator(
