@@ -31,7 +31,8 @@ def failing_levers(model: Any, batch: Any, levers: Collection[str], *, has_stage
     tokens = arguments["input_ids"]
     config = model.config.get_text_config()
     logits = model(input_ids=tokens)["logits"]
-    rounding = rounding_in(model, _ROUNDING)
+    has_16_bits = any(weight.itemsize == 2 for weight in model.parameters())
+    rounding = rounding_in(model) if has_16_bits else _ROUNDING
 
     def is_same_unpadded() -> bool:
         attend_by_record(model)
