@@ -301,7 +301,7 @@ def _case(item: pytest.Item, launched: int) -> Case:
     most = min(launched, *marks["most_ranks"].args) if "most_ranks" in marks else launched
     launchers = [True] if "needs_mpi" in marks or IS_EMULATED else [True, False]
     places = [Place(has_mpi, size) for size in range(fewest, most + 1) for has_mpi in launchers]
-    if "emulated" in marks and not IS_EMULATED:
+    if ("not_emulated" if IS_EMULATED else "emulated") in marks:
         places = []
     values = [_key(value) for name, value in item.callspec.params.items() if name != "world"]
     return Case(_name(item), tuple(values), tuple(places), "slow" in marks, "many_cases" in marks)

@@ -183,9 +183,8 @@ def test_further_blocks_take_only_the_bytes_of_their_parts(train, mesh, features
 
 
 @pytest.mark.parametrize("mesh", MESHES)
-def test_all_features_with_generated_code(train, on_ranks, device, mesh):  # noqa: F811
-    if device.type == "cuda":
-        pytest.skip("the emulator has no Triton")
+@pytest.mark.not_emulated  # the emulator has no Triton
+def test_all_features_with_generated_code(train, on_ranks, mesh):  # noqa: F811
     outcome = train("mesh", FEATURES, MESHES[mesh])
     check_compiled(outcome)
     for _ in on_ranks(1):
