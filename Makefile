@@ -48,7 +48,7 @@ DEV_READY := .venv/.ready-$(TEST_EXTRAS),dev
 GPU_READY := .venv-gpu/.ready-$(GPU_EXTRAS)
 
 .PHONY: help train test test-all test-unit test-parallel test-emulated test-system test-gpu emulator check format hooks bench tune bench-gpu clean
-.PHONY: docs fuzz soak test-versions test-oldest test-newest test-system-mpi check-pins
+.PHONY: docs pictures fuzz soak test-versions test-oldest test-newest test-system-mpi check-pins
 .NOTPARALLEL:
 
 help:  ## list these commands
@@ -214,6 +214,9 @@ docs: $(CHECK_READY)  ## write the generated pages, and build the site in build/
 	$(IN_VENV) python scripts/make_reference.py
 	$(IN_VENV) python -m scripts.make_performance
 	$(IN_VENV) mkdocs build
+
+pictures: $(TEST_READY)  ## draw docs/images again, or some of them: ARGS="mesh ring"; screenshots need Chromium
+	$(IN_VENV) python -m scripts.pictures $(ARGS)
 
 format: $(CHECK_READY)  ## correct the style, where this is automatic
 	$(IN_VENV) ruff check --fix .
