@@ -87,6 +87,12 @@ def ddp(workload: Workload) -> Training:
     return Training(workload, nn.parallel.DistributedDataParallel(workload.model), workload.optimizer())
 
 
+def ddp_tuned(workload: Workload) -> Training:
+    """The same with gradients as views of its buckets, and a static graph."""
+    model = nn.parallel.DistributedDataParallel(workload.model, gradient_as_bucket_view=True, static_graph=True)
+    return Training(workload, model, workload.optimizer())
+
+
 def hpctrain_default(workload: Workload) -> Training:
     """hpctrain as it comes."""
     model, optimizer = hpctrain.distribute(workload.model, workload.optimizer())
@@ -104,6 +110,7 @@ CONTENDERS: Mapping[str, Callable[[Workload], Training]] = {
     "mpi_param": mpi_param,
     "mpi_flat": mpi_flat,
     "ddp": ddp,
+    "ddp_tuned": ddp_tuned,
     "hpctrain": hpctrain_default,
     "hpctrain_unread": hpctrain_unread,
 }

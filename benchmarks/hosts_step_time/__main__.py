@@ -2,7 +2,8 @@
 
 The GPT of 10.9 M weights with SGD and momentum, on four hosts made of network namespaces on this machine, each with a
 link of 1 Gbit/s or of 100 Mbit/s, both ways at once: without any communication (alone), with one blocking MPI_Allreduce
-of all gradients (mpi_flat), with torch's DistributedDataParallel over Gloo (ddp), and with hpctrain as it comes.
+of all gradients (mpi_flat), with torch's DistributedDataParallel over Gloo (ddp), also with gradient_as_bucket_view and
+static_graph (ddp_tuned), and with hpctrain as it comes.
 
 Milliseconds of one step on the slowest rank. Contenders take turns, and ratios are taken inside a turn; all ranks train
 at the same time, alone too. After the last step all who communicate have the same loss to 1e-5: the run fails

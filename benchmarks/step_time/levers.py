@@ -7,10 +7,9 @@ from dataclasses import replace
 from functools import partial
 
 import torch
-from torch import nn
 
 import hpctrain
-from benchmarks.harness.contenders import Training, alone, hpctrain_default
+from benchmarks.harness.contenders import Training, alone, ddp_tuned, hpctrain_default
 from benchmarks.harness.models import Workload
 
 LOSS_TOLERANCE = 2**-8  # the rounding of bfloat16
@@ -31,11 +30,6 @@ def _tuned(workload: Workload) -> Workload:
     return replace(_channels_last(_adamw(workload, fused=True)), autocast=True)
 
 
-def _ddp(workload: Workload) -> Training:
-    model = nn.parallel.DistributedDataParallel(workload.model, gradient_as_bucket_view=True, static_graph=True)
-    return Training(workload, model, workload.optimizer())
-
-
 def _mixed(workload: Workload, *, read_gradients: bool) -> Training:
     workload = _channels_last(_adamw(workload))
     options = {"precision": "bf16_mixed", "read_gradients": read_gradients}
@@ -44,7 +38,7 @@ def _mixed(workload: Workload, *, read_gradients: bool) -> Training:
 
 CONTENDERS: Mapping[str, Callable[[Workload], Training]] = {
     "alone": lambda workload: alone(_tuned(workload)),
-    "ddp": lambda workload: _ddp(_tuned(workload)),
+    "ddp": lambda workload: ddp_tuned(_tuned(workload)),
     "hpctrain": lambda workload: hpctrain_default(_adamw(workload)),
     "hpctrain_autocast": lambda workload: hpctrain_default(_tuned(workload)),
     "bf16_mixed": partial(_mixed, read_gradients=True),
