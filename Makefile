@@ -48,7 +48,7 @@ DEV_READY := .venv/.ready-$(TEST_EXTRAS),dev
 GPU_READY := .venv-gpu/.ready-$(GPU_EXTRAS)
 
 .PHONY: help train test test-all test-unit test-parallel test-emulated test-system test-gpu emulator check format hooks bench tune bench-gpu clean
-.PHONY: docs pictures fuzz soak test-versions test-oldest test-newest test-system-mpi check-pins
+.PHONY: campaign docs pictures fuzz soak test-versions test-oldest test-newest test-system-mpi check-pins
 .NOTPARALLEL:
 
 help:  ## list these commands
@@ -224,6 +224,14 @@ format: $(CHECK_READY)  ## correct the style, where this is automatic
 
 hooks: $(DEV_READY)  ## check every commit before it is created (pre-commit)
 	$(IN_VENV) pre-commit install
+
+campaign: $(SLOW_READY),benchmarks .peers/.ready emulator  ## measure all figures of the manual: SHAKESPEARE=input.txt; needs root
+	$(IN_VENV) python -m benchmarks.campaign --shakespeare "$(SHAKESPEARE)" $(ARGS)
+	$(IN_VENV) python -m scripts.make_performance
+
+.peers/.ready: constraints.txt | $(TEST_READY)
+	$(IN_VENV) python -m benchmarks.peers
+	@touch $@
 
 bench: $(TEST_READY)  ## the benchmarks of this machine: some minutes
 	$(IN_VENV) python -m benchmarks.startup

@@ -32,7 +32,7 @@ def parser(description: str | None, repeats: int, *, in_parts: bool = True) -> a
         made.add_argument("--add", action="store_true", help="to the result that is there, instead of replacing it")
     else:
         made.add_argument("--add", action="store_const", const=False, default=False, help="has no effect here")
-    made.add_argument("--keep", action="store_true", help="also replace the kept result, as a run without options does")
+    made.add_argument("--keep", action="store_true", help="also replace the result that is kept beside the benchmark")
     made.add_argument("--variant", type=_variant, help="write result-VARIANT instead of result")
     return made
 

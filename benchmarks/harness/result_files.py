@@ -68,7 +68,7 @@ class ResultFiles:
 def result_files(name: str, asked: argparse.Namespace, variant: str = "") -> Iterator[ResultFiles]:
     """The files for a run of a benchmark, below `--results`. `asked` is from `arguments.parser`.
 
-    If the block ends without an error, they replace the kept result: for a run without options, or with `--keep`.
+    If the block ends without an error, and with `--keep`, they replace the kept result.
     """
     signal.signal(signal.SIGTERM, _leave)
     stem = "-".join(filter(None, ["result", variant, asked.variant]))
@@ -77,9 +77,7 @@ def result_files(name: str, asked: argparse.Namespace, variant: str = "") -> Ite
     if not (files.begun and files.page.exists()):
         return
     print(f"written: {files.page}", flush=True)
-    if not asked.keep and any(word.startswith("-") for word in asked.argv):
-        print("the kept result is unchanged: a run with options replaces it only with --keep", flush=True)
-    elif files.page.parent.resolve() != (KEPT / name).resolve():
+    if asked.keep and files.page.parent.resolve() != (KEPT / name).resolve():
         for path in (files.data, files.page, files.plot):
             if path.exists():
                 shutil.copyfile(path, KEPT / name / path.name)

@@ -7,7 +7,8 @@ on one node of which one has a third of the others' processor.
 
 - **The same for all**: model, initial weights, batches, optimizer, clipping, threads, loop, and the samples that are
   evaluated. Only the learning rate is each contender's own: that of the job times the best of some factors, which were
-  tried on seeds that are not used here (--rates, before all else). Exact ones share one.
+  tried on seeds that are not used here (--rates, before all else). Exact ones share one. Without such a run all have
+  the job's rate.
 - **Seconds** are those of training until the model is there on every rank: where ranks have weights of their own, with
   the average of these. Start-up and evaluations are left out. The moment at which the target is reached lies on the
   straight line between two evaluations.

@@ -13,8 +13,8 @@ from benchmarks.harness.machine import ROOT
 
 FOLDER = ROOT / "benchmarks"
 NAMES = sorted(path.parent.name for path in FOLDER.glob("*/__main__.py"))
-# An installer; two that need a GPU; one that has its page in docs/.
-WITHOUT_RESULT = {"peers", "gpu_collectives", "gpu_step_time", "compositions"}
+# An installer; the campaign; two that need a GPU; one that has its page in docs/.
+WITHOUT_RESULT = {"peers", "campaign", "gpu_collectives", "gpu_step_time", "compositions"}
 
 # In a process of its own, since rank programs load MPI and register a backend with torch.
 IMPORT_ALL = """

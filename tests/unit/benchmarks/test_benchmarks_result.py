@@ -46,16 +46,17 @@ def page(folder: Path) -> str:
     return (folder / "made_up" / "result.md").read_text()
 
 
-def test_a_run_without_options_replaces_the_kept_result(tmp_path: Path) -> None:
+def test_a_run_writes_its_samples_and_their_page(tmp_path: Path) -> None:
     run(turn(2, 0, 1))
-    assert samples(tmp_path / "kept") == turn(2, 0, 1)
-    assert "| 2 | 750 | 1500 | a | b |" in page(tmp_path / "kept")
-    assert "| 2 | b | 1500 | 1250 to 1750 | 2.00 (2.00 to 2.00) | worst |" in page(tmp_path / "kept")
-    assert page(tmp_path / "kept").endswith("- command: `python -m benchmarks.made_up`\n- cores: 2\n- peer x: X 1.0\n")
+    assert samples(tmp_path / "latest") == turn(2, 0, 1)
+    written = page(tmp_path / "latest")
+    assert "| 2 | 750 | 1500 | a | b |" in written
+    assert "| 2 | b | 1500 | 1250 to 1750 | 2.00 (2.00 to 2.00) | worst |" in written
+    assert written.endswith("- command: `python -m benchmarks.made_up`\n- cores: 2\n- peer x: X 1.0\n")
 
 
-def test_a_run_with_options_replaces_it_only_with_keep(tmp_path: Path) -> None:
-    run(turn(2, 0), "--repeats", "1")
+def test_a_run_replaces_the_kept_result_only_with_keep(tmp_path: Path) -> None:
+    run(turn(2, 0))
     assert page(tmp_path / "kept") == "earlier"
     assert samples(tmp_path / "latest") == turn(2, 0)
     run(turn(4, 0), "--repeats", "1", "--keep")
@@ -99,7 +100,7 @@ def test_a_run_that_fails_shows_its_samples_and_leaves_the_kept_result(tmp_path:
         raise SystemExit("a rank died")
 
     with pytest.raises(SystemExit, match="a rank died"):
-        run(failing())
+        run(failing(), "--keep")
     assert samples(tmp_path / "latest") == turn(2, 0)
     assert "| 2 | a |" in page(tmp_path / "latest")
     assert page(tmp_path / "kept") == "earlier"
@@ -107,6 +108,6 @@ def test_a_run_that_fails_shows_its_samples_and_leaves_the_kept_result(tmp_path:
 
 def test_a_run_that_measures_nothing_changes_nothing(tmp_path: Path) -> None:
     run(turn(2, 0), "--repeats", "1")
-    run([])
+    run([], "--keep")
     assert samples(tmp_path / "latest") == turn(2, 0)
     assert page(tmp_path / "kept") == "earlier"

@@ -1,0 +1,27 @@
+"""What the campaign needs, so that it can say so at once and not after an hour."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from importlib.util import find_spec
+
+from benchmarks.harness.namespaces import PROGRAMS
+from benchmarks.harness.peers import MPIS, pythons
+
+PEER_PACKAGES = ("lightning", "opacus", "trl")
+
+
+def missing() -> list[str]:
+    """Each thing that is lacking, with how to get it."""
+    lacking = []
+    if os.geteuid() != 0:
+        lacking.append("root, to make hosts out of network namespaces")
+    if programs := [name for name in PROGRAMS if not shutil.which(name)]:
+        lacking.append(f"{', '.join(programs)}: install iproute2 and util-linux")
+    if packages := [name for name in PEER_PACKAGES if not find_spec(name)]:
+        lacking.append(f"{', '.join(packages)}, which `make campaign` installs")
+    # Without them all_reduce would compare with a slower peer.
+    if len(pythons(MPIS, ())) < len(MPIS):
+        lacking.append("the other MPIs, which `make campaign` installs")
+    return lacking

@@ -1,0 +1,64 @@
+"""What the campaign measures: the cases behind the tables of README and the manual, and no others."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Part:
+    """One run of a benchmark.
+
+    Attributes:
+        command: the benchmark's name and its options.
+        results: the names of the files that it writes, without their suffix.
+        is_timed: whether other work on the machine would change its figures.
+    """
+
+    command: str
+    results: tuple[str, ...] = ("result",)
+    is_timed: bool = True
+
+    @property
+    def benchmark(self) -> str:
+        return self.command.split()[0]
+
+    @property
+    def paths(self) -> list[str]:
+        """Its results, relative to a folder of results."""
+        return [f"{self.benchmark}/{result}" for result in self.results]
+
+
+DDP = "ddp,ddp_tuned"
+PARTS = (
+    Part(f"step_time --ranks 2 --models cnn,gpt,mlp_adam --contenders mpi_flat,{DDP},hpctrain"),
+    Part("drop_ins --ranks 2 --contenders ddp_gloo,ddp_hpctrain,fsdp2_gloo,fsdp2_hpctrain"),
+    Part("finetune --others trl", ("result", "result-memory")),
+    Part("unchanged --repeats 30"),
+    Part(f"hosts_step_time --ranks-per-host 1 --contenders {DDP},hpctrain --repeats 5"),
+    Part("sharded_parameters --ranks 2 --models gpt,mlp"),
+    Part("tensor --links memory,1gbit --ranks 2 --models gpt --contenders threads,dtensor,hpctrain"),
+    Part(
+        "pipeline --links memory,100mbit --ranks 2 --models gpt --contenders ddp,torch_1f1b,hpctrain_1f1b --repeats 6"
+    ),
+    Part("host_overhead --meshes replicas,shards,tensor,pipeline"),
+    Part("strategies --cases gpt-100mbit --contenders 'DDP,DDP PowerSGD,all_reduce,local_sgd,powersgd'"),
+    Part("all_reduce --ranks 2 --sizes 4,1MiB,16MiB"),
+    Part("startup --ranks 4 --repeats 3"),
+    Part("saving --ranks 2"),
+    Part("saving --pause", ("result-pause",)),
+    Part("goodput --minutes 5"),
+    Part(
+        "goodput --minutes 5 --contenders lightning_hpctrain,lightning_torchrun --variant lightning",
+        ("result-lightning",),
+    ),
+    Part("predict --formats parquet --repeats 5"),
+    Part("privacy --ranks 2"),
+    Part(f"memory --ranks 1,4 --contenders {DDP},hpctrain", is_timed=False),
+    Part("sharded_memory --ranks 4", is_timed=False),
+    Part("gpu_memory --cases all_weights,lora,sharded_lora", is_timed=False),
+    Part("reproduce llm_c", ("result-llm_c",), is_timed=False),
+    Part("reproduce fashion_mnist", ("result-fashion_mnist",), is_timed=False),
+    Part("reproduce nanogpt", ("result-nanogpt",), is_timed=False),
+    Part("reproduce dp_sgd", ("result-dp_sgd",), is_timed=False),
+)
