@@ -1,4 +1,7 @@
-"""Counts the samples of each class, and notes when accuracy would mislead."""
+"""Counts the samples of each class, and notes when accuracy would mislead.
+
+The note appears if one class has three times the samples of another. At most 16,777,216 samples are counted.
+"""
 
 from __future__ import annotations
 

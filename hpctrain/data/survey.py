@@ -1,4 +1,8 @@
-"""Reads the data once before training to find missing values, labels and moments. Each rank reads its own share."""
+"""Reads the data once before training to find missing values, labels and moments. Each rank reads its own share.
+
+Mean and deviation come from at most 16,777,216 evenly spread samples, unless values are imputed or `data.order=sorted`.
+Each dropped sample costs every rank 16 bytes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""CSV: a table of numbers in text, with or without a header, and one column of targets; in a file or several."""
+"""CSV: a table of numbers in text, with or without a header, and one column of targets; in a file or several.
+
+The files of a folder are read in the order of their names. They and the test data need the same columns, in any order.
+Titles above the header are detected, except those that fill all columns, which need `data.skip_lines`. A line of units
+below the header is refused.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Image folders: one folder for each class, `folder/class/*.png` or `*.jpg`, decoded when read."""
+"""Image folders: one folder for each class, `folder/class/*.png` or `*.jpg`, decoded when read.
+
+The EXIF rotation is applied. With `data.partition="range"`, each rank decodes its images once and keeps them.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 See the NetCDF User's Guide, "Attribute Conventions", and the CF conventions, sections 2.5.1, 5, 7.1 and 8.1. Datasets
 are those of h5py.
+
+Samples lie along the first dimension of the target. Coordinates, and variables without that dimension, are left out.
+Fill values, and values outside the valid range, count as missing.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Parquet: one file, or a folder as written by Spark, with `key=value` folders for partition columns.
 
 The units are row groups: a rank reads only those that contain its samples.
+
+A pandas index is left out, and names that begin with `_` or `.` are skipped. A column that some files lack is refused,
+unless `data.features` leaves it out.
 """
 
 from __future__ import annotations

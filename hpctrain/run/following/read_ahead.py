@@ -2,6 +2,8 @@
 
 A prefetcher fills its queue before the loop, or when it is first asked for a batch. From then on it reads as many as
 the loop uses. A resumed script fills the queue again, so the checkpoint has to go back by that many.
+
+That number is at most 64, and is inferred from the first steps of an iterator.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Checks that all ranks have the same map-style data set, by the indices of its subsets and by a few samples."""
+"""Checks that all ranks have the same map-style data set, by the indices of its subsets and by a few samples.
+
+It compares the length, up to 1,024 indices of each `Subset`, and six samples, which are read from a shallow copy of the
+data set or in a worker. Paths, values that change from read to read, and floats within 1% do not count as differences.
+Runs with differential privacy compare no samples.
+"""
 
 from __future__ import annotations
 
