@@ -66,9 +66,12 @@ def test_every_numeric_option_has_a_limit() -> None:
     assert {*typed_options(), "-n", "--sizes"} == {*limits.FLAGS}
 
 
+def page_section(heading: str) -> str:
+    return (ROOT / "docs" / "limits.md").read_text().partition(f"\n## {heading}")[2].partition("\n## ")[0]
+
+
 def table(heading: str) -> list[tuple[str, str]]:
-    section = (ROOT / "docs" / "limits.md").read_text().partition(f"\n## {heading}")[2].partition("\n## ")[0]
-    return re.findall(r"^\| (\d\S*|no limit) \| (.*) \|$", section, re.MULTILINE)
+    return re.findall(r"^\| (\d\S*|no limit) \| (.*) \|$", page_section(heading), re.MULTILINE)
 
 
 @pytest.mark.parametrize(
@@ -76,6 +79,9 @@ def table(heading: str) -> list[tuple[str, str]]:
 )
 def test_the_page_has_the_limits_of_the_code(heading: str, in_code: dict[str, float]) -> None:
     on_page = [(name, limit) for limit, names in table(heading) for name in re.findall(r"`(.*?)`", names)]
+    unlisted = in_code.keys() - dict(on_page).keys()
+    for limit in re.findall(r"Any other number may be at most (\d[\de+]*)", page_section(heading)):
+        on_page += [(name, limit) for name in unlisted]
     expected = [(name, "no limit" if limit == inf else limits.written(limit)) for name, limit in in_code.items()]
     assert sorted(on_page) == sorted(expected)
 
