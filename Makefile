@@ -240,6 +240,9 @@ bench: $(TEST_READY)  ## the benchmarks of this machine: some minutes
 	$(IN_VENV) python -m benchmarks.memory
 	$(IN_VENV) python -m benchmarks.waiting
 
+reproduce: $(TEST_READY)  ## published results beside ours: SHAKESPEARE=input.txt ARGS="llm_c fashion_mnist nanogpt dp_sgd"
+	$(IN_VENV) python -m benchmarks.reproduce $(ARGS) $(if $(SHAKESPEARE),--shakespeare "$(SHAKESPEARE)")
+
 bench-gpu: .venv-gpu/.ready-mpi,torch  ## steps beside DDP and FSDP2 over NCCL, and sums on each path: some minutes
 	$(IN_GPU_VENV) python -m benchmarks.gpu_step_time
 	$(IN_GPU_VENV) python -m benchmarks.gpu_collectives

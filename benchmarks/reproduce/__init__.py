@@ -1,0 +1,1 @@
+"""Published results, run with hpctrain on real data."""
