@@ -95,7 +95,12 @@ def _parser() -> Parser:
     size = parser.add_argument_group("resources")
     size.add_argument("--nodes", type=positive, default=1, metavar="N")
     size.add_argument("--ranks-per-node", type=positive, metavar="N", help="default: one for each GPU, else one")
-    size.add_argument("--cores-per-rank", type=positive, metavar="N", help="default: an equal share of a node")
+    size.add_argument(
+        "--cores-per-rank",
+        type=positive,
+        metavar="N",
+        help="default: an equal share of the site's cores_per_node, else run.threads, else 4 for each GPU",
+    )
     size.add_argument("--gpus-per-node", type=count, metavar="N", help="default: the site's, for a job on GPUs")
     size.add_argument("--time", default="", help="time limit in Slurm's notation: 2:00:00, 1-12; 0: none")
     failures = parser.add_argument_group("after a failure")

@@ -133,8 +133,8 @@ class Parallel(Section):
     ] = Field(
         "auto",
         description="pipeline: the blocks that begin a new part of the model, e.g. [3, 6, 9]; auto: time the "
-        "blocks, and choose the cut with the shortest step; in your own loop, about the same number of weights in "
-        "each part",
+        "blocks of a built-in model, and choose the cut with the shortest step; for other models, about the same "
+        "number of weights in each part",
     )
     check: bool = Field(
         True,

@@ -55,8 +55,8 @@ class Run(Section):
     trace: bool = Field(False, description="write trace.json, a timeline of every rank, to open in a browser")
     forecast: bool = Field(
         False,
-        description="time the model before training, for a forecast of a step in summary.json; a pipeline whose cut is "
-        "auto does so anyway",
+        description="time the model before training, for a forecast of a step in summary.json; a pipeline of a "
+        "built-in model whose cut is auto does so anyway",
     )
     count_flops: bool = Field(
         False,

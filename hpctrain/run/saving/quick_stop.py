@@ -1,4 +1,4 @@
-"""A large run that is asked to stop ends right after its checkpoint: at its time limit a job is not requeued.
+"""A large run that is asked to stop ends right after its checkpoint, so that it is done before its time limit.
 
 It leaves out the hash of the weights, timings of all ranks and pictures, and prunes at its next start.
 """
