@@ -1,4 +1,8 @@
-"""Frozen weights with `shard="parameters"`, such as the base model of LoRA: buckets without gradients or optimizer."""
+"""Frozen weights with `shard="parameters"`, such as the base model of LoRA: buckets without gradients or optimizer.
+
+On one node of CPUs in float32, a sharded model is usually whole during its passes. The ranks then share one copy of the
+frozen weights instead, if these exceed 32 MiB in all. A rank that writes to a shared weight gets its own copy.
+"""
 
 from __future__ import annotations
 
