@@ -20,6 +20,8 @@ theme:
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
 extra_css: [site.css]
+extra:
+  polyfills: [search/from_folder.js]  # written by the hooks; the theme loads polyfills before its own script
 hooks: [scripts/site_hooks.py]
 markdown_extensions:
   - pymdownx.highlight
@@ -35,7 +37,7 @@ nav:
   - Private data: [security.md, encryption.md, privacy.md]
   - Scale: [strategies.md, sharding.md, fast_steps.md, pipeline.md, tensor.md, domain.md, slow_networks.md, collectives.md, scale.md]
   - Migrate: [from_torchrun.md, from_horovod.md]
-  - Look up: [performance.md, limits.md, compatibility.md, architecture.md, glossary.md]
+  - Look up: [performance.md, reproduced.md, limits.md, compatibility.md, changelog.md, architecture.md, glossary.md]
   - Reference:
       - reference/settings.md
       - reference/api.md
