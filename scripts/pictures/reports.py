@@ -20,9 +20,13 @@ def study() -> bytes:
     with folder_with_job("digits_cnn"):
         job = "digits_cnn.toml model.engine=numpy training.batch_size=512"
         hpctrain(f"study {job} --ranks 1,2 --mode strong --repeats 3 --steps 60 --out study")
-        # The whole report is many screens long. The last line of its header has the date.
-        hidden = "header p:last-of-type, #paragraph, blockquote, #form, #strong ~ *, #strong .scroll, footer"
-        return _screenshot(browser, Path("study/report.html"), hidden)
+        hidden = [
+            "header p:last-of-type",  # it has the date
+            # The whole report is many screens long: keep its answer, and its first and last chart.
+            "#paragraph, blockquote, #form, #strong ~ *, #strong .scroll, footer",
+            "#strong figure:not(:first-child, :last-child)",
+        ]
+        return _screenshot(browser, Path("study/report.html"), ", ".join(hidden))
 
 
 def comparison() -> bytes:
