@@ -30,9 +30,9 @@ def main() -> None:
     parser.add_argument("--stop-in-step", type=int, help="SIGUSR1 arrives, as from Slurm before a time limit")
     asked = parser.parse_args()
 
-    with hpctrain.Run(
-        "fashion_mnist", "run.log_every=100", "run.curves=false", "run.device=cpu", dir=asked.run_dir
-    ) as run:
+    # Steps are so short that several threads of a rank would mostly wait for each other on a busy machine.
+    settings = ["run.threads=1", "run.log_every=100", "run.curves=false", "run.device=cpu"]
+    with hpctrain.Run("fashion_mnist", *settings, dir=asked.run_dir) as run:
         test_data = read_fashion_mnist(asked.fashion_mnist, "t10k")
         training = run.loader(read_fashion_mnist(asked.fashion_mnist, "train"), batch_size=64, shuffle=False)
         test = run.loader(test_data, batch_size=64, shuffle=False)

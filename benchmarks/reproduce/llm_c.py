@@ -30,7 +30,7 @@ KILL_IN_STEP = 7
 LAYOUTS = {
     "2 replicas": [],
     "2 shards": ["--shard", "parameters"],
-    "tensor-parallel on 2": ["--tensor", 2],
+    "2 tensor-parallel ranks": ["--tensor", 2],
     "2 stages": ["--pipeline", 2],
     KILLED: ["--save-every", 5, "--kill-in-step", KILL_IN_STEP],
 }
@@ -62,9 +62,10 @@ def compare(asked: argparse.Namespace, folder: Path) -> Iterator[Comparison]:
 
 def check_recovery(run_dir: Path) -> str:
     """Says what has happened. Raises RunError unless a rank was killed, and a later start went on from a save."""
-    causes = runs.summary(run_dir).get("restart_causes", [])
-    if len(causes) != 1 or "SIGKILL" not in causes[0]:
-        raise runs.RunError(f"the supervisor has recorded {len(causes)} restarts, and not just one after SIGKILL")
+    # The step identifies the kill. The recorded cause cannot: under mpirun the supervisor does not learn the signal.
+    failed_steps = [restart["step"] + 1 for restart in runs.restarts(run_dir)]
+    if failed_steps != [KILL_IN_STEP]:
+        raise runs.RunError(f"the supervisor has recorded failures in steps {failed_steps}, not in {KILL_IN_STEP}")
     first_step = round(runs.logged(run_dir, "first_step")[-1])
     if not 1 < first_step <= KILL_IN_STEP:
         raise runs.RunError(f"the start after the kill began with step {first_step}")

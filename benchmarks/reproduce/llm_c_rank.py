@@ -50,7 +50,9 @@ def main() -> None:
     parser.add_argument("--kill-in-step", type=int, help="the last rank of the first start gets SIGKILL")
     asked = parser.parse_args()
 
-    settings = ["run.log_every=1", "run.curves=false", "run.device=cpu", f"checkpoint.every_steps={asked.save_every}"]
+    # Progress lines show means over several steps, which a reader would take for the losses that are compared.
+    settings = ["run.progress=none", "run.log_every=1", "run.curves=false", "run.device=cpu"]
+    settings.append(f"checkpoint.every_steps={asked.save_every}")
     with hpctrain.Run("llm_c", *settings, dir=asked.run_dir) as run:
         inputs, targets = first_batch(asked.gpt2, asked.shakespeare)
         no_dropout = {"attn_pdrop": 0.0, "embd_pdrop": 0.0, "resid_pdrop": 0.0}

@@ -37,6 +37,14 @@ def summary(run_dir: Path) -> dict[str, Any]:
     return json.loads((run_dir / "summary.json").read_text(encoding="utf-8"))
 
 
+def restarts(run_dir: Path) -> list[dict[str, Any]]:
+    """The failures that the supervisor has recovered from."""
+    file = run_dir / "restarts.json"
+    if not file.exists():
+        return []
+    return json.loads(file.read_text(encoding="utf-8"))["restarts"]
+
+
 def logged(run_dir: Path, name: str) -> list[float]:
     """All values of a metric, in their order."""
     lines = map(json.loads, (run_dir / "metrics.jsonl").read_text(encoding="utf-8").splitlines())

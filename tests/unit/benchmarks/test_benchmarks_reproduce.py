@@ -94,12 +94,21 @@ def test_without_a_path_it_says_where_to_get_the_text(capsys: Any) -> None:
     assert "SHAKESPEARE=input.txt" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("causes", "first_step"), [([], 1), (["a stall"], 6), (["killed by SIGKILL"], 1)])
+def write_restarted_run(run_dir: Path, failed_after: list[int], first_step: int) -> Path:
+    (run_dir / "restarts.json").write_text(json.dumps({"restarts": [{"step": step} for step in failed_after]}))
+    return write_run(run_dir, {"first_step": first_step})
+
+
+def test_a_recovery_says_where_it_resumed(tmp_path: Path) -> None:
+    assert llm_c.check_recovery(write_restarted_run(tmp_path, [6], 6)).endswith("with step 6")
+
+
+@pytest.mark.parametrize(("failed_after", "first_step"), [([], 1), ([5], 6), ([6, 8], 6), ([6], 1)])
 def test_a_run_that_was_not_killed_or_began_again_is_no_recovery(
-    causes: list[str], first_step: int, tmp_path: Path
+    failed_after: list[int], first_step: int, tmp_path: Path
 ) -> None:
     with pytest.raises(runs.RunError):
-        llm_c.check_recovery(write_run(tmp_path, {"first_step": first_step}, restart_causes=causes))
+        llm_c.check_recovery(write_restarted_run(tmp_path, failed_after, first_step))
 
 
 @pytest.mark.parametrize(("ranks", "first_step"), [(2, 3001), (3, 1)])
