@@ -115,11 +115,14 @@ def powers_of_two(axes: Axes) -> None:
 
 def decades(axes: Axes, in_words: Callable[[float], str]) -> None:
     """A log axis of values, with ticks at 1, 2 and 5 of few decades and at 1 of many."""
-    from matplotlib.ticker import LogLocator, NullLocator
+    from matplotlib.ticker import LogLocator, MaxNLocator, NullLocator
 
     axes.set_yscale("log")
     low, high = axes.get_ylim()
-    axes.yaxis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0) if high < 300 * low else (1.0,)))
+    if high < 5 * low:  # such a range may hold one of those ticks, or none, and then has no scale
+        axes.yaxis.set_major_locator(MaxNLocator(5))
+    else:
+        axes.yaxis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0) if high < 300 * low else (1.0,)))
     axes.yaxis.set_minor_locator(NullLocator())
     axes.yaxis.set_major_formatter(lambda value, _: in_words(value))
 
