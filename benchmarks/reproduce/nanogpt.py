@@ -19,7 +19,7 @@ ESTIMATE = Comparison(
     layout="2 replicas",
     published=(1.88,),
     ours=(),
-    tolerance=0.05,  # three standard errors of a mean of 240 windows whose losses spread by 0.25
+    tolerance=0.05,  # three standard errors of a mean of 240 windows, if their losses spread by 0.25
     decimals=4,
 )
 WHOLE_TEXT = replace(ESTIMATE, what="nanoGPT: ours on the whole validation text")
