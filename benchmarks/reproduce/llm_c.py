@@ -29,7 +29,8 @@ KILLED = "2 replicas, one killed"
 KILL_IN_STEP = 7
 LAYOUTS = {
     "2 replicas": [],
-    "2 shards": ["--shard", "parameters"],
+    # On the path for CPUs, the ranks of one node would share one copy of the weights, and gather nothing.
+    "2 shards": ["--shard", "parameters", "--device-path", "gloo"],
     "2 tensor-parallel ranks": ["--tensor", 2],
     "2 stages": ["--pipeline", 2],
     KILLED: ["--save-every", 5, "--kill-in-step", KILL_IN_STEP],

@@ -44,6 +44,7 @@ def main() -> None:
     parser.add_argument("gpt2", type=Path)
     parser.add_argument("shakespeare", type=Path)
     parser.add_argument("--shard", default="none")
+    parser.add_argument("--device-path", default="auto")
     parser.add_argument("--tensor", type=int, default=1)
     parser.add_argument("--pipeline", type=int, default=1)
     parser.add_argument("--save-every", type=int, default=0, help="steps")
@@ -53,6 +54,7 @@ def main() -> None:
     # Progress lines show means over several steps, which a reader would take for the losses that are compared.
     settings = ["run.progress=none", "run.log_every=1", "run.curves=false", "run.device=cpu"]
     settings.append(f"checkpoint.every_steps={asked.save_every}")
+    hpctrain.init(device_path=asked.device_path)
     with hpctrain.Run("llm_c", *settings, dir=asked.run_dir) as run:
         inputs, targets = first_batch(asked.gpt2, asked.shakespeare)
         no_dropout = {"attn_pdrop": 0.0, "embd_pdrop": 0.0, "resid_pdrop": 0.0}
