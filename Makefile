@@ -226,7 +226,7 @@ hooks: $(DEV_READY)  ## check every commit before it is created (pre-commit)
 	$(IN_VENV) pre-commit install
 
 campaign: $(SLOW_READY),benchmarks .peers/.ready emulator  ## measure all figures of the manual: SHAKESPEARE=input.txt; needs root
-	$(IN_VENV) python -m benchmarks.campaign --shakespeare "$(SHAKESPEARE)" $(ARGS)
+	$(IN_VENV) python -m benchmarks.campaign $(if $(SHAKESPEARE),--shakespeare "$(SHAKESPEARE)") $(ARGS)
 	$(IN_VENV) python -m scripts.make_performance
 
 .peers/.ready: constraints.txt | $(TEST_READY)

@@ -24,6 +24,7 @@ from benchmarks.campaign.progress import Progress
 from benchmarks.campaign.stamps import fault_of
 from benchmarks.harness.machine import ROOT, describe_machine
 from benchmarks.harness.result_files import KEPT, LATEST
+from benchmarks.reproduce import __main__ as reproduce
 
 LOOK_SECONDS = 2.0
 LOOKS = 30  # at a busy machine, before the campaign gives up
@@ -32,14 +33,18 @@ LOOKS = 30  # at a busy machine, before the campaign gives up
 def main() -> None:
     """Check that everything is there, and run the campaign."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--shakespeare", type=Path, required=True, help="Tiny Shakespeare: see docs/reproduced.md")
+    parser.add_argument("--shakespeare", type=Path, help="Tiny Shakespeare: see docs/reproduced.md")
     parser.add_argument("--fashion-mnist", type=Path, help="its folder, if that is not the one of Debian's package")
     asked = parser.parse_args()
-    data_options = ["--shakespeare", str(asked.shakespeare.resolve())]
+    data_options = []
+    if asked.shakespeare:
+        data_options += ["--shakespeare", str(asked.shakespeare.resolve())]
     if asked.fashion_mnist:
         data_options += ["--fashion-mnist", str(asked.fashion_mnist.resolve())]
     if lacking := missing():
         refuse(f"the campaign needs {'; '.join(lacking)}")
+    if problems := reproduce.data_problems(reproduce.parse([*reproduce.PARTS, *data_options])):
+        refuse("\n".join(problems))
     run_campaign(PARTS, data_options)
 
 
@@ -100,8 +105,8 @@ def measure(part: Part, folder: Path, data_options: Sequence[str]) -> str | None
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     with log.open("wb") as output:
         code = subprocess.run(command, cwd=ROOT, env=environment, stdout=output, stderr=output, check=False).returncode
-    # `reproduce` also fails if it misses a published result. Trying again until it matches would hide that.
-    is_accepted = code == 0 or name == "reproduce"
+    # To run a published result again until it matches would hide the miss.
+    is_accepted = code == 0 or (name == "reproduce" and code == reproduce.MISSED)
     if is_accepted and all(page.exists() for page in pages):
         return None
     return f"it ended with exit code {code}, see {log}"

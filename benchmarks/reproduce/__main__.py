@@ -1,6 +1,6 @@
 """Run published results on real data, and print ours beside theirs. See docs/reproduced.md.
 
-Exit codes: 0 if all results match, 1 after a miss, and 2 if data are missing or wrong.
+Exit codes: 0 if all results match, 1 after a miss, 2 if data are missing or wrong, and 3 if a run has failed.
 """
 
 from __future__ import annotations
@@ -22,24 +22,32 @@ from benchmarks.reproduce.summary import table_of
 
 PARTS = {"llm_c": llm_c, "fashion_mnist": fashion_mnist, "nanogpt": nanogpt, "dp_sgd": dp_sgd}
 DEFAULT_PARTS = ["llm_c", "fashion_mnist"]
+MISSED, FAILED = 1, 3
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Check the data of all parts, and then run them; returns the exit code."""
     asked = parse(argv)
+    if problems := data_problems(asked):
+        print(*problems, sep="\n", file=sys.stderr)
+        return 2
+
+    comparisons = [comparison for name in asked.parts for comparison in run_part(name, asked)]
+    print(f"\n{aligned(table_of(comparisons))}")
+    if not all(comparison.ours for comparison in comparisons):
+        return FAILED
+    return 0 if all(comparison.matches for comparison in comparisons) else MISSED
+
+
+def data_problems(asked: argparse.Namespace) -> list[str]:
+    """What is missing or wrong in the data of the parts."""
     problems = []
     for name in asked.parts:
         try:
             PARTS[name].check_data(asked)
         except data.DataError as error:
             problems.append(str(error))
-    if problems:
-        print(*dict.fromkeys(problems), sep="\n", file=sys.stderr)  # parts share their data
-        return 2
-
-    comparisons = [comparison for name in asked.parts for comparison in run_part(name, asked)]
-    print(f"\n{aligned(table_of(comparisons))}")
-    return 0 if all(comparison.matches for comparison in comparisons) else 1
+    return list(dict.fromkeys(problems))  # parts share their data
 
 
 def parse(argv: Sequence[str] | None) -> argparse.Namespace:

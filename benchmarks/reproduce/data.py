@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 SHAKESPEARE_SHA256 = "86c4e6aa9db7c042ec79f339dcb96d42b0075e16b8fc2e86bf0ca57e2dc565ed"
 GET_SHAKESPEARE = (
     "Download https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt and give its "
-    "path: --shakespeare input.txt, or make reproduce SHAKESPEARE=input.txt"
+    "path: --shakespeare input.txt, or with make SHAKESPEARE=input.txt"
 )
 
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")

@@ -22,7 +22,8 @@ with open("launches", "a") as launches:
 folder = pathlib.Path(sys.argv[sys.argv.index("--results") + 1], name)
 folder.mkdir(exist_ok=True)
 (folder / "result.md").write_text("new")
-sys.exit(pathlib.Path(f"{name}-fails").exists())
+code = pathlib.Path(f"{name}-fails")
+sys.exit(int(code.read_text() or 1) if code.exists() else 0)
 """
 NAMES = ["first", "second", "reproduce"]
 
@@ -110,6 +111,13 @@ def test_a_published_result_that_is_missed_is_kept(checkout):
     (checkout.root / "reproduce-fails").touch()
     run()
     assert kept(checkout) == {"new"}
+
+
+def test_a_reproduction_that_crashed_is_no_miss(checkout):
+    (checkout.root / "reproduce-fails").write_text(str(campaign.reproduce.FAILED))
+    with pytest.raises(SystemExit, match="1 of 3 parts do not count"):
+        run()
+    assert kept(checkout) == {"old"}
 
 
 def test_uncommitted_changes_are_refused(checkout, capsys):

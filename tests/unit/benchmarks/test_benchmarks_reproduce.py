@@ -54,7 +54,7 @@ def test_the_table_knows_all_parts() -> None:
 
 
 @pytest.mark.parametrize(
-    ("loss", "code", "verdict"), [(1.89, 0, "matches"), (1.95, 1, "MISS"), (None, 1, "MISS"), ("fails", 1, "MISS")]
+    ("loss", "code", "verdict"), [(1.89, 0, "matches"), (1.95, 1, "MISS"), (None, 1, "MISS"), ("fails", 3, "MISS")]
 )
 def test_the_verdict_is_written_printed_and_the_exit_code(
     loss: object, code: int, verdict: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
