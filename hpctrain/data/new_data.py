@@ -14,6 +14,7 @@ from hpctrain.data.open import source_options
 from hpctrain.data.preparation_file import from_arrays, stored_layout
 from hpctrain.data.sources.as_trained import AsTrained
 from hpctrain.data.sources.channels import ChannelsFirst
+from hpctrain.data.sources.csv_numbers import NumberFormat
 from hpctrain.data.sources.files import place_of, reading, visible_files
 from hpctrain.data.sources.kinds import open_together
 from hpctrain.data.sources.names import TARGET_NAMES
@@ -60,6 +61,9 @@ def open_new(settings: Data, saved: Mapping[str, np.ndarray], ranks: RankGroup, 
         trained_shape=shape,
         is_streamed=not has_targets,
     )
+    # A short file may have no fraction that shows its decimal mark, and its "1.686" must not pass for less than 2.
+    if str(saved.get("decimal", "")) == ",":
+        options = replace(options, number_format=NumberFormat(","))
     stored = open_together(kind, options, ranks)
     if not len(stored):
         raise DataError(f"{stored.name} contains no samples")

@@ -69,9 +69,11 @@ def name_arrays(source: Source) -> dict[str, np.ndarray]:
     """More content of the file, by which new data are matched. Older runs lack it.
 
     input_names, category_names, target_name    the columns or arrays that were read; empty if they have no names
+    decimal                                     the decimal mark of a CSV file; empty for other data
     """
     inputs, target = source.columns or source.arrays
     names = {"input_names": inputs, "category_names": source.words, "target_name": target}
+    names["decimal"] = source.number_format.decimal if source.number_format else ""
     return {key: np.array(value, np.str_) for key, value in names.items()}
 
 

@@ -38,6 +38,7 @@ class Categories(Source):
         self.name, self.columns, self.units = table.name, table.columns, table.units
         self.random_access, self.has_gaps = table.random_access, table.has_gaps
         self.column_use = table.column_use
+        self.number_format = table.number_format
         self._table, self._words, self._width = table, words, table.input_shape[0]
         self.words = table.words
         self.input_shape = (self._width + sum(map(len, words.values())),)
