@@ -57,6 +57,7 @@ class FileInputs:
         self._new = open_new(self._settings, preparation, ranks, has_targets=False)
         self._decoding = Decoding.of(preparation, job.loss, job.reconstructs)
         self._incomplete = np.empty(0, np.int64)  # the dropped rows of the latest range
+        self.num_incomplete = 0
         self._columns = KeptColumns(self._new.stored)
         self._columns.find_types(keep, ranks)
         self.identity = files_digest(self._settings.path, ranks)
@@ -102,9 +103,12 @@ class FileInputs:
         """Raw inputs, in which only values that will be imputed are missing."""
         source = self._new.source
         raw, _ = source.read(rows)
-        if self._new.prepare.transform.fill is not None or np.isfinite(raw).all():
+        if np.isfinite(raw).all():
             return raw
         is_bad = ~np.isfinite(raw).reshape(len(rows), -1)
+        self.num_incomplete += int(is_bad.any(axis=1).sum())
+        if self._new.prepare.transform.fill is not None:
+            return raw
         if self._settings.missing != "drop":
             place, position = divmod(int(is_bad.argmax()), is_bad.shape[1])
             raise missing_error(self._settings, source.where(int(rows[place]), position))

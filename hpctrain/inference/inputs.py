@@ -24,6 +24,10 @@ class PredictionInputs(Protocol):
     def identity(self) -> str:
         """A digest that changes with the content of the files, but not with the ranks."""
 
+    @property
+    def num_incomplete(self) -> int:
+        """How many of the samples that this rank has read had missing values."""
+
     def __len__(self) -> int:
         """The number of samples."""
 

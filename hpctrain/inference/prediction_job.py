@@ -126,6 +126,7 @@ def _run_rounds(
 ) -> int:
     ranks = run.world.ranks
     began = time.monotonic()
+    num_before = predictor.num_done
     if predictor.num_done:
         run.say(f"{folder.path} already has {predictor.num_done:,} of {count(total, 'sample')}")
     progress = SampleProgress(total, predictor.num_done, is_shown=ranks.rank == 0)
@@ -134,6 +135,10 @@ def _run_rounds(
             if ranks.rank == 0:
                 tell(predictor.num_done)
             predictor.run_round(folder, progress.show)
+    if num_incomplete := predictor.count_incomplete():
+        fate = "their predictions are null" if run.job.data.missing == "drop" else "the training means replace them"
+        samples = count(predictor.num_done - num_before, "sample")
+        run.note(f"values are missing in {num_incomplete:,} of {samples}: {fate} (data.missing)")
     if predictor.num_done < total:
         ranks.once(lambda: tell(predictor.num_done, "preempted"))
         run.say(f"stopped after {predictor.num_done:,} of {total:,} samples: the same command computes the rest")

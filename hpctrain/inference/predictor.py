@@ -52,6 +52,11 @@ class Predictor:
         """The number of samples that are written, with those of earlier starts."""
         return len(self._inputs) - sum(map(len, self._missing))
 
+    def count_incomplete(self) -> int:
+        """The samples of this start that had missing values. All ranks."""
+        of_replica = self._inputs.num_incomplete if self._replica_comm.rank == 0 else 0  # its ranks read the same rows
+        return sum(self._plan.world.comm.gather_objects(of_replica))
+
     def run_round(self, folder: PredictionFolder, show: Callable[[int], None]) -> None:
         """`show` gets an estimate of `num_done` after each batch."""
         began = time.monotonic()

@@ -34,6 +34,7 @@ class TaskInputs:
     def __init__(self, data: TaskData, samples: TaskSamples, identity: str) -> None:
         self.data = data
         self.identity = identity
+        self.num_incomplete = 0  # a task reads its samples itself
         self.calls_model = overrides(data.task, "prediction_step") or overrides(data.task, "step")
         self.classes: np.ndarray | None = None
         self._samples = samples

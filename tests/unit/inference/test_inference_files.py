@@ -175,6 +175,26 @@ def test_missing_values_are_dropped_or_imputed(run, tmp_path):
     assert columns["probability_r"].tolist() == [pytest.approx(0.25), None]
 
 
+@pytest.mark.parametrize("missing", ["drop", "impute"])
+def test_incomplete_samples_are_counted(run, tmp_path, missing):
+    inputs = run.unlabelled(save(TABLE.replace([A[3], B[3], A[9]], np.nan), tmp_path / "a.csv"), missing=missing)
+    fed(inputs)
+    assert inputs.num_incomplete == 2
+
+
+@pytest.mark.parametrize("categories", [[], ["site"]])
+def test_a_file_that_does_not_show_its_decimal_mark_has_that_of_training(tmp_path, categories):
+    def written(name, *costs):
+        (tmp_path / name).write_text("".join(["cost;site;label\n", *(f"{cost};1;p\n{cost};1;q\n" for cost in costs)]))
+        return tmp_path / name
+
+    run = Trained(written("train.csv", "0,5", "1.686,0"), "csv", categories=categories, normalize="none")
+    with pytest.raises(InputError, match=r"data\.decimal"):
+        fed(run.unlabelled(written("thousands.csv", "1.686")))
+    assert fed(run.unlabelled(tmp_path / "thousands.csv", decimal=","))[0, 0] == 1686
+    assert fed(run.unlabelled(written("points.csv", "1.5")))[0, 0] == 1.5
+
+
 def test_without_means_nothing_is_imputed(tmp_path):
     run = Trained(save(TABLE[["a", "rock"]], tmp_path / "a.csv"), "csv", normalize="none", missing="impute")
     with pytest.raises(InputError, match="no means to impute"):
