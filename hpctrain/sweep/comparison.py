@@ -107,6 +107,8 @@ class Comparison:
             yield f"The validation data may differ between these runs ({evidence}): compare their figures with care."
         if losses := [name for name in differing if name in _OTHER_LOSS]:
             yield f"The runs differ in {formatting.listed(losses)}, so their losses measure different things."
+        if "training.positive_class" in differing:
+            yield "The runs differ in training.positive_class, so their F1, precision and recall are of other classes."
         for runs in map(_completed, self.groups.values()):
             if len({tuple(map(run.value, self.settings)) for run in runs}) < len(runs):
                 yield f"Some runs repeat a seed ({self.label(runs[0])}), so the spread is not one over seeds."

@@ -62,6 +62,13 @@ def test_other_validation_data_get_a_warning(data, warns, capsys):
     assert ("validation data may differ" in capsys.readouterr().out) == warns
 
 
+def test_another_positive_class_gets_a_warning(capsys):
+    make_run("a", 1.0, training={"positive_class": "ill"})
+    make_run("b", 1.0, training={"positive_class": "well"})
+    assert len(table("runs", "--means")) == 2
+    assert "differ in training.positive_class" in capsys.readouterr().out
+
+
 def test_runs_of_releases_are_read():
     summaries = sorted((Path(__file__).parents[2] / "releases").glob("*/project/*/summary.json"))
     rows = table(*(str(path.parent) for path in summaries))
