@@ -20,10 +20,13 @@ def call_number(run: RunState, label: str, previous: int, labels: Mapping[int, s
     """`labels`: of the stored calls, which may all be finished. Raises SettingsError rather than swap two results."""
     if matches := [number for number in labels if number > previous and labels[number] == label]:
         return min(matches)
-    # An unfinished call would have been recognized, so with one it is the labels that change, not the order.
-    if previous + 1 in labels and are_finished and not run.settings.run.match_by_order:
+    # The same command would have reached its unfinished call again, so only the label has changed, as with a random
+    # name. With other arguments it may be a new experiment, which must not get these weights and learning rates.
+    may_be_new = are_finished or run.loaded.has_other_arguments
+    if previous + 1 in labels and may_be_new and not run.settings.run.match_by_order:
+        state = "is finished" if are_finished else "was begun with other arguments"
         raise SettingsError(
-            f"training {previous + 1} of this run is finished, and the script now begins one with other folders or "
+            f"training {previous + 1} of this run {state}, and the script now begins one with other folders or "
             "hyperparameters. If it is a new one, use another run.dir. If it is the same, such as under a random "
             "name, set run.match_by_order=true"
         )
