@@ -65,6 +65,8 @@ class AdoptedRun(Run):
         if self.checkpoint and "trainer" not in self.checkpoint.state:
             raise SettingsError(f"{self.checkpoint.path} is no checkpoint of an unchanged script: use another run.dir")
         self.num_steps = self.checkpoint.step if self.checkpoint else 0
+        if self.checkpoint:  # a validation may come before the first step
+            self._epoch = self.checkpoint.state.get("trainer_epoch", 0)
         self.step_end.follow(self)
         self.step_end.mark_loaded()
         self.epoch_of_step = lambda _: self._epoch
@@ -207,7 +209,7 @@ class AdoptedRun(Run):
 
     def checkpoint_state(self) -> dict[str, Any]:
         """See `SavedLoop`."""
-        return {"trainer": self.trainer, "world_size": self.world.size}
+        return {"trainer": self.trainer, "world_size": self.world.size, "trainer_epoch": self._epoch}
 
     def snapshots(self) -> Snapshots:
         """An adapter tracks all its arrays."""

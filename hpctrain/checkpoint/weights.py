@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpctrain.errors import CheckpointError, InputError
@@ -53,6 +55,8 @@ def tracked_name(checkpoint: Checkpoint, asked: str = "") -> str:
     if name in models or (not asked and not models and checkpoint.names("model")):
         return name
     advice = f"choose one of {', '.join(models)}" if models else "pass the model to run.track()"
+    if checkpoint.state.get("trainer") == "transformers":
+        advice = "call trainer.save_model() after train(), and run the script again: a finished training is only loaded"
     raise InputError(f'{checkpoint.path} has no tracked model "{name}": {advice}')
 
 
@@ -63,12 +67,24 @@ def tree_prefix(checkpoint: Checkpoint, name: str) -> str:
 
 def tree_tensors(checkpoint: Checkpoint, tracked: str = "") -> dict[str, TreeTensor]:
     """Those of a model that is not distributed, or whose state has more than arrays; else empty."""
+    if checkpoint.state.get("trainer") == "Lightning" and not tracked:
+        return _of_last_fit(checkpoint, "lightning_weights") | _of_last_fit(checkpoint, "lightning_buffers")
     name = tracked_name(checkpoint, tracked)
     entry = _entries(checkpoint).get(name)
     if entry is None or "layout" in entry:
         return {}
-    prefix = tree_prefix(checkpoint, name)
-    found = ((key, value["tensor"]) for key, value in _pairs(checkpoint, name) if _is(value, "tensor"))
+    return _tensors(_pairs(checkpoint, name), tree_prefix(checkpoint, name))
+
+
+def _of_last_fit(checkpoint: Checkpoint, name: str) -> dict[str, TreeTensor]:
+    """One part of the records that `adopt/lightning_records.py` tracks."""
+    with _reading_tree(checkpoint, name) as tree:
+        fits = dict(_items(dict(_items(tree))["fits"]))
+        return _tensors(_items(fits[max(fits)]), tree_prefix(checkpoint, name))
+
+
+def _tensors(pairs: list[Any], prefix: str) -> dict[str, TreeTensor]:
+    found = ((key, value["tensor"]) for key, value in pairs if _is(value, "tensor"))
     return {key: TreeTensor(prefix + array, dtype, tuple(shape)) for key, (dtype, shape, array, _) in found}
 
 
@@ -82,12 +98,21 @@ def _is(tree: Any, kind: str) -> bool:
 
 def _pairs(checkpoint: Checkpoint, name: str) -> list[Any]:
     """The items of the `state_dict()` of a tracked torch module; empty for other objects."""
-    try:
-        tree = json.loads(checkpoint.read(tree_prefix(checkpoint, name) + "tree.json").tobytes())
+    with _reading_tree(checkpoint, name) as tree:
         if "is_model" in _entries(checkpoint)[name]:  # beside its optimizers
-            tree = dict(next(iter(tree.values())))["model"]
-        elif not _is(tree, "module"):
-            return []
-        return [*(tree["module"][0] if "module" in tree else next(iter(tree.values())))]
+            return _items(dict(_items(tree))["model"])
+        return _items(tree) if _is(tree, "module") else []
+
+
+def _items(mapping: Any) -> list[Any]:
+    """The pairs of key and value of an encoded mapping, of whatever type."""
+    return [*(mapping["module"][0] if "module" in mapping else next(iter(mapping.values())))]
+
+
+@contextmanager
+def _reading_tree(checkpoint: Checkpoint, name: str) -> Iterator[Any]:
+    """The encoded state of a tracked object. Raises CheckpointError if the block finds another structure."""
+    try:
+        yield json.loads(checkpoint.read(tree_prefix(checkpoint, name) + "tree.json").tobytes())
     except (ValueError, LookupError, TypeError, AttributeError, StopIteration, RecursionError) as error:
         raise CheckpointError(f"the state of {name} is damaged: {type(error).__name__}: {error}") from None

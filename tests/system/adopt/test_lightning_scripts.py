@@ -1,5 +1,6 @@
 """Unchanged Lightning scripts are stopped and resumed, and end as they do without hpctrain."""
 
+import hashlib
 import json
 import os
 import shutil
@@ -121,6 +122,28 @@ def test_a_validation_loses_no_batch(adopted, undisturbed, tmp_path, features, n
     adopted(features, code, FAULT=f"SIG{name} validation 1")
     assert adopted(features).count(BATCH) == rest
     assert results(tmp_path) == undisturbed(features)
+
+
+def test_a_validation_after_a_resume_has_its_epoch(adopted, tmp_path):
+    adopted(code=75, FAULT="SIGTERM train 8")
+    adopted()
+    lines = map(json.loads, (tmp_path / "run" / "metrics.jsonl").read_text().splitlines())
+    assert [line["epoch"] for line in lines if "val_loss" in line and line["step"] == 8] == [1]
+
+
+def test_the_weights_of_the_last_fit_are_exported(adopted, tmp_path):
+    from safetensors.numpy import load_file
+
+    from hpctrain.checkpoint.__main__ import main
+
+    adopted("folds")
+    assert main(["export", str(tmp_path / "run"), str(tmp_path / "model.safetensors")]) == 0
+    exported = load_file(tmp_path / "model.safetensors")
+    norm = ["weight", "bias", "running_mean", "running_var", "num_batches_tracked"]
+    names = ["body.0.weight", "body.0.bias", *(f"body.1.{name}" for name in norm), "head.weight", "head.bias"]
+    assert {*exported} == {*names}
+    digest = hashlib.sha256(b"".join(exported[name].tobytes() for name in names)).hexdigest()
+    assert digest == (tmp_path / "result-1-0.txt").read_text().splitlines()[0]
 
 
 def test_lightning_does_not_requeue(adopted, undisturbed, tmp_path):
