@@ -13,6 +13,7 @@ from hpctrain.base.formatting import count
 from hpctrain.comm.rank_ranges import named
 from hpctrain.doctor.diagnostics import Diagnostics
 from hpctrain.errors import EnvironmentProblem
+from hpctrain.launch.command import ROOT_REFUSED
 from hpctrain.launch.environment import LOCAL
 from hpctrain.launch.host import by_node
 from hpctrain.launch.mismatch import check_before_start, check_world
@@ -244,8 +245,7 @@ def mpirun(found: Diagnostics) -> tuple[Status, str]:
     if found.launcher.launched or not found.mpi.library.startswith("Open MPI"):
         return Status.OK, "may start ranks"
     if not found.root_may_run:
-        words = "mpirun refuses to run as root: set OMPI_ALLOW_RUN_AS_ROOT=1 and OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1"
-        return Status.WARNING, words
+        return Status.WARNING, ROOT_REFUSED
     if "oversubscribe" not in found.variables.get("PRTE_MCA_rmaps_default_mapping_policy", ""):
         words = "to start more ranks than cores, set PRTE_MCA_rmaps_default_mapping_policy=:oversubscribe"
         return Status.OK, words

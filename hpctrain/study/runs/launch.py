@@ -18,7 +18,15 @@ from hpctrain.base.printable import shell_line
 from hpctrain.base.system_calls import signal_at_end_of_parent
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.job.settings import Job
-from hpctrain.launch.command import OVERSUBSCRIBE, find_mpirun, in_shell, launch_command, local_arguments, needs_shell
+from hpctrain.launch.command import (
+    OVERSUBSCRIBE,
+    ROOT_REFUSED,
+    find_mpirun,
+    in_shell,
+    launch_command,
+    local_arguments,
+    needs_shell,
+)
 from hpctrain.launch.cores import cores_of_node
 from hpctrain.launch.environment import SETTINGS, allocated_cores, for_launcher
 from hpctrain.resilience.stop_request import SIGNALS
@@ -144,6 +152,8 @@ def last_words(log: Path) -> str:
     """Why a run failed, from its log: the message of hpctrain, else the last line with text."""
     newest_start = takewhile(lambda line: not line.startswith("$ "), reversed(_lines(log)))
     said = [line.strip() for line in newest_start if not line.startswith(_END)]
+    if any("--allow-run-as-root" in line for line in said):  # the end of Open MPI's long message says nothing
+        return ROOT_REFUSED
     ours = (line.removeprefix(_OURS) for line in said if line.startswith(_OURS))
     return next(ours, next((line for line in said if any(map(str.isalpha, line))), "it printed nothing"))
 

@@ -47,6 +47,12 @@ def test_the_last_words_say_why(output: str, words: str, tmp_path: Path) -> None
     assert last_words(log) == words
 
 
+def test_the_refusal_of_root_is_named(tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    log.write_text("$ mpirun\nby adding the --allow-run-as-root option\nat your own risk.\n--- exit code 1\n")
+    assert "set OMPI_ALLOW_RUN_AS_ROOT=1" in last_words(log)
+
+
 def test_who_interrupts_a_run_ends_it_and_all_that_it_started(tmp_path: Path) -> None:
     script = (
         "import signal, sys; from pathlib import Path; from hpctrain.study.runs.launch import launch\n"
