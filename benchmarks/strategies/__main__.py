@@ -104,6 +104,8 @@ def main() -> None:
                 train(replace(workload, target=inf) if asked.rates else workload, wanted, files.data, until)
         finally:
             _publish(files, asked)
+        if num_failed := sum(bool(run.failed) for run in read_runs(files.data)):
+            raise SystemExit(f"{num_failed} runs have failed: see {files.page}")
 
 
 def _arguments() -> argparse.Namespace:

@@ -90,9 +90,7 @@ def train(group: Group, run: Run, job: Job, data: OpenedData, asked: argparse.Na
         contender.share(model, optimizer, job, asked.address) as sharing,
         closing(_batches(job, data, group)) as batches,
     ):
-        engine = TorchEngine(
-            model, optimizer, loss=torch_loss.LOSSES["cross_entropy"], seed=job.run.seed, chunks={0: sharing.model}
-        )
+        engine = TorchEngine(model, optimizer, loss=torch_loss.LOSSES["cross_entropy"], chunks={0: sharing.model})
         steps, extra, planned = 0, 0, asked.steps * job.training.batch_size
         longest = planned if run.contender == ALONE else LONGEST * planned
         while samples < planned or (samples < longest and min(curve["loss"]) > asked.target):
