@@ -67,7 +67,8 @@ def _commit() -> str:
     commit = _output(["git", "-C", str(ROOT), "rev-parse", "--short=12", "HEAD"])
     if not commit:
         return "not a commit"
-    changes = _output(["git", "-C", str(ROOT), "status", "--porcelain", "--", ".", ":!benchmarks/*/result*"])
+    not_results = [f":!benchmarks/*/result*.{suffix}" for suffix in ("md", "jsonl", "png")]
+    changes = _output(["git", "-C", str(ROOT), "status", "--porcelain", "--", ".", *not_results])
     return f"{commit} and changes" if changes else commit
 
 
