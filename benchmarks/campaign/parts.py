@@ -42,7 +42,6 @@ PARTS = (
         "pipeline --links memory,100mbit --ranks 2 --models gpt --contenders ddp,torch_1f1b,hpctrain_1f1b --repeats 6"
     ),
     Part("host_overhead --meshes replicas,shards,tensor,pipeline"),
-    Part("strategies --cases gpt-100mbit --contenders 'DDP,DDP PowerSGD,all_reduce,local_sgd,powersgd'"),
     Part("all_reduce --ranks 2 --sizes 4,1MiB,16MiB"),
     Part("startup --ranks 4 --repeats 3"),
     Part("saving --ranks 2"),

@@ -30,7 +30,7 @@ def _row(comparison: Comparison) -> list[str]:
     return [
         comparison.what,
         comparison.layout,
-        comparison.figure(comparison.published, last),
+        str(comparison.published[last]),  # with no more digits than the source has
         comparison.figure(comparison.ours, last),
         f"{comparison.difference:.2g}" if math.isfinite(comparison.difference) else "none",
         f"{comparison.tolerance:g}",

@@ -16,8 +16,8 @@ follow the [tutorial] | system/package/test_readme.py | the_tutorial_works_on_a_
 the same job on 8 ranks | system/package/test_readme.py | make_train_is_the_main_job
 runs here [unchanged] | system/adopt/test_plain_scripts.py | a_script_is_a_run
 without code, also with LoRA | system/package/test_readme.py | a_model_is_tuned_with_lora_and_exported
-the same command continues | system/checkpoint/test_resume.py | ten_steps_equal_five_and_five
-continues on any number of ranks | system/examples/test_examples.py | the_starting_points_and_the_pinn
+the same command resumes | system/checkpoint/test_resume.py | ten_steps_equal_five_and_five
+resumes on any number of ranks | system/examples/test_examples.py | the_starting_points_and_the_pinn
 prints its Slurm script | system/package/test_readme.py | the_commands_work_as_printed
 tested on an emulated device | parallel/device/test_device_jobs.py | a_built_in_job
 Losses are the same | system/train/test_world_size.py | losses_do_not_depend_on_the_number_of_ranks

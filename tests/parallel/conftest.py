@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from hpctrain import Group
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "without_gpu"))  # `import cupy` finds the stand-in
-sys.path.insert(0, str(Path(__file__).parents[2]))  # for `benchmarks`; Opacus installs a package of that name
 
 Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 

@@ -1,4 +1,4 @@
-"""Every benchmark can be imported and started, has a result, and is in the index."""
+"""Every benchmark can be imported and started, and is in the index."""
 
 from __future__ import annotations
 
@@ -13,9 +13,6 @@ from benchmarks.harness.machine import ROOT
 
 FOLDER = ROOT / "benchmarks"
 NAMES = sorted(path.parent.name for path in FOLDER.glob("*/__main__.py"))
-# An installer; the campaign; two that need a GPU; one that has its page in docs/.
-WITHOUT_RESULT = {"peers", "campaign", "gpu_collectives", "gpu_step_time", "compositions"}
-
 # In a process of its own, since rank programs load MPI and register a backend with torch.
 IMPORT_ALL = """
 import importlib, sys, mpi4py
@@ -49,10 +46,10 @@ def test_a_benchmark_starts_by_its_path_from_any_folder(tmp_path: Path) -> None:
     assert {*links.values()} == {FOLDER.resolve() / "harness" / "run_by_path.py"}
 
 
-@pytest.mark.parametrize("name", sorted({*NAMES} - WITHOUT_RESULT))
-def test_results_are_in_the_index_and_say_how_they_were_measured(name: str) -> None:
-    pages = [*(FOLDER / name).glob("*.md")]
-    assert pages
-    for page in pages:
-        assert f"]({name}/{page.name})" in (FOLDER / "README.md").read_text()
+@pytest.mark.parametrize("name", sorted({*NAMES} - {"peers", "campaign"}))
+def test_benchmarks_are_in_the_index_and_results_say_how_they_were_measured(name: str) -> None:
+    index = (FOLDER / "README.md").read_text()
+    assert re.search(rf"\b{name}\b", index)
+    for page in (FOLDER / name).glob("*.md"):
+        assert f"]({name}/{page.name})" in index
         assert {"command", "CPU", "torch", "MPI", "git"} <= {*re.findall(r"^- (\w+): ", page.read_text(), re.MULTILINE)}

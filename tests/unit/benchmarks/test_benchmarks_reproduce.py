@@ -46,7 +46,7 @@ def test_one_wrong_or_missing_figure_is_a_miss(ours: Sequence[float]) -> None:
 
 
 def test_the_table_has_the_last_figure_and_the_largest_difference() -> None:
-    assert summary.table_of([SERIES])[1] == ["losses", "2 stages", "1.000", "1.001", "0.004", "0.01", "matches"]
+    assert summary.table_of([SERIES])[1] == ["losses", "2 stages", "1.0", "1.001", "0.004", "0.01", "matches"]
 
 
 def test_the_table_knows_all_parts() -> None:

@@ -1,0 +1,39 @@
+"""Published measurements name a clean commit of this history, and the manual's figures all name the same one."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from benchmarks.campaign.parts import PARTS
+from benchmarks.campaign.stamps import fault_of, stamps_of
+from benchmarks.harness.result_files import KEPT, read_environment
+
+ROOT = Path(__file__).parents[2]
+OF_CAMPAIGN = [path for part in PARTS for path in part.paths]
+RESULTS = sorted(KEPT.glob("*/result*.md"))
+
+
+def has_whole_history():
+    asked = subprocess.run(["git", "rev-parse", "--is-shallow-repository"], cwd=ROOT, capture_output=True, text=True)
+    return asked.stdout.strip() == "false"
+
+
+def test_stamps_are_clean_and_in_the_history():
+    if not has_whole_history():
+        pytest.skip("needs the whole history: git fetch --unshallow")
+    assert all(map(stamps_of, RESULTS))
+    stamps = {stamp: page for page in [*RESULTS, *(ROOT / "docs").rglob("*.md")] for stamp in stamps_of(page)}
+    assert [f"{page}: {fault}" for stamp, page in stamps.items() if (fault := fault_of(stamp, ROOT))] == []
+
+
+def test_the_figures_are_of_one_commit_and_one_machine():
+    environments = [read_environment(KEPT / f"{path}.jsonl") for path in OF_CAMPAIGN]
+    measured_on = {(each["git"], each["CPU"], each["cores"], each["torch"]) for each in environments}
+    assert len(measured_on) == 1, "run make campaign"
+    assert {stamp for path in OF_CAMPAIGN for stamp in stamps_of(KEPT / f"{path}.md")} == {environments[0]["git"]}
+
+
+def test_no_result_is_kept_that_the_campaign_does_not_renew():
+    kept = {page.relative_to(KEPT).with_suffix("").as_posix() for page in RESULTS}
+    assert kept == {*OF_CAMPAIGN, "choice/result-calibration"}  # constants of the package are fitted to the latter
