@@ -189,9 +189,12 @@ def test_what_cannot_be_honoured_is_said(adopted, tmp_path):
 def test_format_1_resumes(adopted, undisturbed, tmp_path):
     shutil.copytree(Path(__file__).with_name("lightning_format_1"), tmp_path / "stored")
     assert adopted(settings="run.resume=stored/step-00000002", ranks=1).count(BATCH) == 14
-    # Another processor may have rounded the stored steps differently.
-    (resumed,), (expected,) = (literal_eval(lines[-2]) for lines in (results(tmp_path), undisturbed(ranks=1)))
-    assert resumed == pytest.approx(expected, rel=1e-3)
+    # Another processor may have rounded the stored steps differently. Adam turns that into whole steps of the bias
+    # before BatchNorm, whose true gradient is 0. That bias changes evaluations, but not the training loss of an epoch.
+    resumed, expected = (
+        [literal_eval(line)[0] for line in lines[4:6]] for lines in (results(tmp_path), undisturbed(ranks=1))
+    )
+    assert resumed == pytest.approx(expected, rel=1e-4)
 
 
 def test_a_supervised_restart_ends_as_under_torchrun(launch, tmp_path):
