@@ -156,6 +156,8 @@ def test_a_new_experiment_does_not_get_the_weights_of_a_finished_one(adopted):
 def test_another_model_is_refused(adopted):
     assert adopted.start(stops=[1]) == 75
     assert adopted.start(features="bert") == 2
+    assert adopted.output.count("was begun with other arguments") == 1
+    assert adopted.start("run.match_by_order=true", features="bert") == 2
     assert adopted.output.count("do not fit those of the checkpoint") == 1
 
 
