@@ -89,10 +89,10 @@ def test_an_encrypted_run_has_a_sheet_only_on_request(preview):
 def test_a_chat(preview):
     save_model(Path("model"), "llama")
     chat = [{"role": "user", "content": "w1"}, {"role": "assistant", "content": "w2"}]
-    write_jsonl(Path("a.jsonl"), [{"messages": chat, "system": "w3"}] * 5)
+    write_jsonl(Path("a.jsonl"), [{"messages": chat, "system": "w3", "source": "w4"}] * 5)
     text = preview("task.kind=causal_lm model.pretrained=model data.path=a.jsonl data.cache_dir=cache")
-    assert "not used system" in text
-    assert 'given "<user> w1 <end> <assistant>"\n learned " w2 <end>"' in text
+    assert "not used source" in text
+    assert 'given "<unk> w3 <end> <user> w1 <end> <assistant>"\n learned " w2 <end>"' in text
 
 
 @pytest.mark.slow
