@@ -3,7 +3,8 @@
 #
 #   oldest      the lowest versions that setup.py allows. Python and torch are conda-forge's: its Python lacks some
 #               system calls, and a CPU build of torch lacks functions that the CUDA build of the same version has.
-#   newest      conda-forge's newest Python, and the newest packages that pip finds for it.
+#   newest      conda-forge's newest Python, and the newest packages that pip finds for it. While torch has no wheel for
+#               that Python, name the one before: NEWEST_PYTHON=3.14.
 #   system-mpi  the versions of constraints.txt, on the MPI whose mpirun is in PATH (Debian: apt install openmpi-bin).
 set -eu
 kind=$1
@@ -32,7 +33,7 @@ oldest)
     "$venv/bin/python" -m pip install --no-compile -c "$venv/constraints.txt" -e ".[$extras,data]" $tools
     ;;
 newest)
-    on_conda_forge python
+    on_conda_forge "python${NEWEST_PYTHON:+=$NEWEST_PYTHON}"
     "$venv/bin/python" -m pip install --no-compile -e ".[$extras]" $tools # h5py has wheels for a new Python late
     ;;
 system-mpi)
