@@ -322,7 +322,11 @@ def tagging_nodes(**tags: Any) -> Iterator[None]:
 @contextmanager
 def seeing_calls(apply: Callable[..., Any], call: Callable[..., Any], begin: Callable[..., Any]) -> Iterator[None]:
     """A context with UNSEEN_CALLS. Each function gets the class or script, if any, the original, and the arguments."""
+    from torch.autograd import Function
+
     places = [*map(internals.owner_of, UNSEEN_CALLS.targets)]
+    if not isinstance(getattr_static(Function, "apply"), classmethod):  # from torch 2.14 on, it skips its base class
+        places[0] = Function, "apply"
     module, name = places[-1]
     if hasattr(module, f"{name}_impl"):  # from torch 2.14 on, checkpoints call this function directly
         places[-1] = module, f"{name}_impl"
