@@ -48,7 +48,7 @@ DEV_READY := .venv/.ready-$(TEST_EXTRAS),dev
 GPU_READY := .venv-gpu/.ready-$(GPU_EXTRAS)
 
 .PHONY: help train test test-all test-unit test-parallel test-emulated test-system test-gpu emulator check format hooks bench tune bench-gpu clean
-.PHONY: campaign docs pictures fuzz soak test-versions test-oldest test-newest test-system-mpi check-pins
+.PHONY: campaign docs pictures reproduce fuzz soak test-versions test-oldest test-newest test-system-mpi check-pins
 .NOTPARALLEL:
 
 help:  ## list these commands
