@@ -108,6 +108,8 @@ NAMES = {
         "torch._C._autograd:_profiler_enabled", (BACKEND,), lambda: True, "the operations of a step are not counted"
     ),
     "apply_function": PrivateName("torch.autograd.function:_SingleLevelFunction.apply", (DOMAIN,)),
+    "set_creation_meta": PrivateName("torch._C._autograd:_set_creation_meta", (DOMAIN,)),
+    "CreationMeta": PrivateName("torch._C._autograd:CreationMeta", (DOMAIN,)),
     "begin_checkpoint": PrivateName("torch.utils.checkpoint:_checkpoint_without_reentrant_generator", (DOMAIN,)),
     # Transforms of torch.func
     "are_transforms_active": PrivateName("torch._C:_are_functorch_transforms_active", (), substitutes.has_interpreter),

@@ -155,6 +155,12 @@ UNSEEN_CALLS = TorchPatch(
     "forward passes of a user's model with `domain`",
     Undone.AT_ONCE,
 )
+FUNCTION_ALIASES = TorchPatch(
+    ("torch.autograd.function:BackwardCFunction.__init__",),
+    "From torch 2.14 on, an alias such as `roll = Roll.apply` would bypass the patch of `apply`.",
+    "forward passes of a user's model with `domain`",
+    Undone.AT_ONCE,
+)
 WORKER_INFO = TorchPatch(
     ("torch.utils.data._utils.worker:_worker_info",),
     "`get_worker_info()` must show the user's dataset, not the loader's wrapper of it.",
@@ -325,7 +331,7 @@ def seeing_calls(apply: Callable[..., Any], call: Callable[..., Any], begin: Cal
     from torch.autograd import Function
 
     places = [*map(internals.owner_of, UNSEEN_CALLS.targets)]
-    if not isinstance(getattr_static(Function, "apply"), classmethod):  # from torch 2.14 on, it skips its base class
+    if _is_apply_native():
         places[0] = Function, "apply"
     module, name = places[-1]
     if hasattr(module, f"{name}_impl"):  # from torch 2.14 on, checkpoints call this function directly
@@ -338,13 +344,40 @@ def seeing_calls(apply: Callable[..., Any], call: Callable[..., Any], begin: Cal
         partial(begin, originals[3]),
     )
     with ExitStack() as undoing:
-        for (owner, name), original, replacement in zip(places, originals, replacements, strict=True):
-            if name in vars(owner):
-                undoing.callback(setattr, owner, name, original)
-            else:
-                undoing.callback(delattr, owner, name)
-            setattr(owner, name, replacement)
+        for (owner, name), replacement in zip(places, replacements, strict=True):
+            undoing.enter_context(replacing(owner, name, replacement))
         yield
+
+
+@contextmanager
+def seeing_contexts(created: Callable[[Any, Any], None]) -> Iterator[None]:
+    """A context with FUNCTION_ALIASES, if this torch needs it. `created` gets a Function's class and its new `ctx`.
+
+    Enter it before `seeing_calls`.
+    """
+    with ExitStack() as undoing:
+        if _is_apply_native():
+            owner, name = internals.owner_of(FUNCTION_ALIASES.targets[0])
+            undoing.enter_context(replacing(owner, name, lambda context: created(context._forward_cls, context)))
+        yield
+
+
+def _is_apply_native() -> bool:
+    """From torch 2.14 on, `Function.apply` is written in C++, and skips its base class."""
+    from torch.autograd import Function
+
+    return not isinstance(getattr_static(Function, "apply"), classmethod)
+
+
+@contextmanager
+def replacing(owner: Any, name: str, replacement: Any) -> Iterator[None]:
+    """A context in which a class or module has this attribute, in place of its own or an inherited one."""
+    restore = partial(setattr, owner, name, vars(owner)[name]) if name in vars(owner) else partial(delattr, owner, name)
+    setattr(owner, name, replacement)
+    try:
+        yield
+    finally:
+        restore()
 
 
 def check_assignments(check: Callable[..., Any]) -> None:

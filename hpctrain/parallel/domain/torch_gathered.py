@@ -146,7 +146,7 @@ class GatheredCall:
                 if not (self._name in ("reshape", "reshape_as", "flatten", "ravel") and is_slice(link.source)):
                     link.attach(self._ranks, copy)
                 return result
-        if result.dim() < 3 or result.layout != torch.strided or self._is_argument(result):
+        if result.dim() < 3 or result.layout != torch.strided or self.is_argument(result):
             return result
         for copy, link in self._copies.values():
             rows = rows_of(link.source)
@@ -154,7 +154,8 @@ class GatheredCall:
                 return self._ranks.mark(self._ranks.own_part(rows, result).clone(), rows)
         return result
 
-    def _is_argument(self, result: torch.Tensor) -> bool:
+    def is_argument(self, result: torch.Tensor) -> bool:
+        """Whether the call has returned one of its whole arguments, as after a change in place."""
         return any(result is x for x in tensors_in((self.args, self.kwargs)))
 
 

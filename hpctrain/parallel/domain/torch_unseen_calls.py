@@ -16,12 +16,13 @@ import torch
 from torch.utils.checkpoint import CheckpointFunction, checkpoint
 
 from hpctrain.nn.tensor_axis import Operator
-from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.nn.torch_operator import apply_operator, apply_transposed
 from hpctrain.parallel.domain.torch_gathered import GatheredCall
 from hpctrain.parallel.domain.torch_rows import rows_of
 from hpctrain.parallel.domain.torch_slabs import RowsMode
 from hpctrain.torch_support import internals, patches
 from hpctrain.torch_support.torch_autograd import eager_frame
+from hpctrain.torch_support.torch_function_aliases import redirect
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 CURRENT_MODE: ContextVar[RowsMode | None] = ContextVar("the mode of the running pass", default=None)
@@ -35,6 +36,7 @@ def computing_rows(mode: RowsMode) -> Iterator[None]:
     """Context of a forward pass in this mode."""
     with ExitStack() as stack:
         if CURRENT_MODE.get() is None:
+            stack.enter_context(patches.seeing_contexts(_begin_function))
             stack.enter_context(patches.seeing_calls(_apply_function, _call_script, _begin_checkpoint))
         if torch.is_inference_mode_enabled():  # its tensors do not count their changes, which a `CopyLink` needs
             stack.enter_context(torch.inference_mode(False))
@@ -50,9 +52,30 @@ def _apply_function(kind: type, apply: Callable[..., Any], /, *args: Any, **kwar
         function, preserve_rng_state, *inputs = args
         if any(x.requires_grad for x in tensors_in(inputs)):
             return checkpoint(function, *inputs, use_reentrant=False, preserve_rng_state=preserve_rng_state)
-    elif issubclass(kind, torch.autograd.Function) and not kind.__module__.startswith(_TAKE_ROWS):
+    elif _needs_all_rows(kind):
         return _with_all_rows(kind.__name__, apply, args, kwargs)
     return apply(*args, **kwargs)
+
+
+def _needs_all_rows(kind: type) -> bool:
+    return issubclass(kind, torch.autograd.Function) and not kind.__module__.startswith(_TAKE_ROWS)
+
+
+def _has_rows(arguments: Any) -> bool:
+    return any(map(rows_of, tensors_in(arguments)))
+
+
+def _begin_function(kind: type, context: Any) -> None:
+    """`_apply_function` gathers all rows, so a `forward` that gets some was called through an alias."""
+    mode = CURRENT_MODE.get()
+    if mode is not None and _needs_all_rows(kind):
+        redirect(kind, context, _has_rows, partial(_view_of_rows, mode))
+
+
+def _view_of_rows(mode: RowsMode, x: torch.Tensor) -> torch.Tensor:
+    with internals.DisableTorchFunction():
+        view, rows = x.view_as(x), rows_of(x)
+        return mode.mark(view, rows) if rows else view
 
 
 def _call_script(script: Any, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -61,14 +84,23 @@ def _call_script(script: Any, call: Callable[..., Any], /, *args: Any, **kwargs:
 
 def _with_all_rows(name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
     mode = CURRENT_MODE.get()
-    if mode is None or not any(map(rows_of, tensors_in((args, kwargs)))):
+    if mode is None or not _has_rows((args, kwargs)):
         return function(*args, **kwargs)
     with internals.DisableTorchFunction():
         call = GatheredCall(mode, name, args, kwargs)
     results = function(*call.args, **call.kwargs)
     with internals.DisableTorchFunction():
-        # A backward pass need not be linear, so it gets the gradient of one process, and not a rank's term of it.
-        return call.finish(each_tensor(results, partial(apply_operator, Operator(backward=mode.mean_of))))
+        return call.finish(each_tensor(results, partial(_with_whole_gradient, mode, call)))
+
+
+def _with_whole_gradient(mode: RowsMode, call: GatheredCall, result: torch.Tensor) -> torch.Tensor:
+    """A backward pass need not be linear, so it gets the gradient of one process, and not a rank's term of it."""
+    operator = Operator(backward=mode.mean_of)
+    if not call.is_argument(result):
+        return apply_operator(operator, result)
+    if result.grad_fn:  # changed in place: the model may go on with the argument, which must stay the result
+        result.register_hook(partial(apply_transposed, operator))  # type: ignore[no-untyped-call]
+    return result
 
 
 def _begin_checkpoint(begin: Callable[..., Any], function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -115,6 +115,55 @@ class Rolled(torch.autograd.Function):
         return gradient.roll(1, 2).abs() * ctx.saved_tensors[0], None
 
 
+class Inherited(Rolled):
+    pass
+
+
+class SquareAndSign(torch.autograd.Function):
+    """Of the newer kind, with a result that has no gradient."""
+
+    @staticmethod
+    def forward(x, shift=1):
+        return x.square().roll(shift, 2), x > 0
+
+    @staticmethod
+    def setup_context(ctx, inputs, outputs):
+        x, ctx.shift = inputs
+        ctx.save_for_backward(x)
+        ctx.mark_non_differentiable(outputs[1])
+
+    @staticmethod
+    def backward(ctx, gradient, _):
+        return 2 * ctx.saved_tensors[0] * gradient.roll(-ctx.shift, 2), None
+
+
+class DoubledInPlace(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        ctx.mark_dirty(x)
+        return x.mul_(2)
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient.flip(2).abs()
+
+
+roll, inherited, square_and_sign, double = Rolled.apply, Inherited.apply, SquareAndSign.apply, DoubledInPlace.apply
+THROUGH_ALIASES = """
+x = roll(x, w)
+x = inherited(x, w).relu_()
+x = roll(roll(x, w), w)
+x = x + roll(w * m[0], w)
+x = x * roll(x.detach(), w)
+x = again(lambda v: roll(v.sin(), w).sin(), x)
+y, sign = square_and_sign(x, shift=2); x = y * sign
+x = torch.autograd.grad(square_and_sign(x)[0].sin().sum(), x, create_graph=True)[0]
+x = double(x).add_(1) * x
+double(x); x = x.roll(1, 2) * w
+with torch.no_grad(): w = w + roll(x, w); x.add_(w.requires_grad)
+""".strip().splitlines()
+
+
 @torch.library.custom_op("domain_tests::rolled", mutates_args=())
 def rolled(x: torch.Tensor) -> torch.Tensor:
     return x.roll(1, 2)
@@ -227,6 +276,16 @@ def test_calls_that_torch_hides_from_modes(compare):
     """They depend on private names, so the oldest and the newest torch run this test too."""
     compare(["x = again(lambda v: Rolled.apply(scripted()(v.sin()), w).sin(), x)"], 9)
     assert "apply" not in vars(torch.autograd.function._SingleLevelFunction)
+
+
+@pytest.mark.slow
+def test_functions_that_are_called_through_aliases(compare):
+    """From torch 2.14 on they take another way, so the oldest and the newest torch run this test too."""
+    kinds = Rolled, Inherited, SquareAndSign, torch.autograd.function.BackwardCFunction
+    before = [dict(vars(kind)) for kind in kinds]
+    for statement in THROUGH_ALIASES:
+        compare([statement], 9)
+    assert [dict(vars(kind)) for kind in kinds] == before
 
 
 class GathersLarge(nn.Conv2d):
