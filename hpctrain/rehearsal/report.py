@@ -60,8 +60,10 @@ def closing_lines(rows: Sequence[RehearsalRow], notes: Sequence[str]) -> Iterato
     yield ""
     for note in notes:
         yield from wrapped(f"note: {note}")
-    if any(row.is_failure for row in rows):
+    if any(row.result == "DIFFERENT" for row in rows):
         yield "The runs do not agree."
+    elif failed := [row.title for row in rows if row.result == "FAILED"]:
+        yield f"The rehearsal is incomplete. Failed: {listed(failed)}."
     elif all(row.result == "not compared" for row in rows[1:]):
         yield "It runs, but nothing could be compared."
     elif left_out := [row.title for row in rows if row.result == "not compared"]:

@@ -256,6 +256,7 @@ def test_a_planted_mistake_is_found(rehearse, tmp_path, name):
     assert code == 1
     assert re.findall(r"^  (\w.*?) +(?:DIFFERENT|FAILED)", report, re.MULTILINE) == [row]
     assert words in " ".join(report.split())
+    assert ("The runs do not agree." if "DIFFERENT" in report else f"Failed: {row}.") in report
 
 
 @pytest.mark.parametrize("name", CORRECT)
