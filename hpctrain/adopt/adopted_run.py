@@ -43,6 +43,7 @@ class AdoptedRun(Run):
     Attributes:
         trainer: the name of the library whose adapter has taken over; empty for a plain script.
         caught_error: that which has ended the last training, if the script has gone on.
+        epochs_done: by the latest training, with the fraction of an unfinished one. Adapters set it.
     """
 
     is_adopted = True
@@ -56,6 +57,7 @@ class AdoptedRun(Run):
         self.metric_objects.is_wanted = False
         self.meter = StepMeter(self)
         self.caught_error: Exception | None = None
+        self.epochs_done = 0.0
         self._epoch = 0
 
     def _open_budget(self) -> None:
@@ -67,6 +69,7 @@ class AdoptedRun(Run):
         self.num_steps = self.checkpoint.step if self.checkpoint else 0
         if self.checkpoint:  # a validation may come before the first step
             self._epoch = self.checkpoint.state.get("trainer_epoch", 0)
+            self.epochs_done = self.checkpoint.state.get("epochs_done", self._epoch)
         self.step_end.follow(self)
         self.step_end.mark_loaded()
         self.epoch_of_step = lambda _: self._epoch
@@ -209,7 +212,8 @@ class AdoptedRun(Run):
 
     def checkpoint_state(self) -> dict[str, Any]:
         """See `SavedLoop`."""
-        return {"trainer": self.trainer, "world_size": self.world.size, "trainer_epoch": self._epoch}
+        epochs = {"trainer_epoch": self._epoch, "epochs_done": self.epochs_done}
+        return {"trainer": self.trainer, "world_size": self.world.size, **epochs}
 
     def snapshots(self) -> Snapshots:
         """An adapter tracks all its arrays."""
@@ -232,7 +236,7 @@ class AdoptedRun(Run):
         if not all(self.world.comm.gather_objects(self._transaction.is_pending)):
             self._transaction.commit(self)  # on ranks that have made no step
         self.begin_training()
-        facts = {"epochs": self._epoch, "strategy": "", "trainer": self.trainer or "torch", **self.meter.summary()}
+        facts = {"epochs": self.epochs_done, "strategy": "", "trainer": self.trainer or "torch", **self.meter.summary()}
         self.reports.end("preempted" if is_stopped else "completed", facts)
 
     def stop_if_unheard(self) -> None:

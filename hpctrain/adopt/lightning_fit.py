@@ -254,6 +254,7 @@ class LightningFit:
             is_step = not self._epoch_loop._should_accumulate()
             if is_step:
                 epoch = self._trainer.current_epoch
+                run.epochs_done = epoch + self._fraction_of_epoch()
                 run.agree_on_step(self._step_values(), local_samples=self._num_samples, epoch=epoch)
                 self._losses.clear()
                 self._num_samples = 0
@@ -264,6 +265,11 @@ class LightningFit:
             self._may_stop_validation = run.step_end.is_saved and run.num_steps > 0
         original(fetcher)
         self._may_stop_validation = False
+
+    def _fraction_of_epoch(self) -> float:
+        """That of a stream is unknown until its last batch."""
+        progress = self._epoch_loop.batch_progress
+        return 1.0 if progress.is_last_batch else float(progress.current.ready / self._trainer.num_training_batches)
 
     def _step_values(self) -> dict[str, float]:
         trainer = self._trainer

@@ -180,6 +180,7 @@ class TrainCall:
 
     def _end_step(self) -> None:
         values = {name: float(value) for name, value in self.step_values.items()}
+        self._run.epochs_done = self._trainer.state.epoch
         self._run.agree_on_step(values, local_samples=self._num_samples, epoch=self._position["epoch"])
         self.step_values = {}
         self._num_samples = 0

@@ -77,24 +77,25 @@ def summary(folder):
 
 
 @pytest.mark.parametrize(
-    ("features", "batches"),
+    ("features", "batches", "epochs"),
     [
-        ("workers old_name one_cycle", [1] * 8),
-        ("accumulate bf16 bar", [2, 1, 1] * 2),
-        ("manual loaders", [1] * 8),
-        ("stream", [1] * 8),
-        ("sampler", [1] * 4),
-        ("max_steps persistent", [1] * 6),
-        ("early reload", [1] * 12),
+        ("workers old_name one_cycle", [1] * 8, 2),
+        ("accumulate bf16 bar", [2, 1, 1] * 2, 2),
+        ("manual loaders", [1] * 8, 2),
+        ("stream", [1] * 8, 2),
+        ("sampler", [1] * 4, 2),
+        ("max_steps persistent", [1] * 6, 1.5),
+        ("early reload", [1] * 12, 3),
     ],
 )
-def test_a_stop_at_every_step(adopted, undisturbed, tmp_path, features, batches):
+def test_a_stop_at_every_step(adopted, undisturbed, tmp_path, features, batches, epochs):
     expected = undisturbed(features)
     for number, num_batches in enumerate(batches):
         output = adopted(features, 75, FAULT=f"{'SIGTERM' if number % 2 else 'SIGUSR1'} train 1")
         assert output.count(BATCH) == num_batches
     assert BATCH not in adopted(features)
     assert results(tmp_path) == expected
+    assert summary(tmp_path)["epochs"] == epochs
 
 
 @pytest.mark.parametrize(

@@ -103,6 +103,7 @@ def test_a_kill_and_the_loss_of_output_dir_lose_nothing(plain, adopted):
         shutil.rmtree(adopted.path / "out")
         assert adopted.start(**case) == 0
         assert adopted.read() == plain.read()
+        assert adopted.read("run/summary.json")["epochs"] == 2
     assert adopted.seen().count(plain.seen()[0]) == 1
 
 
