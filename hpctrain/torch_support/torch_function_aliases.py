@@ -19,21 +19,18 @@ from hpctrain.torch_support.torch_autograd import eager_frame
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 
-def redirect(kind: Any, context: Any, is_needed: Callable[[Any], bool], view: Callable[[Any], Any]) -> None:
-    """Call it when the context of a Function has been created.
+def redirect(kind: Any, context: Any, view: Callable[[Any], Any]) -> None:
+    """Call it when the context of a Function has been created by a call that has bypassed `kind.apply`.
 
     Args:
         kind: the class of the Function.
         context: its new `ctx`.
-        is_needed: whether these arguments of `forward` have bypassed `kind.apply`.
         view: returns a view of a whole result.
     """
     is_grad_enabled = torch.is_grad_enabled()
 
     @eager_frame
-    def call_again(forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if not is_needed((args, kwargs)):
-            return forward(*args, **kwargs)
+    def call_again(*args: Any, **kwargs: Any) -> Any:
         takes_context = bool(args) and args[0] is context
         with torch.set_grad_enabled(is_grad_enabled):
             results = each_tensor(kind.apply(*(args[1:] if takes_context else args), **kwargs), view)
@@ -48,14 +45,13 @@ def redirect(kind: Any, context: Any, is_needed: Callable[[Any], bool], view: Ca
 
 
 def _intercept_once(kind: type, name: str, replacement: Callable[..., Any]) -> None:
-    """The next call of this static method goes to `replacement`, with the method before its arguments."""
-    method = getattr(kind, name)
+    """The next call of this static method goes to `replacement`."""
     undoing = ExitStack()
 
     @eager_frame
     def call(*args: Any, **kwargs: Any) -> Any:
         undoing.close()
-        return replacement(method, *args, **kwargs)
+        return replacement(*args, **kwargs)
 
     undoing.enter_context(patches.replacing(kind, name, staticmethod(call)))
 

@@ -173,10 +173,13 @@ def register_hook(ranks: RowsMode, func: Any, rows: Rows, input: torch.Tensor, h
     """Let a hook compute with the gradient by the same rules as the forward pass."""
 
     def hook_of_rows(gradient: torch.Tensor | None) -> Any:
-        marked = each_tensor(gradient, lambda x: ranks.mark(x.view_as(x), rows))
+        size = ranks.axis.size  # the loss is scaled by it, and a hook need not be linear
+        marked = each_tensor(gradient, lambda x: ranks.mark(x / size, rows))
         with ranks:
             result = hook(marked)
-        return each_tensor(result, partial(ranks.aligned, rows))
+        if result is None and marked is not None and marked._version:  # changed in place
+            result = marked
+        return each_tensor(result, lambda x: ranks.aligned(rows, x) * size)
 
     return func(input, hook_of_rows)
 

@@ -188,8 +188,9 @@ class RowsMode(TorchFunctionMode):
     ) -> tuple[torch.Tensor | None, ...]:
         """`torch.autograd.grad` inside the module, as for forces.
 
-        The gradient of a whole tensor is the sum of those on all ranks: so each begins with its share, and adds up.
+        As in the backward pass of training, the mean over the ranks is the gradient of one process.
         """
+        size = self.axis.size
         given = grad_outputs if isinstance(grad_outputs, Sequence) else [grad_outputs] * len(outputs)
         begun = []
         for output, gradient in zip(outputs, given, strict=True):
@@ -197,11 +198,11 @@ class RowsMode(TorchFunctionMode):
             if gradient is None and output.numel() == 1:
                 gradient = torch.ones_like(output)
             if gradient is not None:
-                gradient = self.aligned(rows, gradient) if rows else self.complete(gradient) / self.axis.size
+                gradient = self.aligned(rows, gradient) * size if rows else self.complete(gradient)
             begun.append(gradient)
         found = torch.autograd.grad(outputs, inputs, begun, **options)
         return tuple(
-            None if gradient is None else self.mark(gradient, rows) if rows else self.add_up(gradient)
+            None if gradient is None else self.mark(gradient / size, rows) if rows else self.add_up(gradient / size)
             for gradient, rows in zip(found, map(rows_of, inputs), strict=True)
         )
 

@@ -221,7 +221,8 @@ def _check(split: SplitSamples, inputs: Any, ranks: RankGroup, *, wide: bool) ->
         ranks.each(refuse)
 
         def directions(_: int, output: torch.Tensor) -> torch.Tensor:
-            return torch.randn_like(output.new_empty((number, *output.shape[1:])))[own]
+            """Scaled like the loss in training, which matters to a backward pass that is not linear."""
+            return torch.randn_like(output.new_empty((number, *output.shape[1:])))[own] * axis.size
 
         found = record_pass(
             model,
@@ -273,8 +274,8 @@ def _check_gradients(found: RecordedPass, whole: RecordedPass, axis: DomainAxis)
     smallest = _SMALLEST * max(map(typical, whole.gradients.values()), default=0.0)
     for name, expected in whole.gradients.items():
         gradient = found.gradients.get(name)
-        total = axis.sum(torch.zeros_like(expected) if gradient is None else gradient)
-        if not is_same(total, expected, smallest, rounding=whole.rounding):
+        mean = axis.sum(torch.zeros_like(expected) if gradient is None else gradient / axis.size)
+        if not is_same(mean, expected, smallest, rounding=whole.rounding):
             raise ModelError(f'domain={axis.size}: the gradient of "{name}" {_DIFFERS}')
 
 

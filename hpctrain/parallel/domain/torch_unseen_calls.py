@@ -26,6 +26,7 @@ from hpctrain.torch_support.torch_function_aliases import redirect
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 CURRENT_MODE: ContextVar[RowsMode | None] = ContextVar("the mode of the running pass", default=None)
+_BEING_APPLIED: ContextVar[type | None] = ContextVar("the Function whose context is created next", default=None)
 
 # These Functions of torch only attach backward hooks, and in older versions save the inputs of a checkpoint.
 _TAKE_ROWS = "hpctrain.", "torch.nn.modules.", "torch.utils.checkpoint"
@@ -48,12 +49,17 @@ def computing_rows(mode: RowsMode) -> Iterator[None]:
 
 @eager_frame
 def _apply_function(kind: type, apply: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    if kind is CheckpointFunction and CURRENT_MODE.get():
+    mode = CURRENT_MODE.get()
+    if mode and kind is CheckpointFunction:
         function, preserve_rng_state, *inputs = args
         if any(x.requires_grad for x in tensors_in(inputs)):
             return checkpoint(function, *inputs, use_reentrant=False, preserve_rng_state=preserve_rng_state)
-    elif _needs_all_rows(kind):
-        return _with_all_rows(kind.__name__, apply, args, kwargs)
+    elif mode and _needs_all_rows(kind):
+        token = _BEING_APPLIED.set(kind)
+        try:
+            return _as_one_process(mode, kind.__name__, apply, args, kwargs)
+        finally:
+            _BEING_APPLIED.reset(token)
     return apply(*args, **kwargs)
 
 
@@ -61,15 +67,13 @@ def _needs_all_rows(kind: type) -> bool:
     return issubclass(kind, torch.autograd.Function) and not kind.__module__.startswith(_TAKE_ROWS)
 
 
-def _has_rows(arguments: Any) -> bool:
-    return any(map(rows_of, tensors_in(arguments)))
-
-
 def _begin_function(kind: type, context: Any) -> None:
-    """`_apply_function` gathers all rows, so a `forward` that gets some was called through an alias."""
+    """A call that `_apply_function` has not announced comes from an alias."""
     mode = CURRENT_MODE.get()
-    if mode is not None and _needs_all_rows(kind):
-        redirect(kind, context, _has_rows, partial(_view_of_rows, mode))
+    if _BEING_APPLIED.get() is kind:
+        _BEING_APPLIED.set(None)
+    elif mode and _needs_all_rows(kind):
+        redirect(kind, context, partial(_view_of_rows, mode))
 
 
 def _view_of_rows(mode: RowsMode, x: torch.Tensor) -> torch.Tensor:
@@ -79,13 +83,13 @@ def _view_of_rows(mode: RowsMode, x: torch.Tensor) -> torch.Tensor:
 
 
 def _call_script(script: Any, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    return _with_all_rows(f"{script.name} (TorchScript)", call, args, kwargs)
-
-
-def _with_all_rows(name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
     mode = CURRENT_MODE.get()
-    if mode is None or not _has_rows((args, kwargs)):
-        return function(*args, **kwargs)
+    if mode is None or not any(map(rows_of, tensors_in((args, kwargs)))):
+        return call(*args, **kwargs)
+    return _as_one_process(mode, f"{script.name} (TorchScript)", call, args, kwargs)
+
+
+def _as_one_process(mode: RowsMode, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
     with internals.DisableTorchFunction():
         call = GatheredCall(mode, name, args, kwargs)
     results = function(*call.args, **call.kwargs)
@@ -96,10 +100,12 @@ def _with_all_rows(name: str, function: Callable[..., Any], args: Any, kwargs: A
 def _with_whole_gradient(mode: RowsMode, call: GatheredCall, result: torch.Tensor) -> torch.Tensor:
     """A backward pass need not be linear, so it gets the gradient of one process, and not a rank's term of it."""
     operator = Operator(backward=mode.mean_of)
-    if not call.is_argument(result):
+    if result.layout != torch.strided:
+        return result
+    if type(result) is torch.Tensor and not call.is_argument(result):
         return apply_operator(operator, result)
-    if result.grad_fn:  # changed in place: the model may go on with the argument, which must stay the result
-        result.register_hook(partial(apply_transposed, operator))  # type: ignore[no-untyped-call]
+    if result.grad_fn:  # a new tensor would lack its class, or not be the argument that was changed in place
+        result.register_hook(lambda term: term if term is None else apply_transposed(operator, term))  # type: ignore[no-untyped-call]
     return result
 
 

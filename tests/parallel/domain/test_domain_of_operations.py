@@ -148,6 +148,51 @@ class DoubledInPlace(torch.autograd.Function):
         return gradient.flip(2).abs()
 
 
+class Clipped(torch.autograd.Function):
+    """Its backward pass depends on the scale of the gradient, and on the terms of all ranks."""
+
+    @staticmethod
+    def forward(ctx, x):
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return clipped(gradient)
+
+
+def clipped(gradient):
+    return gradient / (1 + gradient.norm())
+
+
+class Recomputed(torch.autograd.Function):
+    """Differentiates by weights inside its backward pass, as reversible layers do."""
+
+    @staticmethod
+    def forward(ctx, x, matrix):
+        ctx.save_for_backward(x, matrix)
+        return x @ matrix
+
+    @staticmethod
+    def backward(ctx, gradient):
+        x, matrix = ctx.saved_tensors
+        with torch.enable_grad():
+            x = x.detach().requires_grad_()
+            return torch.autograd.grad(x @ matrix, [x, matrix], gradient)
+
+
+NOT_LINEAR = """
+x = Clipped.apply(x)
+x = x @ Clipped.apply(m)
+x = x * Clipped.apply(x.mean((2, 3), keepdim=True))
+x = Clipped.apply(x.flatten(1)).view(x.shape)
+x.register_hook(clipped)
+x.register_hook(lambda gradient: [gradient.div_(1 + gradient.norm()), None][1])
+x = x + torch.autograd.grad(Clipped.apply(x).sin().sum(), x)[0]
+x = x + torch.autograd.grad(Clipped.apply(x.sin().mean(2)), x, w.mean(2))[0]
+x = Recomputed.apply(x, m)
+""".strip().splitlines()
+
+clip = Clipped.apply
 roll, inherited, square_and_sign, double = Rolled.apply, Inherited.apply, SquareAndSign.apply, DoubledInPlace.apply
 THROUGH_ALIASES = """
 x = roll(x, w)
@@ -158,6 +203,8 @@ x = x * roll(x.detach(), w)
 x = again(lambda v: roll(v.sin(), w).sin(), x)
 y, sign = square_and_sign(x, shift=2); x = y * sign
 x = torch.autograd.grad(square_and_sign(x)[0].sin().sum(), x, create_graph=True)[0]
+x = x @ clip(m).relu_()
+x = x * clip(x.mean(2, keepdim=True))
 x = double(x).add_(1) * x
 double(x); x = x.roll(1, 2) * w
 with torch.no_grad(): w = w + roll(x, w); x.add_(w.requires_grad)
@@ -276,6 +323,23 @@ def test_calls_that_torch_hides_from_modes(compare):
     """They depend on private names, so the oldest and the newest torch run this test too."""
     compare(["x = again(lambda v: Rolled.apply(scripted()(v.sin()), w).sin(), x)"], 9)
     assert "apply" not in vars(torch.autograd.function._SingleLevelFunction)
+
+
+def test_backward_passes_that_are_not_linear_get_the_gradient_of_one_process(compare):
+    for statement in NOT_LINEAR:
+        compare([statement], 9)
+
+
+def test_the_check_accepts_backward_passes_that_are_not_linear(group):
+    torch.manual_seed(0)
+    model = Hidden().double()
+    model.statements = NOT_LINEAR[:5] + NOT_LINEAR[-1:]
+    inputs, targets = torch.randn(2, 6, 8, 6).double().split([2, 4], 1)
+    expected = loss(model(inputs), targets).mean().item()
+    optimizer = torch.optim.SGD(model.parameters(), 0.0)
+    hpctrain.distribute(model, optimizer, group=group, domain=group.size, example_inputs=(inputs,))
+    assert hpctrain.forward_backward(model, loss, inputs, targets) == pytest.approx(expected, rel=1e-10)
+    hpctrain.close(model)
 
 
 @pytest.mark.slow
