@@ -308,7 +308,7 @@ class PlacedLayers:
         readers = [name for name in self._found.readers if name in self._layers]
         whole = self._whole = WholeModule(
             self._layers,
-            self._tensors | {name: self.model.get_parameter(name) for name in self._tied},
+            self._tensors | {name: self._tied_weight(name) for name in self._tied},
             self.parts | self._tied,
             placed,
             counted,
@@ -322,6 +322,11 @@ class PlacedLayers:
         for chunk in chunks:
             vars(chunk)["_call_impl"] = partial(whole.compute, chunk._call_impl)
             self._undo.append(partial(delattr, chunk, "_call_impl"))
+
+    def _tied_weight(self, name: str) -> torch.nn.Parameter:
+        """Its layer may have left the model, as when peft merges adapters inside `consensus`."""
+        layer, _, own = name.rpartition(".")
+        return self._layers[layer].get_parameter(own)
 
     @property
     def shown(self) -> ShownTensors:
