@@ -44,7 +44,6 @@ from hpctrain.parallel.registry import (
 )
 from hpctrain.parallel.stage_copies import copies_in_stages, whole_copies
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.parallel.tensor.own_placements import own_placements
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.torch_support import patches
 
@@ -119,7 +118,7 @@ def distribute(
     model = whole_module(model)
     _close_if_trained(model)
     has_own = placements is None and parallel_settings.get("tensor", 1) != 1
-    placed = own_placements(model) if has_own else as_placements(placements or {})
+    placed = _own_placements(model) if has_own else as_placements(placements or {})
     group = strategy.world if isinstance(strategy, Plan) else group or init()
     arguments = {"strategy": strategy, "clip_norm": clip_norm, **parallel_settings}
 
@@ -210,7 +209,7 @@ def distribute_with(
     """`distribute`, with sections of the settings and a seed that are checked already. All ranks."""
     parallel, training, comm, seed = settings
     keep_state_whole, was_whole = _state_keeper(model, optimizer), not _is_deferred(model)
-    placed = placements if placements is not None else own_placements(model) if parallel.tensor != 1 else {}
+    placed = placements if placements is not None else _own_placements(model) if parallel.tensor != 1 else {}
     if not is_torch(model):  # ranks with a torch module have compared its devices
         group.agree_on_path(like_weights(model))
     mesh = Plan.fit(parallel, group.size, group.topology.nodes)
@@ -282,6 +281,13 @@ def _state_keeper(model: Any, optimizer: Any) -> Callable[[Synchronizer], None]:
             synchronizer.loop_state = TorchLoopState(model, synchronizer, groups)
 
     return keep_whole
+
+
+def _own_placements(model: object) -> dict[str, LayerPlacement]:
+    """Plain replicas import nothing of the tensor axis."""
+    from hpctrain.parallel.tensor.own_placements import own_placements
+
+    return own_placements(model)
 
 
 def _check_tensor(model: Any, optimizer: Any, degree: int, placements: Mapping[str, Any], example_inputs: Any) -> None:

@@ -31,7 +31,6 @@ from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Stage, check_weights
 from hpctrain.parallel.placements import LayerPlacement
 from hpctrain.parallel.plan import schedule_of
-from hpctrain.parallel.tensor.own_placements import own_placements
 from hpctrain.parallel.trainable import SplitLayers
 from hpctrain.torch_support.tracing.torch_deferred_init import (
     materialize,
@@ -52,6 +51,8 @@ if TYPE_CHECKING:
 
 def required_placements(module: torch.nn.Module, degree: int) -> Mapping[str, LayerPlacement]:
     """Those that the module of a job defines for `parallel.tensor=degree`. Raises ModelError if it has none."""
+    from hpctrain.parallel.tensor.own_placements import own_placements
+
     if not (placements := own_placements(module)):
         raise ModelError(
             f"parallel.tensor={degree}: a {type(module).__name__} does not define how its layers are divided: add a "

@@ -22,7 +22,10 @@ import hpctrain
 from hpctrain.torch_support import internals
 
 SHORT = "training.max_steps=2", "training.batch_size=8", "run.curves=false"
-OF_OTHER_AXES = re.compile(r"hpctrain\.parallel\.(tensor|pipeline|domain|.*(fully_sharded|sharded_tensor))")
+# Every mesh connects its axes, also those of one rank, which needs `tensor_exchanges`.
+OF_OTHER_AXES = re.compile(
+    r"hpctrain\.parallel\.(tensor(?!_exchanges)|pipeline|domain|.*(fully_sharded|sharded_tensor))"
+)
 
 
 def lose(name):
