@@ -59,6 +59,7 @@ JOB = (
     f"training.batch_size={SAMPLES}",
     "training.dtype=float64",
     "training.clip_norm=0.5",
+    "training.dropout_masks=by_sample",  # on GPUs the default masks depend on the mesh
 )
 
 
