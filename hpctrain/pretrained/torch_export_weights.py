@@ -96,7 +96,8 @@ def _merged(name: str, weights: torch.Tensor, adapters: Sequence[Any], dtype: to
             rows = torch.tensor(layer.token_indices["default"])
             values = values.index_copy(0, rows, layer.trainable_tokens_delta["default"])
         else:
-            layer.get_param = partial(values.new_empty, 0)  # the update of experts goes to this tensor's device
+            # The update of experts goes to this tensor's device. The layer must not keep `values` alive.
+            layer.get_param = partial(torch.empty, 0, dtype=values.dtype, device=values.device)
             values = values + layer.get_delta_weight("default")
     rounded = values.to(dtype)
     if dtype == torch.float16 and (rounded.isinf() != values.isinf()).any():
