@@ -296,6 +296,8 @@ def _size(item: pytest.Item) -> int:
 
 def _case(item: pytest.Item, launched: int) -> Case:
     marks = {mark.name: mark for mark in item.iter_markers()}
+    if "quick_cases" in marks:  # ranks have different worlds, and so would choose different cases
+        raise pytest.UsageError(f"{item.nodeid}: use slow or many_cases in a parallel test, not quick_cases")
     fewest = max(_min_ranks(item), launched if "whole_launch" in marks else 1)
     most = min(launched, *marks["most_ranks"].args) if "most_ranks" in marks else launched
     launchers = [True] if "needs_mpi" in marks or IS_EMULATED else [True, False]

@@ -315,7 +315,6 @@ def assert_resumes(folder, main, body, stops=range(99), **options):
     torch.testing.assert_close(result, expected, rtol=0, atol=1e-12, msg=lambda text: f"{text}\n{options}\n{body}")
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", LOOPS)
 def test_each_loop_resumes_exactly(folder, as_function, name, capfd):
     body = compose(random.Random(name), [name])
@@ -375,7 +374,6 @@ class Noisy(torch.optim.SGD):
             weights.data += torch.randn_like(weights) / 100
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("has_epochs", [True, False])
 def test_random_splits_factors_and_updates_are_those_of_an_undisturbed_run(folder, has_epochs):
     def main(run, script):
@@ -396,7 +394,6 @@ def test_random_splits_factors_and_updates_are_those_of_an_undisturbed_run(folde
     assert_resumes(folder, main, "", stops=[1, 3, 7], shuffle=True)
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("loop", "message"),
     [
