@@ -13,7 +13,7 @@ import shutil
 import signal
 import sys
 import threading
-from contextlib import redirect_stderr, redirect_stdout
+from contextlib import redirect_stderr, redirect_stdout, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from unittest import mock
@@ -131,7 +131,8 @@ class Commands:
         patch.setattr("hpctrain.train.__main__.end_world", end_world)
         patch.setattr("hpctrain.train.__main__.keep_freed_memory", lambda: None)
         patch.setitem(inspect.unwrap(hpctrain.Run.describe).__globals__, "environment_facts", lambda *_: {"nodes": []})
-        patch.setattr("hpctrain.run.draws.branches.global_generators", dict)  # unused, and slow to save
+        with suppress(ImportError):  # release 161c021c lacks it
+            patch.setattr("hpctrain.run.draws.branches.global_generators", dict)  # unused, and slow to save
         patch.setattr(Session, "_start_watchdog", lambda *_: None)  # its thread would outlive the test
         patch.setattr(sys, "excepthook", sys.excepthook)
         patch.setattr("gc.freeze", lambda: None)  # it would keep the garbage of earlier commands
