@@ -337,6 +337,6 @@ def typical(tensor: torch.Tensor) -> float:
 
 
 def first_tensor(value: Any) -> torch.Tensor | None:
-    """The current value of the first of them."""
+    """The current value of the first of them. Under `vmap`, all samples: its wrapper is useless after the pass."""
     found = next(tensors_in(value), None)
-    return None if found is None else found.detach().clone()
+    return None if found is None else torch.func.debug_unwrap(found.detach().clone())
