@@ -42,7 +42,7 @@ def test_distribute_on_a_gpu_equals_the_cpu(torch_library: Any) -> None:
 
 
 def test_a_torch_rank_takes_the_gpu_and_learns_the_same(torch_library: Any, tmp_path: Path) -> None:
-    on_gpu = train(tmp_path / "gpu")
+    on_gpu = train(tmp_path / "gpu", "training.dropout_masks=by_sample")  # those of CPUs
     on_cpu = train(tmp_path / "cpu", "run.device=cpu")
     assert on_gpu["final"]["test_loss"] == pytest.approx(on_cpu["final"]["test_loss"], rel=1e-2)
 
