@@ -281,6 +281,7 @@ NOT_RISKY = {
     "Basic members of tensors and storages, on which torch's own parameters, hooks, checkpoints and files rest.": (
         *("_version", "_base", "_cdata", "_make_subclass", "_post_accumulate_grad_hooks"),
     ),
+    "The class of a Function, by which its context finds `backward`, in every tested version.": ("_forward_cls",),
     "Marks of the compiler, which are only set, or read if present.": (
         "_torchdynamo_disable",
         "_torchdynamo_orig_callable",
