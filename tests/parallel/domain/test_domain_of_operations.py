@@ -201,7 +201,7 @@ x = roll(roll(x, w), w)
 x = x + roll(w * m[0], w)
 x = x * roll(x.detach(), w)
 x = again(lambda v: roll(v.sin(), w).sin(), x)
-y, sign = square_and_sign(x, shift=2); x = y * sign
+y, sign = square_and_sign(x, 2); x = y * sign
 x = torch.autograd.grad(square_and_sign(x)[0].sin().sum(), x, create_graph=True)[0]
 x = x @ clip(m).relu_()
 x = x * clip(x.mean(2, keepdim=True))
