@@ -7,6 +7,7 @@ from itertools import accumulate
 
 import pytest
 import torch
+from support.runs_on_ranks import on_ranks  # noqa: F401
 from support.tiny_pretrained import save_model, texts, write_jsonl
 
 import hpctrain
