@@ -76,7 +76,12 @@ def test_the_verdict_is_written_printed_and_the_exit_code(
     assert verdict in capsys.readouterr().out.splitlines()[-2]
 
 
-@pytest.mark.parametrize("content", [None, b"other data", gzip.compress(b"other data"), gzip.compress(b"cut")[:-9]])
+# Named, because gzip writes the time into its bytes, and all workers of pytest must collect the same names.
+@pytest.mark.parametrize(
+    "content",
+    [None, b"other data", gzip.compress(b"other data"), gzip.compress(b"cut")[:-9]],
+    ids=["missing", "not compressed", "other data", "cut"],
+)
 def test_missing_or_wrong_data_are_refused_before_any_run(content: bytes | None, tmp_path: Path, capsys: Any) -> None:
     if content is not None:
         for name in ("input.txt", *data.FASHION_MNIST_SHA256):
