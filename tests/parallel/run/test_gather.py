@@ -29,9 +29,13 @@ class Encoder(nn.Module):
         return self.layers(pairs), self.temperature.exp()
 
 
+def three_stages():
+    return nn.Sequential(*(nn.Sequential(nn.Linear(4, 4), nn.Tanh()) for _ in range(3))).double()
+
+
 def distributed(group, model, example, **mesh):
-    if group.size % 2 and mesh:
-        pytest.skip("needs an even number of ranks")
+    if group.size % 2:  # an axis of 2 does not divide such a world
+        mesh = {name: group.size if value == 2 else value for name, value in mesh.items()}
     if "tensor" in mesh:
         first, last = (name for name, layer in model.named_modules() if isinstance(layer, nn.Linear))
         mesh["placements"] = {first: hpctrain.column(), last: hpctrain.row()}
@@ -94,7 +98,7 @@ def test_privacy_refuses_it(folder):
 @slow
 def test_stages_gather_predictions_but_not_in_their_loss(group, folder):
     torch.manual_seed(0)
-    plain = Encoder().double().layers
+    plain = three_stages()
     with hpctrain.Run("test", *QUIET, dir=folder) as run:
         model, _ = distributed(group, deepcopy(plain), PAIRS[:2], pipeline=2)
         outputs = [run.gather(hpctrain.predict(model, pairs)) for pairs in run.loader(PAIRS, 3, False)]
@@ -137,7 +141,7 @@ def test_different_targets_in_a_replica_are_refused(group, folder, axis):
 @slow
 def test_stages_whose_batches_begin_to_differ_are_refused(group):
     torch.manual_seed(0)
-    model, _ = distributed(group, Encoder().double().layers, PAIRS[:2], pipeline=2)
+    model, _ = distributed(group, three_stages(), PAIRS[:2], pipeline=2)
     with torch.no_grad():
         for _ in range(99):
             hpctrain.forward_backward(model, squares, PAIRS, PAIRS)

@@ -13,7 +13,12 @@ import hpctrain
 from hpctrain.errors import InputError
 from hpctrain.parallel.optimizers.modes import has_modes
 
-pytestmark = [pytest.mark.slow, pytest.mark.most_ranks(2), pytest.mark.filterwarnings("ignore:ranks do not share")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.mpi(min_size=2),
+    pytest.mark.most_ranks(2),
+    pytest.mark.filterwarnings("ignore:ranks do not share"),
+]
 INPUTS = torch.randn(8, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 MESHES = {
     "replicas": {},
@@ -26,12 +31,6 @@ MESHES = {
 KINDS = [custom.SignMomentum, custom.Assigning, custom.Interpolating, custom.Derived]
 LINE_SEARCH = partial(torch.optim.LBFGS, max_iter=3, line_search_fn="strong_wolfe")
 assert_same = partial(torch.testing.assert_close, rtol=1e-9, atol=1e-10)
-
-
-@pytest.fixture(autouse=True)
-def _two_ranks(group):
-    if group.size != 2:
-        pytest.skip("needs 2 ranks")
 
 
 def create(kind, dtype=torch.float64):
