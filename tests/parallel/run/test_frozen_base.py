@@ -72,7 +72,7 @@ def assert_same(found, expected, atol=0.0):
 def tensor_bytes():
     gc.collect()
     tensors = [thing for thing in gc.get_objects() if type(thing) in (torch.Tensor, torch.nn.Parameter)]
-    storages = [tensor.untyped_storage() for tensor in tensors if tensor.is_cpu]
+    storages = [tensor.untyped_storage() for tensor in tensors if tensor.is_cpu and not tensor.is_sparse]
     return sum({storage.data_ptr(): storage.nbytes() for storage in storages}.values())
 
 
