@@ -23,7 +23,7 @@ from hpctrain.optim.sgd import Sgd
 from hpctrain.parallel.plan import Plan
 
 RELEASES = Path(__file__).parents[1] / "releases"
-IN_ORDER = ("3835b1a", "ef529ebf", "161c021c")
+IN_ORDER = ("3835b1a", "ef529ebf", "161c021c", "e813e9b6")
 
 
 def test_nothing_that_a_release_offered_is_gone(tmp_path: Path) -> None:

@@ -21,7 +21,8 @@ from hpctrain.collectives.all_reduce import ALGORITHMS
 from hpctrain.collectives.tuning import file as tuning_file
 
 RELEASES = Path(__file__).parents[2] / "releases"
-FIRST, SECOND, THIRD = "3835b1a", "ef529ebf", "161c021c"
+IN_ORDER = ("3835b1a", "ef529ebf", "161c021c", "e813e9b6")
+FIRST, SECOND, THIRD = IN_ORDER[:3]
 RUNS = [(run.parents[1].name, run.name.removeprefix("run-")) for run in sorted(RELEASES.glob("*/project/run-*"))]
 
 
@@ -38,7 +39,7 @@ def assert_same_weights(run: Path, release: str, name: str) -> None:
 
 
 def test_all_releases_have_runs() -> None:
-    assert {release for release, _ in RUNS} == {FIRST, SECOND, THIRD}
+    assert {release for release, _ in RUNS} == set(IN_ORDER)
 
 
 @pytest.mark.quick_cases(18)
@@ -53,13 +54,14 @@ def test_a_run_continues_as_with_its_release(release: str, name: str, train_all:
     assert json.loads((run / "identity.json").read_text())["id"]
 
 
-def test_a_script_continues_as_with_its_release(launch: Callable, tmp_path: Path) -> None:
-    project = copied(THIRD, tmp_path)
+@pytest.mark.parametrize("release", IN_ORDER[2:])
+def test_a_script_continues_as_with_its_release(release: str, launch: Callable, tmp_path: Path) -> None:
+    project = copied(release, tmp_path)
     script = "import own_code; own_code.loop(8, 'run.dir=loop')"
     done = launch("python", "-c", script, cwd=project, env={"PYTHONPATH": str(RELEASES)})
     assert "after step 4" in done.stdout
-    assert "hpctrain 0.1.0 wrote the checkpoint" in done.stdout
-    assert_same_weights(project / "loop", THIRD, "loop")
+    assert ("hpctrain 0.1.0 wrote the checkpoint" in done.stdout) == (release == THIRD)
+    assert_same_weights(project / "loop", release, "loop")
 
 
 @pytest.mark.parametrize(("release", "name"), [run for run in RUNS if run[1] in ("table", "netcdf", "parquet")])
@@ -84,7 +86,7 @@ def test_a_model_predicts_as_in_its_run(release: str, name: str, tmp_path: Path)
             with h5py.File(project / "sea.nc") as file:
                 depth = file["depth"][:] if release == FIRST else file["depth"][:] * 0.5 + 3
                 samples = np.stack([depth, file["time"][:]], axis=1)
-                if release == THIRD:  # it honours _Unsigned, and leaves out coordinates
+                if release not in (FIRST, SECOND):  # later ones honour _Unsigned, and leave out coordinates
                     samples = file["depth"][:].view(np.uint8)[:, None] * 0.5 + 3
         scores = model.outputs(samples)
         losses = np.log(np.exp(scores).sum(axis=1)) - scores[np.arange(30), np.arange(30) % 3]
@@ -107,7 +109,7 @@ def test_a_run_of_the_first_release_refuses_another_target(launch: Callable, tmp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", [FIRST, SECOND, THIRD])
+@pytest.mark.parametrize("release", IN_ORDER)
 def test_a_study_continues_as_with_its_release(release: str, launch: Callable, tmp_path: Path) -> None:
     """Its folder, Python and mpirun were below /old."""
     study = copied(release, tmp_path) / "study"
@@ -120,7 +122,7 @@ def test_a_study_continues_as_with_its_release(release: str, launch: Callable, t
     assert (study / "report.html").exists()
 
 
-@pytest.mark.parametrize("release", [FIRST, SECOND, THIRD])
+@pytest.mark.parametrize("release", IN_ORDER)
 def test_a_tuning_file_is_read_whole(release: str, tmp_path: Path) -> None:
     path = RELEASES / release / "tuning.json"
     tuning_file.write(tmp_path / "again.json", tuning_file.read(path, ALGORITHMS))
