@@ -35,8 +35,9 @@ LAUNCHER_FAILED = "The PMIx server's listener thread failed to start"
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Have pytest-xdist run those that share what takes long to make in one worker, one after the other."""
     for item in items:
-        for name in {*SHARED} & {*item.fixturenames}:
-            item.add_marker(pytest.mark.xdist_group(name))
+        shared = [name for name in SHARED if name in item.fixturenames]
+        if shared:  # two names would make a group of their own, whose worker makes both fixtures again
+            item.add_marker(pytest.mark.xdist_group(shared[0]))
 
 
 @pytest.fixture
