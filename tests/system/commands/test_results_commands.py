@@ -5,6 +5,7 @@ import re
 
 import numpy as np
 import pytest
+from support.followed_jobs import requeued
 
 pytestmark = pytest.mark.slow
 SECONDS = 300.0  # on a very busy machine
@@ -102,9 +103,8 @@ def test_a_submitted_prediction_is_requeued(start, launch, cluster, trained):
     followed = start(*submit, *PREDICT, "wait", **how)
     followed.wait_until((trained / "reached-0").exists, "a prediction", SECONDS)
     job = re.search(r"submitted as job (\d+)", followed.stdout())[1]
-    launch("scancel", "--signal=USR1", "--batch", job, **how)
-    followed.wait_until(lambda: "--- pending (BeginTime)" in followed.stdout(), "a requeue", SECONDS)
-    launch("scontrol", "update", f"job={job}", "StartTime=now+2", **how)  # instead of two minutes
+    with requeued(followed, job, launch, **how):
+        assert followed.process.poll() is None
     assert followed.finish(SECONDS).returncode == 0
     assert_each_sample_once(trained / "out")
     done = launch(*submit, "evaluate", "run", "--data=any", "--out=scores.json", timeout=SECONDS, **how)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from support.followed_jobs import requeued
 from support.launches import Finished, Launched
 from support.run_files import summary
 
@@ -93,12 +94,9 @@ def test_a_preempted_job_queues_up_again_and_ends_as_if_nothing_had_been(
     followed.wait_until(lambda: any(tmp_path.glob("runs/*/*/metrics.jsonl")), "metrics", SECONDS)
     (run_dir,) = run_dirs(tmp_path)
     job_id = run_dir.name.removeprefix("slurm-")
-    assert command("scancel", "--signal=USR1", "--batch", job_id).returncode == 0
-    followed.wait_until(lambda: "--- pending (BeginTime)" in followed.stdout(), "a requeue", SECONDS)
-    assert summary(run_dir)["status"] == "preempted"
-    stopped = summary(run_dir)["steps"]
-    # Slurm would let two minutes pass. In the second of the requeue itself it would take the new start for the old one.
-    command("scontrol", "update", f"job={job_id}", "StartTime=now+2")
+    with requeued(followed, job_id, command):
+        assert summary(run_dir)["status"] == "preempted"
+        stopped = summary(run_dir)["steps"]
     done = followed.finish(SECONDS)
     assert done.returncode == 0
     assert 0 < stopped < STEPS

@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 import pytest
+from support.followed_jobs import requeued
 from support.launches import Finished, Launched
 from support.run_files import summary
 
@@ -62,10 +63,8 @@ def test_a_script_on_four_nodes_is_preempted_requeued_and_finishes(
         followed.wait_until(lambda: len([*tmp_path.glob("runs/rain/*/paused-*")]) == 4, "step 5", SECONDS)
         (run_dir,) = tmp_path.glob("runs/rain/slurm-*[0-9]")
         job_id = run_dir.name.removeprefix("slurm-")
-        assert launch("scancel", "--signal=USR1", "--batch", job_id, **how).returncode == 0
-        followed.wait_until(lambda: "--- pending (BeginTime)" in followed.stdout(), "a requeue", SECONDS)
-        assert (summary(run_dir)["status"], summary(run_dir)["steps"]) == ("preempted", 5)
-        launch("scontrol", "update", f"job={job_id}", "StartTime=now+2", **how)  # instead of two minutes
+        with requeued(followed, job_id, launch, **how):
+            assert (summary(run_dir)["status"], summary(run_dir)["steps"]) == ("preempted", 5)
         done = followed.finish(SECONDS)
     assert done.returncode == 0
     assert "continues      after step 5" in done.stdout

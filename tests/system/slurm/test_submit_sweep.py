@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.followed_jobs import requeued
 
 pytestmark = pytest.mark.slow
 SECONDS = 300.0  # on a very busy machine
@@ -46,10 +47,8 @@ def test_after_a_requeue_only_unfinished_runs_go_on(
         assert places[0].isdisjoint(places[1]) or len(os.sched_getaffinity(0)) == 1
         assert len({host for host, _ in places[0] | places[1]}) == nodes
         job_id = json.loads((tmp_path / "out/.lock").read_text())["slurm_job"]
-        assert launch("scancel", "--signal=USR1", "--batch", job_id, **how).returncode == 0
-        followed.wait_until(lambda: "--- pending (BeginTime)" in followed.stdout(), "a requeue", SECONDS)
-        assert column(tmp_path, "status") == ["completed", "unfinished", "unfinished", "waiting"]
-        launch("scontrol", "update", f"job={job_id}", "StartTime=now+2", **how)  # instead of two minutes
+        with requeued(followed, job_id, launch, **how):
+            assert column(tmp_path, "status") == ["completed", "unfinished", "unfinished", "waiting"]
         assert followed.finish(SECONDS).returncode == 0
     assert [*map(float, column(tmp_path, "total"))] == pytest.approx([20, 10, 5, 4])
     assert [path.read_text().count("\n") for path in sorted(tmp_path.glob("out/runs/*/starts-0"))] == [1, 2, 2, 1]
