@@ -209,6 +209,8 @@ x = double(x).add_(1) * x
 double(x); x = x.roll(1, 2) * w
 with torch.no_grad(): w = w + roll(x, w); x.add_(w.requires_grad)
 """.strip().splitlines()
+if torch.__version__ >= "2.13":  # torch 2.8 refuses the keyword
+    THROUGH_ALIASES.append("y, sign = square_and_sign(x, shift=2); x = y * sign")
 
 
 @torch.library.custom_op("domain_tests::rolled", mutates_args=())
