@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.releases import IN_ORDER, RELEASES
 
 from hpctrain.checkpoint.__main__ import main as checkpoint_command
 from hpctrain.collectives.group import Group
@@ -21,9 +22,6 @@ from hpctrain.deprecated import MOVED_MODULES
 from hpctrain.nn.linear import Linear
 from hpctrain.optim.sgd import Sgd
 from hpctrain.parallel.plan import Plan
-
-RELEASES = Path(__file__).parents[1] / "releases"
-IN_ORDER = ("3835b1a", "ef529ebf", "161c021c", "e813e9b6")
 
 
 def test_nothing_that_a_release_offered_is_gone(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
+from support.releases import IN_ORDER, RELEASES
 
 import hpctrain
 from hpctrain.checkpoint.folder import Folder
@@ -20,8 +21,6 @@ from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.collectives.all_reduce import ALGORITHMS
 from hpctrain.collectives.tuning import file as tuning_file
 
-RELEASES = Path(__file__).parents[2] / "releases"
-IN_ORDER = ("3835b1a", "ef529ebf", "161c021c", "e813e9b6")
 FIRST, SECOND, THIRD = IN_ORDER[:3]
 RUNS = [(run.parents[1].name, run.name.removeprefix("run-")) for run in sorted(RELEASES.glob("*/project/run-*"))]
 

@@ -1,0 +1,6 @@
+"""The releases whose interfaces and runs tests/releases/ keeps."""
+
+from pathlib import Path
+
+RELEASES = Path(__file__).parents[1] / "releases"
+IN_ORDER = ("3835b1a", "ef529ebf", "161c021c", "e813e9b6")
