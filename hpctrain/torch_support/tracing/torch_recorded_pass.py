@@ -120,8 +120,10 @@ def record_pass(
             losses = [(its * directions(at, its)).sum() for at, its in enumerate(outputs) if its.requires_grad]
             kept: dict[str, torch.Tensor] = {}
 
-            def take(name: str, gradient: torch.Tensor) -> torch.Tensor:
+            def take(name: str, gradient: torch.Tensor | None) -> torch.Tensor | None:
                 """Keep a gradient, and replace it by one number: autograd would keep all gradients until the end."""
+                if gradient is None:  # from the backward pass of a Function
+                    return None
                 kept[name] = keep(name, gradient)
                 return gradient.new_zeros(()).expand_as(gradient)
 
