@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import torch
 
 from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.parallel.domain.torch_activation_hooks import Hook, call_hook
 from hpctrain.parallel.domain.torch_rows import NeedsAllRows, Rows, is_slice, rows_of
 from hpctrain.parallel.domain.torch_slabs import Handler, RowsMode, spellings, takes_any_rows
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
@@ -169,19 +170,9 @@ def einsum(ranks: RowsMode, func: Any, rows: Rows, equation: Any, *operands: Any
     return ranks.mark(func(equation, *map(ranks.aligned, map(rows_in, terms), tensors)), rows_in(result))
 
 
-def register_hook(ranks: RowsMode, func: Any, rows: Rows, input: torch.Tensor, hook: Callable[[Any], Any]) -> Any:
+def register_hook(ranks: RowsMode, func: Any, rows: Rows, input: torch.Tensor, hook: Hook) -> Any:
     """Let a hook compute with the gradient by the same rules as the forward pass."""
-
-    def hook_of_rows(gradient: torch.Tensor | None) -> Any:
-        size = ranks.axis.size  # the loss is scaled by it, and a hook need not be linear
-        marked = each_tensor(gradient, lambda x: ranks.mark(x / size, rows))
-        with ranks:
-            result = hook(marked)
-        if result is None and marked is not None and marked._version:  # changed in place
-            result = marked
-        return each_tensor(result, lambda x: ranks.aligned(rows, x) * size)
-
-    return func(input, hook_of_rows)
+    return func(input, partial(call_hook, ranks, rows, hook))
 
 
 LOCAL: Mapping[Any, Handler] = {

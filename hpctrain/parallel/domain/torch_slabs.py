@@ -39,6 +39,7 @@ from hpctrain.layout.slabs import slabs
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.tensor_axis import Operator
 from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.parallel.domain.torch_activation_hooks import Hook, call_hook, call_hook_of_shown
 from hpctrain.parallel.domain.torch_gathered import GatheredCall, current_copies, detached_versions, mark_detached
 from hpctrain.parallel.domain.torch_rows import NeedsAllRows, Rows, inside_transform, rows_of
 from hpctrain.torch_support import internals
@@ -81,6 +82,7 @@ class RowsMode(TorchFunctionMode):
         uneven: strides for which the rows of this rank end between two rows of the result.
         gathered: the name of each call that has gathered an activation, because no handler could avoid it.
         has_copies: whether a copy stands for a view; see `torch_gathered`.
+        num_summing_hooks: of whole activations; every rank must have them.
         with_hooks: calls a part of the pass again, and shows the user's hooks what they saw the first time.
     """
 
@@ -91,6 +93,7 @@ class RowsMode(TorchFunctionMode):
         self.uneven: set[int] = set()
         self.gathered: list[str] = []
         self.has_copies = False
+        self.num_summing_hooks = 0
         self.with_hooks: Callable[[RowsMode, Callable[[], Any]], Any] = lambda _, forward: forward()
         self._function: Any = None
 
@@ -112,8 +115,8 @@ class RowsMode(TorchFunctionMode):
         if func is torch.autograd.grad:
             self._function = func
             return self._differentiate(*args, **kwargs)
-        if func is torch.Tensor.register_hook and not rows_of(args[0]) and not args[0].is_leaf:
-            return func(args[0], partial(self._hook_of_whole, args[1]))  # type: ignore[no-untyped-call]
+        if func in (torch.Tensor.register_hook, torch.Tensor.retain_grad) and _is_whole_activation(args[0]):
+            return self._watch_whole(func, *args)
         tensors = [*tensors_in((args, kwargs))]
         copies = current_copies(tensors) if self.has_copies else ()
         versions = detached_versions(tensors) if self.has_copies else ()
@@ -130,10 +133,15 @@ class RowsMode(TorchFunctionMode):
             )
         return results
 
-    def _hook_of_whole(self, hook: Callable[[Any], Any], term: torch.Tensor | None) -> Any:
-        """A hook need not be linear, so it gets the gradient of one process. One that only looks may be on one rank."""
-        result = hook(term)
-        return result if result is None or term is None else hook(self.mean_of(term))
+    def _watch_whole(self, func: Any, x: torch.Tensor, hook: Hook = lambda _: None) -> Any:
+        """`register_hook` or `retain_grad`, which keeps what the hooks return."""
+        if hasattr(x, "is_shown_to_hooks"):
+            call = partial(call_hook_of_shown, self, hook)
+        else:
+            call = partial(call_hook, self, None, hook)
+            self.num_summing_hooks += 1
+        handle = x.register_hook(call)  # type: ignore[no-untyped-call]
+        return handle if func is torch.Tensor.register_hook else func(x)
 
     def _compute(self, func: Any, all_rows: Sequence[Rows], args: Any, kwargs: Any) -> Any:
         self._function = func
@@ -282,6 +290,10 @@ class RowsMode(TorchFunctionMode):
         """The same tensor, with all rows if it has those of images."""
         rows = rows_of(x)
         return self.whole(x, rows) if rows else x
+
+
+def _is_whole_activation(x: torch.Tensor) -> bool:
+    return not rows_of(x) and not x.is_leaf
 
 
 def with_borders(axis: DomainAxis, number: int, dim: int) -> Operator:

@@ -99,7 +99,7 @@ def checked_split(
         wide = layout is not None
         layout = layout or find_layout(wide=False)
         if compare and ranks.size >= axis.size:
-            check = partial(_check, SplitSamples(tried, layout, axis, copy), inputs, ranks)
+            check = partial(_check, SplitSamples(tried, layout, axis, copy, groups), inputs, ranks)
             try:
                 check(wide=wide)
             except ModelError:

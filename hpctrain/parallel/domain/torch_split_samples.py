@@ -29,6 +29,7 @@ from hpctrain.nn.torch_encoder_padding import encoders_among, zero_padding
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.checks.torch_same_samples import SampleCheck
 from hpctrain.parallel.divisible import Stage
+from hpctrain.parallel.domain.torch_activation_hooks import require_same_hooks
 from hpctrain.parallel.domain.torch_functions import HANDLERS
 from hpctrain.parallel.domain.torch_hooked_rows import compute_hooked, hiding_rows
 from hpctrain.parallel.domain.torch_layers import to_samples
@@ -163,6 +164,8 @@ class SplitSamples:
         """Context of a forward pass, after which the user learns of operations that gathered for the first time."""
         with computing_rows(mode):
             yield
+        if self._groups and torch.is_grad_enabled():
+            require_same_hooks(self._groups[0], mode.num_summing_hooks)
         names = sorted({*mode.gathered} - self._reported)
         if names and self._warn:
             self._reported.update(names)

@@ -15,7 +15,7 @@ from torch.utils.checkpoint import checkpoint
 
 import hpctrain
 
-pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.filterwarnings("ignore:domain=")]
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.filterwarnings("ignore:domain=", "ignore:no gradient of step")]
 
 # Statements that change x, of shape (2, 4, rows, 6). w is a whole tensor of that shape, and m a 6 x 6 weight.
 LOCAL = """
@@ -189,6 +189,14 @@ x.register_hook(clipped)
 x.register_hook(lambda gradient: [gradient.div_(1 + gradient.norm()), None][1])
 x = x + torch.autograd.grad(Clipped.apply(x).sin().sum(), x)[0]
 x = x + torch.autograd.grad(Clipped.apply(x.sin().mean(2)), x, w.mean(2))[0]
+x.register_hook(lambda gradient: [gradient.data.clamp_(-1e-3, 1e-3), None][1])
+x.register_hook(partial(torch.mul, other=x.detach().mean(2, keepdim=True)))
+p = x.mean(2, keepdim=True); p.register_hook(clipped); x = x * p
+p = x.mean(2, keepdim=True); p.register_hook(lambda gradient: gradient.clamp_(-1e-3, 1e-3)); x = x * p
+p = x.mean(2, keepdim=True); p.register_hook(lambda gradient: [gradient.data.relu_(), None][1]); x = x * p
+p = x.mean(2, keepdim=True); p.register_hook(lambda gradient, y=x.detach(): gradient * y.std()); x = x * p
+p = x.sin().mean(2); p.register_hook(torch.clone); x = torch.autograd.grad(p.cos().sum(), x, create_graph=True)[0]
+p = x.mean(2, True); p.register_hook(clipped); x = torch.autograd.grad((x * p).cos().sum(), x, create_graph=True)[0]
 x = Recomputed.apply(x, m)
 """.strip().splitlines()
 
@@ -330,6 +338,108 @@ def test_calls_that_torch_hides_from_modes(compare):
 def test_backward_passes_that_are_not_linear_get_the_gradient_of_one_process(compare):
     for statement in NOT_LINEAR:
         compare([statement], 9)
+
+
+class Pooled(nn.Module):
+    """Gives the mean of its images to `watch`. Its step size gets no gradient."""
+
+    def __init__(self, watch=lambda mean: None):
+        super().__init__()
+        self.first, self.pool, self.watch = nn.Conv2d(2, 4, 3, padding=1), nn.AdaptiveAvgPool2d(1), watch
+        self.step = nn.Parameter(torch.tensor(0.125))
+
+    def forward(self, x):
+        x = Rounded.apply(self.first(x), self.step)
+        mean = self.pool(x)
+        if x.requires_grad:
+            self.watch(mean)
+        return x * mean
+
+
+class Rounded(torch.autograd.Function):
+    @staticmethod
+    def forward(_, x, step):
+        return (x / step).round() * step
+
+    @staticmethod
+    def backward(_, gradient):
+        return gradient, None
+
+
+def pass_of_pooled(group, prepare):
+    """The gradients of the first layer, in one process if there is no group."""
+    torch.manual_seed(0)
+    model = Pooled().double()
+    inputs, targets = torch.randn(2, 6, 8, 6).double().split([2, 4], 1)
+    if group is None:
+        prepare(model)
+        loss(model(inputs), targets).mean().backward()
+        return model.first.weight.grad
+    optimizer = torch.optim.SGD(model.parameters(), 0.0)
+    hpctrain.distribute(model, optimizer, group=group, domain=group.size, example_inputs=(inputs,))
+    prepare(model)
+    hpctrain.forward_backward(model, loss, inputs, targets)
+    gradient = model.first.weight.grad.clone()
+    optimizer.step()
+    hpctrain.close(model)
+    return gradient
+
+
+@pytest.mark.parametrize("how", ["register_hook", "retain_grad"])
+def test_a_logged_gradient_of_a_mean_is_that_of_one_process(group, how):
+    seen, means = [], []
+
+    def watch(mean):
+        means.append(mean)
+        mean.register_hook(seen.append) if how == "register_hook" else mean.retain_grad()
+
+    found = [pass_of_pooled(ranks, lambda model: setattr(model, "watch", watch)) for ranks in (None, group)]
+    torch.testing.assert_close(*found, rtol=1e-9, atol=1e-11)
+    expected, logged = seen or [mean.grad for mean in means]
+    torch.testing.assert_close(logged, expected, rtol=1e-9, atol=1e-11)
+
+
+def test_a_hook_of_a_module_may_log_a_gradient_on_one_rank(group):
+    seen = []
+
+    def prepare(model):
+        if group.rank == 0:
+            model.pool.register_forward_hook(lambda _, __, mean: [mean.register_hook(seen.append), None][1])
+
+    torch.testing.assert_close(pass_of_pooled(None, prepare), pass_of_pooled(group, prepare), rtol=1e-9, atol=1e-11)
+    if group.rank == 0:
+        expected, logged = seen
+        torch.testing.assert_close(logged, expected, rtol=1e-9, atol=1e-11)
+
+
+def test_a_hook_of_a_module_may_clip_a_gradient_in_place(group):
+    def clip_later(_, __, mean):
+        mean.register_hook(lambda gradient: [gradient.div_(0.01 + gradient.norm()), None][1])
+
+    def prepare(model):
+        model.pool.register_forward_hook(clip_later)
+
+    torch.testing.assert_close(pass_of_pooled(None, prepare), pass_of_pooled(group, prepare), rtol=1e-9, atol=1e-11)
+
+
+@pytest.mark.parametrize("is_in_check", [True, False])
+def test_a_hook_on_the_mean_of_one_rank_is_refused(group, is_in_check):
+    def watch(mean):
+        if group.rank == 0:
+            mean.register_hook(print)
+
+    model, inputs = Pooled(watch) if is_in_check else Pooled(), torch.ones(2, 2, 8, 6)
+
+    def train():
+        optimizer = torch.optim.SGD(model.parameters(), 0.0)
+        hpctrain.distribute(model, optimizer, group=group, domain=group.size, example_inputs=(inputs,))
+        model.watch = watch
+        hpctrain.forward_backward(model, loss, inputs, inputs[:, :1])
+
+    with pytest.raises(hpctrain.ModelError, match=r"on 1 activations .* another on 0.* call it on all ranks"):
+        train()
+    if not is_in_check:
+        hpctrain.close(model)
 
 
 def test_the_check_accepts_backward_passes_that_are_not_linear(group):
