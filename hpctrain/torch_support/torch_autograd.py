@@ -36,6 +36,17 @@ def refuse_second_derivative(layer: str, advice: str) -> None:
         raise ModelError(f"{layer} has no second derivative, which create_graph=True asks for: {advice}")
 
 
+def forget_graphs(parameter: torch.Tensor) -> None:
+    """Call it when the shape has changed: a graph that is still alive would make backward passes expect the old one.
+
+    All graphs share the node that adds to `parameter.grad`. torch drops that node only for another dtype or device.
+    """
+    if parameter.requires_grad:
+        values = parameter.data
+        parameter.data = values.new_empty(0, dtype=torch.float32 if values.dtype == torch.float64 else torch.float64)
+        parameter.data = values
+
+
 def eager(function: Function) -> Function:
     """Exclude a function that communicates, and everything that it calls, from `torch.compile`.
 

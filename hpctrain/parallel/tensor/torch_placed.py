@@ -53,7 +53,7 @@ from hpctrain.parallel.tensor.torch_split_norm import num_features, share_featur
 from hpctrain.parallel.tensor.torch_used_in_parts import PartialGradients, refuse_input_gradients
 from hpctrain.parallel.tensor.torch_whole_module import WholeModule
 from hpctrain.torch_support import internals
-from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.torch_autograd import eager, forget_graphs
 from hpctrain.torch_support.torch_model_blocks import blocks_of
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_deferred_init import materialize
@@ -252,6 +252,7 @@ class PlacedLayers:
             for array in _alike(tensor, optimizers):
                 array.data = _part_of(array.data, self.parts[name])
             tensor.grad = None
+            forget_graphs(tensor)
         materialize(self.model.parameters())
         self._arrange()
 
@@ -343,6 +344,11 @@ class PlacedLayers:
 
     def restore(self, optimizers: Sequence[torch.optim.Optimizer] = ()) -> None:
         """Restore the whole module. All ranks of the axis."""
+        self._gather(optimizers)
+        for tensor in self._tensors.values():
+            forget_graphs(tensor)
+
+    def _gather(self, optimizers: Sequence[torch.optim.Optimizer] = ()) -> None:
         self._disarrange()
         for name, tensor in self._tensors.items():
             for array in _alike(tensor, optimizers):
@@ -353,7 +359,7 @@ class PlacedLayers:
         """Context in which each rank has the whole module, which it can compute alone. All ranks of the axis."""
         with plain():
             own = {name: tensor.data for name, tensor in self._tensors.items()}
-        self.restore()
+        self._gather()
         try:
             yield
         finally:

@@ -127,6 +127,7 @@ def tensors(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> dict[st
 def test_an_ordinary_loop_trains_as_in_one_process(group: Group, multi_query: bool, settings: dict[str, Any]) -> None:
     """Also dropout of whole and split activations, and a penalty. Afterwards the model is whole, and goes on alone."""
     placements = MULTI_QUERY if multi_query else PLACEMENTS
+    graphs = []  # the last loss of a script is alive at `distribute` and at `close`
 
     def train(model: torch.nn.Module, optimizer: torch.optim.Optimizer, steps: range) -> list[float]:
         losses = []
@@ -138,6 +139,7 @@ def test_an_ordinary_loop_trains_as_in_one_process(group: Group, multi_query: bo
             (loss + 0.01 * sum(its.square().sum() for its in model.parameters())).backward()
             optimizer.step()
             losses.append(float(loss.detach()))
+        graphs.append(loss)
         return losses
 
     serial = make(multi_query=multi_query)
