@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch.nn import functional
 
+from hpctrain.parallel.domain.torch_activation_hooks import OF_GRADIENTS
 from hpctrain.parallel.domain.torch_layers import normalise, row_convolution
 from hpctrain.parallel.domain.torch_local import LOCAL, of_channels
 from hpctrain.parallel.domain.torch_rows import NeedsAllRows, Rows, whole_shape
@@ -358,6 +359,7 @@ HANDLERS: Mapping[Any, Handler] = {
     functional.dropout: dropout,
     functional.linear: linear,
     **LOCAL,
+    **OF_GRADIENTS,
     **OF_SHAPES,
     **OF_SEQUENCES,
 }

@@ -117,7 +117,6 @@ class HookedActivation(TensorPart):
     """An activation with a graph that a hook has got, or something computed from it. It has all its values."""
 
     precedence = -1  # it is computed as an ordinary tensor, so other kinds come first
-    is_shown_to_hooks = True  # for `RowsMode`, which cannot import this class
     _pass: _Pass
 
     @eager

@@ -9,7 +9,6 @@ from typing import Any
 import torch
 
 from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.parallel.domain.torch_activation_hooks import Hook, call_hook
 from hpctrain.parallel.domain.torch_rows import NeedsAllRows, Rows, is_slice, rows_of
 from hpctrain.parallel.domain.torch_slabs import Handler, RowsMode, spellings, takes_any_rows
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
@@ -17,7 +16,7 @@ from hpctrain.torch_support.tracing.torch_pytree import each_tensor, is_tensor, 
 _WITHOUT_VALUES = """
     dim ndim ndimension dtype device layout itemsize element_size get_device is_cpu is_cuda is_meta is_mps is_xpu is_xla
     is_sparse is_sparse_csr is_nested is_quantized is_mkldnn is_floating_point is_complex is_signed is_conj is_neg
-    is_contiguous is_inference is_pinned is_leaf requires_grad requires_grad_ grad_fn retain_grad retains_grad output_nr
+    is_contiguous is_inference is_pinned is_leaf requires_grad requires_grad_ grad_fn retains_grad output_nr
     stride storage_offset data_ptr untyped_storage record_stream result_type names _version _base _cdata _is_view
     _backward_hooks __repr__ __format__ __dir__ __hash__ new_ones new_zeros new_full new_empty new_empty_strided
 """
@@ -170,11 +169,6 @@ def einsum(ranks: RowsMode, func: Any, rows: Rows, equation: Any, *operands: Any
     return ranks.mark(func(equation, *map(ranks.aligned, map(rows_in, terms), tensors)), rows_in(result))
 
 
-def register_hook(ranks: RowsMode, func: Any, rows: Rows, input: torch.Tensor, hook: Hook) -> Any:
-    """Let a hook compute with the gradient by the same rules as the forward pass."""
-    return func(input, partial(call_hook, ranks, rows, hook))
-
-
 LOCAL: Mapping[Any, Handler] = {
     **spellings(_WITHOUT_VALUES, without_values),
     **spellings(_OF_ELEMENTS, of_elements),
@@ -196,7 +190,6 @@ LOCAL: Mapping[Any, Handler] = {
     **spellings("prelu dropout1d dropout2d dropout3d channel_shuffle local_response_norm", of_channels),
     **spellings("matmul __matmul__ mm bmm addmm baddbmm", matmul),
     torch.einsum: einsum,
-    torch.Tensor.register_hook: register_hook,
     apply_operator: of_elements,  # the tensor axis exchanges features
 }
 """Handlers by function of torch."""

@@ -39,7 +39,6 @@ from hpctrain.layout.slabs import slabs
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.tensor_axis import Operator
 from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.parallel.domain.torch_activation_hooks import Hook, call_hook, call_hook_of_shown
 from hpctrain.parallel.domain.torch_gathered import GatheredCall, current_copies, detached_versions, mark_detached
 from hpctrain.parallel.domain.torch_rows import NeedsAllRows, Rows, inside_transform, rows_of
 from hpctrain.torch_support import internals
@@ -49,6 +48,7 @@ from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 _MODULES = torch, torch.Tensor, functional, torch.special, torch.linalg, torch.fft
 _NUMPY_KEYWORDS = {"axis": "dim", "keepdims": "keepdim", "x": "input", "a": "input", "x1": "input", "x2": "other"}
+_WATCHING = torch.Tensor.register_hook, torch.Tensor.retain_grad  # their handlers also get whole activations
 
 Handler = Callable[..., Any]
 """Called with the mode, the function of torch that it replaces, the rows of its input, and its arguments.
@@ -82,7 +82,8 @@ class RowsMode(TorchFunctionMode):
         uneven: strides for which the rows of this rank end between two rows of the result.
         gathered: the name of each call that has gathered an activation, because no handler could avoid it.
         has_copies: whether a copy stands for a view; see `torch_gathered`.
-        num_summing_hooks: of whole activations; every rank must have them.
+        num_hooks: those from `register_hook` that communicate, so that every rank must have them.
+        calls_hooks: whether the backward pass calls these.
         with_hooks: calls a part of the pass again, and shows the user's hooks what they saw the first time.
     """
 
@@ -93,7 +94,7 @@ class RowsMode(TorchFunctionMode):
         self.uneven: set[int] = set()
         self.gathered: list[str] = []
         self.has_copies = False
-        self.num_summing_hooks = 0
+        self.num_hooks, self.calls_hooks = 0, True
         self.with_hooks: Callable[[RowsMode, Callable[[], Any]], Any] = lambda _, forward: forward()
         self._function: Any = None
 
@@ -115,8 +116,8 @@ class RowsMode(TorchFunctionMode):
         if func is torch.autograd.grad:
             self._function = func
             return self._differentiate(*args, **kwargs)
-        if func in (torch.Tensor.register_hook, torch.Tensor.retain_grad) and _is_whole_activation(args[0]):
-            return self._watch_whole(func, *args)
+        if func in _WATCHING and func in self._handlers and not rows_of(args[0]) and not args[0].is_leaf:
+            return self._handlers[func](self, func, None, *args, **kwargs)
         tensors = [*tensors_in((args, kwargs))]
         copies = current_copies(tensors) if self.has_copies else ()
         versions = detached_versions(tensors) if self.has_copies else ()
@@ -132,16 +133,6 @@ class RowsMode(TorchFunctionMode):
                 "select them afterwards, as in x.data[..., 0, :]"
             )
         return results
-
-    def _watch_whole(self, func: Any, x: torch.Tensor, hook: Hook = lambda _: None) -> Any:
-        """`register_hook` or `retain_grad`, which keeps what the hooks return."""
-        if hasattr(x, "is_shown_to_hooks"):
-            call = partial(call_hook_of_shown, self, hook)
-        else:
-            call = partial(call_hook, self, None, hook)
-            self.num_summing_hooks += 1
-        handle = x.register_hook(call)  # type: ignore[no-untyped-call]
-        return handle if func is torch.Tensor.register_hook else func(x)
 
     def _compute(self, func: Any, all_rows: Sequence[Rows], args: Any, kwargs: Any) -> Any:
         self._function = func
@@ -290,10 +281,6 @@ class RowsMode(TorchFunctionMode):
         """The same tensor, with all rows if it has those of images."""
         rows = rows_of(x)
         return self.whole(x, rows) if rows else x
-
-
-def _is_whole_activation(x: torch.Tensor) -> bool:
-    return not rows_of(x) and not x.is_leaf
 
 
 def with_borders(axis: DomainAxis, number: int, dim: int) -> Operator:

@@ -99,7 +99,7 @@ def checked_split(
         wide = layout is not None
         layout = layout or find_layout(wide=False)
         if compare and ranks.size >= axis.size:
-            check = partial(_check, SplitSamples(tried, layout, axis, copy, groups), inputs, ranks)
+            check = partial(_check, SplitSamples(tried, layout, axis, copy), inputs, ranks)
             try:
                 check(wide=wide)
             except ModelError:
@@ -224,13 +224,14 @@ def _check(split: SplitSamples, inputs: Any, ranks: RankGroup, *, wide: bool) ->
             """Scaled like the loss in training, which matters to a backward pass that is not linear."""
             return torch.randn_like(output.new_empty((number, *output.shape[1:])))[own] * axis.size
 
-        found = record_pass(
-            model,
-            _refusing(lambda: split.compute_rows(split.mode(), rows, inputs)),
-            directions,
-            keep,
-            rounding=rounding,
-        )
+        def compute_rows() -> Any:
+            """A logger may be on one rank. Only in training does it get whole activations, without the others."""
+            mode = split.mode()
+            outputs = split.compute_rows(mode, rows, inputs)
+            mode.calls_hooks = len({*ranks.collect(lambda: mode.num_hooks)}) == 1
+            return outputs
+
+        found = record_pass(model, _refusing(compute_rows), directions, keep, rounding=rounding)
 
         def look() -> int:
             """Number of layers, in the order in which they end, whose results equal those of one process."""

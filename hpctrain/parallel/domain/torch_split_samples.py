@@ -165,7 +165,7 @@ class SplitSamples:
         with computing_rows(mode):
             yield
         if self._groups and torch.is_grad_enabled():
-            require_same_hooks(self._groups[0], mode.num_summing_hooks)
+            require_same_hooks(self._groups[0], mode.num_hooks)
         names = sorted({*mode.gathered} - self._reported)
         if names and self._warn:
             self._reported.update(names)

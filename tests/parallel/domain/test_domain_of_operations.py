@@ -200,6 +200,8 @@ p = x.mean(2, True); p.register_hook(clipped); x = torch.autograd.grad((x * p).c
 x = Recomputed.apply(x, m)
 """.strip().splitlines()
 
+KEPT = []  # by statements
+
 clip = Clipped.apply
 roll, inherited, square_and_sign, double = Rolled.apply, Inherited.apply, SquareAndSign.apply, DoubledInPlace.apply
 THROUGH_ALIASES = """
@@ -371,13 +373,12 @@ def pass_of_pooled(group, prepare):
     torch.manual_seed(0)
     model = Pooled().double()
     inputs, targets = torch.randn(2, 6, 8, 6).double().split([2, 4], 1)
+    prepare(model)
     if group is None:
-        prepare(model)
         loss(model(inputs), targets).mean().backward()
         return model.first.weight.grad
     optimizer = torch.optim.SGD(model.parameters(), 0.0)
     hpctrain.distribute(model, optimizer, group=group, domain=group.size, example_inputs=(inputs,))
-    prepare(model)
     hpctrain.forward_backward(model, loss, inputs, targets)
     gradient = model.first.weight.grad.clone()
     optimizer.step()
@@ -395,7 +396,7 @@ def test_a_logged_gradient_of_a_mean_is_that_of_one_process(group, how):
 
     found = [pass_of_pooled(ranks, lambda model: setattr(model, "watch", watch)) for ranks in (None, group)]
     torch.testing.assert_close(*found, rtol=1e-9, atol=1e-11)
-    expected, logged = seen or [mean.grad for mean in means]
+    expected, *_, logged = seen or [mean.grad for mean in means]
     torch.testing.assert_close(logged, expected, rtol=1e-9, atol=1e-11)
 
 
@@ -408,7 +409,7 @@ def test_a_hook_of_a_module_may_log_a_gradient_on_one_rank(group):
 
     torch.testing.assert_close(pass_of_pooled(None, prepare), pass_of_pooled(group, prepare), rtol=1e-9, atol=1e-11)
     if group.rank == 0:
-        expected, logged = seen
+        expected, *_, logged = seen
         torch.testing.assert_close(logged, expected, rtol=1e-9, atol=1e-11)
 
 
@@ -422,24 +423,22 @@ def test_a_hook_of_a_module_may_clip_a_gradient_in_place(group):
     torch.testing.assert_close(pass_of_pooled(None, prepare), pass_of_pooled(group, prepare), rtol=1e-9, atol=1e-11)
 
 
-@pytest.mark.parametrize("is_in_check", [True, False])
-def test_a_hook_on_the_mean_of_one_rank_is_refused(group, is_in_check):
-    def watch(mean):
-        if group.rank == 0:
-            mean.register_hook(print)
-
-    model, inputs = Pooled(watch) if is_in_check else Pooled(), torch.ones(2, 2, 8, 6)
-
-    def train():
-        optimizer = torch.optim.SGD(model.parameters(), 0.0)
-        hpctrain.distribute(model, optimizer, group=group, domain=group.size, example_inputs=(inputs,))
-        model.watch = watch
+@pytest.mark.parametrize("activation", ["x", "x.mean(2)"])
+def test_a_hook_of_one_rank_is_refused(group, activation):
+    model, inputs = Hidden(), torch.ones(2, 2, 8, 6)
+    model.statements = [f"x = {activation}\nif x.requires_grad and {group.rank == 0}: x.register_hook(print)"]
+    optimizer = torch.optim.SGD(model.parameters(), 0.0)
+    hpctrain.distribute(model, optimizer, group=group, domain=group.size, example_inputs=(inputs,))
+    with pytest.raises(hpctrain.ModelError, match=r"on 1 activations, and another on 0.* call it on all ranks"):
         hpctrain.forward_backward(model, loss, inputs, inputs[:, :1])
+    hpctrain.close(model)
 
-    with pytest.raises(hpctrain.ModelError, match=r"on 1 activations .* another on 0.* call it on all ranks"):
-        train()
-    if not is_in_check:
-        hpctrain.close(model)
+
+def test_a_hook_keeps_all_rows_of_a_gradient(compare):
+    KEPT.clear()
+    compare(["x.register_hook(KEPT.append)"], 9)
+    expected, kept = KEPT
+    torch.testing.assert_close(kept, expected, rtol=1e-9, atol=1e-11)
 
 
 def test_the_check_accepts_backward_passes_that_are_not_linear(group):
