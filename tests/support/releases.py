@@ -3,4 +3,4 @@
 from pathlib import Path
 
 RELEASES = Path(__file__).parents[1] / "releases"
-IN_ORDER = ("3835b1a", "ef529ebf", "161c021c", "e813e9b6")
+IN_ORDER = ("3835b1a", "ef529ebf", "161c021c", "bd6942ca")
