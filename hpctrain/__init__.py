@@ -36,24 +36,24 @@ if TYPE_CHECKING:
     from hpctrain.job.settings import Job as Job
     from hpctrain.launch.user_key import open_encrypted as open_encrypted
     from hpctrain.launch.world import init as init
+    from hpctrain.model_parallel.forward_backward.torch_forward_backward import forward_backward as forward_backward
+    from hpctrain.model_parallel.forward_backward.torch_forward_backward import replica as replica
+    from hpctrain.model_parallel.forward_backward.torch_predict import predict as predict
+    from hpctrain.model_parallel.placements import classes as classes
+    from hpctrain.model_parallel.placements import column as column
+    from hpctrain.model_parallel.placements import divided as divided
+    from hpctrain.model_parallel.placements import replicated as replicated
+    from hpctrain.model_parallel.placements import row as row
+    from hpctrain.model_parallel.placements import split as split
+    from hpctrain.model_parallel.tensor.check_placements import check_placements as check_placements
+    from hpctrain.model_parallel.tensor.torch_split_classes import cross_entropy as cross_entropy
     from hpctrain.parallel.distribute import close as close
     from hpctrain.parallel.distribute import consensus as consensus
     from hpctrain.parallel.distribute import distribute as distribute
     from hpctrain.parallel.distribute import gradient_norm as gradient_norm
-    from hpctrain.parallel.forward_backward.torch_forward_backward import forward_backward as forward_backward
-    from hpctrain.parallel.forward_backward.torch_forward_backward import replica as replica
-    from hpctrain.parallel.forward_backward.torch_predict import predict as predict
     from hpctrain.parallel.loop_state.state_dict import load_state_dict as load_state_dict
     from hpctrain.parallel.loop_state.state_dict import state_dict as state_dict
-    from hpctrain.parallel.placements import classes as classes
-    from hpctrain.parallel.placements import column as column
-    from hpctrain.parallel.placements import divided as divided
-    from hpctrain.parallel.placements import replicated as replicated
-    from hpctrain.parallel.placements import row as row
-    from hpctrain.parallel.placements import split as split
     from hpctrain.parallel.plan import Plan as Plan
-    from hpctrain.parallel.tensor.check_placements import check_placements as check_placements
-    from hpctrain.parallel.tensor.torch_split_classes import cross_entropy as cross_entropy
     from hpctrain.parallel.uneven import uneven as uneven
     from hpctrain.run.loading.stream_reader_id import stream_part as stream_part
     from hpctrain.run.run import Run as Run
@@ -86,13 +86,13 @@ _HOMES = {
     "Job": "hpctrain.job.settings",
     "open_encrypted": "hpctrain.launch.user_key",
     "init": "hpctrain.launch.world",
-    "classes": "hpctrain.parallel.placements",
-    "column": "hpctrain.parallel.placements",
-    "divided": "hpctrain.parallel.placements",
-    "replicated": "hpctrain.parallel.placements",
-    "row": "hpctrain.parallel.placements",
-    "split": "hpctrain.parallel.placements",
-    "cross_entropy": "hpctrain.parallel.tensor.torch_split_classes",
+    "classes": "hpctrain.model_parallel.placements",
+    "column": "hpctrain.model_parallel.placements",
+    "divided": "hpctrain.model_parallel.placements",
+    "replicated": "hpctrain.model_parallel.placements",
+    "row": "hpctrain.model_parallel.placements",
+    "split": "hpctrain.model_parallel.placements",
+    "cross_entropy": "hpctrain.model_parallel.tensor.torch_split_classes",
     "deferred_init": "hpctrain.torch_support.tracing.torch_deferred_init",
     "close": "hpctrain.parallel.distribute",
     "consensus": "hpctrain.parallel.distribute",
@@ -100,10 +100,10 @@ _HOMES = {
     "gradient_norm": "hpctrain.parallel.distribute",
     "state_dict": "hpctrain.parallel.loop_state.state_dict",
     "load_state_dict": "hpctrain.parallel.loop_state.state_dict",
-    "check_placements": "hpctrain.parallel.tensor.check_placements",
-    "forward_backward": "hpctrain.parallel.forward_backward.torch_forward_backward",
-    "replica": "hpctrain.parallel.forward_backward.torch_forward_backward",
-    "predict": "hpctrain.parallel.forward_backward.torch_predict",
+    "check_placements": "hpctrain.model_parallel.tensor.check_placements",
+    "forward_backward": "hpctrain.model_parallel.forward_backward.torch_forward_backward",
+    "replica": "hpctrain.model_parallel.forward_backward.torch_forward_backward",
+    "predict": "hpctrain.model_parallel.forward_backward.torch_predict",
     "Plan": "hpctrain.parallel.plan",
     "uneven": "hpctrain.parallel.uneven",
     "Run": "hpctrain.run.run",

@@ -14,10 +14,10 @@ from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.arguments import Parser
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.user_key import source_for
-from hpctrain.run.backup.commands import replace_wrapped_key
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.security.cipher import SecretKey
 from hpctrain.security.keys import WRAPPED_KEY, KeySource, read_wrapped, write_wrapped
+from hpctrain.services.backup.commands import replace_wrapped_key
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -42,7 +42,7 @@ class Templates:
 
 KINDS = {
     "job": Templates("a job file for hpctrain train", _PACKAGE / "job" / "examples", ".toml"),
-    "site": Templates("a site profile for hpctrain submit --site", _PACKAGE / "launch" / "slurm" / "sites", ".toml"),
+    "site": Templates("a site profile for hpctrain submit --site", _PACKAGE / "slurm" / "sites", ".toml"),
     "example": Templates("a Python script that the documentation shows", _EXAMPLES, ".py"),
 }
 

@@ -17,22 +17,6 @@ from hpctrain.job.arguments import Parser, count, positive
 from hpctrain.job.command_line import parse, refuse_credentials
 from hpctrain.job.settings import Job
 from hpctrain.launch.directory_lock import LOCK
-from hpctrain.launch.slurm import queue
-from hpctrain.launch.slurm.follow import follow, screen_for
-from hpctrain.launch.slurm.gpu_needs import with_gpu_needs
-from hpctrain.launch.slurm.job_text import text_for_script
-from hpctrain.launch.slurm.resources import (
-    SlurmResources,
-    check,
-    cores_per_rank,
-    early_signal_warning,
-    first_element,
-    num_gpus,
-    this_python,
-)
-from hpctrain.launch.slurm.script import code_dir, job_dir, last_option, log_pattern, render, sbatch_arguments
-from hpctrain.launch.slurm.site import Site, add_site_flags, site_of
-from hpctrain.launch.slurm.snapshot import take_snapshot
 from hpctrain.launch.supervision import Orders
 from hpctrain.launch.user_key import checked_keyring
 from hpctrain.launch.user_script import UserScript, split_script
@@ -41,6 +25,22 @@ from hpctrain.run.start.load import load_continued
 from hpctrain.run.start.request import Command, StartRequest
 from hpctrain.run.start.search import RunSearch
 from hpctrain.run_dir.run_dir import RUNS, RunDir
+from hpctrain.slurm import queue
+from hpctrain.slurm.follow import follow, screen_for
+from hpctrain.slurm.gpu_needs import with_gpu_needs
+from hpctrain.slurm.job_text import text_for_script
+from hpctrain.slurm.resources import (
+    SlurmResources,
+    check,
+    cores_per_rank,
+    early_signal_warning,
+    first_element,
+    num_gpus,
+    this_python,
+)
+from hpctrain.slurm.script import code_dir, job_dir, last_option, log_pattern, render, sbatch_arguments
+from hpctrain.slurm.site import Site, add_site_flags, site_of
+from hpctrain.slurm.snapshot import take_snapshot
 from hpctrain.sweep.grid import Grid, add_sweep_flags
 from hpctrain.sweep.submission import as_sweep, one_run
 

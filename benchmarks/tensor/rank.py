@@ -24,6 +24,7 @@ from hpctrain.data.batch import Batch
 from hpctrain.job.load import load_parallel
 from hpctrain.job.sections.training import Training
 from hpctrain.job.settings import Model
+from hpctrain.model_parallel.tensor.torch_split_classes import split_cross_entropy
 from hpctrain.models.build import built_in_model
 from hpctrain.nn import torch_loss
 from hpctrain.nn.tensor_axis import TensorAxis
@@ -31,7 +32,6 @@ from hpctrain.parallel.axes import ModelAxes, tensor_axis
 from hpctrain.parallel.parallelize import split_model
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.votes import Votes
 from hpctrain.train.engines.build_loss import build_loss

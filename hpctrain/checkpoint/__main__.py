@@ -157,14 +157,14 @@ def _show(given: Namespace) -> int:
 
 
 def _prune(given: Namespace) -> int:
-    from hpctrain.run.backup.commands import prune_run
+    from hpctrain.services.backup.commands import prune_run
 
     prune_run(given.path, given.keep, is_dry_run=given.dry_run, key_file=given.key_file)
     return 0
 
 
 def _restore(given: Namespace) -> int:
-    from hpctrain.run.backup.restore_command import restore_run
+    from hpctrain.services.backup.restore_command import restore_run
 
     restore_run(given.backup, given.path, given.run, given.step)
     return 0

@@ -186,7 +186,7 @@ def _sharded(strategy: Strategy, allocation: Allocation, num_bytes: float, num_b
 
 
 def _in_fixed_order(micro_batches: int, allocation: Allocation, num_bytes: float) -> Traffic:
-    """`parallel/data/gradient_sync/reproducible.py`: each rank sends each other rank its slice of all partial sums."""
+    """`strategies/reproducible.py`: each rank sends each other rank its slice of all partial sums."""
     cuts = blocks(micro_batches, min(micro_batches, allocation.world_size))  # further ranks have none
     num_sums = max(len(subtrees(cut, micro_batches)) for cut in cuts)
     slices = all_to_all(allocation, num_sums * num_bytes / allocation.world_size)

@@ -15,9 +15,9 @@ from hpctrain.data.saved_preparation import SavedPreparation
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import DataError
 from hpctrain.job.settings import Data, Job
-from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.rank_group import RankGroup
+from hpctrain.services.stage.staged import StagedCopies
 from hpctrain.train.free_memory import Room
 from hpctrain.train.job_data import JobData
 

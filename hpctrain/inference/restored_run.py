@@ -23,7 +23,6 @@ from hpctrain.inference.inputs import PredictionInputs
 from hpctrain.inference.settings import restored_job
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.job.settings import Optimizer
-from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.launch.user_key import checkpoint_key, source_for
 from hpctrain.launch.world import World
 from hpctrain.layout.shards import Slices
@@ -32,6 +31,7 @@ from hpctrain.run.run import Run
 from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.security.keyring import Keyring
+from hpctrain.services.stage.staged import StagedCopies
 from hpctrain.train.build_trainer import import_engine, job_task
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.trained_run import locate_run, read_checkpoint, record_of, refuse_script, trained_preparation

@@ -18,6 +18,8 @@ from hpctrain.job.settings import Comm, Parallel, Training
 from hpctrain.launch.environment import has_allocator_settings
 from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.world import init
+from hpctrain.model_parallel.placements import LayerPlacement, as_placements
+from hpctrain.model_parallel.stage_copies import copies_in_stages, whole_copies
 from hpctrain.parallel.checks.agreement import Description, agree, describe, describe_settings
 from hpctrain.parallel.local_parts import (
     chosen_parts,
@@ -31,7 +33,6 @@ from hpctrain.parallel.nn_user_model import NnLoopModel
 from hpctrain.parallel.optimizers.divisions import check_shards, check_stages, why_not_divided
 from hpctrain.parallel.optimizers.replicas_only import refuse_required_closures, refuse_wrappers
 from hpctrain.parallel.parallelize import parallelize
-from hpctrain.parallel.placements import LayerPlacement, as_placements
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import (
     check_new,
@@ -42,7 +43,6 @@ from hpctrain.parallel.registry import (
     synchronizer_of,
     unregister,
 )
-from hpctrain.parallel.stage_copies import copies_in_stages, whole_copies
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.torch_support import patches
@@ -174,7 +174,7 @@ def distribute(
     for note in plan.notes if group.rank == 0 else ():
         warnings.warn(note, stacklevel=2)
     if synchronizer.stage and loop_parts == "local":
-        from hpctrain.parallel.pipeline.torch_local_stage import LocalStage
+        from hpctrain.model_parallel.pipeline.torch_local_stage import LocalStage
 
         stage: Any = LocalStage(synchronizer.stage.model)
         register_stage(stage, model, synchronizer.optimizers)
@@ -285,7 +285,7 @@ def _state_keeper(model: Any, optimizer: Any) -> Callable[[Synchronizer], None]:
 
 def _own_placements(model: object) -> dict[str, LayerPlacement]:
     """Plain replicas import nothing of the tensor axis."""
-    from hpctrain.parallel.tensor.own_placements import own_placements
+    from hpctrain.model_parallel.tensor.own_placements import own_placements
 
     return own_placements(model)
 

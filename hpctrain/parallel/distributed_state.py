@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Protocol, cast
 
 from hpctrain.errors import CommunicationError
 from hpctrain.layout.rank_group import RankGroup
+from hpctrain.model_parallel.tied_weights import TiedWeights
 from hpctrain.parallel.open_contexts import OpenContexts
 from hpctrain.parallel.partial_state import PartsByName, in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
 from hpctrain.parallel.state import (
@@ -20,7 +21,6 @@ from hpctrain.parallel.state import (
     sha256,
     sha256_on_rank_0,
 )
-from hpctrain.parallel.tied_weights import TiedWeights
 
 if TYPE_CHECKING:
     from hpctrain.parallel.adapters.torch_state import TorchState
@@ -223,8 +223,8 @@ class DistributedState:
 
     def _compare_on_gpus(self) -> Iterator[Segment]:
         """Compare the weights of ranks. The result copies those to the host that no earlier rank has. All ranks."""
+        from hpctrain.model_parallel.checks.torch_same_samples import weights_checksum
         from hpctrain.parallel.adapters.torch_state import weights_on_host
-        from hpctrain.parallel.checks.torch_same_samples import weights_checksum
 
         stored = [*cast("TorchState", self._trainable.state).stored_weights()]
         dtypes = {segment.name: dtype for segment, dtype in stored}

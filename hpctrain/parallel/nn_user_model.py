@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.layout.parts import Parts
+from hpctrain.model_parallel.placements import LayerPlacement
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Stage
-from hpctrain.parallel.placements import LayerPlacement
 
 if TYPE_CHECKING:
-    from hpctrain.parallel.tensor.nn_placed import PlacedLayers
+    from hpctrain.model_parallel.tensor.nn_placed import PlacedLayers
 
 
 class NnLoopModel:
@@ -35,7 +35,7 @@ class NnLoopModel:
     def split_layers(self, axes: ModelAxes) -> None:
         """As the placements say, with the weights of rank 0."""
         if self._placements and axes.world:
-            from hpctrain.parallel.tensor.nn_placed import PlacedLayers
+            from hpctrain.model_parallel.tensor.nn_placed import PlacedLayers
 
             group = axes.groups["tensor"]
             self._layers = axes.ranks.each(lambda: PlacedLayers(self._model, self._placements, axes.tensor, group))

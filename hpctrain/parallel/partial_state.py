@@ -14,8 +14,8 @@ from hpctrain.arrays.parts import read_part
 from hpctrain.collectives.group import Group
 from hpctrain.layout.parts import Parts, held_shape, whole_shape
 from hpctrain.layout.shards import Slices
+from hpctrain.model_parallel.tied_weights import TiedWeights
 from hpctrain.parallel.state import ArrayKind, Described, Segment, StateSource, WholeState, parameters_in
-from hpctrain.parallel.tied_weights import TiedWeights
 from hpctrain.parallel.trainable import Trainable
 
 PartsByName = Mapping[str, Parts]

@@ -32,7 +32,6 @@ from hpctrain.layout.schedules.placement import Placement
 from hpctrain.layout.schedules.schedule import Schedule, forward_only
 from hpctrain.parallel.data.execution_mode import ExecutionMode, Synchronous
 from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, GradientSync, InPlaceAccumulation
-from hpctrain.parallel.data.hybrid_transport import HybridTransport
 from hpctrain.parallel.data.strategies import SIZE_CHECKS, STRATEGIES, StrategyInputs
 from hpctrain.parallel.data.weight_partition import NodeSlices, ReplicatedPartition, WeightPartition
 from hpctrain.parallel.data.weight_sync.replicated import ReplicatedWeights
@@ -42,6 +41,7 @@ from hpctrain.parallel.model_channels import ModelChannel
 from hpctrain.parallel.passes.messages import StageMessages
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.state import StateArrays
+from hpctrain.sharding.hybrid_transport import HybridTransport
 
 SLICE_BYTES = 256 * 1024
 """Of a bucket, for each rank of a node: a rank needs a page table for each slice that it reads, however short."""

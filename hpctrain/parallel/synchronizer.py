@@ -23,9 +23,12 @@ from hpctrain.arrays.host_transfers import as_scalar
 from hpctrain.collectives.agreement import DifferentCallsError
 from hpctrain.errors import HpctrainError, ModelError, SettingsError
 from hpctrain.layout.schedules.instructions import Reduce
+from hpctrain.model_parallel.checks.lockstep import left_behind, note_failure, require_in_step
+from hpctrain.model_parallel.meetings import Meetings
+from hpctrain.model_parallel.shared_gradients import TensorGradients
+from hpctrain.model_parallel.tied_weights import TiedWeights
 from hpctrain.parallel.adapters import trainable_of
 from hpctrain.parallel.checks.agreement import OptionAgreement
-from hpctrain.parallel.checks.lockstep import left_behind, note_failure, require_in_step
 from hpctrain.parallel.checks.verify import Verification
 from hpctrain.parallel.distributed_state import DistributedState
 from hpctrain.parallel.gradient_norm import (
@@ -39,7 +42,6 @@ from hpctrain.parallel.gradient_norm import (
     stays_on_device,
     sum_of_norms,
 )
-from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.memory import why_not_standard
 from hpctrain.parallel.optimizers.modes import ModeHooks, has_modes
 from hpctrain.parallel.optimizers.replicas_only import (
@@ -51,9 +53,7 @@ from hpctrain.parallel.optimizers.replicas_only import (
 )
 from hpctrain.parallel.partial_state import by_every_name
 from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.shared_gradients import TensorGradients
 from hpctrain.parallel.step_hooks import Closure, EvenSteps, JoinHooks, StepHooks, record_phase
-from hpctrain.parallel.tied_weights import TiedWeights
 from hpctrain.parallel.trainable import (
     BackwardHooks,
     FrozenParameters,
@@ -69,9 +69,9 @@ from hpctrain.parallel.wide_gradients import WideGradients
 
 if TYPE_CHECKING:
     from hpctrain.job.settings import Parallel
-    from hpctrain.parallel.domain.torch_split_samples import SplitSamples
+    from hpctrain.model_parallel.domain.torch_split_samples import SplitSamples
+    from hpctrain.model_parallel.pipeline.torch_stage import LoopStage
     from hpctrain.parallel.passes.torch_passes import TorchChunks
-    from hpctrain.parallel.pipeline.torch_stage import LoopStage
     from hpctrain.privacy.torch_dp_sgd import DpSgd
 
 
@@ -259,7 +259,7 @@ class Synchronizer:
         """The `layers`, if ranks divide the samples of a torch module."""
         if self.layers is None:
             return None
-        from hpctrain.parallel.domain.torch_split_samples import SplitSamples
+        from hpctrain.model_parallel.domain.torch_split_samples import SplitSamples
 
         return self.layers if isinstance(self.layers, SplitSamples) else None
 

@@ -22,6 +22,7 @@ from hpctrain.job.settings import Parallel
 from hpctrain.layout.parts import Parts, held_shape
 from hpctrain.layout.schedules.cut import chunk_ranges, cut_evenly
 from hpctrain.layout.slabs import WHOLE, DomainPart
+from hpctrain.model_parallel.placements import LayerPlacement
 from hpctrain.nn.torch_dropout import convert_dropout, unkey_dropout
 from hpctrain.nn.torch_operator import torch_axis
 from hpctrain.nn.without_communication import Note, without_communication
@@ -29,7 +30,6 @@ from hpctrain.parallel.adapters.torch_checks import check_trained
 from hpctrain.parallel.adapters.torch_precision import in_precision
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Stage, check_weights
-from hpctrain.parallel.placements import LayerPlacement
 from hpctrain.parallel.plan import schedule_of
 from hpctrain.parallel.trainable import SplitLayers
 from hpctrain.torch_support.tracing.torch_deferred_init import (
@@ -43,15 +43,15 @@ from hpctrain.torch_support.tracing.torch_initial_state import allocate_initial_
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 if TYPE_CHECKING:
-    from hpctrain.parallel.domain.torch_split_samples import SplitSamples
-    from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
-    from hpctrain.parallel.pipeline.torch_stage import LoopStage
-    from hpctrain.parallel.tensor.torch_placed import PlacedLayers
+    from hpctrain.model_parallel.domain.torch_split_samples import SplitSamples
+    from hpctrain.model_parallel.pipeline.torch_blocks import ModuleBlocks
+    from hpctrain.model_parallel.pipeline.torch_stage import LoopStage
+    from hpctrain.model_parallel.tensor.torch_placed import PlacedLayers
 
 
 def required_placements(module: torch.nn.Module, degree: int) -> Mapping[str, LayerPlacement]:
     """Those that the module of a job defines for `parallel.tensor=degree`. Raises ModelError if it has none."""
-    from hpctrain.parallel.tensor.own_placements import own_placements
+    from hpctrain.model_parallel.tensor.own_placements import own_placements
 
     if not (placements := own_placements(module)):
         raise ModelError(
@@ -110,12 +110,12 @@ class LoopModule:
         module, placements = self._module, self._placements
         if not placements and axes.tensor.size == 1:
             return
-        from hpctrain.parallel.tensor.torch_placed import PlacedLayers
+        from hpctrain.model_parallel.tensor.torch_placed import PlacedLayers
 
         if placements is None:
             placements = required_placements(module, axes.tensor.size)
             if axes.num_stages > 1:
-                from hpctrain.parallel.tensor.torch_placed_names import without_tied
+                from hpctrain.model_parallel.tensor.torch_placed_names import without_tied
 
                 placements = without_tied(module, placements)
         with standing_in(module):
@@ -139,7 +139,7 @@ class LoopModule:
         if self._layers:
             self._layers.expect(axes.ranks.collect(self._check_placements)[0])
         if axes.domain.size > 1:
-            from hpctrain.parallel.domain.torch_split_check import checked_split
+            from hpctrain.model_parallel.domain.torch_split_check import checked_split
 
             groups = [*self._guarding(axes).values()]
             with self._as_in_training():
@@ -149,7 +149,7 @@ class LoopModule:
 
     def _check_placements(self) -> Any:
         """On rank 0, while the others sleep: they may share cores. Returns `PlacementFindings` there."""
-        from hpctrain.parallel.tensor.torch_placement_check import check
+        from hpctrain.model_parallel.tensor.torch_placement_check import check
 
         world = self._axes.world
         try:
@@ -170,7 +170,7 @@ class LoopModule:
     @cached_property
     def _blocks(self) -> ModuleBlocks:
         """With dropout that is the same for any mesh."""
-        from hpctrain.parallel.pipeline.torch_block_trials import find_blocks
+        from hpctrain.model_parallel.pipeline.torch_block_trials import find_blocks
 
         convert_dropout(self._module, self._seed)
         with self._as_in_training():
@@ -220,8 +220,8 @@ class LoopModule:
 
     def check_blocks(self, *, same_bits: bool) -> None:
         """Blocks that were found by a pass have been checked in it."""
-        from hpctrain.parallel.pipeline.torch_block_trials import check_listed_blocks, check_samples_apart
-        from hpctrain.parallel.pipeline.torch_blocks import lists_blocks
+        from hpctrain.model_parallel.pipeline.torch_block_trials import check_listed_blocks, check_samples_apart
+        from hpctrain.model_parallel.pipeline.torch_blocks import lists_blocks
 
         if not self._settings.check:
             return
@@ -243,8 +243,8 @@ class LoopModule:
 
     def _split_copy(self, note: Note) -> Self:
         """With a module of its own, whose layers or samples are split without communication."""
-        from hpctrain.parallel.domain.torch_split_samples import SplitSamples
-        from hpctrain.parallel.tensor.torch_placed import copy_structure
+        from hpctrain.model_parallel.domain.torch_split_samples import SplitSamples
+        from hpctrain.model_parallel.tensor.torch_placed import copy_structure
 
         copy, axes = shallow_copy(self), self._axes
         vars(copy).pop("_blocks", None)
@@ -296,7 +296,7 @@ class LoopModule:
         with standing_in(self._module):
             if chunks is None:
                 return self._split(self._cut(None), None, self._optimizers)
-            from hpctrain.parallel.pipeline.torch_stage import LoopStage, keep_own
+            from hpctrain.model_parallel.pipeline.torch_stage import LoopStage, keep_own
 
             stage = self._axes.ranks.each(lambda: self._checked_stage(chunks))
             keep_own(self._optimizers, stage.model)
@@ -309,7 +309,7 @@ class LoopModule:
 
     def _checked_stage(self, chunks: Mapping[int, range]) -> Stage:
         """Raises ModelError before any rank changes its optimizers."""
-        from hpctrain.parallel.pipeline.torch_block_trials import check_stage
+        from hpctrain.model_parallel.pipeline.torch_block_trials import check_stage
 
         stage = self._cut(chunks)
         check_weights(stage, self.names, chunks)

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch.utils.checkpoint import checkpoint
 
-from hpctrain.parallel.domain.torch_positions import all_positions, by_position, divided, num_ranks
+from hpctrain.model_parallel.domain.torch_positions import all_positions, by_position, divided, num_ranks
 from hpctrain.pretrained.torch_record_attention import attending_within
 from hpctrain.pretrained.torch_token_layout import TokenLayout
 from hpctrain.pretrained.torch_token_loss import token_losses

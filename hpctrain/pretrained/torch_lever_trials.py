@@ -8,8 +8,8 @@ from typing import Any
 import torch
 
 from hpctrain.errors import is_out_of_memory
+from hpctrain.model_parallel.pipeline.torch_stage_checks import are_alike, forked_random, random_state, rounding_in
 from hpctrain.nn.torch_dropout import key_dropout, unkey_dropout
-from hpctrain.parallel.pipeline.torch_stage_checks import are_alike, forked_random, random_state, rounding_in
 from hpctrain.pretrained.torch_lever_pass import LOSSES, call_unpadded, sample_losses
 from hpctrain.pretrained.torch_record_attention import BY_RECORD, register_attention
 from hpctrain.pretrained.torch_token_loss import token_losses

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from hpctrain.parallel.domain.torch_positions import by_head
+from hpctrain.model_parallel.domain.torch_positions import by_head
 
 BY_RECORD = "sdpa_by_record"
 """The name of this implementation. Outside of `attending_within` it is "sdpa"."""

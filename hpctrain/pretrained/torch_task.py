@@ -27,7 +27,7 @@ from hpctrain.data.survey import measured_rows
 from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.job.settings import Data, Job, Model
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.parallel.tensor.torch_transformers_plans import known_placements, placements_of
+from hpctrain.model_parallel.tensor.torch_transformers_plans import known_placements, placements_of
 from hpctrain.pretrained.hub import (
     check_installed,
     commit_of,

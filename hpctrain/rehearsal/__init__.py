@@ -1,1 +1,1 @@
-"""`hpctrain rehearse`: launches short runs of a job or a script, and compares what `run/recording` writes of them."""
+"""`hpctrain rehearse`: launches short runs of a job or a script, and compares what `services/recording` writes."""

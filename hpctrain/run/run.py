@@ -33,8 +33,8 @@ from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.supervision import current_orders, supervision
 from hpctrain.launch.user_key import keyring_of, run_keys
 from hpctrain.launch.world import World, joined_world
-from hpctrain.parallel.forward_backward.check_interval import is_check_due
-from hpctrain.parallel.forward_backward.counted_samples import do_samples_count
+from hpctrain.parallel.checks.check_interval import is_check_due
+from hpctrain.parallel.checks.counted_samples import do_samples_count
 from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.run.device import use_torch_device
 from hpctrain.run.draws.script_draws import ScriptDraws
@@ -173,7 +173,7 @@ class Run(RunState):
         self._until_the_end.enter_context(self.keyring.in_use())
         backup = None
         if self.settings.checkpoint.backup:
-            from hpctrain.run.backup.run_backup import RunBackup
+            from hpctrain.services.backup.run_backup import RunBackup
 
             backup = self._transaction.backup = RunBackup(self.settings, self.run_dir, world.comm, self.note, self.warn)
             self._until_the_end.callback(backup.close)
@@ -215,7 +215,7 @@ class Run(RunState):
                 self._open_budget()
             if files := supervision():
                 state = checkpoint.state if checkpoint else {}
-                from hpctrain.run.supervised import SupervisedRun
+                from hpctrain.services.supervised import SupervisedRun
 
                 statement = start.request.statement
                 self.supervised = SupervisedRun(
@@ -225,7 +225,7 @@ class Run(RunState):
                 if checkpoint and self.saver.is_from_snapshot:
                     self.supervised.saved_snapshot(checkpoint.step)
             if rehearsal := rehearsal_orders():
-                from hpctrain.run.recording.recorder import RehearsalRecorder
+                from hpctrain.services.recording.recorder import RehearsalRecorder
 
                 recorder = self.observer = RehearsalRecorder(self, rehearsal)
                 self.at_end(recorder.close)
@@ -275,7 +275,7 @@ class Run(RunState):
         self._loop = ScriptLoop(self, self.reports, self.step_end)
         self.at_end(self._loop.served.close)
         if self.privacy:
-            from hpctrain.run.torch_private_loop import PrivateLoop
+            from hpctrain.services.private.torch_private_loop import PrivateLoop
 
             private = self._loop.private = PrivateLoop(self._loop, self.privacy)
             self.at_end(private.close)
@@ -415,7 +415,7 @@ class Run(RunState):
         """A model with split layers compares its inputs, but only the losses show whether the targets differ."""
         self._num_losses += 1
         if is_check_due(self._num_losses) and (plan := self._place.plan) and plan.loop_parts != "local":
-            from hpctrain.parallel.forward_backward.torch_same_batch import check_same_values
+            from hpctrain.model_parallel.forward_backward.torch_same_batch import check_same_values
 
             losses = values if getattr(values, "requires_grad", False) else ()
             check_same_values(plan, losses, "passed different losses to run.mean()")

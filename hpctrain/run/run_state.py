@@ -32,7 +32,7 @@ from hpctrain.security.keyring import Keyring
 if TYPE_CHECKING:
     from hpctrain.privacy.budget import PrivacyBudget
     from hpctrain.run.observer import RunObserver
-    from hpctrain.run.supervised import SupervisedRun
+    from hpctrain.services.supervised import SupervisedRun
 
 log = logging.getLogger("hpctrain")
 

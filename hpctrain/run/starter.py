@@ -16,9 +16,9 @@ from typing import Any
 from hpctrain.base.whole_file import read_json_object, write_whole
 from hpctrain.checkpoint import best, manifest
 from hpctrain.errors import HpctrainError
-from hpctrain.run.backup.identity import leave_folder
 from hpctrain.run.start.decision import Start, StartKind
 from hpctrain.run.start.evidence import read_evidence
+from hpctrain.run_dir.backup_identity import leave_folder
 from hpctrain.run_dir.identity import NO_STEP, RunIdentity, new_identity
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.set_aside import later_checkpoints, set_aside

@@ -13,8 +13,8 @@ from hpctrain.run.summary import note_backup_error
 from hpctrain.run_dir.identity import NO_STEP
 
 if TYPE_CHECKING:
-    from hpctrain.run.backup.run_backup import RunBackup
     from hpctrain.run.starter import Starter
+    from hpctrain.services.backup.run_backup import RunBackup
 
 
 class StartTransaction:

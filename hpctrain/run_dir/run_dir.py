@@ -191,7 +191,7 @@ class RunDir:
 
     @property
     def backup(self) -> Path:
-        """See `run/backup/identity.py`."""
+        """See `run_dir/backup_identity.py`."""
         return self.path / "backup.json"
 
     @property

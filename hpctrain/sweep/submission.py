@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from hpctrain.errors import InputError
-from hpctrain.launch.slurm.resources import SlurmResources
+from hpctrain.slurm.resources import SlurmResources
 from hpctrain.sweep.grid import Grid
 from hpctrain.sweep.record import SweepRecord
 from hpctrain.sweep.slots import check_fit

@@ -20,9 +20,9 @@ from hpctrain.resilience.fatal import SECONDS_FOR_RANK_0, end_world
 
 if TYPE_CHECKING:
     from hpctrain.job.settings import Job
-    from hpctrain.launch.stage.staged import StagedCopies
     from hpctrain.launch.world import World
     from hpctrain.run.start.load import LoadedJob
+    from hpctrain.services.stage.staged import StagedCopies
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -171,12 +171,12 @@ def _agree(job: Job, world: World) -> None:
 
 def _stage(job: Job, world: World) -> StagedCopies:
     """Copy packages and data to the nodes before they are imported and read. All ranks."""
-    from hpctrain.launch.stage.staged import StagedCopies
+    from hpctrain.services.stage.staged import StagedCopies
 
     if job.run.stage == "none":
         return StagedCopies()
-    from hpctrain.launch.stage.imports import import_from
-    from hpctrain.launch.stage.stage import Roots, stage
+    from hpctrain.services.stage.imports import import_from
+    from hpctrain.services.stage.stage import Roots, stage
 
     staged = stage(world.comm, job.run, Roots.of(job.data, job.model.engine))
     # runs after functions registered later, because torch may import more modules at the end

@@ -11,10 +11,10 @@ from hpctrain.comm.solo import Solo
 from hpctrain.job.composition import check_composition
 from hpctrain.job.settings import Job
 from hpctrain.launch.host import bfloat16_instructions
-from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.run import Run
 from hpctrain.run.tf32 import leaves_tensor_cores_idle
+from hpctrain.services.stage.staged import StagedCopies
 from hpctrain.train.balance import Balance
 from hpctrain.train.build_model import BuiltInWorkload
 from hpctrain.train.engines.build_engine import import_library

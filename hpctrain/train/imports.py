@@ -17,7 +17,7 @@ _OF_ALL_JOBS = (
 )
 _OF_TORCH_JOBS = (
     "hpctrain.parallel.adapters.torch_trainable",
-    "hpctrain.parallel.domain.torch_layers",
+    "hpctrain.model_parallel.domain.torch_layers",
     "hpctrain.train.engines.torch_engine",
 )
 

@@ -13,9 +13,9 @@ from hpctrain.data.sources.encrypted import share_data_keys
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import DataError, StoreUnavailableError
 from hpctrain.job.settings import Data, Training
-from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.rank_group import ALONE, RankGroup
+from hpctrain.services.stage.staged import StagedCopies
 from hpctrain.train.free_memory import Room
 
 

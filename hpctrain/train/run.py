@@ -13,7 +13,6 @@ from hpctrain.job.record import record_content
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.job.settings import Job
 from hpctrain.job.unused import notes_on_unused
-from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.launch.world import World
 from hpctrain.run.reporters.picture import write_picture
 from hpctrain.run.reporters.pipeline_grid import draw
@@ -21,6 +20,7 @@ from hpctrain.run.run import Run
 from hpctrain.run.start.load import LoadedJob
 from hpctrain.run.tf32 import using_tf32
 from hpctrain.run.timing.pipeline_bubble import find_bubble
+from hpctrain.services.stage.staged import StagedCopies
 from hpctrain.train.build_trainer import build_trainer
 from hpctrain.train.forecast.memory_check import explained
 from hpctrain.train.resume import first_release_settings, resume, with_order_of

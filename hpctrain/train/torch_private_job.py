@@ -9,7 +9,7 @@ from hpctrain.errors import DataError, SettingsError
 from hpctrain.job.privacy_rules import INCLUDED_SOURCES
 from hpctrain.job.settings import Job
 from hpctrain.privacy.budget import PrivacyBudget
-from hpctrain.run.torch_private_start import start_dp_sgd
+from hpctrain.services.private.torch_private_start import start_dp_sgd
 from hpctrain.train.resume import check_data
 from hpctrain.train.tasks.torch_task_stream import TaskStream
 from hpctrain.train.torch_private_records import check_records, is_held_out

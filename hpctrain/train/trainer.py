@@ -22,7 +22,7 @@ from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.metrics import OpenNames
 from hpctrain.job.settings import Parallel, Schedule, Training
-from hpctrain.parallel.forward_backward.counted_samples import CountedSamples
+from hpctrain.parallel.checks.counted_samples import CountedSamples
 from hpctrain.parallel.moving_average import MovingAverage
 from hpctrain.parallel.optimizers.modes import OptimizerModes
 from hpctrain.parallel.plan import Plan

@@ -55,14 +55,21 @@ MAY_IMPORT = {
         "launch",
     },
 }
-MAY_IMPORT["run"] = set(MAY_IMPORT) - {"doctor", "bench", "models"}
+MAY_IMPORT["sharding"] = {*MAY_IMPORT["parallel"], "parallel", "model_parallel"}
+MAY_IMPORT["strategies"] = {*MAY_IMPORT["parallel"], "parallel", "model_parallel"}
+MAY_IMPORT["model_parallel"] = {*MAY_IMPORT["parallel"], "parallel", "sharding"}
+MAY_IMPORT["parallel"] |= {"sharding", "strategies", "model_parallel"}
+MAY_IMPORT["models"] |= {"model_parallel"}
+MAY_IMPORT["slurm"] = {"layout", "job", "run_dir", "launch"}
+MAY_IMPORT["run"] = {*MAY_IMPORT, "services"} - {"doctor", "bench", "models", "slurm"}
+MAY_IMPORT["services"] = {*MAY_IMPORT["run"], "run"}
 MAY_IMPORT["train"] = set(MAY_IMPORT)
 MAY_IMPORT["study"] = set(MAY_IMPORT) - {"train"}
 MAY_IMPORT["pretrained"] = set(MAY_IMPORT) - {"study"}
 MAY_IMPORT["inference"] = set(MAY_IMPORT) - {"study"}
 MAY_IMPORT["adopt"] = {*MAY_IMPORT["run"], "run"}
 MAY_IMPORT["supervise"] = {"job", "comm", "resilience", "run_dir", "launch"}
-MAY_IMPORT["sweep"] = {"job", "resilience", "run_dir", "launch", "run", "train", "study"}
+MAY_IMPORT["sweep"] = {"job", "resilience", "run_dir", "launch", "slurm", "run", "train", "study"}
 MAY_IMPORT["rehearsal"] = {"launch"}
 MAY_IMPORT["preview"] = {"arrays", "job", "data", "launch", "run", "train"}
 MAY_IMPORT["watch"] = {"job", "comm", "run_dir", "run"}
@@ -77,7 +84,9 @@ MAY_IMPORT["compat"] = {
     "resilience",
     "launch",
 }
-COMMAND_MAY_IMPORT = {"hpctrain.checkpoint.__main__": {"pretrained", "inference", "job", "run", "launch", "run_dir"}}
+COMMAND_MAY_IMPORT = {
+    "hpctrain.checkpoint.__main__": {"pretrained", "inference", "job", "services", "launch", "run_dir"}
+}
 
 # Slow to import, or not always installed. A module-level import stands only in a file named after the library
 # (torch_engine.py), and such a file is itself imported inside functions.
@@ -105,7 +114,8 @@ HEAVY = {
 MPI_FILE = "hpctrain.comm.mpi"
 ENVIRONMENT_FILE = "hpctrain.launch.environment"
 STRATEGIES = {*get_args(Parallel.model_fields["strategy"].annotation)} - {"auto"}
-DATA_PARALLELISM = "hpctrain.parallel.data."
+DATA_PARALLELISM = ("hpctrain.parallel.data.", "hpctrain.strategies.", "hpctrain.sharding.")
+OF_PARALLELISM = {"parallel", "model_parallel", "sharding", "strategies"}
 NAMING_STRATEGIES = {f"hpctrain.{name}" for name in ("job.strategies", "costs.strategy", "parallel.data.strategies")}
 OTHER_MEANINGS = {"all_reduce", "central", "gossip"}  # that these names have too
 WITHOUT_TEXT_OF_USERS = {"hpctrain.doctor.mpi_probe", "hpctrain.job.composition_table", "hpctrain.compat.horovod.keras"}
@@ -276,7 +286,7 @@ def class_names_are_unique(codebase: Codebase) -> Iterator[str]:
 def a_world_of_one_is_no_special_case(codebase: Codebase) -> Iterator[str]:
     """In `parallel/` an axis of size 1 is a group of one; only a user's module is left unchanged by it."""
     for module in codebase.modules:
-        if module.subpackage != "parallel" or module.stem in ("distribute", "torch_user_module"):
+        if module.subpackage not in OF_PARALLELISM or module.stem in ("distribute", "torch_user_module"):
             continue
         for node in module.nodes:
             if isinstance(node, ast.Compare):

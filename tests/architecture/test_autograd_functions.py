@@ -18,17 +18,17 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.compat.horovod.torch_handles import with_gradient
 from hpctrain.errors import ModelError
+from hpctrain.model_parallel.domain.torch_layers import normalise, row_convolution
+from hpctrain.model_parallel.tensor.torch_split_classes import split_cross_entropy
+from hpctrain.model_parallel.tensor.torch_split_linear import split_linear
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_matmul import _Linear
 from hpctrain.nn.torch_operator import _Transformable, apply_operator
 from hpctrain.nn.torch_transformer import GELU
-from hpctrain.parallel.domain.torch_layers import normalise, row_convolution
 from hpctrain.parallel.passes.torch_passes import _Take
 from hpctrain.parallel.passes.torch_weight_gradients import WeightGradients
-from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
-from hpctrain.parallel.tensor.torch_split_linear import split_linear
 from hpctrain.run.torch_gather import _GatherRows, _SumOfRanks
 
 # Through NumPy, like communication, which autograd does not see.

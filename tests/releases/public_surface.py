@@ -25,7 +25,6 @@ from typing import Any, get_args
 
 import hpctrain
 from hpctrain.job.describe import settings
-from hpctrain.launch.slurm.site import load_site
 
 COMMANDS = (
     *("bench collectives", "checkpoint", "checkpoint list", "checkpoint verify", "checkpoint show"),
@@ -186,6 +185,8 @@ def lacking(recorded: dict[str, Any], is_newest: bool) -> Iterator[str]:
             yield f"command {command} {' '.join(sorted({*flags} - {*(found or ())}))}"
     source = "\n".join(path.read_text() for path in Path(hpctrain.__file__).parent.rglob("*.py"))
     yield from (f"variable {name}" for name in recorded["variables"] if name not in source)
+    from hpctrain.slurm.site import load_site  # not at the top: `record` also runs on releases without this module
+
     for kind, load in ("jobs", hpctrain.load_job), ("sites", load_site):
         for name, text in recorded[kind].items():
             with tempfile.TemporaryDirectory() as folder:

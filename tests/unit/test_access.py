@@ -13,12 +13,12 @@ from hpctrain.comm.solo import Solo
 from hpctrain.errors import EnvironmentProblem, SettingsError
 from hpctrain.job.run_settings import script_settings
 from hpctrain.job.settings import Run
-from hpctrain.launch.slurm.snapshot import take_snapshot
-from hpctrain.launch.stage.stage import Roots, stage
 from hpctrain.run.start.load import load_continued
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.trust import notes_on_access
 from hpctrain.security.access import Access
+from hpctrain.services.stage.stage import Roots, stage
+from hpctrain.slurm.snapshot import take_snapshot
 from hpctrain.supervise.launch import _in_shell
 
 STRANGER = 65534

@@ -7,8 +7,8 @@ import pytest
 
 from hpctrain.errors import SettingsError
 from hpctrain.job.load import load_job
-from hpctrain.launch.slurm.site import load_site
 from hpctrain.new import KINDS, main
+from hpctrain.slurm.site import load_site
 
 
 @pytest.fixture(autouse=True)

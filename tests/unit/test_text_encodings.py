@@ -8,10 +8,10 @@ from hpctrain.data.sources.catalog import Catalog
 from hpctrain.data.sources.csv_content import read_content
 from hpctrain.errors import DataError
 from hpctrain.job.load import load_job
-from hpctrain.launch.slurm.job_text import text_for_script
-from hpctrain.launch.slurm.site import load_site
 from hpctrain.pretrained.records import blocks_of
 from hpctrain.security.keys import KeySource
+from hpctrain.slurm.job_text import text_for_script
+from hpctrain.slurm.site import load_site
 
 UNICODE = ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]
 FORMS = {"csv": "text\r\n%s\r\n", "jsonl": '\r\n{"text": "%s"}\r\n', "text": "\r\n%s\r\n"}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import prod
 
+from hpctrain.model_parallel.features import Features
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.spec import (
     LayerSpec,
@@ -16,7 +17,6 @@ from hpctrain.models.layers.spec import (
 )
 from hpctrain.nn.activation import GELU, ReLU
 from hpctrain.nn.module import Module
-from hpctrain.parallel.features import Features
 
 
 class ElementWiseSpec(PositionWiseSpec):

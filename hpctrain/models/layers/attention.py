@@ -8,6 +8,7 @@ from math import gcd, prod
 
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
+from hpctrain.model_parallel.features import Features, after_attention, require_features
 from hpctrain.models.layers.branches import parts_by_name
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.linear import LinearSpec
@@ -22,7 +23,6 @@ from hpctrain.nn.attention import CausalAttention
 from hpctrain.nn.module import Module
 from hpctrain.nn.residual import SideBySide
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.features import Features, after_attention, require_features
 
 
 @dataclass(frozen=True)
@@ -100,7 +100,7 @@ class CausalAttentionSpec(LayerSpec):
 
     def build_nn(self, builder: NnBuilder) -> Module:
         if self.positions:
-            from hpctrain.parallel.domain.nn_attention import DomainAttention, OwnHeads
+            from hpctrain.model_parallel.domain.nn_attention import DomainAttention, OwnHeads
 
             return DomainAttention(builder.xp, OwnHeads.of(builder.domain, self.positions, self.heads, self.kv_heads))
         return CausalAttention(builder.xp, self.heads, self.kv_heads)
@@ -109,8 +109,8 @@ class CausalAttentionSpec(LayerSpec):
         from hpctrain.nn.torch_transformer import CausalAttention
 
         if self.positions:
-            from hpctrain.parallel.domain.nn_attention import OwnHeads
-            from hpctrain.parallel.domain.torch_layers import DomainAttention
+            from hpctrain.model_parallel.domain.nn_attention import OwnHeads
+            from hpctrain.model_parallel.domain.torch_layers import DomainAttention
 
             return DomainAttention(OwnHeads.of(builder.domain, self.positions, self.heads, self.kv_heads))
         return CausalAttention(self.heads, self.kv_heads)

@@ -8,6 +8,7 @@ from fractions import Fraction
 from typing import Self
 
 from hpctrain.layout.parts import Parts
+from hpctrain.model_parallel.features import Features, require_features, require_gathered
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.linear import LinearSpec
 from hpctrain.models.layers.spec import (
@@ -25,7 +26,6 @@ from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.module import Module
 from hpctrain.nn.residual import Beside, Residual
 from hpctrain.nn.sequential import Sequential
-from hpctrain.parallel.features import Features, require_features, require_gathered
 
 
 def parts_by_name(layers: Mapping[str, LayerSpec]) -> dict[str, Parts]:

@@ -8,6 +8,8 @@ from math import prod
 
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
+from hpctrain.model_parallel.features import Features
+from hpctrain.model_parallel.placements import parameter_parts
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.spec import (
     LayerSpec,
@@ -18,8 +20,6 @@ from hpctrain.models.layers.spec import (
 from hpctrain.nn.conv import Conv2d
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.module import Module
-from hpctrain.parallel.features import Features
-from hpctrain.parallel.placements import parameter_parts
 
 
 @dataclass(frozen=True)
@@ -44,13 +44,13 @@ class ConvSpec(LayerSpec):
         xp, dtype, kernel, bias = builder.xp, builder.dtype, self.kernel_size, self.own is None
         inputs, outputs = (part.size for part in self.own) if self.own else (self.inputs, self.outputs)
         if self.has_halo:
-            from hpctrain.parallel.domain.nn_layers import DomainConv2d
+            from hpctrain.model_parallel.domain.nn_layers import DomainConv2d
 
             conv: Module = DomainConv2d(xp, builder.domain, inputs, outputs, kernel, dtype, bias=bias)
         else:
             conv = Conv2d(xp, inputs, outputs, kernel, padding=kernel // 2, dtype=dtype, bias=bias)
         if self.own:
-            from hpctrain.parallel.tensor.nn_split_conv import SplitConv2d
+            from hpctrain.model_parallel.tensor.nn_split_conv import SplitConv2d
 
             return SplitConv2d(xp, builder.tensor, *self.own, conv, dtype)
         return conv
@@ -60,11 +60,11 @@ class ConvSpec(LayerSpec):
 
         kernel, domain = self.kernel_size, builder.domain if self.has_halo else DomainAxis()
         if self.own:
-            from hpctrain.parallel.tensor.torch_split_conv import SplitConv2d
+            from hpctrain.model_parallel.tensor.torch_split_conv import SplitConv2d
 
             return SplitConv2d(builder.tensor, domain, *self.own, kernel, builder.dtype)
         if self.has_halo:
-            from hpctrain.parallel.domain.torch_layers import DomainConv2d
+            from hpctrain.model_parallel.domain.torch_layers import DomainConv2d
 
             return DomainConv2d(domain, self.inputs, self.outputs, kernel, builder.dtype)
         return torch.nn.Conv2d(self.inputs, self.outputs, kernel, padding=kernel // 2, dtype=builder.dtype)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from math import prod
 
 from hpctrain.layout.parts import Part
+from hpctrain.model_parallel.features import Features
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.spec import (
     LayerSpec,
@@ -15,7 +16,6 @@ from hpctrain.models.layers.spec import (
 from hpctrain.nn.dropout import Dropout, MaskingNoise, Noise
 from hpctrain.nn.module import Module
 from hpctrain.nn.tensor_axis import keep
-from hpctrain.parallel.features import Features
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from math import prod
 
 from hpctrain.layout.parts import Part, Parts
+from hpctrain.model_parallel.features import Features, require_features
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.spec import (
     LayerSpec,
@@ -18,7 +19,6 @@ from hpctrain.models.layers.spec import (
 from hpctrain.nn.embedding import Embedding, Positions, SplitEmbedding
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.module import Module
-from hpctrain.parallel.features import Features, require_features
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class EmbeddingSpec(PositionWiseSpec):
         import torch
 
         if self.own:
-            from hpctrain.parallel.tensor.torch_split_classes import SplitEmbedding
+            from hpctrain.model_parallel.tensor.torch_split_classes import SplitEmbedding
 
             return SplitEmbedding(builder.tensor, self.own, self.width, builder.dtype)
         return torch.nn.Embedding(self.num_tokens, self.width, dtype=builder.dtype)
@@ -75,7 +75,7 @@ class TiedLinearSpec(PositionWiseSpec):
         xp, embedding = builder.xp, builder.block(0)
         assert isinstance(embedding, Embedding)
         if self.own:
-            from hpctrain.parallel.tensor.nn_split_linear import SplitLinear
+            from hpctrain.model_parallel.tensor.nn_split_linear import SplitLinear
 
             parts = Part.whole(self.width), self.own
             return SplitLinear(xp, builder.tensor, *parts, gathers=False, dtype=builder.dtype, weight=embedding.weight)
@@ -89,7 +89,7 @@ class TiedLinearSpec(PositionWiseSpec):
         layer = Linear(self.width, self.own.size if self.own else self.num_tokens, bias=False, device="meta")
         layer.weight = builder.block(0).get_parameter("weight")
         if self.own:
-            from hpctrain.parallel.tensor.torch_split_linear import SplitLinear
+            from hpctrain.model_parallel.tensor.torch_split_linear import SplitLinear
 
             SplitLinear.take(layer, builder.tensor, Part.whole(self.width), self.own, gathers=False)
         return layer

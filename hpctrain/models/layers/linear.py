@@ -8,6 +8,8 @@ from math import prod
 
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
+from hpctrain.model_parallel.features import Features
+from hpctrain.model_parallel.placements import parameter_parts
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.spec import (
     LayerSpec,
@@ -18,8 +20,6 @@ from hpctrain.models.layers.spec import (
 )
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.module import Module
-from hpctrain.parallel.features import Features
-from hpctrain.parallel.placements import parameter_parts
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,7 @@ class LinearSpec(PositionWiseSpec):
 
     def build_nn(self, builder: NnBuilder) -> Module:
         if self.own:
-            from hpctrain.parallel.tensor.nn_split_linear import SplitLinear
+            from hpctrain.model_parallel.tensor.nn_split_linear import SplitLinear
 
             return SplitLinear(builder.xp, builder.tensor, *self.own, gathers=self.gathers, dtype=builder.dtype)
         return Linear(builder.xp, self.inputs, self.outputs, builder.dtype)
@@ -49,7 +49,7 @@ class LinearSpec(PositionWiseSpec):
         from hpctrain.nn.torch_matmul import Linear
 
         if self.own:
-            from hpctrain.parallel.tensor.torch_split_linear import SplitLinear
+            from hpctrain.model_parallel.tensor.torch_split_linear import SplitLinear
 
             return SplitLinear(builder.tensor, *self.own, gathers=self.gathers, dtype=builder.dtype)
         return Linear(self.inputs, self.outputs, dtype=builder.dtype)

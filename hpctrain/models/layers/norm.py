@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from math import prod
 
 from hpctrain.layout.parts import Parts
+from hpctrain.model_parallel.features import Features
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.spec import (
     LayerSpec,
@@ -21,7 +22,6 @@ from hpctrain.nn.image_norm import ImageNorm, image_mean
 from hpctrain.nn.layer_norm import LayerNorm, SequenceNorm
 from hpctrain.nn.module import Module
 from hpctrain.nn.tensor_axis import Change, TensorAxis, keep
-from hpctrain.parallel.features import Features
 
 
 @dataclass(frozen=True)
@@ -74,7 +74,7 @@ class ImageNormSpec(LayerSpec):
         import torch
 
         if self.own or self.has_some_rows:
-            from hpctrain.parallel.domain.torch_layers import ImageNorm
+            from hpctrain.model_parallel.domain.torch_layers import ImageNorm
 
             return ImageNorm(self._num_own, self._mean(builder.tensor, builder.domain), builder.dtype)
         return torch.nn.GroupNorm(1, self.channels, dtype=builder.dtype)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
+from hpctrain.model_parallel.features import Features
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.spec import (
     LayerSpec,
@@ -15,7 +16,6 @@ from hpctrain.models.layers.spec import (
 )
 from hpctrain.nn.module import Module
 from hpctrain.nn.pool import MaxPool2d, Upsample2d
-from hpctrain.parallel.features import Features
 
 
 class ResizeSpec(LayerSpec):

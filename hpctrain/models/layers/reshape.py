@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from math import prod
 
+from hpctrain.model_parallel.features import Features
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.spec import (
     LayerSpec,
@@ -14,7 +15,6 @@ from hpctrain.models.layers.spec import (
 )
 from hpctrain.nn.module import Module
 from hpctrain.nn.reshape import Flatten, ImageToSequence, LastPosition, Reshape
-from hpctrain.parallel.features import Features
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class FlattenSpec(LayerSpec):
 
     def build_nn(self, builder: NnBuilder) -> Module:
         if self.rows:
-            from hpctrain.parallel.domain.nn_layers import DomainFlatten
+            from hpctrain.model_parallel.domain.nn_layers import DomainFlatten
 
             return DomainFlatten(builder.domain, self.rows)
         return Flatten()
@@ -37,7 +37,7 @@ class FlattenSpec(LayerSpec):
         import torch
 
         if self.rows:
-            from hpctrain.parallel.domain.torch_layers import DomainFlatten
+            from hpctrain.model_parallel.domain.torch_layers import DomainFlatten
 
             return DomainFlatten(builder.domain, self.rows)
         return torch.nn.Flatten()

@@ -10,11 +10,11 @@ from fractions import Fraction
 
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
+from hpctrain.model_parallel.features import Features, require_features
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.module import Module
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.features import Features, require_features
 
 Shape = tuple[int, ...]
 
@@ -128,7 +128,7 @@ class PositionSplit(RowSplit):
 
 @dataclass(frozen=True)
 class TensorSplit:
-    """What the rule of a layer for the tensor axis depends on; see `hpctrain.parallel.features`.
+    """What the rule of a layer for the tensor axis depends on; see `hpctrain.model_parallel.features`.
 
     Attributes:
         axis: the ranks.

@@ -16,6 +16,7 @@ from operator import mul
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part
 from hpctrain.layout.slabs import WHOLE, DomainPart, slabs
+from hpctrain.model_parallel.features import Features, require_gathered
 from hpctrain.models.layers.conv import ConvSpec
 from hpctrain.models.layers.embedding import EmbeddingSpec
 from hpctrain.models.layers.reshape import FlattenSpec
@@ -23,7 +24,6 @@ from hpctrain.models.layers.spec import LayerSpec, PositionSplit, RowSplit, Shap
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.features import Features, require_gathered
 
 
 @dataclass(frozen=True)

@@ -21,11 +21,9 @@ from hpctrain.layout.buckets import BucketParameter, Slot
 from hpctrain.parallel.adapters.gradients.torch_gradient_graph import attach_graphs
 from hpctrain.parallel.adapters.gradients.torch_gradient_hooks import GradientHooks, Terms
 from hpctrain.parallel.adapters.gradients.torch_gradients import GradientsOfPasses, MissingGradients, gradients_of
-from hpctrain.parallel.adapters.gradients.torch_typed_gradients import TypedGradients
 from hpctrain.parallel.adapters.torch_buffers import Buffers, Statistics, statistics_of
 from hpctrain.parallel.adapters.torch_custom_pieces import CustomPieceStep
 from hpctrain.parallel.adapters.torch_device_buffers import DeviceBuffers, DeviceStatistics
-from hpctrain.parallel.adapters.torch_frozen_shards import FrozenShards
 from hpctrain.parallel.adapters.torch_fused_step import FusedStep
 from hpctrain.parallel.adapters.torch_hidden_state import HiddenState, visible
 from hpctrain.parallel.adapters.torch_initial_readers import readers_in_turn
@@ -43,7 +41,6 @@ from hpctrain.parallel.adapters.torch_parameters import (
 from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep
 from hpctrain.parallel.adapters.torch_precision import Untrained, convert_inputs, kept_dtypes
 from hpctrain.parallel.adapters.torch_recurrent_weights import RecurrentWeights, flatten_recurrent_layers
-from hpctrain.parallel.adapters.torch_sharded_blocks import block_numbers
 from hpctrain.parallel.adapters.torch_state import TorchState
 from hpctrain.parallel.adapters.torch_step_rounds import StepRounds, cut_rounds
 from hpctrain.parallel.adapters.torch_sync_batch_norm import SyncedLayers
@@ -53,6 +50,9 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource
 from hpctrain.parallel.trainable import BackwardHooks, Bucket, Notes, check_cleared
 from hpctrain.parallel.wide_gradients import WideGradients
+from hpctrain.sharding.torch_frozen_shards import FrozenShards
+from hpctrain.sharding.torch_sharded_blocks import block_numbers
+from hpctrain.sharding.torch_typed_gradients import TypedGradients
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import on_plain_tensors, plain
 

@@ -35,28 +35,12 @@ from hpctrain.parallel.data.gradient_sync.all_reduce import (
     CompressedGradients,
     DeviceAllReduce,
 )
-from hpctrain.parallel.data.gradient_sync.central import CentralGradients, CompressedCentralGradients
-from hpctrain.parallel.data.gradient_sync.device_reduce_scatter import (
-    DeviceReduceScatter,
-    DeviceReduceScatterBetweenGathers,
-    DeviceReduceScatterInTurns,
-    DeviceStepReduceScatter,
-)
 from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, GradientSync, OwnGradients
 from hpctrain.parallel.data.gradient_sync.node_shared import (
     CompressedNodeSharedGradients,
     HierarchicalNodeSharedGradients,
     NodeSharedGradients,
 )
-from hpctrain.parallel.data.gradient_sync.reduce_scatter import (
-    BackwardReduceScatter,
-    CompressedShards,
-    ReduceScatterBetweenGathers,
-    ReduceScatterGradients,
-    StepReduceScatter,
-)
-from hpctrain.parallel.data.gradient_sync.reproducible import ReproducibleGradients
-from hpctrain.parallel.data.hybrid_transport import HybridTransport
 from hpctrain.parallel.data.route import OverlappedRoute, Route
 from hpctrain.parallel.data.weight_partition import (
     DisjointPartition,
@@ -75,10 +59,26 @@ from hpctrain.parallel.memory import is_on_gpu, is_torch, why_not_shared, why_no
 from hpctrain.parallel.optimizers.divisions import check_central, check_shards
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.trainable import one_or_more
+from hpctrain.sharding.device_reduce_scatter import (
+    DeviceReduceScatter,
+    DeviceReduceScatterBetweenGathers,
+    DeviceReduceScatterInTurns,
+    DeviceStepReduceScatter,
+)
+from hpctrain.sharding.hybrid_transport import HybridTransport
+from hpctrain.sharding.reduce_scatter import (
+    BackwardReduceScatter,
+    CompressedShards,
+    ReduceScatterBetweenGathers,
+    ReduceScatterGradients,
+    StepReduceScatter,
+)
+from hpctrain.strategies.central import CentralGradients, CompressedCentralGradients
+from hpctrain.strategies.reproducible import ReproducibleGradients
 
 if TYPE_CHECKING:
     from hpctrain.layout.mixing import Mixing
-    from hpctrain.parallel.data.weight_sync.local_steps import Anchor
+    from hpctrain.strategies.local_steps import Anchor
 
 # Small arrays cut up the memory of freed buckets, so a heap that keeps it may grow to the size of the whole model.
 _MOST_FRAGMENTED_BYTES = 64 * 2**20
@@ -283,7 +283,7 @@ def _sharded_gradients(inputs: StrategyInputs, shards: DisjointPartition) -> Gra
 
 
 def _gathered_in_passes(inputs: StrategyInputs, shards: DisjointPartition) -> Components:
-    from hpctrain.parallel.data.weight_sync.torch_fully_sharded import TorchWeightsOnDemand
+    from hpctrain.sharding.torch_fully_sharded import TorchWeightsOnDemand
 
     group, transport = inputs.group, (inputs.hybrid or inputs).transport
     gradients = (
@@ -301,10 +301,10 @@ def _weights_for_step(
     inputs: StrategyInputs, shards: DisjointPartition, transport: DeviceTransport | None
 ) -> WeightSync:
     if not is_torch(inputs.model):
-        from hpctrain.parallel.data.weight_sync.nn_fully_sharded import NnWeightsForStep
+        from hpctrain.sharding.nn_fully_sharded import NnWeightsForStep
 
         return NnWeightsForStep(inputs.group, shards, transport)
-    from hpctrain.parallel.data.weight_sync.torch_fully_sharded import TorchWeightsForStep
+    from hpctrain.sharding.torch_fully_sharded import TorchWeightsForStep
 
     return TorchWeightsForStep(inputs.group, shards, transport)
 
@@ -333,21 +333,21 @@ def _central(inputs: StrategyInputs) -> Components:
 
 
 def _local_sgd(inputs: StrategyInputs) -> Components:
-    from hpctrain.parallel.data.weight_sync.local_steps import Anchor
+    from hpctrain.strategies.local_steps import Anchor
 
     return _local_steps(inputs, partial(Anchor, inputs.settings.elasticity or 1.0))
 
 
 def _diloco(inputs: StrategyInputs) -> Components:
-    from hpctrain.parallel.data.weight_sync.local_steps import NesterovAnchor
+    from hpctrain.strategies.local_steps import NesterovAnchor
 
     settings = inputs.settings
     return _local_steps(inputs, partial(NesterovAnchor, settings.outer_lr, settings.outer_momentum))
 
 
 def _local_steps(inputs: StrategyInputs, make_anchor: Callable[[Any], Anchor]) -> Components:
-    from hpctrain.parallel.data.weight_sync.local_steps import ElasticSteps, LocalSteps, OverlappedSteps
-    from hpctrain.parallel.data.weight_sync.sync_schedule import SyncSchedule
+    from hpctrain.strategies.local_steps import ElasticSteps, LocalSteps, OverlappedSteps
+    from hpctrain.strategies.sync_schedule import SyncSchedule
 
     group, settings = inputs.group, inputs.settings
     route = OverlappedRoute(group, inputs.transported) if settings.overlap else None
@@ -361,10 +361,10 @@ def _local_steps(inputs: StrategyInputs, make_anchor: Callable[[Any], Anchor]) -
 
 
 def _parameter_server(inputs: StrategyInputs) -> Components:
-    from hpctrain.parallel.data.parameter_server.asynchronous import PulledWeights, PushedGradients
-    from hpctrain.parallel.data.parameter_server.shards import Servers
-    from hpctrain.parallel.data.parameter_server.synchronous import GradientsToServers, WeightsFromServers
-    from hpctrain.parallel.data.parameter_server.worker import PushCodec
+    from hpctrain.strategies.parameter_server.asynchronous import PulledWeights, PushedGradients
+    from hpctrain.strategies.parameter_server.shards import Servers
+    from hpctrain.strategies.parameter_server.synchronous import GradientsToServers, WeightsFromServers
+    from hpctrain.strategies.parameter_server.worker import PushCodec
 
     group, settings, optimizer = inputs.group, inputs.settings, inputs.optimizer
     if len(one_or_more(optimizer)) > 1:
@@ -402,13 +402,13 @@ def _check_shard_groups(settings: Parallel, size: int) -> None:
 
 
 def _check_servers(settings: Parallel, size: int) -> None:
-    from hpctrain.parallel.data.parameter_server.shards import Servers
+    from hpctrain.strategies.parameter_server.shards import Servers
 
     Servers.of(settings, size)
 
 
 def _hogwild(inputs: StrategyInputs) -> Components:
-    from hpctrain.parallel.data.weight_sync.hogwild import HogwildGradients, HogwildWeights
+    from hpctrain.strategies.hogwild import HogwildGradients, HogwildWeights
 
     group, locking = inputs.group, inputs.settings.locking
     weights = HogwildWeights(group, locking)
@@ -421,11 +421,11 @@ def _gossip(inputs: StrategyInputs) -> Components:
     """Raises SettingsError for a mixing matrix that does not fit, MeshError if a topology does not support this number
     of ranks.
     """
-    from hpctrain.parallel.data.gossip.compressed import CompressedGossipWeights
-    from hpctrain.parallel.data.gossip.d_psgd import GossipWeights, OverlappedGossipWeights
-    from hpctrain.parallel.data.gossip.gradient_tracking import TrackedGradients, TrackingGossipWeights
-    from hpctrain.parallel.data.gossip.neighbourhood import Neighbourhood
-    from hpctrain.parallel.data.gossip.push_sum import PushSumWeights
+    from hpctrain.strategies.gossip.compressed import CompressedGossipWeights
+    from hpctrain.strategies.gossip.d_psgd import GossipWeights, OverlappedGossipWeights
+    from hpctrain.strategies.gossip.gradient_tracking import TrackedGradients, TrackingGossipWeights
+    from hpctrain.strategies.gossip.neighbourhood import Neighbourhood
+    from hpctrain.strategies.gossip.push_sum import PushSumWeights
 
     group, settings = inputs.group, inputs.settings
     mixing = _mixing(settings, group.size, inputs.seed)

@@ -69,7 +69,7 @@ def check_model_parts(
 
     `held`: the shape of this rank's part of each divided tensor.
     """
-    from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage
+    from hpctrain.model_parallel.pipeline.torch_other_stages import OfOtherStage
 
     tensors = {prefix + name: tensor for name, tensor in persistent_tensors(model)}
     own = {name: tensor for name, tensor in tensors.items() if not isinstance(tensor, OfOtherStage)}

@@ -26,7 +26,7 @@ from hpctrain.torch_support.torch_part import plain
 
 if TYPE_CHECKING:
     from hpctrain.collectives.group import Group
-    from hpctrain.parallel.loop_state.torch_loop_optimizer import LoopOptimizer
+    from hpctrain.model_parallel.torch_loop_optimizer import LoopOptimizer
     from hpctrain.parallel.loop_state.torch_master_weights import MasterWeights
     from hpctrain.parallel.synchronizer import Synchronizer
 
@@ -70,7 +70,7 @@ class TorchLoopState:
         names: dict[torch.Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
         for number, optimizer in enumerate(optimizers if self._has_parts else ()):
             if is_divided:
-                from hpctrain.parallel.loop_state.torch_loop_optimizer import LoopOptimizer
+                from hpctrain.model_parallel.torch_loop_optimizer import LoopOptimizer
 
                 self._views.append(LoopOptimizer(optimizer, groups[number], names, synchronizer.parts, plan))
             before = partial(self._before_state_dict, number)
@@ -168,7 +168,7 @@ class TorchLoopState:
         states = [[*optimizer.state.values()] for optimizer in self._optimizers]
         if not (self._stage and self._stage.fits_everywhere(states)):
             return
-        from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage
+        from hpctrain.model_parallel.pipeline.torch_other_stages import OfOtherStage
 
         for module, value in self._whole.extra_states().items():
             module.set_extra_state(value)

@@ -73,7 +73,7 @@ class MasterWeights:
         with plain():
             master = self._state.master(tensor)
         if master is not None and isinstance(tensor, TensorPart):
-            from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor
+            from hpctrain.model_parallel.tensor.torch_split_tensor import SplitTensor
 
             if isinstance(tensor, SplitTensor):
                 return SplitTensor.alias(master, tensor._cut, tensor._label)
@@ -146,7 +146,7 @@ def _round(master: torch.Tensor, tensor: torch.Tensor) -> None:
 
 
 def _is_split(part: TensorPart) -> bool:
-    from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor
+    from hpctrain.model_parallel.tensor.torch_split_tensor import SplitTensor
 
     return isinstance(part, SplitTensor)
 

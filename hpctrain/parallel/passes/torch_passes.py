@@ -22,9 +22,9 @@ from hpctrain.torch_support.torch_autograd import refuse_second_derivative
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 if TYPE_CHECKING:
-    from hpctrain.parallel.passes.torch_keyed_draws import PassDraws
+    from hpctrain.model_parallel.pipeline.torch_keyed_draws import PassDraws
+    from hpctrain.model_parallel.pipeline.torch_stage import LoopStage
     from hpctrain.parallel.passes.torch_weight_gradients import WeightGradients, WeightHalf
-    from hpctrain.parallel.pipeline.torch_stage import LoopStage
 
 
 @dataclass

@@ -12,12 +12,12 @@ from hpctrain.job.levers import chosen_levers, excluded_levers
 from hpctrain.job.settings import Job
 from hpctrain.layout.buckets import BucketParameter, cut_buckets
 from hpctrain.optim.build import build_optimizer
-from hpctrain.parallel.adapters.torch_sharded_blocks import block_numbers
 from hpctrain.parallel.adapters.torch_step_rounds import NUM_ROUNDS
 from hpctrain.parallel.data.gradient_sync.gradient_sync import BUCKETS_IN_BACKWARD, BUCKETS_ON_DEVICE
 from hpctrain.parallel.plan import DEFAULT_BUCKET_BYTES, DEVICE_BUCKET_BYTES, Plan
 from hpctrain.pretrained.memory.bucket_memory import BucketSize, bytes_in_pass
 from hpctrain.pretrained.memory.torch_shape_pass import PassShape, part_of_rank, trace_pass
+from hpctrain.sharding.torch_sharded_blocks import block_numbers
 from hpctrain.torch_support.tracing.torch_init_recorder import SMALL_BYTES
 from hpctrain.train.forecast.pipeline_stages import num_accumulated
 from hpctrain.train.tasks.find_task import task_of_config

@@ -35,22 +35,22 @@ def exports(run: Run, settings: Mapping[str, Any], run_dir: RunDir, note: Callab
     """
 
     def tensorboard() -> Reporter:
-        from hpctrain.run.reporters.tensorboard import TensorBoard
+        from hpctrain.services.exporters.tensorboard import TensorBoard
 
         return TensorBoard(run_dir.tensorboard, run.log_every, NoteOnce(note))
 
     def mlflow() -> Reporter:
-        from hpctrain.run.reporters.mlflow import Mlflow
+        from hpctrain.services.exporters.mlflow import Mlflow
 
         return Mlflow(run_dir.mlflow, settings, run.log_every, NoteOnce(note))
 
     def prometheus() -> Reporter:
-        from hpctrain.run.reporters.prometheus import Prometheus
+        from hpctrain.services.exporters.prometheus import Prometheus
 
         return Prometheus(run_dir.prometheus, run.log_every, NoteOnce(note))
 
     def wandb() -> Reporter:
-        from hpctrain.run.reporters.wandb import WeightsAndBiases
+        from hpctrain.services.exporters.wandb import WeightsAndBiases
 
         return WeightsAndBiases(run_dir.wandb, settings, run.log_every, NoteOnce(note))
 

@@ -16,7 +16,7 @@ from hpctrain.base.url import has_hidden_credentials
 from hpctrain.base.whole_file import read_json_object
 from hpctrain.checkpoint import best, manifest
 from hpctrain.errors import DataError, SettingsError
-from hpctrain.run.backup.identity import BackupIdentity
+from hpctrain.run_dir.backup_identity import BackupIdentity
 from hpctrain.run_dir.identity import NO_STEP, RunIdentity, Statement, copies_in, newest_copies
 from hpctrain.run_dir.run_dir import RunDir
 
@@ -140,8 +140,8 @@ def with_backup(run: RunEvidence, given_place: str | None) -> RunEvidence:
     place = _recorded_place(run) if given_place is None else given_place
     if not place:
         return run
-    from hpctrain.run.backup.find import find_backup, is_missing
-    from hpctrain.run.backup.store import BackupStore
+    from hpctrain.services.backup.find import find_backup, is_missing
+    from hpctrain.services.backup.store import BackupStore
 
     store = BackupStore(place)
     run = replace(run, backup_place=store.shown)

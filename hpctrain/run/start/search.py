@@ -19,11 +19,11 @@ from pathlib import Path
 
 from hpctrain.base.formatting import listed
 from hpctrain.errors import CheckpointError, SettingsError
-from hpctrain.run.backup.identity import directories_in
 from hpctrain.run.start.decision import Start, decide
 from hpctrain.run.start.evidence import RunEvidence, read_evidence, read_source, with_backup
 from hpctrain.run.start.recognize import notes_on_new_run, recognize
 from hpctrain.run.start.request import StartRequest
+from hpctrain.run_dir.backup_identity import directories_in
 from hpctrain.run_dir.identity import RunIdentity
 from hpctrain.run_dir.run_dir import LATEST, RUNS, STAMP, RunDir
 
@@ -91,8 +91,8 @@ class RunSearch:
         """Those in a folder, and those that have been there and have a backup."""
         paths = {path for path in folder.glob("*/") if pattern.fullmatch(path.name)}
         if self._asks_backup and self._request.backup:
-            from hpctrain.run.backup.find import searching
-            from hpctrain.run.backup.store import BackupStore
+            from hpctrain.services.backup.find import searching
+            from hpctrain.services.backup.store import BackupStore
 
             store = BackupStore(self._request.backup)
             try:

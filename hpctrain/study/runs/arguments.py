@@ -17,8 +17,8 @@ from hpctrain.job.command_line import parse as parse_job
 from hpctrain.job.command_line import refuse_credentials
 from hpctrain.job.limits import RANKS_OF_A_NODE, RUNS, check_count
 from hpctrain.job.load import load_job
-from hpctrain.launch.slurm.site import add_site_flags, site_of
 from hpctrain.launch.user_script import UserScript, split_script
+from hpctrain.slurm.site import add_site_flags, site_of
 from hpctrain.study.forecast import LARGEST_WORLD, Scaling
 from hpctrain.study.runs.options import ForecastOptions, RequestOptions, StudyOptions
 from hpctrain.study.runs.slurm_jobs import SlurmOptions

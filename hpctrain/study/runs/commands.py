@@ -15,10 +15,10 @@ from hpctrain.errors import DataError, EnvironmentProblem, HpctrainError, Preemp
 from hpctrain.job.settings import Run
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.environment import detect_launcher, slurm_job_id
-from hpctrain.launch.slurm.gpu_needs import with_gpu_needs
-from hpctrain.launch.slurm.resources import this_python
 from hpctrain.run_dir.trust import check_writers
 from hpctrain.security.access import Access
+from hpctrain.slurm.gpu_needs import with_gpu_needs
+from hpctrain.slurm.resources import this_python
 from hpctrain.study.results import StudyRun
 from hpctrain.study.runs.adopted_runs import OPENING
 from hpctrain.study.runs.arguments import ExistingStudy, NewStudy

@@ -23,8 +23,8 @@ from hpctrain.errors import DataError, SettingsError
 from hpctrain.job.record import JobRecord, read_record
 from hpctrain.job.settings import Job
 from hpctrain.job.strategies import STRATEGY_FACTS
-from hpctrain.parallel.data.weight_sync.sync_schedule import SyncSchedule
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.strategies.sync_schedule import SyncSchedule
 from hpctrain.study.measurement import Measurement
 from hpctrain.study.mesh_model import TimedRun
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from hpctrain.base.whole_file import write_json
-from hpctrain.launch.slurm.queue import consumed_energy
 from hpctrain.run.summary import steady_rate
 from hpctrain.run.usage.meter import energy_entry
+from hpctrain.slurm.queue import consumed_energy
 from hpctrain.study.runs.finished import FinishedRun
 
 

@@ -18,10 +18,10 @@ from hpctrain.base.whole_file import write_json
 from hpctrain.costs.traffic import Allocation
 from hpctrain.errors import EnvironmentProblem, InputError
 from hpctrain.job.settings import Job
-from hpctrain.launch.slurm import queue
-from hpctrain.launch.slurm.resources import SlurmResources, check, cores_per_rank, num_gpus
-from hpctrain.launch.slurm.script import directives, environment, launcher, quoted, sbatch_arguments
-from hpctrain.launch.slurm.site import Site
+from hpctrain.slurm import queue
+from hpctrain.slurm.resources import SlurmResources, check, cores_per_rank, num_gpus
+from hpctrain.slurm.script import directives, environment, launcher, quoted, sbatch_arguments
+from hpctrain.slurm.site import Site
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
 
 _JOBS = "slurm.json"

@@ -93,7 +93,7 @@ class EngineBuilder:
 
         split_loss = None
         if stage.classes:
-            from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
+            from hpctrain.model_parallel.tensor.torch_split_classes import split_cross_entropy
 
             split_loss = split_cross_entropy
         loss = build_loss(loss_name, self.training, LOSSES, split_loss, stage.classes)

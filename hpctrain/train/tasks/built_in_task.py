@@ -25,7 +25,6 @@ from hpctrain.data.saved_preparation import SavedPreparation, misfit_error
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Data, Job, Parallel
-from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.layout.mesh import Mesh
 from hpctrain.models.layers.blocks import LayerBlocks
 from hpctrain.optim.learning_rate import learning_rate
@@ -35,6 +34,7 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.run import Run
 from hpctrain.run.saving.model_state import ModelState
+from hpctrain.services.stage.staged import StagedCopies
 from hpctrain.train.build_model import BuiltInWorkload, create_model, engine_builder, first_samples
 from hpctrain.train.engines.build_engine import check_lr_factors
 from hpctrain.train.engines.engine import Engine

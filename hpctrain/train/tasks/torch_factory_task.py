@@ -123,6 +123,6 @@ def _as_tensors(batch: Batch, *, copies: bool) -> CollatedBatch:
 
 
 def _split_loss(*arguments: Any, **options: Any) -> Sequence[Any]:
-    from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
+    from hpctrain.model_parallel.tensor.torch_split_classes import split_cross_entropy
 
     return split_cross_entropy(*arguments, **options)

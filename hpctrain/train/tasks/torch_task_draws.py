@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
-from hpctrain.parallel.passes.torch_keyed_draws import Key, KeyedDraws, PassDraws
+from hpctrain.model_parallel.pipeline.torch_keyed_draws import Key, KeyedDraws, PassDraws
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
 
 if TYPE_CHECKING:
-    from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk
+    from hpctrain.model_parallel.pipeline.torch_module_chunk import ModuleChunk
 
 
 @dataclass

@@ -19,12 +19,12 @@ from hpctrain.arrays.nest import map_arrays
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
+from hpctrain.model_parallel.forward_backward.torch_loop_passes import LoopChunks
+from hpctrain.model_parallel.forward_backward.torch_predict import with_all_classes
+from hpctrain.model_parallel.pipeline.torch_keyed_draws import KeyedDraws
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.torch_dropout import KeyedDropout
-from hpctrain.parallel.forward_backward.counted_samples import CountedSamples
-from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
-from hpctrain.parallel.forward_backward.torch_predict import with_all_classes
-from hpctrain.parallel.passes.torch_keyed_draws import KeyedDraws
+from hpctrain.parallel.checks.counted_samples import CountedSamples
 from hpctrain.parallel.passes.torch_passes import TorchPass
 from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer

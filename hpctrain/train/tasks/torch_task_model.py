@@ -19,7 +19,7 @@ from hpctrain.nn.torch_dropout import replace_dropout
 from hpctrain.nn.torch_transformer import mark_tables
 from hpctrain.optim.build import build_torch_optimizer, set_lr_factors
 from hpctrain.parallel.adapters.torch_precision import in_precision
-from hpctrain.parallel.forward_backward.counted_samples import CountedSamples
+from hpctrain.parallel.checks.counted_samples import CountedSamples
 from hpctrain.parallel.optimizers.modes import OptimizerModes
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.torch_support.tracing.torch_deferred_init import (

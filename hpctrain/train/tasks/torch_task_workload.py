@@ -22,14 +22,14 @@ from hpctrain.comm.solo import Solo
 from hpctrain.data.batch import Batch
 from hpctrain.errors import HpctrainError, ModelError, SettingsError, is_out_of_memory
 from hpctrain.job.settings import Job
+from hpctrain.model_parallel.forward_backward.torch_loop_passes import LoopChunks
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.torch_dropout import allow_masks_by_pass
 from hpctrain.nn.without_communication import Note
 from hpctrain.parallel.axes import ModelAxes
+from hpctrain.parallel.checks.counted_samples import CountedSamples
 from hpctrain.parallel.divisible import Blocks, Stage
-from hpctrain.parallel.forward_backward.counted_samples import CountedSamples
-from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
 from hpctrain.parallel.optimizers.divisions import why_not_divided
 from hpctrain.parallel.parallelize import checkpoint_activations, split_model
 from hpctrain.parallel.passes.torch_passes import TorchPass
@@ -61,7 +61,7 @@ from hpctrain.train.tasks.torch_task_stream import TaskStream
 from hpctrain.train.tasks.torch_terms import LossTerms
 
 if TYPE_CHECKING:
-    from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
+    from hpctrain.model_parallel.pipeline.torch_blocks import ModuleBlocks
     from hpctrain.train.engines.build_engine import Build
     from hpctrain.train.engines.engine import TimedEngine
 
@@ -177,7 +177,7 @@ class TaskWorkload:
 
     def engine_alone(self, build: Build) -> TimedEngine:
         """See `Workload`."""
-        from hpctrain.parallel.pipeline.torch_stage import keep_own
+        from hpctrain.model_parallel.pipeline.torch_stage import keep_own
 
         stage = cast(_TaskStage, build())
         if self.training.checkpoint_activations:
@@ -283,7 +283,7 @@ class _TaskBlocks(LoopModule):
 
     def check_blocks(self, *, same_bits: bool) -> None:
         """Also refuses what the first step would."""
-        from hpctrain.parallel.pipeline.torch_stage_checks import batch_norms, refuse_statistics
+        from hpctrain.model_parallel.pipeline.torch_stage_checks import batch_norms, refuse_statistics
 
         self._lent.restore()
         if not len(self._inputs):
@@ -320,7 +320,7 @@ class _TimedTaskEngine(LoopChunks, TorchEngine):
         prepare: Callable[[Any], Any],
         sixteen_bits: str | None,
     ) -> None:
-        from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk
+        from hpctrain.model_parallel.pipeline.torch_module_chunk import ModuleChunk
 
         module, self._has_step = stage.module, overrides(task, "step")
         is_cut = stage.model is not module
@@ -329,7 +329,7 @@ class _TimedTaskEngine(LoopChunks, TorchEngine):
         self._classes = stage.classes
         self._chunks = stage.chunks
         if is_cut and all(isinstance(chunk, ModuleChunk) for chunk in stage.chunks.values()):
-            from hpctrain.parallel.pipeline.torch_stage import LoopStage
+            from hpctrain.model_parallel.pipeline.torch_stage import LoopStage
 
             self._stage = LoopStage(module, stage, stage.earlier, in_halves=False)
             self._stage.weight_gradients.close()  # see `prepare_backward`
@@ -372,7 +372,7 @@ class _TimedTaskEngine(LoopChunks, TorchEngine):
         """With the metrics."""
         batch, outputs, self._outputs = cast(CollatedBatch, forward_pass.batch), self._outputs, None
         if self._classes and torch.is_tensor(outputs):  # as in training
-            from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
+            from hpctrain.model_parallel.tensor.torch_split_classes import SplitLogits
 
             outputs = SplitLogits.of(outputs, self._classes)
         own = self._domain.samples(len(batch))

@@ -284,7 +284,7 @@ def test_mixing_keeps_the_mean(group: Group, settings: dict) -> None:
 
 
 def test_many_ranks_compute_no_eigenvalues(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpctrain.parallel.data.gossip.d_psgd._MOST_RANKS_FOR_EIGENVALUE", group.size - 1)
+    monkeypatch.setattr("hpctrain.strategies.gossip.d_psgd._MOST_RANKS_FOR_EIGENVALUE", group.size - 1)
     assert Run(group, "still", topology="ring").report() == {"topology": "ring", "second_eigenvalue": None}
 
 

@@ -19,10 +19,10 @@ from hpctrain.nn.linear import Linear
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
-from hpctrain.parallel.data.parameter_server import shards
-from hpctrain.parallel.data.parameter_server.server import Server
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.strategies.parameter_server import shards
+from hpctrain.strategies.parameter_server.server import Server
 
 pytestmark = pytest.mark.many_cases
 OPTIMIZERS: dict[str, Callable[..., torch.optim.Optimizer]] = {

@@ -17,10 +17,10 @@ from hpctrain.layout.summation_tree import subtrees
 from hpctrain.models.build import build_nn
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.optim.adam import Adam
-from hpctrain.parallel.data.gradient_sync.reproducible import ReproducibleGradients
 from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.strategies.reproducible import ReproducibleGradients
 
 pytestmark = pytest.mark.many_cases
 

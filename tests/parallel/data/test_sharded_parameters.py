@@ -21,8 +21,8 @@ from torch.utils.checkpoint import checkpoint
 
 import hpctrain
 from hpctrain import Group
-from hpctrain.parallel.data.weight_sync import torch_bucket_gather
 from hpctrain.parallel.registry import synchronizer_of
+from hpctrain.sharding import torch_bucket_gather
 
 pytestmark = pytest.mark.mpi(min_size=2)
 

@@ -19,8 +19,8 @@ from torch.utils.checkpoint import checkpoint
 import hpctrain
 from hpctrain import Group
 from hpctrain.collectives.device.transport import DeviceTransport
-from hpctrain.parallel.adapters import torch_frozen_shards
 from hpctrain.parallel.registry import synchronizer_of
+from hpctrain.sharding import torch_frozen_shards
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.filterwarnings("ignore:no gradient of")]
 

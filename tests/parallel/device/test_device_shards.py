@@ -20,8 +20,8 @@ import hpctrain
 from hpctrain import Group
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.optim.torch_muon import Muon
-from hpctrain.parallel.adapters.gradients import torch_gradient_part
 from hpctrain.parallel.registry import synchronizer_of
+from hpctrain.sharding import torch_gradient_part
 
 SHARDS = ("optimizer", "gradients", "parameters")
 CPU = torch.device("cpu")

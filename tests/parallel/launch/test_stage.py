@@ -12,10 +12,10 @@ from support.several_nodes import SeveralNodes
 from hpctrain import Group
 from hpctrain.comm.communicator import Communicator
 from hpctrain.job.settings import Run
-from hpctrain.launch.stage import archive
-from hpctrain.launch.stage.node_cache import NodeCache
-from hpctrain.launch.stage.stage import Roots, broadcast_stream, stage
-from hpctrain.launch.stage.staged import StagedCopies
+from hpctrain.services.stage import archive
+from hpctrain.services.stage.node_cache import NodeCache
+from hpctrain.services.stage.stage import Roots, broadcast_stream, stage
+from hpctrain.services.stage.staged import StagedCopies
 
 CONTENT = bytes(range(256)) * 5000  # several pieces
 

@@ -14,7 +14,7 @@ from torch import nn
 import hpctrain
 from hpctrain import Group, ModelError
 from hpctrain.errors import CommunicationError
-from hpctrain.parallel.pipeline import torch_stage
+from hpctrain.model_parallel.pipeline import torch_stage
 
 pytestmark = pytest.mark.mpi(min_size=2)
 

@@ -15,10 +15,10 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import hpctrain
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.parallel.data import strategies
-from hpctrain.parallel.data.weight_sync.torch_bucket_gather import BucketGather
-from hpctrain.parallel.data.weight_sync.torch_sharded_tensor import ShardedTensor
 from hpctrain.parallel.registry import synchronizer_of
 from hpctrain.run.start.load import load_continued
+from hpctrain.sharding.torch_bucket_gather import BucketGather
+from hpctrain.sharding.torch_sharded_tensor import ShardedTensor
 from hpctrain.torch_support.tracing import torch_init_recorder
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 from hpctrain.train.run import run_job, run_of

@@ -15,7 +15,7 @@ from support.tiny_pretrained import VOCABULARY, save_model, texts, write_jsonl
 import hpctrain
 from hpctrain.checkpoint.__main__ import main as checkpoint_command
 from hpctrain.errors import DataError, ModelError
-from hpctrain.parallel.tensor import torch_placement_check
+from hpctrain.model_parallel.tensor import torch_placement_check
 from hpctrain.pretrained.hub import model_folder
 from hpctrain.run.start.load import load_continued
 from hpctrain.torch_support.tracing.torch_deferred_init import _DeferredValues

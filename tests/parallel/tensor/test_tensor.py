@@ -30,6 +30,8 @@ from hpctrain.layout.blocks import block
 from hpctrain.layout.blocks import blocks as blocks_of
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import Part
+from hpctrain.model_parallel.shared_gradients import TensorGradients
+from hpctrain.model_parallel.tensor.torch_split_classes import split_cross_entropy
 from hpctrain.models.build import built_in_model
 from hpctrain.nn import loss as nn_loss
 from hpctrain.nn import torch_loss
@@ -37,10 +39,8 @@ from hpctrain.optim.build import build_optimizer, build_torch_optimizer
 from hpctrain.parallel.axes import ModelAxes, tensor_axis
 from hpctrain.parallel.parallelize import split_model
 from hpctrain.parallel.plan import Plan, schedule_of
-from hpctrain.parallel.shared_gradients import TensorGradients
 from hpctrain.parallel.state import Segment, sha256, shards
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
 from hpctrain.parallel.trainable import Bucket
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.votes import Votes

@@ -14,6 +14,7 @@ from support.short_run import train
 from hpctrain.job.settings import Model
 from hpctrain.launch.world import World
 from hpctrain.layout.parts import Parts
+from hpctrain.model_parallel.features import Features
 from hpctrain.models import build
 from hpctrain.models.layers.activation import ReluSpec
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder
@@ -24,7 +25,6 @@ from hpctrain.models.layers.reshape import FlattenSpec
 from hpctrain.models.layers.spec import LayerSpec, RowSplit, Shape, TensorSplit
 from hpctrain.nn.module import Array, Module, Parameter, Saved
 from hpctrain.parallel.axes import ModelAxes
-from hpctrain.parallel.features import Features
 from hpctrain.parallel.parallelize import split_model
 
 

@@ -12,9 +12,9 @@ from support.run_files import summary
 import hpctrain
 from hpctrain import encrypt, key, submit
 from hpctrain.checkpoint.__main__ import main as checkpoint
-from hpctrain.launch.stage.bundle import data_roots
 from hpctrain.launch.user_key import checkpoint_key
 from hpctrain.security.cipher import MAGIC
+from hpctrain.services.stage.bundle import data_roots
 
 LOOP = str(Path(__file__).parents[2] / "support" / "programs" / "failing_loop.py")
 TRAIN = ("python", "-m", "hpctrain.train")

@@ -16,7 +16,7 @@ JOB = ("model.engine=numpy", "model.kind=mlp", "optimizer.lr=0.003", "run.curves
 SCRIPT = """
 import sys, time
 import hpctrain
-from hpctrain.run.backup.store import BackupStore
+from hpctrain.services.backup.store import BackupStore
 
 def slowly(method):
     return lambda *arguments: time.sleep(0.4) or method(*arguments)

@@ -18,9 +18,9 @@ from pathlib import Path
 import pytest
 from support.queued_jobs import APART, Cluster, Job, Story, tell
 
-from hpctrain.launch.slurm.resources import SlurmResources
-from hpctrain.launch.slurm.script import render
-from hpctrain.launch.slurm.site import Site
+from hpctrain.slurm.resources import SlurmResources
+from hpctrain.slurm.script import render
+from hpctrain.slurm.site import Site
 
 SECONDS = 700.0  # for all jobs together on a very busy machine, or one message of Slurm's lost; else 100 will do
 LAUNCHERS = ("mpirun", "srun-pmi2", "srun-pmix")

@@ -66,7 +66,7 @@ def test_parameters_that_are_gathered_once_a_step_are_passed_round_twice() -> No
 
 @pytest.mark.parametrize(("ranks", "num_sums"), [(4, 1), (3, 2), (16, 1)])
 def test_sums_in_one_order_travel_as_often_as_a_rank_has_some(ranks: int, num_sums: int) -> None:
-    """With 8 micro-batches; see `parallel/data/gradient_sync/reproducible.py`."""
+    """With 8 micro-batches; see `strategies/reproducible.py`."""
     found = Strategy("all_reduce", micro_batches=8).traffic(Allocation(ranks, 1), N)
     assert found.between.num_bytes == pytest.approx((num_sums + 1) * (ranks - 1) / ranks * N)
 

@@ -9,7 +9,7 @@ from fsspec.implementations.memory import MemoryFile
 from hpctrain.data.sources import retries
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.errors import StoreUnavailableError
-from hpctrain.run.backup.store import BackupStore
+from hpctrain.services.backup.store import BackupStore
 
 EXPIRED = OSError("Bad Request")
 EXPIRED.response = {"Error": {"Code": "ExpiredToken"}, "ResponseMetadata": {"HTTPStatusCode": 400}}

@@ -39,7 +39,7 @@ optimizer = build_optimizer(Optimizer(), model.named_parameters())
 model, optimizer = hpctrain.distribute(model, optimizer, strategy=strategy)
 model.backward(model.forward(np.ones((4, 8), "float32")))
 optimizer.step()
-found = [name.split(".") for name in sys.modules if name.startswith("hpctrain.parallel.")]
+found = [name.split(".") for name in sys.modules if name.startswith(("hpctrain.parallel.", "hpctrain.strategies."))]
 print(strategy, *sorted({part for parts in found for part in parts}))
 """
 

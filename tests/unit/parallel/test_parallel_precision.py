@@ -12,12 +12,12 @@ import hpctrain
 from hpctrain.comm.solo import Solo
 from hpctrain.errors import CheckpointError
 from hpctrain.job.load import load_parallel
-from hpctrain.parallel.adapters.gradients.torch_temporary_gradients import GradientsOfStep
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.state import WholeState
 from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.sharding.torch_temporary_gradients import GradientsOfStep
 
 
 @pytest.mark.parametrize(("name", "dtype"), [("full", ""), ("bf16_mixed", "bfloat16")])

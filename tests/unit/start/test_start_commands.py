@@ -16,9 +16,9 @@ from hpctrain.checkpoint.folder import Folder
 from hpctrain.errors import SettingsError
 from hpctrain.key import main as key_main
 from hpctrain.launch.supervision import supervision
-from hpctrain.run.backup.store import BackupStore
 from hpctrain.run_dir.identity import RunIdentity
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.services.backup.store import BackupStore
 
 JOB = ("data.test_path=val.csv", "checkpoint.every_steps=2", "training.max_steps=6")
 AGAIN = ("run.dir=r", "run.resume=auto")

@@ -9,10 +9,10 @@ from made_runs import plan_of
 
 from hpctrain.errors import EnvironmentProblem, InputError, SettingsError
 from hpctrain.job.load import load_job
-from hpctrain.launch.slurm import queue
-from hpctrain.launch.slurm.queue import JobId, JobState
-from hpctrain.launch.slurm.resources import SlurmResources
-from hpctrain.launch.slurm.site import Site
+from hpctrain.slurm import queue
+from hpctrain.slurm.queue import JobId, JobState
+from hpctrain.slurm.resources import SlurmResources
+from hpctrain.slurm.site import Site
 from hpctrain.study.runs.slurm_jobs import SlurmOptions, StudyJob, base_batch, jobs_of, keep_nodes, launcher_of, submit
 
 

@@ -14,8 +14,8 @@ from support.user_modules import ModuleAlone
 from torch import nn
 
 from hpctrain.errors import ModelError
+from hpctrain.model_parallel.pipeline.torch_blocks import ModuleBlocks
 from hpctrain.parallel.adapters.torch_checks import check_optimizer
-from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
 from hpctrain.torch_support.tracing.torch_deferred_init import deferred_init, materialize, stand_in, why_whole
 
 WIDTH = 130  # a matrix of so many rows and columns is a large tensor

@@ -13,10 +13,10 @@ from hpctrain.errors import SettingsError
 from hpctrain.job.record import record_content
 from hpctrain.job.settings import Job
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.run.backup.find import FoundBackup
-from hpctrain.run.backup.index import BackupIndex
-from hpctrain.run.backup.store import BackupStore
 from hpctrain.run.start.load import load_continued
+from hpctrain.services.backup.find import FoundBackup
+from hpctrain.services.backup.index import BackupIndex
+from hpctrain.services.backup.store import BackupStore
 from hpctrain.train.deferred_backup import DeferredBackup
 
 
@@ -32,7 +32,7 @@ def restore(folder: Path, num_ranks: int, recorded: str, *given: str) -> tuple[l
 
     with pytest.MonkeyPatch.context() as patch:
         found = FoundBackup(BackupStore(""), "", index)
-        patch.setattr("hpctrain.run.backup.find.find_backup", lambda *_: questions.append(1) or found)
+        patch.setattr("hpctrain.services.backup.find.find_backup", lambda *_: questions.append(1) or found)
         return run(3, on_rank), len(questions)
 
 

@@ -11,10 +11,10 @@ import torch
 
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError
-from hpctrain.parallel.adapters.gradients.torch_temporary_gradients import GradientsOfStep, GradientsThroughBuffers
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace, in_own_storage
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
+from hpctrain.sharding.torch_temporary_gradients import GradientsOfStep, GradientsThroughBuffers
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_lost_hooks import guard_prehooks
 

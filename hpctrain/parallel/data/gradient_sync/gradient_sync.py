@@ -10,11 +10,11 @@ from typing import Any, Protocol, TypeVar
 from hpctrain.collectives.group import Group
 from hpctrain.comm.background import BackgroundTask, BackgroundWorker, Condition
 from hpctrain.comm.communicator import Steps
+from hpctrain.model_parallel.tied_weights import TiedWeights
 from hpctrain.parallel.data.gradient_sync.device_bucket_queue import DeviceBucketQueue
 from hpctrain.parallel.data.node_sums import NodeSums
 from hpctrain.parallel.memory import private
 from hpctrain.parallel.state import StateArrays
-from hpctrain.parallel.tied_weights import TiedWeights
 from hpctrain.parallel.trainable import Notes, Places, Trainable
 
 T = TypeVar("T")

@@ -1,0 +1,1 @@
+"""Ranks divide a model: the axes pipeline, tensor, domain and experts. Plain replicas load nothing of it."""

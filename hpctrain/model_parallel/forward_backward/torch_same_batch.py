@@ -1,0 +1,111 @@
+"""Checks that the ranks of a replica have the same batch, where the model cannot see it.
+
+Split layers and split samples compare the inputs of every pass. What is left are the targets, and the stages.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+import torch
+
+from hpctrain.errors import ModelError
+from hpctrain.model_parallel.checks.torch_same_samples import checksum
+from hpctrain.parallel.checks.check_interval import is_check_due
+from hpctrain.torch_support.tracing.torch_pytree import tensors_in
+
+if TYPE_CHECKING:
+    from hpctrain.parallel.plan import Plan
+    from hpctrain.parallel.synchronizer import Synchronizer
+
+_ROUNDING = 1e-3  # ranks may compute the same targets with kernels that are not repeatable
+_REMEDY = (
+    "give all ranks of a replica the same batch. Leave seeding to hpctrain.Run, or seed by hpctrain.replica(model)[0], "
+    "not by the rank; what only some ranks draw needs a generator of its own"
+)
+_OF_STAGES = (
+    "the first and the last stage of a replica got different inputs and different targets, so the outputs of one batch "
+    f"are compared with the targets of another: {_REMEDY}. If a stage gets dummies for what it does not use, pass zeros"
+)
+
+
+class SameBatchCheck:
+    """Compares the batches that `forward_backward` gets for one model."""
+
+    def __init__(self) -> None:
+        self._num_calls: Counter[bool] = Counter()  # with and without gradients
+        self._without_dummies: set[bool] = set()  # those of the two in which the stages have had the same batch
+
+    def check(self, synchronizer: Synchronizer, inputs: Any, targets: Any) -> None:
+        """All ranks. Raises ModelError on all."""
+        trains = torch.is_grad_enabled()
+        self._num_calls[trains] += 1
+        if not is_check_due(self._num_calls[trains]):
+            return
+        plan, stage = synchronizer.plan, synchronizer.stage
+        has_loss = stage is None or plan.placement.num_chunks - 1 in stage.chunks
+        check_same_values(plan, targets if has_loss else (), "passed different targets to forward_backward()")
+        if plan.placement.num_stages > 1:
+            self._check_stages(plan, inputs, targets, has_loss=has_loss)
+
+    def _check_stages(self, plan: Plan, inputs: Any, targets: Any, *, has_loss: bool) -> None:
+        """A stage may get dummies for what it does not use. So it is enough that the inputs or the targets agree."""
+        summary = {"inputs": _content(inputs), "targets": _content(targets), "seed": torch.initial_seed()}
+        stages = plan.axes["pipeline"].comm.gather_objects({**summary, "has_loss": has_loss})
+        first, last = stages[0], next(stage for stage in stages if stage["has_loss"])
+        differs = last["inputs"] not in (None, first["inputs"]) and first["targets"] not in (None, last["targets"])
+        is_certain = first["seed"] != last["seed"] or torch.is_grad_enabled() in self._without_dummies
+        if any(plan.world.comm.gather_objects(differs and is_certain)):
+            raise ModelError(_OF_STAGES)
+        if differs:  # they may be dummies of torch.empty()
+            warnings.warn(_OF_STAGES, stacklevel=6)
+        elif all(first[part] is not None and first[part] == last[part] for part in ("inputs", "targets")):
+            self._without_dummies.add(torch.is_grad_enabled())
+
+
+_CHECKS: WeakKeyDictionary[Synchronizer, SameBatchCheck] = WeakKeyDictionary()
+
+
+def check_same_batch(synchronizer: Synchronizer, inputs: Any, targets: Any) -> None:
+    """See `SameBatchCheck`. All ranks."""
+    if synchronizer not in _CHECKS:
+        _CHECKS[synchronizer] = SameBatchCheck()
+    _CHECKS[synchronizer].check(synchronizer, inputs, targets)
+
+
+def check_same_values(plan: Plan, values: Any, mistake: str) -> None:
+    """Raise ModelError on all ranks if those that split layers or samples have different values. All ranks."""
+    if plan.placement.num_stages * plan.num_replicas >= plan.world.size:
+        return  # no two ranks compute the same loss, so no GPU is waited for
+    axes = plan.axes["tensor"], plan.axes["domain"]
+    sketch, tolerance = _sketch(values)
+    others = [other for axis in axes for other in axis.comm.gather_objects(sketch)]
+    if any(plan.world.comm.gather_objects(any(abs(other - sketch) > tolerance for other in others))):
+        raise ModelError(f"the ranks of a replica {mistake}: {_REMEDY}")
+
+
+def _sketch(values: Any) -> tuple[float, float]:
+    """A sum with irregular factors, which also changes with the order; and how far rounding may change it."""
+    sketch = tolerance = 0.0
+    for tensor in _dense(values):
+        flat = tensor.detach().cpu().real.flatten().float().nan_to_num(0.0, 0.0, 0.0)
+        factors = torch.randn(len(flat), generator=torch.Generator().manual_seed(0), device="cpu")
+        sketch += float((flat * factors).sum())
+        rounding = 4 * torch.finfo(tensor.dtype).eps if tensor.is_floating_point() else 0.0
+        tolerance += max(rounding, _ROUNDING) * float(flat.norm())
+    return sketch, tolerance
+
+
+def _dense(samples: Any) -> list[torch.Tensor]:
+    return [tensor for tensor in tensors_in(samples) if tensor.layout == torch.strided and not tensor.is_meta]
+
+
+def _content(samples: Any) -> int | None:
+    """A checksum of the dense tensors; None for dummies, in which each tensor repeats one value."""
+    flat = [tensor.detach().flatten().clone(memory_format=torch.contiguous_format) for tensor in _dense(samples)]
+    if all(((values == values[:1]) | values.isnan()).all() for values in flat):
+        return None
+    return checksum(flat)

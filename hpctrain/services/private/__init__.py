@@ -1,0 +1,1 @@
+"""Differential privacy in a run: its budget, and the steps of a user's loop."""
