@@ -23,6 +23,7 @@ import hpctrain
 from benchmarks.harness.hosts import INTERFACE
 from benchmarks.strategies.contenders import ALONE, CONTENDERS, Contender, Sharing
 from benchmarks.strategies.runs import Run
+from hpctrain.assembly.divisible import build_stage
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
@@ -34,7 +35,6 @@ from hpctrain.layout.blocks import block
 from hpctrain.nn import torch_loss
 from hpctrain.optim.build import build_torch_optimizer
 from hpctrain.optim.learning_rate import learning_rate
-from hpctrain.parallel.divisible import build_stage
 from hpctrain.train.build_model import create_model
 from hpctrain.train.engines.torch_engine import TorchEngine
 

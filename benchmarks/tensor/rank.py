@@ -20,6 +20,8 @@ from benchmarks.harness.peak_memory import warm_up
 from benchmarks.harness.pss import mappings, total
 from benchmarks.harness.samples import Sample, append_samples
 from hpctrain.arrays.freed_memory import keep_freed_memory
+from hpctrain.assembly.axes import ModelAxes, tensor_axis
+from hpctrain.assembly.parallelize import split_model
 from hpctrain.data.batch import Batch
 from hpctrain.job.load import load_parallel
 from hpctrain.job.sections.training import Training
@@ -28,8 +30,6 @@ from hpctrain.model_parallel.tensor.torch_split_classes import split_cross_entro
 from hpctrain.models.build import built_in_model
 from hpctrain.nn import torch_loss
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.axes import ModelAxes, tensor_axis
-from hpctrain.parallel.parallelize import split_model
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer

@@ -7,6 +7,7 @@ from importlib import import_module
 from math import prod
 from typing import TYPE_CHECKING, Any
 
+from hpctrain.assembly.divisible import Blocks
 from hpctrain.models.initial_weights import gpt2_initial_weights, initial_weights
 from hpctrain.models.layers.blocks import LayerBlocks, NewBuilder
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder
@@ -16,7 +17,6 @@ from hpctrain.models.model_size import ModelSize, size_of_layers
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.divisible import Blocks
 
 if TYPE_CHECKING:
     import torch

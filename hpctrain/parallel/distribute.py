@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Literal, TypeVar
 
 from hpctrain.arrays.freed_memory import freeing_everything, keep_freed_memory
+from hpctrain.assembly.parallelize import parallelize
 from hpctrain.collectives.group import Group
 from hpctrain.deprecated import warn
 from hpctrain.errors import SettingsError
@@ -18,6 +19,7 @@ from hpctrain.job.settings import Comm, Parallel, Training
 from hpctrain.launch.environment import has_allocator_settings
 from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.world import init
+from hpctrain.model_parallel.nn_user_model import NnLoopModel
 from hpctrain.model_parallel.placements import LayerPlacement, as_placements
 from hpctrain.model_parallel.stage_copies import copies_in_stages, whole_copies
 from hpctrain.parallel.checks.agreement import Description, agree, describe, describe_settings
@@ -29,10 +31,8 @@ from hpctrain.parallel.local_parts import (
     with_all_stages,
 )
 from hpctrain.parallel.memory import is_on_gpu, is_torch, like_weights
-from hpctrain.parallel.nn_user_model import NnLoopModel
 from hpctrain.parallel.optimizers.divisions import check_shards, check_stages, why_not_divided
 from hpctrain.parallel.optimizers.replicas_only import refuse_required_closures, refuse_wrappers
-from hpctrain.parallel.parallelize import parallelize
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import (
     check_new,
@@ -217,9 +217,9 @@ def distribute_with(
         _check_tensor(model, optimizer, mesh.axes["tensor"], placed, example_inputs)
     divisible: LoopModule | NnLoopModel
     if is_torch(model):
+        from hpctrain.model_parallel.torch_user_module import LoopModule
         from hpctrain.parallel.adapters.torch_checks import require_features
         from hpctrain.parallel.loop_state.torch_loaded_parts import check_optimizer_parts
-        from hpctrain.parallel.torch_user_module import LoopModule
 
         require_features(mesh.axes, shards_weights=parallel.shard == "parameters", has_placements=bool(placed))
         module: Any = model

@@ -37,8 +37,8 @@ from hpctrain.parallel.data.weight_partition import NodeSlices, ReplicatedPartit
 from hpctrain.parallel.data.weight_sync.replicated import ReplicatedWeights
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightSync
 from hpctrain.parallel.memory import StateMemory, is_on_gpu, is_torch, like_weights
+from hpctrain.parallel.messages.stage_messages import StageMessages
 from hpctrain.parallel.model_channels import ModelChannel
-from hpctrain.parallel.passes.messages import StageMessages
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.state import StateArrays
 from hpctrain.sharding.hybrid_transport import HybridTransport

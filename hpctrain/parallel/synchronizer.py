@@ -24,7 +24,6 @@ from hpctrain.collectives.agreement import DifferentCallsError
 from hpctrain.errors import HpctrainError, ModelError, SettingsError
 from hpctrain.layout.schedules.instructions import Reduce
 from hpctrain.model_parallel.checks.lockstep import left_behind, note_failure, require_in_step
-from hpctrain.model_parallel.meetings import Meetings
 from hpctrain.model_parallel.shared_gradients import TensorGradients
 from hpctrain.model_parallel.tied_weights import TiedWeights
 from hpctrain.parallel.adapters import trainable_of
@@ -42,6 +41,7 @@ from hpctrain.parallel.gradient_norm import (
     stays_on_device,
     sum_of_norms,
 )
+from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.memory import why_not_standard
 from hpctrain.parallel.optimizers.modes import ModeHooks, has_modes
 from hpctrain.parallel.optimizers.replicas_only import (
@@ -68,10 +68,10 @@ from hpctrain.parallel.trainable import (
 from hpctrain.parallel.wide_gradients import WideGradients
 
 if TYPE_CHECKING:
+    from hpctrain.assembly.torch_passes import TorchChunks
     from hpctrain.job.settings import Parallel
     from hpctrain.model_parallel.domain.torch_split_samples import SplitSamples
     from hpctrain.model_parallel.pipeline.torch_stage import LoopStage
-    from hpctrain.parallel.passes.torch_passes import TorchChunks
     from hpctrain.privacy.torch_dp_sgd import DpSgd
 
 

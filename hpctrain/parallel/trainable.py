@@ -10,7 +10,7 @@ from typing import Any, NoReturn, Protocol
 import numpy as np
 
 from hpctrain.errors import ModelError
-from hpctrain.model_parallel.meetings import Meetings
+from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.state import State, StateSource
 
 Places = Sequence[tuple[int, Sequence[int]]]

@@ -24,9 +24,9 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
 from hpctrain.layout.parts import Parts, num_holders, whole_shape
-from hpctrain.model_parallel.meetings import Meetings
 from hpctrain.parallel.adapters.gradients.torch_gradients import Gradients
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace
+from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.plan import Plan
 from hpctrain.sharding.torch_gradient_part import (
     CHANGED_LOCALLY,

@@ -8,6 +8,9 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.assembly.axes import ModelAxes
+from hpctrain.assembly.divisible import Blocks
+from hpctrain.assembly.parallelize import split_model
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.data.open import OpenedData
@@ -17,9 +20,6 @@ from hpctrain.layout.slabs import WHOLE
 from hpctrain.models.build import built_in_model, built_in_size
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.optim.build import build_optimizer
-from hpctrain.parallel.axes import ModelAxes
-from hpctrain.parallel.divisible import Blocks
-from hpctrain.parallel.parallelize import split_model
 from hpctrain.train.engines.build_engine import Build, EngineBuilder
 from hpctrain.train.engines.engine import TimedEngine
 

@@ -8,13 +8,14 @@ from itertools import count, groupby, takewhile
 from operator import attrgetter
 from typing import Any
 
+from hpctrain.assembly.step import StepPasses
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.data.loader import Loader
 from hpctrain.errors import NonFiniteLossError
 from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.step import MetricSums, StepPasses
+from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.votes import AgreedVotes, Votes, agree, are_losses_finite

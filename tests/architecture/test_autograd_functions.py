@@ -14,6 +14,8 @@ from typing import Any
 import pytest
 import torch
 
+from hpctrain.assembly.torch_passes import _Take
+from hpctrain.assembly.torch_weight_gradients import WeightGradients
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.compat.horovod.torch_handles import with_gradient
@@ -27,8 +29,6 @@ from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_matmul import _Linear
 from hpctrain.nn.torch_operator import _Transformable, apply_operator
 from hpctrain.nn.torch_transformer import GELU
-from hpctrain.parallel.passes.torch_passes import _Take
-from hpctrain.parallel.passes.torch_weight_gradients import WeightGradients
 from hpctrain.run.torch_gather import _GatherRows, _SumOfRanks
 
 # Through NumPy, like communication, which autograd does not see.

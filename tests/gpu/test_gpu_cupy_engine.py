@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from support.trainers import trainer_of
 
+from hpctrain.assembly.step import StepPasses
 from hpctrain.job.load import load_job
 from hpctrain.launch.world import joined_world
-from hpctrain.parallel.step import StepPasses
 from hpctrain.train.trainer import Trainer
 
 pytestmark = pytest.mark.gpu

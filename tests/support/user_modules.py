@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from hpctrain.job.settings import Parallel
-from hpctrain.parallel.torch_user_module import LoopModule
+from hpctrain.model_parallel.torch_user_module import LoopModule
 
 
 class ModuleAlone(LoopModule):

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import numpy as np
 import torch
 
+from hpctrain.assembly.divisible import Stage
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.layout.slabs import DomainPart, slabs
@@ -37,7 +38,6 @@ from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.tensor_axis import Operator
 from hpctrain.nn.torch_encoder_padding import encoders_among, zero_padding
 from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.parallel.divisible import Stage
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.tracing.torch_kept_tensors import has_users_code
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in

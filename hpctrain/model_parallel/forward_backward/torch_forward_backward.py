@@ -14,6 +14,8 @@ from zlib import crc32
 import numpy as np
 import torch
 
+from hpctrain.assembly.step import StepPasses
+from hpctrain.assembly.torch_passes import TorchChunks
 from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.errors import CommunicationError, ModelError
@@ -25,10 +27,8 @@ from hpctrain.model_parallel.pipeline.torch_keyed_draws import use_up_key
 from hpctrain.nn.loss import Loss
 from hpctrain.parallel.adapters.torch_sync_batch_norm import refuse_training
 from hpctrain.parallel.checks.counted_samples import CountedSamples
-from hpctrain.parallel.passes.torch_passes import TorchChunks
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import synchronizer_of
-from hpctrain.parallel.step import StepPasses
 from hpctrain.parallel.step_hooks import EvenSteps
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, is_tensor, tensors_in

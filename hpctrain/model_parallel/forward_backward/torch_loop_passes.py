@@ -10,10 +10,10 @@ from typing import Any
 
 import torch
 
+from hpctrain.assembly.torch_passes import TorchChunks, TorchPass
 from hpctrain.data.batch import Batch
 from hpctrain.model_parallel.pipeline.torch_keyed_draws import KeyedDraws
 from hpctrain.parallel.checks.counted_samples import CountedSamples
-from hpctrain.parallel.passes.torch_passes import TorchChunks, TorchPass
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 

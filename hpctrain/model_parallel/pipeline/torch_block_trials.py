@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from hpctrain.assembly.divisible import Stage
 from hpctrain.errors import ModelError
 from hpctrain.model_parallel.pipeline.torch_blocks import ModuleBlocks, lists_blocks
 from hpctrain.model_parallel.pipeline.torch_forward_blocks import ForwardBlocks
@@ -21,7 +22,6 @@ from hpctrain.model_parallel.pipeline.torch_stage_checks import (
 )
 from hpctrain.nn.torch_dropout import key_dropout
 from hpctrain.parallel.adapters.torch_precision import in_precision
-from hpctrain.parallel.divisible import Stage
 from hpctrain.torch_support.tracing.torch_deferred_init import standing_in
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
+from hpctrain.assembly.divisible import Stage
 from hpctrain.errors import ModelError
 from hpctrain.model_parallel.pipeline.torch_listed_chunk import ListedChunk
 from hpctrain.model_parallel.pipeline.torch_module_chunk import ModuleChunk, uncompiled
@@ -30,7 +31,6 @@ from hpctrain.model_parallel.pipeline.torch_stage_checks import (
     tolerating_errors,
 )
 from hpctrain.nn.torch_dropout import key_dropout
-from hpctrain.parallel.divisible import Stage
 from hpctrain.torch_support.torch_assignments import watch_assignments
 from hpctrain.torch_support.torch_layer_kinds import ConvBase
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor

@@ -31,7 +31,7 @@ from hpctrain.comm.communicator import Communicator, Request
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.layout.parts import Parts
 from hpctrain.model_parallel.pipeline.torch_other_stages import OfOtherStage, computing_with, give_away, take_back
-from hpctrain.parallel.passes.payload import Arrival, Empty
+from hpctrain.parallel.messages.payload import Arrival, Empty
 from hpctrain.parallel.plan import Plan
 from hpctrain.torch_support.torch_autograd import refuse_second_derivative
 from hpctrain.torch_support.torch_part import plain

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 import torch
 
-from hpctrain.model_parallel.meetings import Meetings
+from hpctrain.parallel.meetings import Meetings
 from hpctrain.torch_support.torch_part import plain
 
 

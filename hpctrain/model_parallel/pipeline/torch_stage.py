@@ -16,10 +16,11 @@ import numpy as np
 import torch
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
+from hpctrain.assembly.divisible import Stage
+from hpctrain.assembly.torch_weight_gradients import WeightGradients
 from hpctrain.comm.available_memory import free_memory, left_by_ulimit
 from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.model_parallel.checks.torch_same_samples import SampleCheck
-from hpctrain.model_parallel.meetings import Meetings
 from hpctrain.model_parallel.pipeline.torch_borrowed_weights import Loans
 from hpctrain.model_parallel.pipeline.torch_earlier_activations import EarlierActivations
 from hpctrain.model_parallel.pipeline.torch_finite_weights import FiniteWeights
@@ -33,8 +34,7 @@ from hpctrain.model_parallel.pipeline.torch_other_stages import (
     take_back,
 )
 from hpctrain.model_parallel.pipeline.torch_stage_checks import batch_norms, refuse_statistics
-from hpctrain.parallel.divisible import Stage
-from hpctrain.parallel.passes.torch_weight_gradients import WeightGradients
+from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.plan import Plan
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import TensorPart, plain

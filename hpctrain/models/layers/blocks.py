@@ -13,6 +13,8 @@ import numpy as np
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.arrays.parts import read_part
+from hpctrain.assembly.axes import ModelAxes
+from hpctrain.assembly.divisible import Stage
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Parts, whole_shape
 from hpctrain.layout.slabs import DomainPart
@@ -26,8 +28,6 @@ from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.module import Parameter
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.without_communication import Axes, Note, without_communication
-from hpctrain.parallel.axes import ModelAxes
-from hpctrain.parallel.divisible import Stage
 
 NewBuilder = Callable[[Sequence[LayerSpec], Axes], Builder[Any]]
 """The class of a builder with its first arguments, such as `partial(TorchBuilder, "float32", seed)`."""

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeAlias, TypeVar
 
 import numpy as np
 
+from hpctrain.assembly.divisible import Stage
 from hpctrain.nn.module import ArrayModule, Module
 from hpctrain.nn.sequential import Sequential
 from hpctrain.nn.without_communication import Axes
-from hpctrain.parallel.divisible import Stage
 
 if TYPE_CHECKING:
     import torch

@@ -10,6 +10,7 @@ import torch
 
 from hpctrain.errors import ModelError
 from hpctrain.model_parallel.tensor.torch_placed import PlacedLayers, copy_structure
+from hpctrain.model_parallel.torch_user_module import required_placements
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
@@ -17,7 +18,6 @@ from hpctrain.nn.torch_operator import torch_axis
 from hpctrain.nn.without_communication import without_communication
 from hpctrain.parallel.adapters.torch_precision import in_precision
 from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
-from hpctrain.parallel.torch_user_module import required_placements
 from hpctrain.pretrained.hub import quiet
 from hpctrain.pretrained.memory.torch_shape_trace import PassMoment, ShapeTrace
 from hpctrain.pretrained.torch_lever_pass import accept_layouts

@@ -12,6 +12,8 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.assembly.divisible import Stage
+from hpctrain.assembly.parallelize import checkpoint_activations
 from hpctrain.base.importing import importing
 from hpctrain.collectives.group import Group
 from hpctrain.data.dataset import Dataset
@@ -20,8 +22,6 @@ from hpctrain.job.describe import nearest
 from hpctrain.job.settings import Optimizer, Training
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer, set_lr_factors
-from hpctrain.parallel.divisible import Stage
-from hpctrain.parallel.parallelize import checkpoint_activations
 from hpctrain.parallel.precision import Precision
 from hpctrain.run.device import use_torch_device
 from hpctrain.run.gpu import use_gpu

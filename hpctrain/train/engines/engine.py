@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
+from hpctrain.assembly.executor import Chunks
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
-from hpctrain.parallel.passes.executor import Chunks
 from hpctrain.parallel.step import MetricSums
 from hpctrain.train.outputs import SampleOutputs
 

@@ -12,12 +12,12 @@ import torch
 
 from hpctrain.arrays.host_transfers import to_device
 from hpctrain.arrays.nest import map_arrays
+from hpctrain.assembly.torch_passes import TorchChunks, TorchPass
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.torch_experts import Experts
-from hpctrain.parallel.passes.torch_passes import TorchChunks, TorchPass
 from hpctrain.parallel.step import MetricSums
 from hpctrain.run.device import describe_device
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor

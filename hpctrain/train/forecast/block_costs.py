@@ -15,11 +15,11 @@ import numpy as np
 
 from hpctrain.arrays.freed_memory import freeing_everything, returning_freed_memory
 from hpctrain.arrays.library import library_of
+from hpctrain.assembly.divisible import Blocks
 from hpctrain.costs.timings import median_and_spread
 from hpctrain.data.batch import Batch
 from hpctrain.layout.layer_exchanges import LayerExchange
 from hpctrain.layout.schedules.cut import BlockCost
-from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.precision import Precision
 from hpctrain.train.engines.build_engine import Build
 from hpctrain.train.engines.engine import TimedEngine

@@ -14,6 +14,8 @@ from functools import cached_property
 from itertools import chain
 from typing import Protocol
 
+from hpctrain.assembly.axes import ModelAxes
+from hpctrain.assembly.divisible import Blocks
 from hpctrain.base.formatting import columns, duration, interval, percent, size
 from hpctrain.costs.mesh_step import MeshStep
 from hpctrain.errors import MemoryShortage, ModelError, SettingsError
@@ -22,8 +24,6 @@ from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.models.model_size import SizeCheck
-from hpctrain.parallel.axes import ModelAxes
-from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.gpu import use_gpu
 from hpctrain.train.forecast.block_costs import measure_blocks, measure_model

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import Any
 
+from hpctrain.assembly.divisible import Blocks
 from hpctrain.base.formatting import duration, listed
 from hpctrain.collectives.group import Group
 from hpctrain.job.settings import Parallel, Training
@@ -14,7 +15,6 @@ from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.layout.schedules.placement import Placement
 from hpctrain.layout.schedules.schedule import Schedule
-from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.plan import Plan, micro_batches_of, schedule_of
 from hpctrain.train.forecast.node_model import NodeModel
 

@@ -10,6 +10,8 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.freed_memory import only_new_objects
+from hpctrain.assembly.axes import ModelAxes
+from hpctrain.assembly.divisible import Blocks, build_stage
 from hpctrain.costs.mesh_step import MeshStep
 from hpctrain.costs.strategy_of import planned_strategy
 from hpctrain.costs.timed_model import TimedModel
@@ -21,8 +23,6 @@ from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.layout.schedules.schedule import Schedule
 from hpctrain.models.model_size import SizeCheck
-from hpctrain.parallel.axes import ModelAxes
-from hpctrain.parallel.divisible import Blocks, build_stage
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.gpu import use_gpu
 from hpctrain.train.forecast.block_costs import measure_blocks, measure_model

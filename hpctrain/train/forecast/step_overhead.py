@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from functools import partial
 
 from hpctrain.arrays.freed_memory import freeing_everything
+from hpctrain.assembly.divisible import Blocks
 from hpctrain.layout.schedules.cut import BlockCost
-from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer

@@ -6,12 +6,12 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
+    from hpctrain.assembly.axes import ModelAxes
+    from hpctrain.assembly.divisible import Blocks
     from hpctrain.collectives.group import Group
     from hpctrain.data.batch import Batch
     from hpctrain.job.settings import Job, Training
     from hpctrain.models.model_size import SizeCheck
-    from hpctrain.parallel.axes import ModelAxes
-    from hpctrain.parallel.divisible import Blocks
     from hpctrain.train.engines.build_engine import Build
     from hpctrain.train.engines.engine import TimedEngine
 

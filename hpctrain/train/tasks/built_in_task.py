@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
+from hpctrain.assembly.divisible import Blocks, Stage
+from hpctrain.assembly.parallelize import parallelize
 from hpctrain.base.formatting import listed
 from hpctrain.base.url import is_url
 from hpctrain.checkpoint.reader import Checkpoint
@@ -28,8 +30,6 @@ from hpctrain.job.settings import Data, Job, Parallel
 from hpctrain.layout.mesh import Mesh
 from hpctrain.models.layers.blocks import LayerBlocks
 from hpctrain.optim.learning_rate import learning_rate
-from hpctrain.parallel.divisible import Blocks, Stage
-from hpctrain.parallel.parallelize import parallelize
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.run import Run

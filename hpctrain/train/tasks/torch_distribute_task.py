@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 
 from hpctrain.job.settings import Job
+from hpctrain.model_parallel.torch_user_module import required_placements
 from hpctrain.nn.torch_dropout import allow_masks_by_pass
 from hpctrain.parallel.distribute import distribute_with
 from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.torch_user_module import required_placements
 from hpctrain.run.run import Run
 from hpctrain.torch_support.torch_layer_kinds import NormBase
 from hpctrain.torch_support.tracing.torch_pytree import is_tensor

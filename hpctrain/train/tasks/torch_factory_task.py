@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from hpctrain.arrays.nest import map_arrays
+from hpctrain.assembly.torch_passes import TorchPass
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.data.dataset import Dataset
@@ -17,7 +18,6 @@ from hpctrain.job.settings import Model, Training
 from hpctrain.models.factory import call_factory
 from hpctrain.models.torch_outputs import check_outputs
 from hpctrain.nn.torch_loss import LOSSES
-from hpctrain.parallel.passes.torch_passes import TorchPass
 from hpctrain.parallel.step import MetricSums
 from hpctrain.train.build_model import first_samples
 from hpctrain.train.engines.build_loss import build_loss, choose_loss, reported

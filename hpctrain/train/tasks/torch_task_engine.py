@@ -16,6 +16,7 @@ import torch
 from hpctrain.arrays.global_generators import seed_generator
 from hpctrain.arrays.host_transfers import to_device
 from hpctrain.arrays.nest import map_arrays
+from hpctrain.assembly.torch_passes import TorchPass
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
@@ -25,7 +26,6 @@ from hpctrain.model_parallel.pipeline.torch_keyed_draws import KeyedDraws
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.torch_dropout import KeyedDropout
 from hpctrain.parallel.checks.counted_samples import CountedSamples
-from hpctrain.parallel.passes.torch_passes import TorchPass
 from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.device import describe_device

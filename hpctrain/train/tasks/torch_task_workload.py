@@ -17,24 +17,24 @@ from torch.utils.data import ConcatDataset, Subset
 
 from hpctrain.arrays.freed_memory import freeing_everything
 from hpctrain.arrays.global_generators import generators_kept
+from hpctrain.assembly.axes import ModelAxes
+from hpctrain.assembly.divisible import Blocks, Stage
+from hpctrain.assembly.parallelize import checkpoint_activations, split_model
+from hpctrain.assembly.torch_passes import TorchPass
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.data.batch import Batch
 from hpctrain.errors import HpctrainError, ModelError, SettingsError, is_out_of_memory
 from hpctrain.job.settings import Job
 from hpctrain.model_parallel.forward_backward.torch_loop_passes import LoopChunks
+from hpctrain.model_parallel.torch_user_module import LoopModule
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.torch_dropout import allow_masks_by_pass
 from hpctrain.nn.without_communication import Note
-from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.checks.counted_samples import CountedSamples
-from hpctrain.parallel.divisible import Blocks, Stage
 from hpctrain.parallel.optimizers.divisions import why_not_divided
-from hpctrain.parallel.parallelize import checkpoint_activations, split_model
-from hpctrain.parallel.passes.torch_passes import TorchPass
 from hpctrain.parallel.precision import Precision
-from hpctrain.parallel.torch_user_module import LoopModule
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.device import use_torch_device
 from hpctrain.run.saving.stateful import stateful

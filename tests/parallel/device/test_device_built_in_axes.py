@@ -12,11 +12,11 @@ import pytest
 from support.short_run import train
 
 from hpctrain import Group
+from hpctrain.assembly.step import StepPasses
 from hpctrain.collectives.device.collectives import DeviceCollectives
 from hpctrain.errors import ModelError
 from hpctrain.launch.world import World
 from hpctrain.nn.embedding import Embedding
-from hpctrain.parallel.step import StepPasses
 
 TEXT = "model.kind=transformer data.source=text data.context=12 model.layers=6 model.width=24 model.heads=12"
 IMAGES = "model.kind=cnn model.channels=[4] model.hidden=[8] model.norm=image"

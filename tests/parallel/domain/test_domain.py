@@ -16,6 +16,8 @@ from support.short_run import train as train_job
 from hpctrain import Group
 from hpctrain.arrays.library import on_host
 from hpctrain.arrays.parts import read_part
+from hpctrain.assembly.axes import ModelAxes, domain_axis
+from hpctrain.assembly.parallelize import split_model
 from hpctrain.comm.operation import Op
 from hpctrain.comm.solo import Solo
 from hpctrain.data.batch import Batch
@@ -28,8 +30,6 @@ from hpctrain.nn import loss as nn_loss
 from hpctrain.nn import torch_loss
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
-from hpctrain.parallel.axes import ModelAxes, domain_axis
-from hpctrain.parallel.parallelize import split_model
 from hpctrain.parallel.partial_state import PartsByName
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer

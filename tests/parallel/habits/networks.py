@@ -11,12 +11,12 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain import column, row
+from hpctrain.assembly import torch_weight_gradients
 from hpctrain.collectives import node_collectives, scratch
 from hpctrain.collectives.all_reduce.native import PIECE_BYTES as NATIVE_PIECE_BYTES
 from hpctrain.nn import torch_matmul
 from hpctrain.parallel.adapters.torch_parameters import PIECE
 from hpctrain.parallel.data import weight_partition
-from hpctrain.parallel.passes import torch_weight_gradients
 from hpctrain.parallel.plan import DEFAULT_BUCKET_BYTES
 
 SAMPLES, POSITIONS, FEATURES, TOKENS = 8, 4, 3, 11

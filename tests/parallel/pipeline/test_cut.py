@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from hpctrain import Group
+from hpctrain.assembly.axes import ModelAxes
 from hpctrain.data.open import open_data
 from hpctrain.errors import SettingsError
 from hpctrain.job.load import load_job
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.axes import ModelAxes
 from hpctrain.train.build_model import BuiltInWorkload
 from hpctrain.train.forecast.node_model import time_nodes
 from hpctrain.train.forecast.pipeline_stages import ModelInChunks, cut_model

@@ -17,6 +17,8 @@ from support.small_job import make_model
 from hpctrain import Group, distribute
 from hpctrain.arrays.library import on_host
 from hpctrain.arrays.parts import read_part
+from hpctrain.assembly.axes import ModelAxes, tensor_axis
+from hpctrain.assembly.parallelize import split_model
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.publish import save
 from hpctrain.checkpoint.reader import read
@@ -36,8 +38,6 @@ from hpctrain.models.build import built_in_model
 from hpctrain.nn import loss as nn_loss
 from hpctrain.nn import torch_loss
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
-from hpctrain.parallel.axes import ModelAxes, tensor_axis
-from hpctrain.parallel.parallelize import split_model
 from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.parallel.state import Segment, sha256, shards
 from hpctrain.parallel.synchronizer import Synchronizer

@@ -11,6 +11,8 @@ import pytest
 import torch
 from support.short_run import train
 
+from hpctrain.assembly.axes import ModelAxes
+from hpctrain.assembly.parallelize import split_model
 from hpctrain.job.settings import Model
 from hpctrain.launch.world import World
 from hpctrain.layout.parts import Parts
@@ -24,8 +26,6 @@ from hpctrain.models.layers.linear import LinearSpec
 from hpctrain.models.layers.reshape import FlattenSpec
 from hpctrain.models.layers.spec import LayerSpec, RowSplit, Shape, TensorSplit
 from hpctrain.nn.module import Array, Module, Parameter, Saved
-from hpctrain.parallel.axes import ModelAxes
-from hpctrain.parallel.parallelize import split_model
 
 
 class NnScale(Module):

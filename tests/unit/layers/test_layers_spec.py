@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 
+from hpctrain.assembly.axes import ModelAxes
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Parts
 from hpctrain.models.initial_weights import initial_weights
@@ -24,7 +25,6 @@ from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.module import Module
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.axes import ModelAxes
 
 
 class OnlyNnSpec(LayerSpec):

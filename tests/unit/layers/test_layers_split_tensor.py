@@ -9,6 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from hpctrain.assembly.axes import ModelAxes
+from hpctrain.assembly.parallelize import split_model
 from hpctrain.errors import ModelError
 from hpctrain.job.settings import Model
 from hpctrain.layout.parts import Part, held_shape, whole_shape
@@ -23,8 +25,6 @@ from hpctrain.models.layers.norm import LayerNormSpec
 from hpctrain.models.layers.spec import LayerSpec, Shape
 from hpctrain.models.layers.split import SplitModel
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.axes import ModelAxes
-from hpctrain.parallel.parallelize import split_model
 
 GPT = Model(kind="transformer", layers=2, width=24, heads=6)
 SIZES: dict[str, Any] = {"input_shape": (5,), "num_outputs": 11, "seed": 3, "dtype": "float64"}

@@ -10,13 +10,13 @@ import pytest
 import torch
 from support.user_modules import ModuleAlone
 
+from hpctrain.assembly.divisible import Stage
 from hpctrain.data.batch import Batch
 from hpctrain.errors import ModelError
 from hpctrain.layout.schedules.cut import cut_evenly
 from hpctrain.model_parallel.pipeline.torch_blocks import ModuleBlocks
 from hpctrain.nn import torch_loss
 from hpctrain.nn.torch_dropout import replace_dropout
-from hpctrain.parallel.divisible import Stage
 from hpctrain.train.engines.torch_engine import TorchEngine
 
 BATCH = Batch(np.random.default_rng(0).random((4, 6)), np.array([0, 2, 1, 1]), np.arange(4), 4, 0, 0)

@@ -10,11 +10,11 @@ import pytest
 import torch
 from torch.utils.checkpoint import checkpoint, checkpoint_sequential
 
+from hpctrain.assembly.axes import ModelAxes
+from hpctrain.assembly.parallelize import split_model
 from hpctrain.errors import ModelError
 from hpctrain.job.settings import Parallel
-from hpctrain.parallel.axes import ModelAxes
-from hpctrain.parallel.parallelize import split_model
-from hpctrain.parallel.torch_user_module import LoopModule
+from hpctrain.model_parallel.torch_user_module import LoopModule
 
 
 def stage_of(module, cut, number, example_inputs=()):

@@ -14,6 +14,8 @@ from support.user_modules import ModuleAlone
 from torch.nn.functional import scaled_dot_product_attention
 
 from hpctrain import check_placements, classes, column, cross_entropy, deferred_init, divided, replicated, row, split
+from hpctrain.assembly.axes import ModelAxes
+from hpctrain.assembly.parallelize import split_model
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.layout.blocks import block
 from hpctrain.model_parallel.tensor.torch_placed import PlacedLayers
@@ -24,8 +26,6 @@ from hpctrain.model_parallel.tensor.torch_split_linear import SplitLinear
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.parallel.axes import ModelAxes
-from hpctrain.parallel.parallelize import split_model
 from hpctrain.torch_support.tracing.torch_deferred_init import materialize
 
 HEADS, HEAD = 6, 4

@@ -10,11 +10,11 @@ import pytest
 PROGRAM = """
 import resource, numpy, torch
 from hpctrain import column, row
-from hpctrain.parallel.axes import ModelAxes
-from hpctrain.parallel.parallelize import split_model
+from hpctrain.assembly.axes import ModelAxes
+from hpctrain.assembly.parallelize import split_model
 from hpctrain.torch_support.tracing.torch_deferred_init import deferred_init, stand_in
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.torch_user_module import LoopModule
+from hpctrain.model_parallel.torch_user_module import LoopModule
 from hpctrain.job.settings import Parallel
 
 WIDTH, DEPTH, RANKS = 2000, 8, 4

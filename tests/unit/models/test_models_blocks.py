@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 import torch
 
+from hpctrain.assembly.divisible import Blocks
 from hpctrain.job.settings import Model
 from hpctrain.models.build import build_nn, build_torch, built_in_model
 from hpctrain.nn.torch_dropout import KeyedDropout
-from hpctrain.parallel.divisible import Blocks
 
 MODELS = {
     "cnn": (Model(channels=[3, 4], hidden=[9, 7], dropout=0.3), (8, 8)),

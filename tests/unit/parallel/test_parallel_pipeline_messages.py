@@ -10,7 +10,7 @@ from hpctrain import Group
 from hpctrain.comm.communicator import Communicator
 from hpctrain.errors import ModelError
 from hpctrain.layout.schedules.instructions import Activation, Gradient
-from hpctrain.parallel.passes.messages import StageMessages
+from hpctrain.parallel.messages.stage_messages import StageMessages
 
 
 def test_a_waiting_stage_says_for_what_in_the_words_of_the_schedule() -> None:

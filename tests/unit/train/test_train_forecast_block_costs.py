@@ -14,13 +14,13 @@ import pytest
 import torch
 
 from hpctrain import Group
+from hpctrain.assembly.axes import ModelAxes
+from hpctrain.assembly.divisible import Blocks
+from hpctrain.assembly.parallelize import split_model
 from hpctrain.comm.solo import Solo
 from hpctrain.data.open import OpenedData, open_data
 from hpctrain.job.load import load_job
 from hpctrain.layout.layer_exchanges import AllToAll, Borders, Sum
-from hpctrain.parallel.axes import ModelAxes
-from hpctrain.parallel.divisible import Blocks
-from hpctrain.parallel.parallelize import split_model
 from hpctrain.train.build_model import BuiltInWorkload, create_model, first_samples
 from hpctrain.train.forecast import step_overhead
 from hpctrain.train.forecast.block_costs import measure_blocks, median_seconds

@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from hpctrain.assembly.axes import ModelAxes
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Parts
 from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.without_communication import Note
-from hpctrain.parallel.axes import ModelAxes
 
 
 @dataclass(frozen=True)

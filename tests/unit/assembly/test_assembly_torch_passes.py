@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 import torch
 
+from hpctrain.assembly.torch_passes import TorchChunks
 from hpctrain.data.batch import Batch
 from hpctrain.errors import ModelError
 from hpctrain.nn.torch_loss import LOSSES
-from hpctrain.parallel.passes.torch_passes import TorchChunks
 
 
 class Detached(torch.nn.Linear):

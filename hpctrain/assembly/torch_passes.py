@@ -17,14 +17,14 @@ from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.torch_dropout import KeyedDropout
 from hpctrain.parallel.adapters.torch_sync_batch_norm import refuse_training, without_samples
-from hpctrain.parallel.passes.payload import NoGradient
+from hpctrain.parallel.messages.payload import NoGradient
 from hpctrain.torch_support.torch_autograd import refuse_second_derivative
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 if TYPE_CHECKING:
+    from hpctrain.assembly.torch_weight_gradients import WeightGradients, WeightHalf
     from hpctrain.model_parallel.pipeline.torch_keyed_draws import PassDraws
     from hpctrain.model_parallel.pipeline.torch_stage import LoopStage
-    from hpctrain.parallel.passes.torch_weight_gradients import WeightGradients, WeightHalf
 
 
 @dataclass
@@ -169,7 +169,7 @@ class TorchChunks:
 
     def prepare_backward(self, num_passes: int, in_halves: bool) -> None:
         """From now on large layers, with halves all layers, compute the gradients of their weights themselves."""
-        from hpctrain.parallel.passes.torch_weight_gradients import WeightGradients
+        from hpctrain.assembly.torch_weight_gradients import WeightGradients
 
         if num_passes > 1 or in_halves:
             refuse_training(self.model, "it is divided into micro-batches: use training.accumulate=1, or GroupNorm")

@@ -26,7 +26,7 @@ from hpctrain.layout.schedules.instructions import (
     Reduce,
     Send,
 )
-from hpctrain.parallel.passes.payload import Arrival, NoGradient
+from hpctrain.parallel.messages.payload import Arrival, NoGradient
 from hpctrain.parallel.plan import Plan
 
 

@@ -26,8 +26,8 @@ from hpctrain.layout.schedules.instructions import Activation, Compute, Data, Ex
 from hpctrain.layout.schedules.lower import tag_of, tag_of_kind
 from hpctrain.layout.schedules.placement import Placement
 from hpctrain.layout.schedules.schedule import Schedule
-from hpctrain.parallel.passes.device_messages import DeviceMessages
-from hpctrain.parallel.passes.payload import KIND, Arrival, Empty, Kind, NoGradient
+from hpctrain.parallel.messages.device_messages import DeviceMessages
+from hpctrain.parallel.messages.payload import KIND, Arrival, Empty, Kind, NoGradient
 
 _NO_GRADIENT = b"\xfd" + b"\xff" * 15
 """The first element of a message that stands for a `NoGradient`: a NaN that no computation makes."""

@@ -10,14 +10,14 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from hpctrain.assembly.axes import ModelAxes
+from hpctrain.assembly.divisible import DivisibleModel, Stage, build_stage
 from hpctrain.collectives.group import Group
 from hpctrain.errors import InputError
 from hpctrain.job.settings import Comm, Parallel, Training
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.schedules.placement import Placement
-from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.checks.agreement import agree, describe
-from hpctrain.parallel.divisible import DivisibleModel, Stage, build_stage
 from hpctrain.parallel.plan import DEFAULT_BUCKET_BYTES, Plan, schedule_of
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.trainable import one_or_more

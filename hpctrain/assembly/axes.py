@@ -12,12 +12,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from hpctrain.assembly.tensor_exchanges import TensorExchanges
 from hpctrain.collectives.all_reduce.split_phase import SplitPhaseSum
 from hpctrain.collectives.device import operations
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.neighbours import Neighbours
 from hpctrain.layout.rank_group import ALONE, RankGroup
-from hpctrain.model_parallel.tensor_exchanges import TensorExchanges
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Any, Self
 import torch
 
 from hpctrain.arrays.freed_memory import freeing_everything, keep_freed_memory
+from hpctrain.assembly.axes import ModelAxes
+from hpctrain.assembly.divisible import Stage, check_weights
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job.settings import Parallel
@@ -28,8 +30,6 @@ from hpctrain.nn.torch_operator import torch_axis
 from hpctrain.nn.without_communication import Note, without_communication
 from hpctrain.parallel.adapters.torch_checks import check_trained
 from hpctrain.parallel.adapters.torch_precision import in_precision
-from hpctrain.parallel.axes import ModelAxes
-from hpctrain.parallel.divisible import Stage, check_weights
 from hpctrain.parallel.plan import schedule_of
 from hpctrain.parallel.trainable import SplitLayers
 from hpctrain.torch_support.tracing.torch_deferred_init import (

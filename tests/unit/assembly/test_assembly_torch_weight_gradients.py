@@ -10,10 +10,10 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+from hpctrain.assembly import torch_weight_gradients
+from hpctrain.assembly.torch_weight_gradients import WeightGradients, _add
 from hpctrain.errors import ModelError
 from hpctrain.nn.torch_transformer import Positions
-from hpctrain.parallel.passes import torch_weight_gradients
-from hpctrain.parallel.passes.torch_weight_gradients import WeightGradients, _add
 from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*weight_norm.* is deprecated")

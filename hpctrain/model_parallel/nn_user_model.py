@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from hpctrain.assembly.axes import ModelAxes
+from hpctrain.assembly.divisible import Stage
 from hpctrain.layout.parts import Parts
 from hpctrain.model_parallel.placements import LayerPlacement
-from hpctrain.parallel.axes import ModelAxes
-from hpctrain.parallel.divisible import Stage
 
 if TYPE_CHECKING:
     from hpctrain.model_parallel.tensor.nn_placed import PlacedLayers

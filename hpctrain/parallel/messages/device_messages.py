@@ -25,7 +25,7 @@ from hpctrain.errors import CommunicationError
 from hpctrain.layout.schedules.exchanges import with_exchanges
 from hpctrain.layout.schedules.instructions import Compute, Instruction
 from hpctrain.layout.schedules.schedule import Schedule, forward_only
-from hpctrain.parallel.passes.payload import KIND, Empty, Kind, NoGradient
+from hpctrain.parallel.messages.payload import KIND, Empty, Kind, NoGradient
 
 _HEADER = np.dtype([("length", np.int64), ("kind", KIND)])
 _NO_ARRAY, _CANCELLED = -1, -2  # instead of the length of the first axis

@@ -1,1 +1,0 @@
-"""The passes of a step on any mesh. A model without a pipeline is one stage."""
