@@ -223,8 +223,8 @@ class DistributedState:
 
     def _compare_on_gpus(self) -> Iterator[Segment]:
         """Compare the weights of ranks. The result copies those to the host that no earlier rank has. All ranks."""
-        from hpctrain.model_parallel.checks.torch_same_samples import weights_checksum
         from hpctrain.parallel.adapters.torch_state import weights_on_host
+        from hpctrain.torch_support.torch_checksums import weights_checksum
 
         stored = [*cast("TorchState", self._trainable.state).stored_weights()]
         dtypes = {segment.name: dtype for segment, dtype in stored}

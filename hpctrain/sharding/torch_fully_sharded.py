@@ -39,7 +39,6 @@ from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
-from hpctrain.model_parallel.checks.torch_same_samples import device_checksum
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, in_own_storage, take_over_changes
 from hpctrain.parallel.data.gather_buckets import require_same_gather
 from hpctrain.parallel.data.weight_partition import DisjointPartition
@@ -52,6 +51,7 @@ from hpctrain.sharding.torch_bucket_gather import BucketGather, GatheredBucket, 
 from hpctrain.sharding.torch_parameter_switch import ParameterSwitch
 from hpctrain.sharding.torch_sharded_blocks import block_numbers, buckets_of_modules
 from hpctrain.torch_support import internals
+from hpctrain.torch_support.torch_checksums import device_checksum
 from hpctrain.torch_support.torch_part import plain
 
 _CHECKED_AT_ONCE = 2**22  # elements, each of which takes 16 bytes meanwhile

@@ -34,7 +34,6 @@ from hpctrain.model_parallel.checks.torch_recorded_pass import (
     typical,
     widened,
 )
-from hpctrain.model_parallel.checks.torch_same_samples import checksum
 from hpctrain.model_parallel.domain.torch_rows import Rows, rows_of
 from hpctrain.model_parallel.domain.torch_slabs import RowsMode
 from hpctrain.model_parallel.domain.torch_split_samples import RowLayout, SplitSamples
@@ -43,6 +42,7 @@ from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.without_communication import without_communication
+from hpctrain.torch_support.torch_checksums import checksum
 from hpctrain.torch_support.tracing.torch_deferred_init import standing_in
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
 

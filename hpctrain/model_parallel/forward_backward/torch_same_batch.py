@@ -13,8 +13,8 @@ from weakref import WeakKeyDictionary
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.model_parallel.checks.torch_same_samples import checksum
 from hpctrain.parallel.checks.check_interval import is_check_due
+from hpctrain.torch_support.torch_checksums import checksum
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 if TYPE_CHECKING:

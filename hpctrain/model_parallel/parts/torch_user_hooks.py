@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
-from functools import partial
 from typing import Any, NoReturn, Protocol
 
 import torch
@@ -21,12 +20,11 @@ from torch.nn.modules import module as torch_module
 from hpctrain.errors import ModelError
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager, inlined, is_transformed
+from hpctrain.torch_support.torch_hook_owners import is_users
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, is_tensor
 
 Path = tuple[Any, ...]
 """The place of a tensor in `{"in": (args, kwargs)}` or `{"out": outputs}`: indices and keys."""
-
-_NOT_USERS = "hpctrain.", "torch.nn.utils."  # torch's compute weights, as for weight_norm
 
 
 class Conversion(Protocol):
@@ -40,13 +38,6 @@ class Conversion(Protocol):
 
 
 Conversions = Mapping[Path, Conversion]
-
-
-def is_users(hook: Any) -> bool:
-    """Whether a hook may look at activations."""
-    while isinstance(hook, partial | internals.WrappedHook):
-        hook = hook.func if isinstance(hook, partial) else hook.hook
-    return not (getattr(hook, "__module__", None) or "").startswith(_NOT_USERS)
 
 
 def has_backward_hooks(module: torch.nn.Module) -> bool:

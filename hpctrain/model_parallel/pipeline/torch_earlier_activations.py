@@ -21,9 +21,9 @@ from typing import Any, NoReturn
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.model_parallel.parts.torch_user_hooks import is_users
 from hpctrain.model_parallel.pipeline.function_variables import FunctionVariables, is_users_code
 from hpctrain.model_parallel.pipeline.torch_module_chunk import ModuleChunk
+from hpctrain.torch_support.torch_hook_owners import is_users
 from hpctrain.torch_support.torch_part import TensorPart, name_of
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 

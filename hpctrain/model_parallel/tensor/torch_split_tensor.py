@@ -20,9 +20,10 @@ from torch.autograd.graph import get_gradient_edge
 
 from hpctrain.errors import LOCAL_PARTS_ADVICE
 from hpctrain.layout.parts import Part
-from hpctrain.model_parallel.parts.torch_user_hooks import is_users, shares_memory
+from hpctrain.model_parallel.parts.torch_user_hooks import shares_memory
 from hpctrain.model_parallel.tensor.torch_cut import Cut
 from hpctrain.torch_support.torch_autograd import eager, is_transformed
+from hpctrain.torch_support.torch_hook_owners import is_users
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain, typed, unmarked
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
 

@@ -20,7 +20,7 @@ from typing import Any
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.model_parallel.parts.torch_user_hooks import is_users
+from hpctrain.torch_support.torch_hook_owners import is_users
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain, typed
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
