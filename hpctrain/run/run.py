@@ -57,11 +57,11 @@ from hpctrain.run.session import Session
 from hpctrain.run.start.load import load_command
 from hpctrain.run.start.request import Command
 from hpctrain.run.step_end import StepEnd
-from hpctrain.run.step_vote import MOST_VALUES
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.transaction import StartTransaction
 from hpctrain.run.usage.flops import ModelFlops
 from hpctrain.run.usage.meter import UsageMeter
+from hpctrain.run.votes import MOST_VALUES
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.trust import notes_on_access
 from hpctrain.security.access import user_name

@@ -34,9 +34,9 @@ from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.tracked import LOOP
 from hpctrain.run.step_end import StepEnd
-from hpctrain.run.step_vote import StepVote
 from hpctrain.run.summary import facts_of_world, summary_of_model
 from hpctrain.run.tf32 import leaves_tensor_cores_idle
+from hpctrain.run.votes import agree_on_step
 
 if TYPE_CHECKING:
     import torch
@@ -93,7 +93,6 @@ class ScriptLoop:
         self._step_end = step_end
         self._step_end.follow(self)
         self._step_end.mark_loaded()
-        self._step_vote = StepVote(run.world)
         self.private: LoopPrivacy | None = None
         self._num_epochs = self._total_steps = self._num_weights = 0
         self._steps_per_epoch = 0
@@ -413,10 +412,14 @@ class ScriptLoop:
         self._reports.begin(self.info())
 
     def _vote(self, values: Mapping[str, float], weight: int, read: Sequence[LoaderPass] = ()) -> dict[str, float]:
-        means, votes = self._step_vote.exchange(values, weight, self._step_end.votes(), read)
-        self._step_end.accept(votes)
-        self.is_over = self.is_over or votes.end
-        return means
+        checksums = [loader_pass.batch.checksum if loader_pass.batch else 0 for loader_pass in read]
+        agreed = agree_on_step(self.run.world, values, weight, self._step_end.votes(), checksums)
+        if agreed.has_read_together:
+            for loader_pass in read:
+                loader_pass.feed.is_shared = True
+        self._step_end.accept(agreed.votes)
+        self.is_over = self.is_over or agreed.votes.end
+        return agreed.means
 
     def _add_to_epoch(self, means: Mapping[str, float], weight: int) -> None:
         epoch = self.position.phase, self.position.epoch

@@ -6,14 +6,22 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import isfinite
+from typing import NamedTuple
+from zlib import crc32
 
 import numpy as np
 
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
-from hpctrain.parallel.data.execution_mode import ExecutionMode
+from hpctrain.errors import ModelError
+from hpctrain.parallel.data.execution_mode import ExecutionMode, Synchronous
 from hpctrain.parallel.step import MetricSums
+from hpctrain.run.loading.batch_source import other_batches_error
 
+MOST_VALUES = 60
+"""In one call of `run.step`."""
+
+_SLOTS = [*map(str, range(MOST_VALUES))]  # the message has the same length whatever a rank passes
 _SECONDS_BETWEEN_VOTES = 1.0
 
 
@@ -66,6 +74,47 @@ def agree(mode: ExecutionMode, sums: MetricSums, votes: Votes, gradient: float =
     metrics, numbers = np.append(sums.array(), gradient), _array(votes)
     mode.agree(metrics, numbers)
     return AgreedVotes(sums.with_totals(metrics[:-1]), _votes(numbers), float(metrics[-1]))
+
+
+class AgreedStep(NamedTuple):
+    """The result of `agree_on_step`."""
+
+    means: dict[str, float]
+    votes: Votes
+    has_read_together: bool  # no rank has read from a loader alone
+
+
+def agree_on_step(
+    world: Group, values: Mapping[str, float], weight: int, votes: Votes, batch_checksums: Sequence[int] = ()
+) -> AgreedStep:
+    """The one message at the end of a script's step or epoch. Each rank's `values` count with its `weight`.
+
+    `batch_checksums` has a number for each loader that the step has read from. All ranks. Raises ModelError if they
+    pass different names, and DataError if their samplers have drawn different batches.
+    """
+    names = sorted(values)
+    totals = dict.fromkeys(_SLOTS, 0.0)
+    if weight:
+        for slot, name in zip(_SLOTS, names, strict=False):
+            totals[slot] = values[name] * weight
+
+    # The same sum over ranks shows whether they agree on these numbers.
+    names_checksum = crc32(" ".join(names).encode())
+    drawn = sum(batch_checksums)
+    totals.update(names=names_checksum, drawn=drawn, passes=len(batch_checksums), squares=len(batch_checksums) ** 2)
+    agreed = agree(Synchronous(world, world), MetricSums(totals, weight), votes)
+    sums = agreed.sums.metrics
+
+    if sums["names"] != names_checksum * world.size:
+        raise ModelError(
+            f"run.step() got {', '.join(names) or 'no values'} here, and others on another rank: pass the same "
+            "names on all ranks, or use run.log() for what only rank 0 has"
+        )
+    has_read_together = sums["passes"] ** 2 == sums["squares"] * world.size
+    if has_read_together and sums["drawn"] != drawn * world.size:
+        raise other_batches_error("the sampler")
+    means = dict(zip(names, agreed.sums.means().values(), strict=False))
+    return AgreedStep({name: means[name] for name in values}, agreed.votes, has_read_together)
 
 
 def meet(mode: ExecutionMode, step: int, votes: Votes) -> tuple[int, Votes]:
