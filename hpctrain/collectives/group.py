@@ -21,8 +21,8 @@ from hpctrain.collectives.broadcast.hierarchical import broadcast_on_nodes
 from hpctrain.collectives.calls import NOTHING, Calls, GroupRequest, Payload, PayloadInfo, RecordedCommunicator
 from hpctrain.collectives.device.choose import DevicePaths
 from hpctrain.collectives.device.collectives import DeviceCollectives
-from hpctrain.collectives.device.cuda_aware import Prove, unproved
 from hpctrain.collectives.device.operations import Queued
+from hpctrain.collectives.device.path import Prove, unproved
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.messages import check_surplus, sendable, surplus
 from hpctrain.collectives.nodes import Nodes

@@ -17,7 +17,6 @@ from hpctrain.errors import DataError
 from hpctrain.job.settings import Data, Job
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.services.stage.staged import StagedCopies
 from hpctrain.train.free_memory import Room
 from hpctrain.train.job_data import JobData
 
@@ -31,7 +30,7 @@ def open_labelled(job: Job, preparation: Mapping[str, np.ndarray], path: str, wo
     settings = settings_for(job, path) if path else job.data
     opener = _NewJobData if path else JobData
     source = opener(settings, job.training, job.predicts, job.sees_images, job.draws, saved)
-    data = source.open(world, mesh, StagedCopies(), Retries(settings.retries, settings.timeout_seconds))
+    data = source.open(world, mesh, None, Retries(settings.retries, settings.timeout_seconds))
     if data.test is None:
         raise DataError("the run has no validation data: name labelled data with --data")
     return data

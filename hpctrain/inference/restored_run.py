@@ -31,7 +31,6 @@ from hpctrain.run.run import Run
 from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.security.keyring import Keyring
-from hpctrain.services.stage.staged import StagedCopies
 from hpctrain.train.build_trainer import import_engine, job_task
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.trained_run import locate_run, read_checkpoint, record_of, refuse_script, trained_preparation
@@ -143,7 +142,7 @@ class RestoredRun:
         stateless = Optimizer(name="sgd", momentum=0.0)  # `parallelize` needs an optimizer, which never steps here
         job = self.job.model_copy(update={"training": training, "optimizer": stateless})
         import_engine(job, self._run)
-        task: Any = self.task.job_task if job.has_task else job_task(job, self._run, StagedCopies(), None)
+        task: Any = self.task.job_task if job.has_task else job_task(job, self._run, staged=None, own=None)
         part: TaskOnRank = task.divide(job, data, self.mesh, None, is_trial=True)
         try:
             self._load_weights(part)

@@ -12,7 +12,7 @@ from difflib import get_close_matches
 from fnmatch import fnmatchcase
 
 from hpctrain.errors import ModelError
-from hpctrain.layout.parts import Part, Parts
+from hpctrain.layout.parts import Part
 
 
 @dataclass(frozen=True)
@@ -209,14 +209,6 @@ def parts_of_linear(
     if isinstance(placement, Row):
         return Part.of(inputs, size, rank), Part.whole(outputs)
     return Part.whole(inputs), Part.of(outputs, size, rank, side_by_side)
-
-
-def parameter_parts(inputs: Part, outputs: Part, gathers: bool) -> dict[str, Parts]:
-    """The parts of a fully connected layer's parameters on this rank, for those that are divided."""
-    parts: dict[str, Parts] = {"weight": (outputs, inputs)}
-    if not outputs.is_whole and not gathers:
-        parts["bias"] = (outputs,)
-    return parts
 
 
 def fits_pattern(pattern: str, name: str) -> bool:

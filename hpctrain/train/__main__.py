@@ -169,12 +169,10 @@ def _agree(job: Job, world: World) -> None:
     agree(world.group, lambda: settings)
 
 
-def _stage(job: Job, world: World) -> StagedCopies:
+def _stage(job: Job, world: World) -> StagedCopies | None:
     """Copy packages and data to the nodes before they are imported and read. All ranks."""
-    from hpctrain.services.stage.staged import StagedCopies
-
     if job.run.stage == "none":
-        return StagedCopies()
+        return None
     from hpctrain.services.stage.imports import import_from
     from hpctrain.services.stage.stage import Roots, stage
 

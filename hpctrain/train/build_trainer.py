@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
@@ -14,13 +14,10 @@ from hpctrain.launch.host import bfloat16_instructions
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.run import Run
 from hpctrain.run.tf32 import leaves_tensor_cores_idle
-from hpctrain.services.stage.staged import StagedCopies
-from hpctrain.train.balance import Balance
 from hpctrain.train.build_model import BuiltInWorkload
 from hpctrain.train.engines.build_engine import import_library
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.forecast.memory_check import check_threads
-from hpctrain.train.forecast.strategy_candidates import Candidates, chosen_before, in_words
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_data import JobData
 from hpctrain.train.job_task import JobTask
@@ -29,6 +26,9 @@ from hpctrain.train.scores.score import Scorer
 from hpctrain.train.task import Task
 from hpctrain.train.tasks.built_in_task import BuiltInTask
 from hpctrain.train.trainer import Trainer
+
+if TYPE_CHECKING:
+    from hpctrain.services.stage.staged import StagedCopies
 
 
 def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: Task | None = None) -> Trainer:
@@ -44,10 +44,11 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
     # The mesh: settings that do not fit the ranks are refused before anything is read or imported.
     mesh = Plan.fit(job.parallel, group.size, group.topology.nodes)
     if job.parallel.strategy == "auto":
+        from hpctrain.train.forecast.strategy_candidates import Candidates
+
         Candidates(job, group.size, group.local_size).on_its_mesh()
 
     # The data, and the library. Its import takes a different time on each rank, but all fail together.
-    staged = staged or StagedCopies()
     task = job_task(job, run, staged, own)
     data: Any = task.open_data(job, mesh)
     run.startup.end("data")
@@ -79,6 +80,11 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
     scorer = Scorer(part, job, run.note)
     run.reports.find_device_path(part.synchronizer)
     run.startup.end("model")
+    balance = None
+    if job.parallel.balance == "measured":
+        from hpctrain.train.balance import Balance
+
+        balance = Balance(plan, part.train_loader, batch_size, run.timer)
     return Trainer(
         run=run,
         training=job.training,
@@ -98,7 +104,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         expected=part.expected,
         trial_steps=timed,
         notes=(*plan.notes, *notes, *part.notes, *scorer.notes, *_unused_arithmetic(job, part.engine)),
-        balance=Balance(plan, part.train_loader, batch_size, run.timer) if job.parallel.balance == "measured" else None,
+        balance=balance,
         retries=part.retries,
         callbacks=part.callbacks,
         schedule=job.schedule,
@@ -137,7 +143,7 @@ def _unused_arithmetic(job: Job, engine: Engine) -> list[str]:
     return [f"this processor has {instructions}: larger models train faster with training.precision=bf16_mixed"]
 
 
-def job_task(job: Job, run: Run, staged: StagedCopies, own: Task | None) -> JobTask:
+def job_task(job: Job, run: Run, staged: StagedCopies | None, own: Task | None) -> JobTask:
     """Return what creates the data and the model of a job. All ranks."""
     if not job.has_own_model:
         return BuiltInTask(job, run, staged)
@@ -148,7 +154,9 @@ def job_task(job: Job, run: Run, staged: StagedCopies, own: Task | None) -> JobT
         return FactoryJob(job, run, staged)
     from hpctrain.train.tasks.torch_user_task import UserTask
 
-    return UserTask(job.model_copy(update={"data": staged.data(job.data)}), run, own)
+    if staged:
+        job = job.model_copy(update={"data": staged.data(job.data)})
+    return UserTask(job, run, own)
 
 
 def import_engine(job: Job, run: Run) -> None:
@@ -162,6 +170,8 @@ def import_engine(job: Job, run: Run) -> None:
 
 def _with_earlier_choice(job: Job, group: Group, before: Mapping[str, Any]) -> tuple[Job, list[str]]:
     """The job with the strategy that the continued run chose, if that had the same ranks and nodes; and a note."""
+    from hpctrain.train.forecast.strategy_candidates import chosen_before, in_words
+
     chosen = {**before.get("chosen", {})}
     is_same_world = (before.get("world_size"), chosen.pop("num_nodes", None)) == (group.size, group.num_nodes)
     if not is_same_world or not (kept := chosen_before(job, chosen)):

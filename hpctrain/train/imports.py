@@ -17,7 +17,7 @@ _OF_ALL_JOBS = (
 )
 _OF_TORCH_JOBS = (
     "hpctrain.parallel.adapters.torch_trainable",
-    "hpctrain.model_parallel.domain.torch_layers",
+    "hpctrain.train.engines.torch_channels_last",
     "hpctrain.train.engines.torch_engine",
 )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import TYPE_CHECKING
 
 from hpctrain.collectives.group import Group
 from hpctrain.comm.object_tree import reduce_objects
@@ -15,8 +16,10 @@ from hpctrain.errors import DataError, StoreUnavailableError
 from hpctrain.job.settings import Data, Training
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.rank_group import ALONE, RankGroup
-from hpctrain.services.stage.staged import StagedCopies
 from hpctrain.train.free_memory import Room
+
+if TYPE_CHECKING:
+    from hpctrain.services.stage.staged import StagedCopies
 
 
 @dataclass(frozen=True)
@@ -36,7 +39,7 @@ class JobData:
     draws: bool
     saved: SavedPreparation | None = None
 
-    def open(self, world: Group, mesh: Mesh, staged: StagedCopies, retries: Retries) -> OpenedData:
+    def open(self, world: Group, mesh: Mesh, staged: StagedCopies | None, retries: Retries) -> OpenedData:
         """All ranks. Those of a replica get the same samples. Reads from copies if there are some."""
         at = mesh.coordinates(world.rank)
         place = 0  # rank within a replica
@@ -64,8 +67,10 @@ class JobData:
         """As one process reads them."""
         return self._as_learned(self._open(self.settings, ALONE, ALONE, Room.here(1)))
 
-    def _open_staged(self, staged: StagedCopies, ranks: RankGroup, world: RankGroup, room: Room) -> OpenedData:
+    def _open_staged(self, staged: StagedCopies | None, ranks: RankGroup, world: RankGroup, room: Room) -> OpenedData:
         """Messages name the original files."""
+        if staged is None:
+            return self._as_learned(self._open(self.settings, ranks, world, room))
         try:
             data = self._as_learned(self._open(staged.data(self.settings), ranks, world, room))
         except DataError as error:

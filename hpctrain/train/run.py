@@ -20,7 +20,6 @@ from hpctrain.run.run import Run
 from hpctrain.run.start.load import LoadedJob
 from hpctrain.run.tf32 import using_tf32
 from hpctrain.run.timing.pipeline_bubble import find_bubble
-from hpctrain.services.stage.staged import StagedCopies
 from hpctrain.train.build_trainer import build_trainer
 from hpctrain.train.forecast.memory_check import explained
 from hpctrain.train.resume import first_release_settings, resume, with_order_of
@@ -29,6 +28,7 @@ from hpctrain.train.summary import job_summary, run_info
 from hpctrain.train.trainer import Trainer
 
 if TYPE_CHECKING:
+    from hpctrain.services.stage.staged import StagedCopies
     from hpctrain.train.task import Task
 
 
@@ -48,7 +48,7 @@ def run_job(run: Run, loaded: LoadedJob, staged: StagedCopies | None = None, tas
     try:
         with run:
             try:
-                return _train(run, loaded, staged or StagedCopies(), task)
+                return _train(run, loaded, staged, task)
             except BaseException as raised:
                 failure = explained(raised, loaded.job, run.world.rank)
                 run.reports.fail(failure)  # while the directory is locked, and signals are caught
@@ -58,7 +58,7 @@ def run_job(run: Run, loaded: LoadedJob, staged: StagedCopies | None = None, tas
         raise
 
 
-def _train(run: Run, loaded: LoadedJob, staged: StagedCopies, task: Task | None) -> Trainer:
+def _train(run: Run, loaded: LoadedJob, staged: StagedCopies | None, task: Task | None) -> Trainer:
     asked, checkpoint = loaded.job, run.checkpoint
     notes = (*loaded.notes, *notes_on_unused(asked))
     if checkpoint is not None:
@@ -92,7 +92,8 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies, task: Task | None)
         notes += (f"evaluations use the moving average (EMA) of the weights, with decay {job.training.ema}",)
     run.startup.end("resume")
     run.reports.describe(record_content(job, asked), trainer.data.preparation)
-    info = run_info(trainer, (*staged.notes, *trainer.notes, *(() if run.privacy else trainer.data.report), *notes))
+    staging_notes = staged.notes if staged else ()
+    info = run_info(trainer, (*staging_notes, *trainer.notes, *(() if run.privacy else trainer.data.report), *notes))
     run.reports.begin(info)
     # TF32 begins after the checks of the model, which compare more digits than it has.
     sets_tf32 = job.training.tf32 != "auto" and job.model.engine == "torch" and trainer.engine.device != "cpu"

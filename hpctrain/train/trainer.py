@@ -35,7 +35,6 @@ from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.keep_best import BestCheckpoint
 from hpctrain.run.saving.model_state import ModelState
 from hpctrain.run.votes import AgreedVotes, Interruption, Votes, late_sums, meet
-from hpctrain.train.balance import Balance
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.job_task import TrainingData
 from hpctrain.train.logged_figures import LoggedFigures
@@ -46,6 +45,7 @@ from hpctrain.train.task import Callback
 
 if TYPE_CHECKING:  # jobs with a fixed strategy do not need this slow import
     from hpctrain.costs.mesh_step import MeshStep
+    from hpctrain.train.balance import Balance
 
 log = logging.getLogger("hpctrain")
 

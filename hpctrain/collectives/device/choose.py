@@ -11,19 +11,20 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hpctrain.arrays.library import device_arrays_of, gpu_arrays_of, package_of
 from hpctrain.collectives.calls import Calls
 from hpctrain.collectives.device import operations
 from hpctrain.collectives.device.backend import Backend, connect
-from hpctrain.collectives.device.cuda_aware import CudaAware, Prove
-from hpctrain.collectives.device.path import DevicePath, HostAllReduce, agreed
-from hpctrain.collectives.device.staged import Allocate, StagedPath
+from hpctrain.collectives.device.path import DevicePath, HostAllReduce, Prove, agreed
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.comm.operation import Op
 from hpctrain.errors import CommunicationError, EnvironmentProblem
+
+if TYPE_CHECKING:
+    from hpctrain.collectives.device.staged import Allocate
 
 PATHS = ("auto", "nccl", "cuda_aware", "staged", "gloo")
 
@@ -136,6 +137,9 @@ class DevicePaths:
         return TorchNccl(like, *ranks, seconds) if like.is_cuda else TorchGloo(like, *ranks, seconds)
 
     def _path_over_mpi(self, array: Any) -> DevicePath:
+        from hpctrain.collectives.device.cuda_aware import CudaAware
+        from hpctrain.collectives.device.staged import StagedPath
+
         # NCCL's guide warns that it may deadlock beside CUDA-aware MPI.
         if self._over_mpi is None and self.chosen in ("auto", "cuda_aware") and not self.may_transport(array):
             try:

@@ -8,27 +8,18 @@ Steps: 2 (p-1), half of them with a wait for the GPU. Bytes sent per rank: 2 (p-
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import Any
 
 from hpctrain.arrays.gpu import GpuArrays
 from hpctrain.arrays.library import library_of, namespace_of
 from hpctrain.collectives.agreement import require_same_call
-from hpctrain.collectives.device.path import HostAllReduce, agreed
+from hpctrain.collectives.device.path import HostAllReduce, Prove, agreed
 from hpctrain.comm.communicator import Communicator, run, wait_for
 from hpctrain.comm.operation import Op
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.layout.blocks import blocks
 
-Prove = Callable[[int], None]
-"""Returns if a test shows that MPI reads and writes memory of that GPU on this rank; otherwise raises an error."""
-
 _MESSAGE_BYTES = 64 * 2**20  # limits the GPU memory for what arrives
-
-
-def unproved(device: int) -> NoReturn:
-    """A `Prove` for groups without a test."""
-    raise EnvironmentProblem(f"MPI has not been tested with the memory of GPU {device}")
 
 
 class CudaAware:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, NoReturn, Protocol, TypeVar, cast
 
 from hpctrain.arrays.gpu import GpuArrays
 from hpctrain.comm.communicator import Buffer, Communicator
@@ -14,6 +14,9 @@ T = TypeVar("T")
 
 HostAllReduce = Callable[[Buffer, Op], None]
 """Combine a contiguous host buffer over all ranks, in place."""
+
+Prove = Callable[[int], None]
+"""Returns if a test shows that MPI reads and writes memory of that GPU on this rank; otherwise raises an error."""
 
 
 class DevicePath(Protocol):
@@ -51,3 +54,8 @@ def agreed(comm: Communicator, path: str, attempt: Callable[[], T]) -> T:
         if found:
             raise EnvironmentProblem(f'the path "{path}" for arrays on GPUs cannot be used: on rank {rank}, {found}')
     return cast(T, result)
+
+
+def unproved(device: int) -> NoReturn:
+    """A `Prove` for groups without a test."""
+    raise EnvironmentProblem(f"MPI has not been tested with the memory of GPU {device}")

@@ -1,7 +1,7 @@
 """Divides the layers of a model of `hpctrain.nn` among ranks, according to placements.
 
-The effect of these layers on whole and split activations (see `features`) is known, so placements are checked without
-computing anything.
+The effect of these layers on whole and split activations (see `nn.features`) is known, so placements are checked
+without computing anything.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
 from hpctrain.model_parallel.checks.same_samples import check_same_samples
-from hpctrain.model_parallel.features import Features, after_attention, require_features
-from hpctrain.model_parallel.placements import Column, LayerPlacement, Row, by_layer, parameter_parts, parts_of_linear
+from hpctrain.model_parallel.placements import Column, LayerPlacement, Row, by_layer, parts_of_linear
 from hpctrain.model_parallel.tensor.nn_split_linear import SplitLinear
 from hpctrain.nn.activation import GELU, ReLU, Sigmoid, Tanh
 from hpctrain.nn.attention import CausalAttention
 from hpctrain.nn.dropout import Dropout
+from hpctrain.nn.features import Features, after_attention, parameter_parts, require_features
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.module import Module
 from hpctrain.nn.residual import Beside, Residual, SideBySide

@@ -32,7 +32,6 @@ from hpctrain.model_parallel.placements import (
     Row,
     Split,
     StackedExperts,
-    parameter_parts,
     parts_of_linear,
 )
 from hpctrain.model_parallel.tensor.torch_computed_weights import Convert, as_ordinary, convert_layer, is_computed
@@ -48,6 +47,7 @@ from hpctrain.model_parallel.tensor.torch_split_linear import Matrix, SplitLinea
 from hpctrain.model_parallel.tensor.torch_split_norm import num_features, share_features
 from hpctrain.model_parallel.tensor.torch_used_in_parts import PartialGradients, refuse_input_gradients
 from hpctrain.model_parallel.tensor.torch_whole_module import WholeModule
+from hpctrain.nn.features import parameter_parts
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_encoder_padding import encoders_among, zero_padding

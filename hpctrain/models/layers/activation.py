@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import prod
 
-from hpctrain.model_parallel.features import Features
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.spec import (
     LayerSpec,
@@ -16,6 +15,7 @@ from hpctrain.models.layers.spec import (
     TensorSplit,
 )
 from hpctrain.nn.activation import GELU, ReLU
+from hpctrain.nn.features import Features
 from hpctrain.nn.module import Module
 
 

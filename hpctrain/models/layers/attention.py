@@ -8,7 +8,6 @@ from math import gcd, prod
 
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
-from hpctrain.model_parallel.features import Features, after_attention, require_features
 from hpctrain.models.layers.branches import parts_by_name
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.linear import LinearSpec
@@ -20,6 +19,7 @@ from hpctrain.models.layers.spec import (
     TensorSplit,
 )
 from hpctrain.nn.attention import CausalAttention
+from hpctrain.nn.features import Features, after_attention, require_features
 from hpctrain.nn.module import Module
 from hpctrain.nn.residual import SideBySide
 from hpctrain.nn.tensor_axis import TensorAxis

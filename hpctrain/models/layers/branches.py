@@ -8,7 +8,6 @@ from fractions import Fraction
 from typing import Self
 
 from hpctrain.layout.parts import Parts
-from hpctrain.model_parallel.features import Features, require_features, require_gathered
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.linear import LinearSpec
 from hpctrain.models.layers.spec import (
@@ -21,8 +20,8 @@ from hpctrain.models.layers.spec import (
     split_features,
     split_rows,
 )
-from hpctrain.nn.adversarial import Adversarial
 from hpctrain.nn.experts import ExpertAxis
+from hpctrain.nn.features import Features, require_features, require_gathered
 from hpctrain.nn.module import Module
 from hpctrain.nn.residual import Beside, Residual
 from hpctrain.nn.sequential import Sequential
@@ -114,6 +113,8 @@ class AdversarialSpec(LayerSpec):
     num_classes: int
 
     def build_nn(self, builder: NnBuilder) -> Module:
+        from hpctrain.nn.adversarial import Adversarial
+
         generator, discriminator, classifier = map(Sequential, map(builder.create_each, self.models))
         return Adversarial(builder.xp, generator, discriminator, classifier, self.num_classes)
 

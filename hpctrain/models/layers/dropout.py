@@ -6,7 +6,6 @@ from dataclasses import dataclass, replace
 from math import prod
 
 from hpctrain.layout.parts import Part
-from hpctrain.model_parallel.features import Features
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.spec import (
     LayerSpec,
@@ -14,6 +13,7 @@ from hpctrain.models.layers.spec import (
     TensorSplit,
 )
 from hpctrain.nn.dropout import Dropout, MaskingNoise, Noise
+from hpctrain.nn.features import Features
 from hpctrain.nn.module import Module
 from hpctrain.nn.tensor_axis import keep
 

@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from math import prod
 
 from hpctrain.layout.parts import Part, Parts
-from hpctrain.model_parallel.features import Features, require_features
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.spec import (
     LayerSpec,
@@ -17,6 +16,7 @@ from hpctrain.models.layers.spec import (
     TensorSplit,
 )
 from hpctrain.nn.embedding import Embedding, Positions, SplitEmbedding
+from hpctrain.nn.features import Features, require_features
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.module import Module
 

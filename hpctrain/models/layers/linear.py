@@ -8,8 +8,6 @@ from math import prod
 
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
-from hpctrain.model_parallel.features import Features
-from hpctrain.model_parallel.placements import parameter_parts
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.spec import (
     LayerSpec,
@@ -18,6 +16,7 @@ from hpctrain.models.layers.spec import (
     Shape,
     TensorSplit,
 )
+from hpctrain.nn.features import Features, parameter_parts
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.module import Module
 

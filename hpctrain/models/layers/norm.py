@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from math import prod
 
 from hpctrain.layout.parts import Parts
-from hpctrain.model_parallel.features import Features
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.spec import (
     LayerSpec,
@@ -18,6 +17,7 @@ from hpctrain.models.layers.spec import (
     TensorSplit,
 )
 from hpctrain.nn.domain_axis import DomainAxis
+from hpctrain.nn.features import Features
 from hpctrain.nn.image_norm import ImageNorm, image_mean
 from hpctrain.nn.layer_norm import LayerNorm, SequenceNorm
 from hpctrain.nn.module import Module

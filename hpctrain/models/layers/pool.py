@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
-from hpctrain.model_parallel.features import Features
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.spec import (
     LayerSpec,
@@ -14,6 +13,7 @@ from hpctrain.models.layers.spec import (
     Shape,
     TensorSplit,
 )
+from hpctrain.nn.features import Features
 from hpctrain.nn.module import Module
 from hpctrain.nn.pool import MaxPool2d, Upsample2d
 

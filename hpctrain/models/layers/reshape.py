@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from math import prod
 
-from hpctrain.model_parallel.features import Features
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.models.layers.spec import (
     LayerSpec,
@@ -13,6 +12,7 @@ from hpctrain.models.layers.spec import (
     Shape,
     TensorSplit,
 )
+from hpctrain.nn.features import Features
 from hpctrain.nn.module import Module
 from hpctrain.nn.reshape import Flatten, ImageToSequence, LastPosition, Reshape
 

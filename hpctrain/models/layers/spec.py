@@ -10,9 +10,9 @@ from fractions import Fraction
 
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
-from hpctrain.model_parallel.features import Features, require_features
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.nn.experts import ExpertAxis
+from hpctrain.nn.features import Features, require_features
 from hpctrain.nn.module import Module
 from hpctrain.nn.tensor_axis import TensorAxis
 
@@ -128,7 +128,7 @@ class PositionSplit(RowSplit):
 
 @dataclass(frozen=True)
 class TensorSplit:
-    """What the rule of a layer for the tensor axis depends on; see `hpctrain.model_parallel.features`.
+    """What the rule of a layer for the tensor axis depends on; see `hpctrain.nn.features`.
 
     Attributes:
         axis: the ranks.

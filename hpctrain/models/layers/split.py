@@ -16,13 +16,13 @@ from operator import mul
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part
 from hpctrain.layout.slabs import WHOLE, DomainPart, slabs
-from hpctrain.model_parallel.features import Features, require_gathered
 from hpctrain.models.layers.conv import ConvSpec
 from hpctrain.models.layers.embedding import EmbeddingSpec
 from hpctrain.models.layers.reshape import FlattenSpec
 from hpctrain.models.layers.spec import LayerSpec, PositionSplit, RowSplit, Shape, split_features, split_rows
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
+from hpctrain.nn.features import Features, require_gathered
 from hpctrain.nn.tensor_axis import TensorAxis
 
 

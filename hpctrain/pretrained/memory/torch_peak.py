@@ -19,7 +19,7 @@ from hpctrain.pretrained.memory.bucket_memory import BucketSize, bytes_in_pass
 from hpctrain.pretrained.memory.torch_shape_pass import PassShape, part_of_rank, trace_pass
 from hpctrain.sharding.torch_sharded_blocks import block_numbers
 from hpctrain.torch_support.tracing.torch_init_recorder import SMALL_BYTES
-from hpctrain.train.forecast.pipeline_stages import num_accumulated
+from hpctrain.train.micro_batches import num_accumulated
 from hpctrain.train.tasks.find_task import task_of_config
 
 Parts = dict[str, float]

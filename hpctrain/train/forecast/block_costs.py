@@ -1,4 +1,7 @@
-"""Measures the cost of each block of a model: blocks are created one after the other, and timed with a micro-batch."""
+"""Measures the cost of each block of a model: blocks are created one after the other, and timed with a micro-batch.
+
+For a model that is too large to be timed, `costs_of_shapes` estimates the costs.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,18 @@ from hpctrain.arrays.library import library_of
 from hpctrain.assembly.divisible import Blocks
 from hpctrain.costs.timings import median_and_spread
 from hpctrain.data.batch import Batch
+from hpctrain.job.settings import Optimizer, Training
 from hpctrain.layout.layer_exchanges import LayerExchange
+from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.schedules.cut import BlockCost
+from hpctrain.models.model_size import BlockSize, ModelSize
+from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.precision import Precision
 from hpctrain.train.engines.build_engine import Build
 from hpctrain.train.engines.engine import TimedEngine
 from hpctrain.train.forecast.workload import Workload
 
+_SECONDS_OF_A_BLOCK, _SECONDS_OF_A_WEIGHT = 1e-5, 1e-9  # only their ratio matters: for the cut into stages
 _SECONDS = 0.3  # about so long all blocks together are timed, unless two passes of each take longer
 _FEWEST_PASSES, _MOST_PASSES = 3, 25  # of each block; the first one warms up
 _UPDATES = 3  # after the first, in which an optimizer takes memory
@@ -211,3 +219,26 @@ def median_seconds(work: Callable[[], object], repeats: int, like: Any) -> float
 def _when_ready(like: Any) -> float:
     library_of(like).ready(like)
     return time.perf_counter()
+
+
+def costs_of_shapes(
+    training: Training, optimizer: Optimizer, mesh: Mesh, model: ModelSize, num_weights: Sequence[int], num_samples: int
+) -> list[BlockCost]:
+    """The bytes of each block on a rank, which has `num_weights` of it. Its seconds are only a measure of its work."""
+    itemsize, num_slots = np.dtype(training.dtype).itemsize, len(build_optimizer(optimizer, []).slots)
+    of_number = num_samples * (itemsize if training.precision == "full" else 2) / mesh.axes["domain"]
+    blocks = model.blocks if len(model.blocks) == len(num_weights) else [BlockSize(0)] * len(num_weights)
+    costs = []
+    for block, weights in zip(blocks, num_weights, strict=True):
+        seconds = _SECONDS_OF_A_BLOCK + _SECONDS_OF_A_WEIGHT * weights
+        saved = min(block.saved, block.outputs) if training.checkpoint_activations else block.saved
+        costs.append(
+            BlockCost(
+                *(seconds, seconds, seconds),
+                output_bytes=block.outputs * of_number,
+                weight_bytes=weights * itemsize,
+                optimizer_bytes=weights * itemsize * num_slots,
+                saved_bytes=saved * of_number / mesh.axes["tensor"],
+            )
+        )
+    return costs

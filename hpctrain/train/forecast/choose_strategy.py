@@ -29,11 +29,11 @@ from hpctrain.run.gpu import use_gpu
 from hpctrain.train.forecast.block_costs import measure_blocks, measure_model
 from hpctrain.train.forecast.memory_check import NotTimed, timing_check
 from hpctrain.train.forecast.node_model import NodeModel, time_nodes
-from hpctrain.train.forecast.pipeline_stages import largest_micro_batch, step_schedule
 from hpctrain.train.forecast.step_forecast import forecast, num_steps
 from hpctrain.train.forecast.step_overhead import measure_overhead
 from hpctrain.train.forecast.strategy_candidates import Candidates, in_words, is_exact
 from hpctrain.train.forecast.workload import Workload
+from hpctrain.train.micro_batches import largest_micro_batch, step_schedule
 
 _CLOSE = 0.05  # fraction of a step: with less to gain, no other mesh is considered
 _MOST_LONGER = 1.1  # factor of the shortest step, above which no simpler one is taken, however uncertain it is

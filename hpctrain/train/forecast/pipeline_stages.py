@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from math import inf
 from typing import Any
 
 from hpctrain.assembly.divisible import Blocks
@@ -14,9 +13,9 @@ from hpctrain.job.settings import Parallel, Training
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.layout.schedules.placement import Placement
-from hpctrain.layout.schedules.schedule import Schedule
-from hpctrain.parallel.plan import Plan, micro_batches_of, schedule_of
+from hpctrain.parallel.plan import Plan
 from hpctrain.train.forecast.node_model import NodeModel
+from hpctrain.train.micro_batches import step_schedule
 
 
 @dataclass(frozen=True)
@@ -111,29 +110,3 @@ def cut_model(
         return [] if world.rank else fastest_cut(timings.costs, schedule, message, timings.free_bytes)
 
     return replace(cut(ranks.collect(find)[0]), timings=timings)
-
-
-def num_accumulated(training: Training, most_replicas: int, num_samples: float = inf) -> int:
-    """`training.accumulate`, without micro-batches that are always empty, because no batch has that many samples."""
-    if training.micro_batch_tokens and training.accumulate == 1:
-        return 2  # a step may have several, so the plan must sum 16-bit gradients in float32
-    largest_batch = min(training.batch_per_rank * most_replicas or training.batch_size, num_samples)
-    return int(min(training.accumulate, max(largest_batch, 2)))  # with one, strategies would sum in another way
-
-
-def step_schedule(training: Training, parallel: Parallel, replicas: int, stages: int) -> Schedule:
-    """What the stages of the replica with the most micro-batches compute and send in a step."""
-    number = num_accumulated(training, replicas)
-    if training.reproducible:
-        number = -(-training.micro_batches // replicas)
-    elif stages > 1:
-        number = micro_batches_of(parallel, stages)
-    return schedule_of(parallel, stages, number)
-
-
-def largest_micro_batch(training: Training, replicas: int, schedule: Schedule) -> int:
-    """Samples in the largest micro-batch of a step."""
-    batch_size = training.batch_per_rank * replicas or training.batch_size
-    if training.reproducible:  # the same micro-batches with any number of replicas
-        return -(-batch_size // training.micro_batches)
-    return -(-batch_size // (replicas * schedule.micro_batches))

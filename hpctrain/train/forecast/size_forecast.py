@@ -1,4 +1,4 @@
-"""The memory that a model needs, from its shapes alone: before it is allocated, or if it is too large to be timed.
+"""The memory that a model needs, from its shapes alone: before it is allocated.
 
 Everything counts as divided evenly over the ranks that divide it, and messages, temporary arrays and Python itself
 count as nothing.
@@ -6,7 +6,6 @@ count as nothing.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from math import prod
 
@@ -16,13 +15,10 @@ from hpctrain.base.formatting import size
 from hpctrain.job.settings import Optimizer, Parallel, Training
 from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.layout.mesh import Mesh
-from hpctrain.layout.schedules.cut import BlockCost
-from hpctrain.models.model_size import BlockSize, ModelSize
+from hpctrain.models.model_size import ModelSize
 from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.plan import Plan, micro_batches_of
 from hpctrain.train.forecast.workload import SampleSizes
-
-_SECONDS_OF_A_BLOCK, _SECONDS_OF_A_WEIGHT = 1e-5, 1e-9  # only their ratio matters: for the cut into stages
 
 
 @dataclass(frozen=True)
@@ -101,26 +97,3 @@ def memory_alone(
     return least_memory(
         training.model_copy(update=batch), Parallel(), optimizer, train, Plan.fit(Parallel(), 1), 1, model
     )
-
-
-def costs_of_shapes(
-    training: Training, optimizer: Optimizer, mesh: Mesh, model: ModelSize, num_weights: Sequence[int], num_samples: int
-) -> list[BlockCost]:
-    """The bytes of each block on a rank, which has `num_weights` of it. Its seconds are only a measure of its work."""
-    itemsize, num_slots = np.dtype(training.dtype).itemsize, len(build_optimizer(optimizer, []).slots)
-    of_number = num_samples * (itemsize if training.precision == "full" else 2) / mesh.axes["domain"]
-    blocks = model.blocks if len(model.blocks) == len(num_weights) else [BlockSize(0)] * len(num_weights)
-    costs = []
-    for block, weights in zip(blocks, num_weights, strict=True):
-        seconds = _SECONDS_OF_A_BLOCK + _SECONDS_OF_A_WEIGHT * weights
-        saved = min(block.saved, block.outputs) if training.checkpoint_activations else block.saved
-        costs.append(
-            BlockCost(
-                *(seconds, seconds, seconds),
-                output_bytes=block.outputs * of_number,
-                weight_bytes=weights * itemsize,
-                optimizer_bytes=weights * itemsize * num_slots,
-                saved_bytes=saved * of_number / mesh.axes["tensor"],
-            )
-        )
-    return costs

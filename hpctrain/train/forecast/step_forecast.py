@@ -25,13 +25,13 @@ from hpctrain.layout.schedules.schedule import Schedule
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.gpu import use_gpu
-from hpctrain.train.forecast.block_costs import measure_blocks, measure_model
+from hpctrain.train.forecast.block_costs import costs_of_shapes, measure_blocks, measure_model
 from hpctrain.train.forecast.memory_check import NotTimed, timing_check
 from hpctrain.train.forecast.node_model import NodeModel, time_nodes
-from hpctrain.train.forecast.pipeline_stages import ModelTimings, largest_micro_batch, step_schedule
-from hpctrain.train.forecast.size_forecast import costs_of_shapes
+from hpctrain.train.forecast.pipeline_stages import ModelTimings
 from hpctrain.train.forecast.step_overhead import measure_overhead
 from hpctrain.train.forecast.workload import Workload
+from hpctrain.train.micro_batches import largest_micro_batch, step_schedule
 
 
 def forecast(

@@ -34,25 +34,26 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.run import Run
 from hpctrain.run.saving.model_state import ModelState
-from hpctrain.services.stage.staged import StagedCopies
 from hpctrain.train.build_model import BuiltInWorkload, create_model, engine_builder, first_samples
 from hpctrain.train.engines.build_engine import check_lr_factors
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.forecast.memory_check import agreed_room, size_check
-from hpctrain.train.forecast.pipeline_stages import ModelInChunks, ModelTimings, cut_model, num_accumulated
-from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_data import JobData
 from hpctrain.train.job_task import TaskOnRank
+from hpctrain.train.micro_batches import num_accumulated
 from hpctrain.train.weights_origin import preparation_of, read_origin
 
-if TYPE_CHECKING:  # most jobs do not need this import
+if TYPE_CHECKING:  # most jobs do not need these imports
     from hpctrain.costs.mesh_step import MeshStep
+    from hpctrain.services.stage.staged import StagedCopies
+    from hpctrain.train.forecast.pipeline_stages import ModelInChunks, ModelTimings
+    from hpctrain.train.forecast.workload import Workload
 
 
 class BuiltInTask:
     """Implements `JobTask`."""
 
-    def __init__(self, job: Job, run: Run, staged: StagedCopies) -> None:
+    def __init__(self, job: Job, run: Run, staged: StagedCopies | None) -> None:
         self._run, self._staged = run, staged
         expect_delay = run.session.world.watchdog.recorder.expect_delay
         self._retries = Retries(
@@ -210,6 +211,10 @@ class _TimedCut:
     def choose(self, num_chunks: int) -> Sequence[range] | None:
         """The `choose_cut` of `parallelize`. All ranks."""
         job, model = self.job, self.model
+        if job.parallel.pipeline == 1 and not job.run.forecast:
+            return None
+        from hpctrain.train.forecast.pipeline_stages import cut_model
+
         cut = self.chunks = cut_model(job.training, job.parallel, model, self.workload.group, self.before, self._time)
         timings = cut.timings if cut else None
         if not self.forecast and (timings or job.run.forecast):

@@ -19,7 +19,7 @@ from hpctrain.torch_support.tracing.torch_pytree import is_tensor
 from hpctrain.train.engines.build_engine import check_lr_factors
 from hpctrain.train.engines.torch_compile import compile_in_place
 from hpctrain.train.forecast.memory_check import agreed_room, size_check
-from hpctrain.train.forecast.pipeline_stages import num_accumulated
+from hpctrain.train.micro_batches import num_accumulated
 from hpctrain.train.task import Task
 from hpctrain.train.tasks.torch_constant_weights import hold_constants
 from hpctrain.train.tasks.torch_task_engine import TaskModel, on_device

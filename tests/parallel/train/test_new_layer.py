@@ -16,7 +16,6 @@ from hpctrain.assembly.parallelize import split_model
 from hpctrain.job.settings import Model
 from hpctrain.launch.world import World
 from hpctrain.layout.parts import Parts
-from hpctrain.model_parallel.features import Features
 from hpctrain.models import build
 from hpctrain.models.layers.activation import ReluSpec
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder
@@ -25,6 +24,7 @@ from hpctrain.models.layers.dropout import DropoutSpec
 from hpctrain.models.layers.linear import LinearSpec
 from hpctrain.models.layers.reshape import FlattenSpec
 from hpctrain.models.layers.spec import LayerSpec, RowSplit, Shape, TensorSplit
+from hpctrain.nn.features import Features
 from hpctrain.nn.module import Array, Module, Parameter, Saved
 
 

@@ -1,13 +1,10 @@
 from math import inf
 
-import pytest
-
 from hpctrain.costs.links import Link
-from hpctrain.job.load import load_job
 from hpctrain.layout.schedules.cut import BlockCost
 from hpctrain.layout.schedules.placement import Placement
 from hpctrain.train.forecast.node_model import NodeModel
-from hpctrain.train.forecast.pipeline_stages import ModelInChunks, ModelTimings, largest_micro_batch, step_schedule
+from hpctrain.train.forecast.pipeline_stages import ModelInChunks, ModelTimings
 
 
 def test_a_cut_in_words() -> None:
@@ -15,15 +12,6 @@ def test_a_cut_in_words() -> None:
     timings = ModelTimings(8, costs, 0.0, NodeModel(2, Link(0, 0)), inf)
     cut = ModelInChunks(Placement.loop(2), [range(2), range(2, 3)], timings)
     assert str(cut) == "blocks 0-1 | 2 (stages compute 42 ms and 4 ms a micro-batch)"
-
-
-@pytest.mark.parametrize(("replicas", "passes"), [(1, 8), (3, 3), (16, 1)])
-@pytest.mark.parametrize("stages", [1, 2])
-def test_a_reproducible_step_has_the_same_micro_batches_at_any_size(replicas: int, passes: int, stages: int) -> None:
-    job = load_job(None, ["training.reproducible=true", "training.batch_size=64"])
-    schedule = step_schedule(job.training, job.parallel, replicas, stages)
-    assert schedule.micro_batches == passes
-    assert largest_micro_batch(job.training, replicas, schedule) == 8
 
 
 def test_a_stage_has_several_chunks() -> None:

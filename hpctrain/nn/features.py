@@ -19,7 +19,7 @@ The rule of each kind of built-in layer is the method `split_tensor` of its reco
 from __future__ import annotations
 
 from hpctrain.errors import ModelError
-from hpctrain.layout.parts import Part
+from hpctrain.layout.parts import Part, Parts
 
 Features = Part | None
 """This rank's part of the features of an activation; None: all of them."""
@@ -43,6 +43,14 @@ def after_attention(layer: str, given: Part, heads: Part, kv_heads: Part) -> Par
     of_head = given.length // taken.length
     require_features(layer, given, taken.spread(taken.length * of_head))
     return heads.spread(heads.length * of_head)
+
+
+def parameter_parts(inputs: Part, outputs: Part, gathers: bool) -> dict[str, Parts]:
+    """The parts of a fully connected layer's parameters on this rank, for those that are divided."""
+    parts: dict[str, Parts] = {"weight": (outputs, inputs)}
+    if not outputs.is_whole and not gathers:
+        parts["bias"] = (outputs,)
+    return parts
 
 
 def _describe(features: Features) -> str:
