@@ -20,7 +20,7 @@ from hpctrain.launch.directory_lock import LOCK
 from hpctrain.launch.supervision import Orders
 from hpctrain.launch.user_key import checked_keyring
 from hpctrain.launch.user_script import UserScript, split_script
-from hpctrain.run.reporters.exports import check_installed
+from hpctrain.run.start.choose_services import check_installed
 from hpctrain.run.start.load import load_continued
 from hpctrain.run.start.request import Command, StartRequest
 from hpctrain.run.start.search import RunSearch

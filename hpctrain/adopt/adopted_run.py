@@ -32,6 +32,7 @@ from hpctrain.run.run import Run
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.summary import facts_of_world
 from hpctrain.run.votes import Votes
+from hpctrain.services.supervised import SupervisedRun
 
 _OF_CHECKPOINTS = ("every_steps", "every_minutes", "backup", "key_file", "key_command", "keep_best")
 _SECONDS_FOR_SUPERVISOR = 5.0  # to end the ranks, without MPI's message on an abort
@@ -60,8 +61,10 @@ class AdoptedRun(Run):
         self.epochs_done = 0.0
         self._epoch = 0
 
-    def _open_budget(self) -> None:
-        raise SettingsError("privacy needs a job or hpctrain.Run: the gradients of an unchanged script get no noise")
+    @property
+    def supervised(self) -> SupervisedRun | None:
+        """The service that talks to the supervisor, if there is one."""
+        return next((service for service in self.services if isinstance(service, SupervisedRun)), None)
 
     def _begin_script(self) -> None:
         if self.checkpoint and "trainer" not in self.checkpoint.state:
@@ -252,7 +255,7 @@ class AdoptedRun(Run):
                 summary["startup_seconds"] = self.info.startup_seconds
             write_json(self.run_dir.summary, summary)
         elif self.supervised:
-            self.supervised.ended_unchanged("preempted")
+            self.supervised.on_end_without_summary("preempted")
         self._abort("stopped on request", Preempted.exit_code)
 
     def _stop_set_up(self) -> None:

@@ -237,8 +237,8 @@ class LightningFit:
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, index: int) -> None:
         num_samples = _count_samples(batch) or _batch_size(trainer)
         self._num_samples += num_samples
-        if self._run.observer:
-            self._run.observer.on_batch(batch, num_samples)
+        for service in self._run.services:
+            service.on_batch(batch, num_samples)
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, index: int) -> None:
         self._has_new_batch = True

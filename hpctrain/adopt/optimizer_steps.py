@@ -64,7 +64,7 @@ class OptimizerSteps:
             run.begin_training(num_weights=sum(array.numel() for array in _weights(optimizer)))
         if run.settings.max_steps or run.settings.run.count_flops:  # as in every study
             self._count_samples(run)
-        if run.observer:
+        if run.is_observed:
             # Reading a whole DTensor would communicate.
             parts = (array.to_local() if hasattr(array, "to_local") else array for array in _weights(optimizer))
             run.trained = {"model": [array.detach() for array in parts]}

@@ -119,7 +119,7 @@ class TrainCall:
         if self._base:
             run.note("checkpoints leave out the frozen weights of the peft model: load the same ones at each start")
         self._load_start()
-        if run.observer:
+        if run.is_observed:
             run.trained = {"model": trainer.model, **states.optimizer_parts(trainer)}
         if self._number >= len(self._stored.common):
             run.begin_training(
@@ -156,8 +156,8 @@ class TrainCall:
         for batch in batches:
             num_samples = find_batch_size(batch) or self._trainer.args.train_batch_size  # type: ignore[no-untyped-call]
             self._num_samples += num_samples
-            if run.observer:
-                run.observer.on_batch(batch, num_samples)
+            for service in run.services:
+                service.on_batch(batch, num_samples)
         return batches, num_items
 
     def training_step(self, original: Method, *args: Any, **kwargs: Any) -> Any:

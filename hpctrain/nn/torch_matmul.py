@@ -17,11 +17,9 @@ import numpy as np
 import torch
 
 from hpctrain.torch_support import internals
-from hpctrain.torch_support.torch_autograd import is_ordinary_backward, is_transformed
+from hpctrain.torch_support.torch_autograd import PROFILED_MATMUL, is_ordinary_backward, is_transformed
 from hpctrain.torch_support.torch_lost_hooks import safe_to_save
 
-PROFILED = "numpy.matmul "
-"""The name of NumPy's products in a profile of torch, before their sizes."""
 _LARGE = 1 << 25  # number of multiplications above which the overhead of calling NumPy is small
 _MANY_ROWS = 128 if torch.backends.cpu.get_cpu_capability() == "AVX512" else 0  # with fewer, MKL is faster there
 _LONG_SUMS = 256  # number of terms above which a faster product is worth another pass over the result
@@ -104,7 +102,8 @@ def _is_for_numpy(x: torch.Tensor, columns: int) -> bool:
 
 def _by_numpy(a: torch.Tensor, b: torch.Tensor, result: torch.Tensor) -> None:
     is_profiled = not torch.compiler.is_compiling() and internals.profiler_enabled()
-    with torch.profiler.record_function(f"{PROFILED}{len(a)}x{len(b)}x{b.shape[1]}") if is_profiled else nullcontext():
+    name = f"{PROFILED_MATMUL}{len(a)}x{len(b)}x{b.shape[1]}" if is_profiled else ""
+    with torch.profiler.record_function(name) if is_profiled else nullcontext():
         np.matmul(_numbers(a), _numbers(b), out=result.numpy())
 
 

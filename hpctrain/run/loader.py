@@ -80,8 +80,8 @@ class RunLoader:
                     self.global_size, self.feed = batch.global_size, current.feed
                     self._is_filler, before, num_steps = not batch.num_samples, traffic.seconds, loop.run.num_steps
                     loop.draws.begin_batch(current)
-                    if loop.run.observer:
-                        loop.run.observer.on_batch(batch.data, batch.num_samples)
+                    for service in loop.run.services:
+                        service.on_batch(batch.data, batch.num_samples)
                     with loop.served.serving(current):
                         yield batch.data
                     if loop.run.num_steps != num_steps and current.feed.is_shared:

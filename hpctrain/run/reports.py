@@ -26,7 +26,7 @@ from hpctrain.run.reporters.curves import Curves
 from hpctrain.run.reporters.reporter import Reporter, RunInfo
 from hpctrain.run.run_state import RunState
 from hpctrain.run.start.advice import SAME_COMMAND, how_to_resume
-from hpctrain.run.summary import as_it_ended, note_backup_error, steady_rate
+from hpctrain.run.summary import as_it_ended, steady_rate
 from hpctrain.run.transaction import StartTransaction
 from hpctrain.run.usage.meter import UsageMeter
 from hpctrain.security.cipher import SecretKey
@@ -99,8 +99,7 @@ class RunReports:
             tables = {name: table for name, table in self.record.items() if name not in ("format", "origin")}
             from hpctrain.run.reporters.build import reporters_of
 
-            reporters = reporters_of(run.settings.run, tables, run.run_dir, run.note)
-            run.reporters = (run.supervised, *reporters) if run.supervised else reporters
+            run.reporters = reporters_of(run, tables)
         self._transaction.write(partial(self._write_info, info))
         self.report(lambda reporter: reporter.on_start(info))
         log.info("startup %.2f s: %s", run.startup.total, words(run.startup.seconds))
@@ -125,8 +124,40 @@ class RunReports:
         run.saver.end()
         self._transaction.end(run, status)
         run.quick_stop.end()
+
+        # Write the results, unless this start has changed nothing.
+        summary = self._summary(status, info, more)
+        if run.quick_stop:
+            run.reporters = tuple(reporter for reporter in run.reporters if not isinstance(reporter, Curves))
+        elif not self._transaction.is_pending:
+            self._write_times()
+        if group.rank == 0:
+            if run.num_steps == info.first_step and run.loaded.start.resumes:
+                summary = as_it_ended(run.run_dir, summary, run.note)
+            if self._transaction.is_pending:
+                for service in run.services:
+                    service.on_end_without_summary(status)
+            else:
+                write_json(run.run_dir.summary, summary)
+        run.summary, run.session.owns_summary = summary, False
+
+        # Show them before anything that may take long.
+        self._report_end()
+        if group.rank == 0 and not self._transaction.is_pending:
+            last()
+        for service in run.services:
+            service.finish(status)
+        group.comm.idle_barrier()
+        log.info("%s after step %d", status, run.num_steps)
+
+    def _summary(self, status: str, info: RunInfo, more: Mapping[str, Any]) -> dict[str, Any]:
+        """The content of summary.json. All ranks."""
+        run = self._run
+        group = run.world
         gpu_peaks = group.comm.gather_objects(self.gpu.peak_bytes() if self.gpu else 0)
-        summary = {
+
+        # What was trained, and with which results.
+        summary: dict[str, Any] = {
             "status": status,
             "world_size": group.size,
             "num_nodes": group.num_nodes,
@@ -137,42 +168,26 @@ class RunReports:
             "data": info.data,
             "gradient_sync": info.strategy,
             "final": run.final,
-            **({"privacy": run.privacy.summary()} if run.privacy else {}),
-            **({"best": run.best.summary()} if run.best else {}),
-            **run.statistics.totals(group),
-            **({"peak_gpu_bytes": gpu_peaks} if any(gpu_peaks) else {}),
-            "startup_seconds": info.startup_seconds,
-            "startup_breakdown_seconds": info.startup_breakdown_seconds,
-            "startup_slowest_seconds": info.startup_slowest_seconds,
-            "warm_up_seconds": run.statistics.warm_up_seconds(group),
-            **(run.supervised.summary() if run.supervised else {}),
-            **more,
         }
+        for service in run.services:
+            summary |= service.summary_of_results()
+        if run.best:
+            summary["best"] = run.best.summary()
+
+        # What it took.
+        summary |= run.statistics.totals(group)
+        if any(gpu_peaks):
+            summary["peak_gpu_bytes"] = gpu_peaks
+        summary["startup_seconds"] = info.startup_seconds
+        summary["startup_breakdown_seconds"] = info.startup_breakdown_seconds
+        summary["startup_slowest_seconds"] = info.startup_slowest_seconds
+        summary["warm_up_seconds"] = run.statistics.warm_up_seconds(group)
+        for service in run.services:
+            summary |= service.summary_of_times()
+        summary |= more
         summary |= self.usage.summary(steady_rate(summary))
         summary |= run.flops.summary(group, summary.get("mesh", {}), summary["samples_per_second"])
-        if run.quick_stop:
-            run.reporters = tuple(reporter for reporter in run.reporters if not isinstance(reporter, Curves))
-        elif not self._transaction.is_pending:
-            self._write_times()
-        if group.rank == 0:
-            if run.num_steps == info.first_step and run.loaded.start.resumes:
-                summary = as_it_ended(run.run_dir, summary, run.note)
-            if not self._transaction.is_pending:
-                write_json(run.run_dir.summary, summary)
-            elif run.supervised:
-                run.supervised.ended_unchanged(status)
-        run.summary, run.session.owns_summary = summary, False
-        self._report_end()
-        if group.rank == 0 and not self._transaction.is_pending:
-            last()
-        # A stopped run catches up at its next start.
-        backup = self._transaction.backup
-        if backup and status == "completed" and (problem := backup.finish(lambda: bool(run.stop_request))):
-            run.summary["backup_error"] = problem
-            if group.rank == 0:
-                note_backup_error(run.run_dir, problem)
-        group.comm.idle_barrier()
-        log.info("%s after step %d", status, run.num_steps)
+        return summary
 
     def _report_end(self) -> None:
         run = self._run

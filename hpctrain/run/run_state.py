@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from hpctrain.base.printable import say
 from hpctrain.checkpoint.reader import Checkpoint
@@ -21,20 +21,30 @@ from hpctrain.run.saving.checkpoint_saver import CheckpointSaver
 from hpctrain.run.saving.keep_best import BestCheckpoint
 from hpctrain.run.saving.quick_stop import QuickStop
 from hpctrain.run.saving.tracked import TrackedState
+from hpctrain.run.service import Service
 from hpctrain.run.session import Session
-from hpctrain.run.start.load import LoadedJob
+from hpctrain.run.start.loaded_job import LoadedJob
 from hpctrain.run.timing.step_statistics import StepStatistics
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.usage.flops import ModelFlops
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.security.keyring import Keyring
 
-if TYPE_CHECKING:
-    from hpctrain.privacy.budget import PrivacyBudget
-    from hpctrain.run.observer import RunObserver
-    from hpctrain.services.supervised import SupervisedRun
-
 log = logging.getLogger("hpctrain")
+
+
+class SpentPrivacy(Protocol):
+    """What loops read of the budget of a run with DP-SGD.
+
+    Attributes:
+        batch_size: the expected one, because the real sizes are secret.
+    """
+
+    batch_size: int
+
+    @property
+    def epsilon(self) -> float:
+        """A bound of what is spent so far."""
 
 
 class RunState(ABC):
@@ -53,6 +63,7 @@ class RunState(ABC):
     flops: ModelFlops
     is_adopted = False  # whether it is the run of an unchanged script
     trainer = ""  # the library whose adapter tells the steps of such a script
+    epoch_of_step: Callable[[int], int] = staticmethod(lambda step: 0)  # jobs and adopted runs replace it
 
     def __init__(self) -> None:
         self.stop_request = StopRequest()
@@ -60,10 +71,9 @@ class RunState(ABC):
         self.statistics = StepStatistics()
         self.checkpoint: Checkpoint | None = None  # that is continued
         self.best: BestCheckpoint | None = None  # with checkpoint.keep_best
-        self.supervised: SupervisedRun | None = None
-        self.observer: RunObserver | None = None
-        self.trained: dict[str, Any] = {}  # for the observer: what an unchanged script trains, by name
-        self.privacy: PrivacyBudget | None = None
+        self.services: list[Service] = []  # in the order of their opening
+        self.trained: dict[str, Any] = {}  # if `is_observed`: what an unchanged script trains, by name
+        self.privacy: SpentPrivacy | None = None
         self.info: RunInfo | None = None
         self.num_steps = 0
         self.final: dict[str, float] = {}
@@ -99,6 +109,11 @@ class RunState(ABC):
     def learning_rate(self) -> float:
         """That of the last step of the first tracked optimizer; nan if there is none."""
         return float(self.timer.learning_rate)
+
+    @property
+    def is_observed(self) -> bool:
+        """Whether a service `observes_steps`."""
+        return any(service.observes_steps for service in self.services)
 
     @abstractmethod
     def note(self, message: str) -> None:

@@ -126,8 +126,8 @@ class StepEnd:
         )
         self._is_due_by_steps |= run.saver.is_due_by_steps(run.num_steps)
         self._reports.report(lambda reporter: reporter.keep_step(record))
-        if run.observer:
-            run.observer.on_step(record, self._loop.snapshots())
+        for service in run.services:
+            service.after_step(record, self._loop.snapshots)
         return record
 
     def add_step(self, seconds: Mapping[str, float], samples: int) -> None:
@@ -144,8 +144,8 @@ class StepEnd:
         run = self._run
         run.final.update(results)
         self.result_steps.update(dict.fromkeys(results, run.num_steps))
-        if run.observer:
-            run.observer.on_results(results)
+        for service in run.services:
+            service.on_results(results)
         more = {**results, **details}
         record = EvaluationRecord(
             step=run.num_steps,
@@ -259,9 +259,9 @@ class StepEnd:
     def write_snapshot(self, state: Mapping[str, Any], *more: Snapshots) -> None:
         """The same in the memory of the nodes, when one is due. All ranks."""
         run = self._run
-        if run.saver.save_snapshot(run.num_steps, lambda: self._collect(state, more)) and run.supervised:
-            run.supervised.saved_snapshot(run.num_steps)
-            run.saver.expect_failures(run.supervised.seconds_between_failures)
+        if run.saver.save_snapshot(run.num_steps, lambda: self._collect(state, more)):
+            for service in run.services:
+                service.on_snapshot(run.num_steps)
         run.timer.restart()
 
     def on_published(self, step: int, location: Location) -> None:
@@ -284,9 +284,11 @@ class StepEnd:
             for source in (tracked, *more):
                 yield from source
 
-        state = {**state, **run.supervised.state()} if run.supervised else state
-        state = {**state, "privacy": run.privacy.state()} if run.privacy else state
-        return {**state, "tracked": entry} if entry["objects"] else state, snapshots()
+        for service in reversed(run.services):  # the order of the keys in released checkpoints
+            state = {**state, **service.state()}
+        if entry["objects"]:
+            state = {**state, "tracked": entry}
+        return state, snapshots()
 
     def _keep_last_checkpoint(self, reason: str) -> None:
         run = self._run

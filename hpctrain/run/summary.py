@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
-from hpctrain.base.whole_file import write_json
 from hpctrain.comm.rank_ranges import ranges
 from hpctrain.launch.environment import slurm_job_id
 from hpctrain.launch.world import World
@@ -95,10 +94,3 @@ def as_it_ended(run_dir: RunDir, summary: dict[str, Any], note: Callable[[str], 
         kept = {name: value for name, value in before.items() if name in summary or name not in of_now}
         return {**kept, **{name: summary[name] for name in of_now if name in summary}}
     return summary
-
-
-def note_backup_error(run_dir: RunDir, problem: str) -> None:
-    """Add to summary.json why the last checkpoint has no backup; an empty `problem` removes that."""
-    summary = earlier_summary(run_dir)
-    if summary and summary.pop("backup_error", "") != problem:
-        write_json(run_dir.summary, {**summary, "backup_error": problem} if problem else summary)

@@ -9,12 +9,10 @@ from typing import TYPE_CHECKING
 from hpctrain.run.reporters.reporter import Reporter
 from hpctrain.run.run_state import RunState
 from hpctrain.run.start.request import OPENED
-from hpctrain.run.summary import note_backup_error
 from hpctrain.run_dir.identity import NO_STEP
 
 if TYPE_CHECKING:
     from hpctrain.run.starter import Starter
-    from hpctrain.services.backup.run_backup import RunBackup
 
 
 class StartTransaction:
@@ -23,13 +21,11 @@ class StartTransaction:
     Attributes:
         is_pending: from `begin` until `commit`.
         starter: on rank 0, from `begin` on.
-        backup: that of the run, which starts to upload at the commit.
     """
 
     def __init__(self) -> None:
         self.is_pending = False
         self.starter: Starter | None = None
-        self.backup: RunBackup | None = None
         self._held: list[Callable[[], None]] | None = None
 
     def begin(self, run: RunState) -> None:
@@ -71,8 +67,9 @@ class StartTransaction:
         held, self._held = self._held or [], None
         for action in held:
             action()
-        if self.starter and self.backup:
-            self.backup.start(run.run_dir.key)
+        if self.starter:
+            for service in run.services:
+                service.on_commit()
         if self.starter and run.checkpoint and not run.stop_request:
             run.quick_stop.catch_up(run.checkpoint.path)
         run.timer.restart()
@@ -91,6 +88,6 @@ class StartTransaction:
         run.note("this start has made no step, so the files of the run stay as they are")
         if starter and is_in_place and is_same_job:
             starter.repair()
-        if starter and is_in_place and self.backup and status == "completed":
-            note_backup_error(run.run_dir, "")
-            self.backup.start(run.run_dir.key, prunes=False)
+        if starter and is_in_place and status == "completed":
+            for service in run.services:
+                service.on_completed_again()

@@ -12,17 +12,17 @@ import hashlib
 import os
 import re
 import secrets
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from hpctrain.base.whole_file import read_json_object, write_json
 from hpctrain.run_dir.identity import RunIdentity
 from hpctrain.run_dir.run_dir import RunDir
 
-if TYPE_CHECKING:
-    from hpctrain.services.backup.store import BackupStore
+ListNames = Callable[[str], list[str]]
+"""Lists the names in a folder of a store."""
 
 FORMAT = 1
 _RUN_FOLDER = re.compile(r"([\w-]+)\.(\d{8}T\d{12})\.[0-9a-f]{8}")
@@ -75,15 +75,15 @@ class BackupIdentity:
         write_json(run_dir.backup, {"format": FORMAT, **asdict(self)})
 
 
-def folders_of(store: BackupStore, run_dir: RunDir) -> list[str]:
+def folders_of(list_names: ListNames, run_dir: RunDir) -> list[str]:
     """Those of all runs that have had this directory, newest first."""
     prefix = _prefix(run_dir)
-    return [folder for folder in _newest_first(store, prefix.partition("/")[0]) if folder.startswith(prefix)]
+    return [folder for folder in _newest_first(list_names, prefix.partition("/")[0]) if folder.startswith(prefix)]
 
 
-def directories_in(store: BackupStore, parent: Path) -> set[str]:
+def directories_in(list_names: ListNames, parent: Path) -> set[str]:
     """The names of the run directories in `parent` that have a folder, if they are plain ones."""
-    folders = _newest_first(store, _parent_folder(parent.resolve()))
+    folders = _newest_first(list_names, _parent_folder(parent.resolve()))
     return {folder.partition("/")[2].partition(".")[0] for folder in folders}
 
 
@@ -93,14 +93,14 @@ def leave_folder(run_dir: RunDir, step: int) -> None:
         known.successor(run_dir, step).write(run_dir)
 
 
-def all_folders(store: BackupStore) -> list[str]:
+def all_folders(list_names: ListNames) -> list[str]:
     """Those of all runs in a store."""
-    parents = filter(_PARENT_FOLDER.fullmatch, store.names(""))
-    return [folder for parent in parents for folder in _newest_first(store, parent)]
+    parents = filter(_PARENT_FOLDER.fullmatch, list_names(""))
+    return [folder for parent in parents for folder in _newest_first(list_names, parent)]
 
 
-def _newest_first(store: BackupStore, parent: str) -> list[str]:
-    matches = filter(None, map(_RUN_FOLDER.fullmatch, store.names(parent)))
+def _newest_first(list_names: ListNames, parent: str) -> list[str]:
+    matches = filter(None, map(_RUN_FOLDER.fullmatch, list_names(parent)))
     return [f"{parent}/{match[0]}" for match in sorted(matches, key=lambda match: match[2], reverse=True)]
 
 

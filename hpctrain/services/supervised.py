@@ -6,42 +6,34 @@ import os
 import re
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 from hpctrain.checkpoint.storage import Location
-from hpctrain.job.run_settings import RunSettings
 from hpctrain.launch.supervision import PROGRESS, OpenedRun, Supervision, version_of
 from hpctrain.run.reporters.reporter import Reporter, RunInfo, StepRecord
-from hpctrain.run_dir.identity import Statement
+from hpctrain.run.run_state import RunState
+from hpctrain.run.service import Service
 from hpctrain.run_dir.restarts import Restart, RestartHistory
-from hpctrain.run_dir.run_dir import RunDir
 
 # Slow to import, and without an effect that depends on when they are.
 _IMPORTED_AHEAD = re.compile(
     r"numpy|numpy\.ma|threadpoolctl|torch|torch\._dynamo"
-    r"|hpctrain\.(train|run|parallel|compress|models|data|job|launch|resilience|comm\.local)\.(?!.*__main__).*"
+    r"|hpctrain\.(train|run|services|parallel|assembly|model_parallel|sharding|strategies|compress|models|data|job"
+    r"|launch|slurm|resilience|comm\.local)\.(?!.*__main__).*"
 )
 _OF_UNCHANGED_SCRIPTS = ("hpctrain.adopt.adoption", "lightning.pytorch", "pytorch_lightning")
 
 
-class SupervisedRun(Reporter):
-    """All ranks create one when the run has found its checkpoint; that of rank 0 is a reporter."""
+class SupervisedRun(Service, Reporter):
+    """On rank 0 it is also a reporter."""
 
-    def __init__(
-        self,
-        supervision: Supervision,
-        settings: RunSettings,
-        run_dir: RunDir,
-        statement: Statement,
-        state: Mapping[str, Any],
-        rank: int,
-        *,
-        is_adopted: bool = False,
-    ) -> None:
-        """`state`: that of the checkpoint; empty without one."""
+    def __init__(self, run: RunState, supervision: Supervision) -> None:
+        settings, run_dir, rank, is_adopted = run.settings, run.run_dir, run.world.rank, run.is_adopted
+        state = run.checkpoint.state if run.checkpoint else {}
         self._supervision, self._run_dir, self._is_staged = supervision, run_dir, settings.run.stage != "none"
+        self._saver = run.saver
         self._step, self._saved, self._descriptor = 0, state.get("step", 0), -1
         self._history, self._step_seconds = RestartHistory(0.0), 0.0
         versions = (version_of(run_dir.summary), version_of(run_dir.stalls)) if rank == 0 else ("", "")
@@ -54,7 +46,7 @@ class SupervisedRun(Reporter):
             group=settings.run.group,
             key_file=settings.checkpoint.key_file,
             key_command=settings.checkpoint.key_command,
-            statement=statement.model_dump(),
+            statement=run.loaded.start.request.statement.model_dump(),
             outwaits_stalls="stall_action" in settings.comm.model_fields_set and settings.comm.stall_action == "report",
         )
         place = len(supervision.runs)
@@ -78,6 +70,8 @@ class SupervisedRun(Reporter):
         self._descriptor = os.open(supervision.progress_file, os.O_WRONLY | os.O_CREAT, 0o600)
         self._write_progress()
         supervision.write_runs()
+        if run.checkpoint and run.saver.is_from_snapshot:
+            self._saved_snapshot(run.checkpoint.step)
 
     @property
     def goodput(self) -> float:
@@ -90,11 +84,15 @@ class SupervisedRun(Reporter):
         restarts = self._history.restarts
         return max(time.time() - self._history.began, 0.0) / len(restarts) if restarts else 0.0
 
+    def with_reporters(self, reporters: Sequence[Reporter], settings: Mapping[str, Any]) -> Sequence[Reporter]:
+        """The supervisor learns of a step first."""
+        return (self, *reporters)
+
     def state(self) -> dict[str, Any]:
         """For a checkpoint: steps after it will not count if they are made again."""
         return {"step_seconds_since": [self._history.began, self._step_seconds]}
 
-    def summary(self) -> dict[str, Any]:
+    def summary_of_times(self) -> dict[str, Any]:
         """Its entries in summary.json."""
         # A script's own files lack the time of its earlier steps.
         return {**self._history.summary(), "goodput": None if self._run.resumed_from else self.goodput}
@@ -114,17 +112,21 @@ class SupervisedRun(Reporter):
         self._write_progress()
 
     def on_checkpoint(self, step: int, path: Location) -> None:
-        """See `saved`."""
-        self.saved(step)
+        """A restart can continue from this step."""
+        self._mark_saved(step)
 
-    def saved(self, step: int) -> None:
-        """A restart can continue from this step. Any rank."""
+    def on_snapshot(self, step: int) -> None:
+        """A restart can continue from this step too. The failures so far say how soon the next snapshot should come."""
+        self._saved_snapshot(step)
+        self._saver.expect_failures(self.seconds_between_failures)
+
+    def _mark_saved(self, step: int) -> None:
         self._saved = max(self._saved, step)
         self._write_progress()
 
-    def saved_snapshot(self, step: int) -> None:
-        """The same for one in the memory of the nodes, which the supervisor saves if it gives up. Any rank."""
-        self.saved(step)
+    def _saved_snapshot(self, step: int) -> None:
+        """The supervisor writes the snapshot to the disk if it gives up."""
+        self._mark_saved(step)
         if not self._run.has_snapshots and self._descriptor >= 0:
             self._run.has_snapshots = True
             self._supervision.write_runs()
@@ -137,8 +139,8 @@ class SupervisedRun(Reporter):
         self._history.write(self._run_dir)
         self._supervision.write_runs()
 
-    def ended_unchanged(self, status: str) -> None:
-        """The start has written no summary. Rank 0."""
+    def on_end_without_summary(self, status: str) -> None:
+        """Tell the supervisor the status."""
         self._run.status = status
         self._supervision.write_runs()
 

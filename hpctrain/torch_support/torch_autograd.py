@@ -16,6 +16,9 @@ from hpctrain.torch_support import internals
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
+PROFILED_MATMUL = "numpy.matmul "
+"""The name of NumPy's products in a profile of torch, before their sizes."""
+
 
 def is_transformed() -> bool:
     """Whether a transform of `torch.func`, or forward-mode differentiation, is running."""

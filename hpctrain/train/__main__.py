@@ -21,7 +21,7 @@ from hpctrain.resilience.fatal import SECONDS_FOR_RANK_0, end_world
 if TYPE_CHECKING:
     from hpctrain.job.settings import Job
     from hpctrain.launch.world import World
-    from hpctrain.run.start.load import LoadedJob
+    from hpctrain.run.start.loaded_job import LoadedJob
     from hpctrain.services.stage.staged import StagedCopies
 
 
@@ -150,7 +150,7 @@ def _load(request: ParsedArguments, launcher: Launcher, *, asks_backup: bool) ->
         asks_backup=asks_backup,
     )
     if launcher.rank == 0:  # only rank 0 writes metrics
-        from hpctrain.run.reporters.exports import check_installed
+        from hpctrain.run.start.choose_services import check_installed
 
         check_installed(loaded.job.run.metrics_to)
     return loaded

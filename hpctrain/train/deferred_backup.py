@@ -9,7 +9,7 @@ from operator import attrgetter
 from hpctrain.errors import HpctrainError, SettingsError
 from hpctrain.job.describe import written
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.run.start.load import LoadedJob
+from hpctrain.run.start.loaded_job import LoadedJob
 
 MOST_ASKING = 64
 """Up to this number of ranks, each asks before it joins the others."""

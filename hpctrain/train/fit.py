@@ -18,8 +18,9 @@ from hpctrain.launch.world import init, joined, joined_world
 from hpctrain.models.factory import find_function
 from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.resilience.stop_request import SIGNALS
-from hpctrain.run.reporters.exports import check_installed
-from hpctrain.run.start.load import LoadedJob, load_command
+from hpctrain.run.start.choose_services import check_installed
+from hpctrain.run.start.load import load_command
+from hpctrain.run.start.loaded_job import LoadedJob
 from hpctrain.run.start.request import Command
 from hpctrain.train.deferred_backup import DeferredBackup
 from hpctrain.train.run import run_job, run_of

@@ -14,7 +14,7 @@ from hpctrain.launch.user_key import checked_keyring
 from hpctrain.models.build import check_shape
 from hpctrain.models.factory import check_factory
 from hpctrain.parallel.plan import Plan, check_schedule, micro_batches_of
-from hpctrain.run.reporters.exports import check_installed
+from hpctrain.run.start.choose_services import check_installed
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.train.build_model import check_sequences
 from hpctrain.train.engines.build_engine import import_library

@@ -17,7 +17,7 @@ from hpctrain.launch.world import World
 from hpctrain.run.reporters.picture import write_picture
 from hpctrain.run.reporters.pipeline_grid import draw
 from hpctrain.run.run import Run
-from hpctrain.run.start.load import LoadedJob
+from hpctrain.run.start.loaded_job import LoadedJob
 from hpctrain.run.tf32 import using_tf32
 from hpctrain.run.timing.pipeline_bubble import find_bubble
 from hpctrain.train.build_trainer import build_trainer
@@ -85,7 +85,7 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies | None, task: Task 
     if run.privacy:
         from hpctrain.train.torch_private_job import make_private
 
-        make_private(trainer, run.privacy, job)
+        make_private(trainer, job)
     if job.checkpoint.keep_base and FROZEN_BASE in trainer.state:
         keep_copy(trainer.state[FROZEN_BASE], run.dir, run.session.world.ranks)
     if job.training.ema:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hpctrain.base.formatting import listed
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.errors import SettingsError
-from hpctrain.run.start.load import LoadedJob
+from hpctrain.run.start.loaded_job import LoadedJob
 from hpctrain.train.trainer import Trainer
 
 _OF_SWEEPS = ("optimizer.", "schedule.", "model.")

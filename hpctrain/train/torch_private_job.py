@@ -8,7 +8,7 @@ from hpctrain.data.order import Indices
 from hpctrain.errors import DataError, SettingsError
 from hpctrain.job.privacy_rules import INCLUDED_SOURCES
 from hpctrain.job.settings import Job
-from hpctrain.privacy.budget import PrivacyBudget
+from hpctrain.services.private.private_run import budget_of
 from hpctrain.services.private.torch_private_start import start_dp_sgd
 from hpctrain.train.resume import check_data
 from hpctrain.train.tasks.torch_task_stream import TaskStream
@@ -16,9 +16,9 @@ from hpctrain.train.torch_private_records import check_records, is_held_out
 from hpctrain.train.trainer import Trainer
 
 
-def make_private(trainer: Trainer, budget: PrivacyBudget, job: Job) -> None:
+def make_private(trainer: Trainer, job: Job) -> None:
     """All ranks; raises InputError on all. It writes no file."""
-    run, data = trainer.run, trainer.data
+    run, data, budget = trainer.run, trainer.data, budget_of(trainer.run)
     if isinstance(data.train, TaskStream):
         raise DataError("privacy draws samples by their numbers, so it needs a map-style data set, not a stream")
     if not job.task.factory and job.data.source not in INCLUDED_SOURCES:

@@ -117,8 +117,8 @@ class Trainer:
     def __post_init__(self) -> None:
         self._step_end = self.run.step_end
         self._step_end.follow(self)
-        if self.run.observer:
-            self.run.observer.on_job(self.synchronizer)
+        for service in self.run.services:
+            service.on_job(self.synchronizer)
         self.timer, self.final = self.run.timer, self.run.final
         self.run.epoch_of_step = lambda step: max(step - 1, 0) // self.train_loader.batches_per_epoch
         self._evaluated_step = -1
@@ -133,8 +133,8 @@ class Trainer:
         self._watch_metrics()
         self._modes = OptimizerModes(self.synchronizer.optimizers)
         # Also if ranks do not step together, because all of them need the result.
-        self._all_evaluate = bool(self._plateaus or self.best or self.average or self.callbacks or self.run.observer)
-        self._all_evaluate |= bool(self.scorer.names)
+        self._all_evaluate = bool(self._plateaus or self.best or self.average or self.callbacks)
+        self._all_evaluate |= bool(self.scorer.names) or self.run.is_observed
 
     def _watch_metrics(self) -> None:
         """Raises SettingsError, on all ranks, for the name of a metric that the job does not have."""
@@ -320,7 +320,7 @@ class Trainer:
 
     def _agree_on_end(self) -> bool:
         """Whether a callback or a rehearsal has called `run.stop()` on some rank. All ranks."""
-        if self.callbacks or self.run.observer:
+        if self.callbacks or self.run.is_observed:
             self._is_ended = bool(self.plan.world.all_reduce(np.array([self.run.wants_end], np.int64), Op.MAX)[0])
         return self._is_ended
 
@@ -343,8 +343,8 @@ class Trainer:
         run, rate = self.run, self.learning_rate(self.step, self.total_steps) * self._plateaus.factor
         is_logged = (self.step + 1) % run.settings.run.log_every == 0 or self.step + 1 == self.total_steps
         self.synchronizer.measures_norm = is_logged
-        if run.observer:
-            run.observer.on_batch((batch.ids, batch.inputs, batch.targets), len(batch))
+        for service in run.services:
+            service.on_batch((batch.ids, batch.inputs, batch.targets), len(batch))
         mine = self._step_end.votes()
         if self._unread:
             mine = replace(mine, stop=True)

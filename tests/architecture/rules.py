@@ -125,6 +125,7 @@ ADAPTERS = "hpctrain.parallel.adapters."
 WORDS_WITHOUT_MEANING = {"util", "utils", "helper", "helpers", "common", "misc"}
 OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     *("__init__", "plan", "submit", "train.__main__", "train.run", "run.start.load"),  # start or describe one
+    "run.start.loaded_job",  # holds one
     "train.torch_private_job",  # every setting may change a step that is replayed
     *("train.build_trainer", "train.build_model", "train.job_task"),  # give each component its sections
     *("train.tasks.built_in_task", "train.tasks.torch_user_task"),  # give each component its sections

@@ -11,7 +11,7 @@ import pytest
 
 from hpctrain.launch.world import World
 from hpctrain.resilience.stop_request import SIGNALS
-from hpctrain.run import run
+from hpctrain.run import lifecycle
 from hpctrain.run.session import Session
 from hpctrain.train import fit
 
@@ -20,7 +20,7 @@ from hpctrain.train import fit
 def on_ranks(world: World, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[int], Iterator[World]]]:
     """Runs join the world of the test; in `for part in on_ranks(n)` they join its first ranks, and others wait."""
     current = [world]
-    for module in (run, fit):
+    for module in (lifecycle, fit):
         monkeypatch.setattr(module, "joined_world", lambda: current[-1])
     monkeypatch.setattr(Session, "_start_watchdog", lambda *_: None)  # it would end the process of the tests
     monkeypatch.setattr(sys, "excepthook", sys.excepthook)

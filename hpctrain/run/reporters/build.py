@@ -3,27 +3,29 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
-from hpctrain.job.settings import Run
 from hpctrain.run.reporters.curves import Curves
-from hpctrain.run.reporters.exports import exports
 from hpctrain.run.reporters.metrics import Metrics
 from hpctrain.run.reporters.progress import progress
 from hpctrain.run.reporters.rank_log import RankLog
 from hpctrain.run.reporters.reporter import Reporter
-from hpctrain.run_dir.run_dir import RunDir
+
+if TYPE_CHECKING:
+    from hpctrain.run.run_state import RunState
 
 
-def reporters_of(
-    run: Run, settings: Mapping[str, Any], run_dir: RunDir, note: Callable[[str], None]
-) -> Sequence[Reporter]:
-    """Those of rank 0; see `exports`. Curves come last: a preempted job may be killed before they are drawn."""
-    return (
-        Metrics(run_dir.metrics, run.log_every),
-        progress(run.progress, run.log_every),
+def reporters_of(run: RunState, settings: Mapping[str, Any]) -> Sequence[Reporter]:
+    """Those of rank 0. `settings` has a table for each section."""
+    asked, run_dir = run.settings.run, run.run_dir
+    reporters: Sequence[Reporter] = (
+        Metrics(run_dir.metrics, asked.log_every),
+        progress(asked.progress, asked.log_every),
         RankLog(logging.getLogger("hpctrain")),
-        *exports(run, settings, run_dir, note),
-        *([Curves(run_dir.metrics, run_dir.curves, note=note)] if run.curves else []),
     )
+    for service in run.services:
+        reporters = service.with_reporters(reporters, settings)
+    if asked.curves:  # last, because a preempted job may be killed before they are drawn
+        reporters = (*reporters, Curves(run_dir.metrics, run_dir.curves, note=run.note))
+    return reporters

@@ -132,29 +132,15 @@ def read_source(checkpoint: Path, directory: Path | None) -> SourceEvidence:
     return SourceEvidence(path, run, run.identity, is_own, target is not None and path.is_relative_to(target.set_aside))
 
 
-def with_backup(run: RunEvidence, given_place: str | None) -> RunEvidence:
-    """With what the backup shows, if the directory lacks checkpoints or its record. Raises HpctrainError."""
-    if run.has_checkpoint and run.record:
-        return run
+def recorded_backup_place(run: RunEvidence) -> str:
+    """Where the run has made its backups; empty if it has made none. Raises SettingsError."""
     run_dir = RunDir(run.path)
-    place = _recorded_place(run) if given_place is None else given_place
-    if not place:
-        return run
-    from hpctrain.services.backup.find import find_backup, is_missing
-    from hpctrain.services.backup.store import BackupStore
-
-    store = BackupStore(place)
-    run = replace(run, backup_place=store.shown)
-    backup = find_backup(store, run_dir)
-    if backup is None:
-        if not (run.identity or run.has_saved) and is_missing(store, run_dir):
-            return replace(run, witness=run_dir.backup.name)
-        return run
-    if backup.replaces(run_dir):
-        return replace(run, has_backup=True, identity=backup.identity, record=backup.index.job, status="")
-    return replace(
-        run, has_backup=True, identity=run.identity or backup.identity, record=run.record or backup.index.job
-    )
+    known = BackupIdentity.read(run_dir)
+    place = run.recorded("checkpoint", "backup")
+    if place is None and known:
+        place = known.place
+    check_has_credentials(run_dir.job, "checkpoint.backup", place)
+    return place if isinstance(place, str) else ""
 
 
 def check_has_credentials(record: Path, name: str, value: object) -> None:
@@ -170,16 +156,6 @@ def _newest_step(run_dir: RunDir) -> int:
             if any(files):
                 return step
     return NO_STEP
-
-
-def _recorded_place(run: RunEvidence) -> str:
-    run_dir = RunDir(run.path)
-    known = BackupIdentity.read(run_dir)
-    place = run.recorded("checkpoint", "backup")
-    if place is None and known:
-        place = known.place
-    check_has_credentials(run_dir.job, "checkpoint.backup", place)
-    return place if isinstance(place, str) else ""
 
 
 def _record(run_dir: RunDir, identity: RunIdentity | None) -> str:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 
 from hpctrain.base.url import has_hidden_credentials, without_credentials
@@ -20,42 +19,13 @@ from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.supervision import Orders
 from hpctrain.run.start.decision import Start
 from hpctrain.run.start.evidence import check_has_credentials
+from hpctrain.run.start.loaded_job import LoadedJob
 from hpctrain.run.start.rehearsed import rehearsed_command
 from hpctrain.run.start.request import Command, StartRequest
 from hpctrain.run.start.search import RunSearch
 from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.trust import check_writers
-
-
-@dataclass(frozen=True)
-class LoadedJob:
-    """A start with its settings.
-
-    Attributes:
-        record: of the run that it continues, if any.
-        notes: for the user.
-        changes: by the name of each setting that differs from the record, how.
-    """
-
-    job: Job
-    start: Start
-    record: JobRecord | None = None
-    notes: tuple[str, ...] = ()
-    changes: Mapping[str, str] = field(default_factory=dict)
-
-    @property
-    def has_other_arguments(self) -> bool:
-        """Whether the recorded run is that of a script whose arguments were not those of this process."""
-        script = self.record.script if self.record else ()
-        return bool(script) and [*script[1:]] != [*map(without_credentials, sys.argv[1:])]
-
-    @property
-    def is_same_job(self) -> bool:
-        """Whether it has the settings of the recorded run, as far as its results depend on them."""
-        if self.has_other_arguments:
-            return False
-        return all(name.startswith(("run.", "comm.", "parallel.", "checkpoint.backup")) for name in self.changes)
 
 
 def load_continued(

@@ -19,11 +19,11 @@ from pathlib import Path
 
 from hpctrain.base.formatting import listed
 from hpctrain.errors import CheckpointError, SettingsError
+from hpctrain.run.start.choose_services import directories_with_backup, evidence_with_backup
 from hpctrain.run.start.decision import Start, decide
-from hpctrain.run.start.evidence import RunEvidence, read_evidence, read_source, with_backup
+from hpctrain.run.start.evidence import RunEvidence, read_evidence, read_source, recorded_backup_place
 from hpctrain.run.start.recognize import notes_on_new_run, recognize
 from hpctrain.run.start.request import StartRequest
-from hpctrain.run_dir.backup_identity import directories_in
 from hpctrain.run_dir.identity import RunIdentity
 from hpctrain.run_dir.run_dir import LATEST, RUNS, STAMP, RunDir
 
@@ -85,19 +85,20 @@ class RunSearch:
 
     def _evidence(self, path: Path) -> RunEvidence:
         run = read_evidence(path)
-        return with_backup(run, self._request.backup) if self._asks_backup else run
+        if not self._asks_backup or (run.has_checkpoint and run.record):
+            return run
+        place = self._request.backup
+        if place is None:
+            place = recorded_backup_place(run)
+        return evidence_with_backup(run, place) if place else run
 
     def _directories(self, folder: Path, pattern: re.Pattern[str]) -> list[Path]:
         """Those in a folder, and those that have been there and have a backup."""
         paths = {path for path in folder.glob("*/") if pattern.fullmatch(path.name)}
         if self._asks_backup and self._request.backup:
-            from hpctrain.services.backup.find import searching
-            from hpctrain.services.backup.store import BackupStore
-
-            store = BackupStore(self._request.backup)
             try:
-                with searching(store):
-                    paths |= {folder / name for name in directories_in(store, folder) if pattern.fullmatch(name)}
+                names = directories_with_backup(folder, self._request.backup)
+                paths |= {folder / name for name in names if pattern.fullmatch(name)}
             except CheckpointError:  # an outage must not hold up a run that has its checkpoints
                 if not any(RunDir(path).has_checkpoint for path in (folder, *paths)):
                     raise

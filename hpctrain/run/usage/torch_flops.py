@@ -12,8 +12,8 @@ from typing import Any
 
 import torch
 
-from hpctrain.nn.torch_matmul import PROFILED
 from hpctrain.torch_support import internals
+from hpctrain.torch_support.torch_autograd import PROFILED_MATMUL
 
 _PRODUCT = re.compile(r"aten::(add|badd)?(mm|bmm|mv)_?$")
 _ATTENTION = re.compile(r"aten::_scaled_dot_product_(flash|efficient|cudnn)_attention")
@@ -71,8 +71,8 @@ def _is_backward(event: Any) -> bool:
 def _multiplications(event: Any) -> int | None:
     name, values = event.name, event.concrete_inputs
     shapes: list[list[int]] = event.input_shapes
-    if name.startswith(PROFILED):
-        return prod(map(int, name.removeprefix(PROFILED).split("x")))
+    if name.startswith(PROFILED_MATMUL):
+        return prod(map(int, name.removeprefix(PROFILED_MATMUL).split("x")))
     if found := _PRODUCT.match(name):
         left, right = shapes[1:3] if found[1] else shapes[:2]
         return prod(left) * (1 if found[2] == "mv" else right[-1])

@@ -7,9 +7,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
+from pathlib import Path
 
 from hpctrain.errors import CheckpointError, SettingsError, StoreUnavailableError
-from hpctrain.run_dir.backup_identity import BackupIdentity, folders_of
+from hpctrain.run.start.evidence import RunEvidence
+from hpctrain.run_dir.backup_identity import BackupIdentity, directories_in, folders_of
 from hpctrain.run_dir.identity import NO_STEP, RunIdentity
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.services.backup.index import BackupIndex, read_index
@@ -89,7 +91,7 @@ def find_backup(store: BackupStore, run_dir: RunDir) -> FoundBackup | None:
             backup = backup_in(store, known.folder) or inherited_backup(store, run_dir)
             if backup or read_index(store, known.folder):
                 return backup
-        folders = (folder for folder in folders_of(store, run_dir) if read_index(store, folder))
+        folders = (folder for folder in folders_of(store.names, run_dir) if read_index(store, folder))
         if local and (local.saved_step != NO_STEP or local.parent):
             backups = filter(None, (backup_in(store, folder) for folder in folders))
             return next((backup for backup in backups if backup.identity and backup.identity.id == local.id), None)
@@ -122,3 +124,27 @@ def is_missing(store: BackupStore, run_dir: RunDir) -> bool:
     known = BackupIdentity.read(run_dir)
     with searching(store):
         return known is not None and bool(known.place) and read_index(store, known.folder) is None
+
+
+def evidence_with_backup(run: RunEvidence, place: str) -> RunEvidence:
+    """The evidence with what the store at this place shows. Raises HpctrainError."""
+    run_dir = RunDir(run.path)
+    store = BackupStore(place)
+    run = replace(run, backup_place=store.shown)
+    backup = find_backup(store, run_dir)
+    if backup is None:
+        if not (run.identity or run.has_saved) and is_missing(store, run_dir):
+            return replace(run, witness=run_dir.backup.name)
+        return run
+    if backup.replaces(run_dir):
+        return replace(run, has_backup=True, identity=backup.identity, record=backup.index.job, status="")
+    return replace(
+        run, has_backup=True, identity=run.identity or backup.identity, record=run.record or backup.index.job
+    )
+
+
+def directories_with_backup(folder: Path, place: str) -> set[str]:
+    """The names of the run directories in this folder that the store at this place knows. Raises HpctrainError."""
+    store = BackupStore(place)
+    with searching(store):
+        return directories_in(store.names, folder)

@@ -48,7 +48,7 @@ def _chosen_backup(store: BackupStore, run_dir: RunDir, folder: str) -> FoundBac
     with searching(store):
         backup = backup_in(store, folder.strip("/")) if folder else find_backup(store, run_dir)
         if backup is None:
-            others = [other for other in all_folders(store) if backup_in(store, other)]
+            others = [other for other in all_folders(store.names) if backup_in(store, other)]
             advice = f": choose one with --run: {', '.join(others)}" if others else ", nor of any other run"
             raise InputError(f"{store.shown} has no backup of {folder or run_dir.path}{advice}")
     return backup

@@ -1,4 +1,4 @@
-"""`RunBackup`: `checkpoint.backup` in a run: the repair at its start, the copying thread, the wait at its end."""
+"""The service for `checkpoint.backup`: the repair at its start, the copying thread, the wait at its end."""
 
 from __future__ import annotations
 
@@ -18,12 +18,16 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from hpctrain.base.url import is_url
+from hpctrain.base.whole_file import write_json
 from hpctrain.checkpoint import manifest
 from hpctrain.comm.communicator import Communicator
 from hpctrain.errors import CheckpointError, HpctrainError, InputError, SettingsError
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.layout.rank_group import RankGroup
+from hpctrain.run.outage import earlier_summary
+from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Found
+from hpctrain.run.service import Service
 from hpctrain.run.start.decision import Start
 from hpctrain.run_dir.backup_identity import BackupIdentity
 from hpctrain.run_dir.identity import NO_STEP
@@ -45,6 +49,48 @@ RETRY_SECONDS = 60.0
 _SILENCE_AT_START_SECONDS = 30.0
 _SILENCE_AT_END_SECONDS = 1800.0
 _OF_FAILING_DISKS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE)
+
+
+class BackupService(Service):
+    """Calls a `RunBackup` at the right moments of a run, and notes its failure in the summary."""
+
+    def __init__(self, run: RunState) -> None:
+        self._run = run
+        self._backup = RunBackup(run.settings, run.run_dir, run.world.comm, run.note, run.warn)
+
+    def find_checkpoint(self, find: Callable[[], Found]) -> Found:
+        """Restore what the directory has lost."""
+        return self._backup.open(self._run.loaded.start, find)
+
+    def on_commit(self) -> None:
+        """Begin to copy."""
+        self._backup.start(self._run.run_dir.key)
+
+    def on_completed_again(self) -> None:
+        """Copy what an earlier start could not."""
+        self._note_in_summary("")
+        self._backup.start(self._run.run_dir.key, prunes=False)
+
+    def finish(self, status: str) -> None:
+        """Wait for the last copy. A stopped run catches up at its next start instead."""
+        run = self._run
+        if status != "completed":
+            return
+        if problem := self._backup.finish(lambda: bool(run.stop_request)):
+            run.summary["backup_error"] = problem
+            if run.world.rank == 0:
+                self._note_in_summary(problem)
+
+    def close(self) -> None:
+        """See `Service`."""
+        self._backup.close()
+
+    def _note_in_summary(self, problem: str) -> None:
+        """Add to summary.json why the last checkpoint has no backup; an empty `problem` removes that."""
+        run_dir = self._run.run_dir
+        summary = earlier_summary(run_dir)
+        if summary and summary.pop("backup_error", "") != problem:
+            write_json(run_dir.summary, {**summary, "backup_error": problem} if problem else summary)
 
 
 class RunBackup:

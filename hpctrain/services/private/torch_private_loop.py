@@ -14,11 +14,12 @@ from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job.privacy_rules import check_private_loop
 from hpctrain.job.problem import settings_error
 from hpctrain.parallel.registry import distributed_models
-from hpctrain.privacy.budget import PrivacyBudget
 from hpctrain.privacy.torch_dp_sgd import DpSgd
 from hpctrain.run.loading.batch_source import BatchSource, IndexedSource, LoadedBatch, Replica
 from hpctrain.run.loading.torch_checksum import checksum
 from hpctrain.run.loading.torch_reader import SampleRequest
+from hpctrain.run.service import Service
+from hpctrain.services.private.private_run import budget_of
 from hpctrain.services.private.torch_private_start import start_dp_sgd
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
@@ -30,15 +31,16 @@ ReadRows = Callable[[list[np.ndarray], int], list[Any]]
 """Reads new batches, each of some rows of the current one. With 0, they get the same random numbers."""
 
 
-class PrivateLoop:
-    """All ranks call each method."""
+class PrivateLoop(Service):
+    """Implements `LoopPrivacy`, and sets `loop.private`. All ranks call each method."""
 
-    def __init__(self, loop: ScriptLoop, budget: PrivacyBudget) -> None:
-        self._loop, self.budget = loop, budget
+    def __init__(self, loop: ScriptLoop) -> None:
+        self._loop, self.budget = loop, budget_of(loop.run)
         self._dp_sgd: DpSgd | None = None
         self._dataset: Any = None
-        self._last_step = budget.ledger.step  # at the last `run.step`
+        self._last_step = self.budget.ledger.step  # at the last `run.step`
         self._shape: torch.Size | None = None  # of the losses of a sample
+        loop.private = self
 
     def source(self, plain: BatchSource, dataset: Any) -> BatchSource:
         """That of a new loader: one that is not shuffled stays as it is, for evaluations. Raises SettingsError."""

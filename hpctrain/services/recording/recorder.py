@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from math import isnan
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
@@ -18,6 +18,7 @@ from hpctrain.parallel.registry import distributed_models
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.reporters.reporter import StepRecord
 from hpctrain.run.saving.checkpoint_saver import Snapshots
+from hpctrain.run.service import Service
 from hpctrain.services.recording.draw_watch import DrawWatch
 from hpctrain.services.recording.state_probe import StateProbe
 
@@ -26,8 +27,10 @@ if TYPE_CHECKING:
     from hpctrain.services.recording.torch_control import ControlPatches
 
 
-class RehearsalRecorder:
-    """Implements `RunObserver`. `rehearsal/recording.py` reads its lines, and describes their entries."""
+class RehearsalRecorder(Service):
+    """`rehearsal/recording.py` reads its lines, and describes their entries."""
+
+    observes_steps = True
 
     def __init__(self, run: RunState, orders: RehearsalOrders) -> None:
         self._run = run
@@ -53,21 +56,21 @@ class RehearsalRecorder:
             self._control.close()
 
     def on_job(self, synchronizer: Synchronizer) -> None:
-        """See `RunObserver`."""
+        """See `Service`."""
         self._job = synchronizer
 
     def on_batch(self, data: Any, num_samples: int) -> None:
-        """See `RunObserver`."""
+        """See `Service`."""
         arrays = [array for array in arrays_in(data) if array.shape[0] == num_samples]
         self._samples = {_sample_checksum(arrays, row) for row in range(num_samples)}
         self._watch_draws_anew()
 
     def on_results(self, results: Mapping[str, float]) -> None:
-        """See `RunObserver`."""
+        """See `Service`."""
         self._write("results", {name: [float(value)] for name, value in results.items()})
 
-    def on_step(self, record: StepRecord, snapshots: Snapshots) -> None:
-        """See `RunObserver`."""
+    def after_step(self, record: StepRecord, snapshots: Callable[[], Snapshots]) -> None:
+        """See `Service`."""
         run = self._run
         state = StateProbe(numbers={name: [float(value)] for name, value in record.metrics.items()})
         if isnan(record.learning_rate):  # no optimizer has made a step in this launch yet
@@ -82,7 +85,7 @@ class RehearsalRecorder:
             state.add_tree("model", run.trained["model"])
         elif not facts["is_asynchronous"]:  # else the other ranks are at other steps
             samples = samples.union(*run.world.comm.gather_objects(self._samples, root=0))
-            state.add_snapshots(snapshots, run.world.comm)
+            state.add_snapshots(snapshots(), run.world.comm)
             state.add_tracked(run.tracked.objects, run.world.comm)
         step = {
             "epoch": record.epoch,

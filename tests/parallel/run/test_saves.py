@@ -23,9 +23,10 @@ from hpctrain.checkpoint.node_memory import UnreadableSnapshotError
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.errors import CheckpointError, NonFiniteLossError
 from hpctrain.launch.supervision import Supervision
-from hpctrain.run import run as run_module
+from hpctrain.run import lifecycle
 from hpctrain.run.rescue import rescue
 from hpctrain.run.saving import checkpoint_saver
+from hpctrain.run.start import choose_services
 from hpctrain.run.start.load import load_continued
 from hpctrain.run.step_end import StepEnd
 from hpctrain.train.run import run_job, run_of
@@ -52,8 +53,9 @@ def launch(world, folder, monkeypatch):
         group.comm.idle_barrier()
         files = Supervision(folder, 1, str(folder / f"node-{group.topology.nodes[group.rank]}"))
         placed = replace(world, group=group, comm=group.comm)
-        monkeypatch.setattr(run_module, "supervision", lambda: files)
-        monkeypatch.setattr(run_module, "joined_world", lambda: placed)
+        for module in (lifecycle, choose_services):
+            monkeypatch.setattr(module, "supervision", lambda: files)
+        monkeypatch.setattr(lifecycle, "joined_world", lambda: placed)
         monkeypatch.setattr(StepEnd, "write_snapshot", dying)
         return placed
 
@@ -386,7 +388,7 @@ def test_the_snapshots_of_several_nodes_become_one_checkpoint(launch, apart, fol
     expected = job(launch(apart), folder / "whole", *settings).summary["weights_sha256"]
     with pytest.raises(KilledError):
         job(placed := launch(apart, 3), folder / "run", SNAPSHOTS, *settings)
-    files = run_module.supervision()
+    files = lifecycle.supervision()
     rescue(placed, files.runs[-1], files.snapshots(folder / "run"))
     assert saved_steps(folder) == [3]
     resumed = job(launch(apart), folder / "run", "checkpoint.snapshot_seconds=0")

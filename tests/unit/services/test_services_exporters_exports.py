@@ -8,9 +8,10 @@ import pytest
 
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.job.settings import Job, Run
-from hpctrain.run.reporters import exports as module
-from hpctrain.run.reporters.exports import check_installed, exports
+from hpctrain.run.start import choose_services as module
+from hpctrain.run.start.choose_services import check_installed
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.services.exporters.exports import exports
 
 
 @pytest.mark.parametrize(

@@ -3,29 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from importlib.util import find_spec
 from typing import Any
 
-from hpctrain.errors import EnvironmentProblem
 from hpctrain.job.settings import Run
 from hpctrain.run.reporters.metric_lines import NoteOnce
 from hpctrain.run.reporters.reporter import Reporter
+from hpctrain.run.run_state import RunState
+from hpctrain.run.service import Service
 from hpctrain.run_dir.run_dir import RunDir
 
-_NEEDED = {
-    "tensorboard": ("tensorboardX", "hpctrain[live]"),
-    "mlflow": ("mlflow", "hpctrain[mlflow]"),
-    "prometheus": ("prometheus_client", "hpctrain[live]"),
-    "wandb": ("wandb", "hpctrain[wandb]"),
-}
 
+class Exporters(Service):
+    """Adds the reporters of run.metrics_to."""
 
-def check_installed(kinds: Sequence[str]) -> None:
-    """Raise EnvironmentProblem if an entry of run.metrics_to needs a package that is not installed. Imports nothing."""
-    for kind in kinds:
-        module, extra = _NEEDED[kind]
-        if find_spec(module) is None:
-            raise EnvironmentProblem(f'run.metrics_to contains "{kind}", which needs {module}: pip install "{extra}"')
+    def __init__(self, run: RunState) -> None:
+        self._run = run
+
+    def with_reporters(self, reporters: Sequence[Reporter], settings: Mapping[str, Any]) -> Sequence[Reporter]:
+        """See `Service`."""
+        run = self._run
+        return (*reporters, *exports(run.settings.run, settings, run.run_dir, run.note))
 
 
 def exports(run: Run, settings: Mapping[str, Any], run_dir: RunDir, note: Callable[[str], None]) -> list[Reporter]:

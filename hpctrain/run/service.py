@@ -1,0 +1,73 @@
+"""`Service`: how an optional feature takes part in a run. `start/choose_services.py` says which ones a run has."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from hpctrain.parallel.synchronizer import Synchronizer
+    from hpctrain.run.reporters.reporter import Reporter, StepRecord
+    from hpctrain.run.saving.checkpoint_saver import Found, Snapshots
+
+
+class Service:
+    """Base class of all services; it does nothing. The methods are in the order in which a run calls them.
+
+    Creating a service opens it. Unlike a reporter it exists on all ranks, and may communicate where all call it.
+
+    Attributes:
+        observes_steps: whether it needs to see the batches and weights of each step, and may set `run.wants_end`.
+    """
+
+    observes_steps = False
+
+    def find_checkpoint(self, find: Callable[[], Found]) -> Found:
+        """Return the result of `find`, which may be called more than once. All ranks."""
+        return find()
+
+    def on_job(self, synchronizer: Synchronizer) -> None:
+        """The run is that of a job, which trains this model. All ranks."""
+
+    def with_reporters(self, reporters: Sequence[Reporter], settings: Mapping[str, Any]) -> Sequence[Reporter]:
+        """Return these reporters and its own. `settings` has a table for each section. Rank 0."""
+        return reporters
+
+    def on_batch(self, data: Any, num_samples: int) -> None:
+        """The loop gets this rank's part of a batch."""
+
+    def on_commit(self) -> None:
+        """The run directory now belongs to this start: see `StartTransaction`. Rank 0."""
+
+    def after_step(self, record: StepRecord, snapshots: Callable[[], Snapshots]) -> None:
+        """A step has ended on this rank. `snapshots` gives the arrays of a checkpoint that the run does not track."""
+
+    def on_results(self, results: Mapping[str, float]) -> None:
+        """An evaluation has ended, or the script has logged values. Any rank."""
+
+    def state(self) -> dict[str, Any]:
+        """Return its entries in the state of a checkpoint. All ranks."""
+        return {}
+
+    def on_snapshot(self, step: int) -> None:
+        """The memory of the nodes holds this step. All ranks."""
+
+    def on_completed_again(self) -> None:
+        """A run that was complete has ended without a step, and so without a commit. Rank 0."""
+
+    def summary_of_results(self) -> dict[str, Any]:
+        """Return the entries of summary.json that follow the final figures. All ranks."""
+        return {}
+
+    def summary_of_times(self) -> dict[str, Any]:
+        """Return the entries of summary.json that follow the times. All ranks."""
+        return {}
+
+    def on_end_without_summary(self, status: str) -> None:
+        """The run ends without a commit, so summary.json does not show its status. Rank 0."""
+
+    def finish(self, status: str) -> None:
+        """The run has reported its end, and has not failed. All ranks."""
+
+    def close(self) -> None:
+        """The `with` block ends, in whatever way. It must not communicate."""
