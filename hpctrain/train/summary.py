@@ -47,9 +47,9 @@ def job_summary(trainer: Trainer, first_step: int, bubble: Bubble | None) -> dic
         **({"weights_sha256": trainer.weights_sha256} if trainer.weights_sha256 else {}),
         **({"trial_step_seconds": trainer.trial_steps} if trainer.trial_steps else {}),
         **({"ema": trainer.training.ema} if trainer.average else {}),
-        **({"early_stopping": trainer.early_stop} if trainer.early_stop else {}),
+        **({"early_stopping": trainer.monitor.early_stop} if trainer.monitor.early_stop else {}),
         **(trainer.balance.report() if trainer.balance else {}),
-        **({"error": str(trainer.read_error)} if trainer.read_error else {}),
+        **({"error": str(trainer.stops.read_error)} if trainer.stops.read_error else {}),
     }
 
 

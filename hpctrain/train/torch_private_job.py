@@ -68,7 +68,7 @@ def make_private(trainer: Trainer, job: Job) -> None:
 def _omit_evaluations(trainer: Trainer) -> None:
     advice = "give public data as data.test_path, or set privacy.public_holdout=true if they need no protection"
     steered = {
-        "checkpoint.keep_best": trainer.best,
+        "checkpoint.keep_best": trainer.monitor.best,
         "training.early_stopping": trainer.training.early_stopping,
         "schedule.name=plateau": trainer.schedule.name == "plateau",
     }

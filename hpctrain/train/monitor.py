@@ -1,0 +1,134 @@
+"""`MetricMonitor`: watches the results of a job for the best checkpoint, for plateaus and for early stopping."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from math import isfinite, isnan, nan
+from typing import Any
+
+from hpctrain.job.settings import Schedule, Training
+from hpctrain.run.run import Run
+from hpctrain.run.saving.keep_best import BestCheckpoint
+from hpctrain.train.patience import Plateaus
+
+
+class MetricMonitor:
+    """All ranks create one, and call its methods.
+
+    Attributes:
+        early_stop: the entry `early_stopping` of the summary, if that has ended the run.
+    """
+
+    def __init__(
+        self,
+        run: Run,
+        training: Training,
+        schedule: Schedule,
+        names: Collection[str],
+        terms: Collection[str],
+        test_fingerprint: str,
+    ) -> None:
+        """Raises SettingsError for a watched metric that is not among the `names`. `terms`: those of the loss."""
+        self._run, checkpoint = run, run.settings.checkpoint
+        self.best: BestCheckpoint | None = None
+        if checkpoint.keep_best:
+            if checkpoint.keep_best.removeprefix("test_") in training.metrics:
+                test_fingerprint += training.positive_class  # the F1 of the other class cannot be compared
+            self.best = BestCheckpoint(checkpoint, run.run_dir, run.world.comm, names, terms, test_fingerprint)
+            run.step_end.watch_best(self.best)
+        self.plateaus = Plateaus(training, schedule, names, terms)
+        watched = self.plateaus.watched + ([self.best.metric.name] if self.best else [])
+        self.logged = LoggedFigures(run, [name for name in watched if name not in names])
+        self.early_stop: Mapping[str, Any] = {}
+
+    @property
+    def is_watching(self) -> bool:
+        """Whether any metric is watched."""
+        return bool(self.best or self.plateaus)
+
+    def after_evaluation(self, *, is_regular: bool, is_last: bool) -> None:
+        """Count it, and save if it is the best or stops the run. `is_regular`: a longer run would make it too."""
+        run = self._run
+        # Only rank 0 may know all training samples.
+        figures = run.world.comm.gather_objects(self._known_figures())[0]
+        if is_regular and not is_last:  # after the last step, a longer run counts it when it starts
+            if note := self.plateaus.add(run.num_steps, figures):
+                run.note(note)
+            self.early_stop = self.plateaus.early_stop()
+        if self.best:
+            run.step_end.keep_if_best(figures.get(self.best.metric.name, nan), is_extra=not is_regular)
+        if stop := self.early_stop:
+            run.step_end.save()
+            run.note(
+                f"early stopping after step {run.num_steps:,}: {stop['metric']} has not improved since step "
+                f"{stop['step']:,}; to go on, set training.early_stopping.patience={stop['since'] + 1} or more"
+            )
+
+    def _known_figures(self) -> dict[str, float]:
+        """A metric that has failed must not use up the patience, as that of a model whose loss is NaN does."""
+        figures = {name: value for name, value in self._run.final.items() if name not in self.logged.names}
+        figures.update(self.logged.current())
+        if isnan(figures.get("test_loss", 0.0) + figures.get("train_loss", 0.0)):
+            return figures
+        return {name: value for name, value in figures.items() if not isnan(value)}
+
+    def state(self) -> dict[str, Any]:
+        """Its entries in a checkpoint."""
+        return {**self.plateaus.state(), **self.logged.state()}
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        """Restore them."""
+        self.plateaus.load(state)
+        self.logged.load(state)
+
+
+class LoggedFigures:
+    """The watched figures that callbacks pass to `run.log`: those of rank 0. Each counts only at its own step.
+
+    Attributes:
+        called_step: the last step whose evaluation the callbacks have got. Its checkpoint may be written afterwards,
+            and a resumed run must then not call them again.
+    """
+
+    def __init__(self, run: Run, names: Sequence[str]) -> None:
+        self._run = run
+        self.names = names
+        self.called_step = -1
+        self._missed: set[str] = set()
+
+    def current(self) -> dict[str, float]:
+        """The watched figures of this step."""
+        return {name: self._run.final[key] for name, key in self._keys().items()}
+
+    def _keys(self) -> dict[str, str]:
+        run = self._run
+        return {
+            name: key
+            for name in self.names
+            for key in (f"test_{name}", name)
+            if run.step_end.result_steps.get(key) == run.num_steps
+        }
+
+    def note_missing(self) -> None:
+        """Say once for each figure that an evaluation lacks it, since its name may be misspelt."""
+        for name in sorted({*self.names} - {*self.current()} - self._missed):
+            self._missed.add(name)
+            self._run.note(
+                f'the job watches "{name}", which was not logged at step {self._run.num_steps:,}: such evaluations do '
+                f"not count. It has {', '.join(self._run.final)}"
+            )
+
+    def state(self) -> dict[str, Any]:
+        """The entry for a checkpoint."""
+        if not self.names:
+            return {}
+        final = self._run.final
+        values = {key: final[key] for key in self._keys().values() if isfinite(final[key])}
+        return {"logged": {"values": values, "called_step": self.called_step}}
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        """Restore the figures of the step at which the run is resumed."""
+        if entry := state.get("logged"):
+            self.called_step = entry["called_step"]
+            self._run.final.update(entry["values"])
+            self._run.step_end.result_steps.update(dict.fromkeys(entry["values"], self._run.num_steps))
