@@ -6,15 +6,23 @@ recorded call.
 
 from __future__ import annotations
 
+import ctypes
+import os
 import threading
 from collections import deque
-from collections.abc import Callable
-
-from hpctrain.comm.graph_capture import ignoring_captures
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache
+from typing import Any
 
 IsDone = Callable[[], bool]
 
 _MOST_OPERATIONS = 4096  # more than CUDA queues before the host waits; without a stall watch nobody removes them
+_RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED, and the same in HIP
+_FUNCTIONS = {
+    "libcuda.so.1": "cuThreadExchangeStreamCaptureMode",
+    **{f"libamdhip64.so{version}": "hipThreadExchangeStreamCaptureMode" for version in ("", ".6", ".7")},
+}
 
 
 class DeviceQueue:
@@ -54,3 +62,28 @@ class DeviceQueue:
             self._operations.clear()
         if not was_closed:
             self._close()
+
+
+@contextmanager
+def ignoring_captures() -> Iterator[None]:
+    """Context for queries of events that were recorded outside a capture. The process must have used its GPU.
+
+    While another thread captures a CUDA graph, as torch.compile's "reduce-overhead" does, such a query fails by
+    default, and spoils the capture. The driver has a call that permits it.
+    """
+    exchange_mode = _find_function()
+    mode = ctypes.pointer(ctypes.c_int(_RELAXED))
+    exchange_mode(mode)
+    try:
+        yield
+    finally:
+        exchange_mode(mode)
+
+
+@cache
+def _find_function() -> Callable[[Any], object]:
+    """Search only the libraries that are loaded already."""
+    for library, name in _FUNCTIONS.items():
+        with suppress(OSError, AttributeError):
+            return ctypes.CDLL(library, os.RTLD_NOLOAD)[name]
+    return lambda _: None

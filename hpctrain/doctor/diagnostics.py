@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 
 from hpctrain.comm.connect import connect
 from hpctrain.doctor.mpi_probe import FoundMpi, has_fabric, probe_mpi
-from hpctrain.doctor.nccl_network import network_without_plugin
 from hpctrain.errors import SettingsError
 from hpctrain.launch.environment import (
     Launcher,
@@ -74,3 +76,22 @@ def _hosts_of_all(launcher: Launcher, preparation: PreparedEnvironment) -> tuple
     hosts = gather_hosts(comm, launcher)
     comm.close()
     return tuple(hosts)
+
+
+def network_without_plugin(chosen: str, root: Path = Path("/sys/class")) -> str:
+    """A network of this node that NCCL and RCCL reach only through their plugin for libfabric, if none can be loaded.
+
+    They would silently use TCP. Empty if there is no such network. `chosen` is NCCL_NET_PLUGIN.
+    """
+    drivers = {driver.resolve().name for driver in root.glob("infiniband/*/device/driver")}
+    network = "Slingshot" if any(root.glob("cxi/*")) else "EFA" if "efa" in drivers else ""
+    plugins = chosen.split(",") if chosen else []
+    endings = [f"-{plugin}" for plugin in plugins] or [""]
+    names = plugins + [f"lib{library}-net{ending}.so" for library in ("nccl", "rccl") for ending in endings]
+    return network if network and not any(map(_can_load, names)) else ""
+
+
+def _can_load(name: str) -> bool:
+    """In a child process, because a plugin brings its own libfabric and GPU runtime."""
+    command = [sys.executable, "-c", "import ctypes, sys; ctypes.CDLL(sys.argv[1])", name]
+    return subprocess.run(command, capture_output=True, check=False).returncode == 0

@@ -21,7 +21,6 @@ from hpctrain.job.run_settings import script_settings
 from hpctrain.job.settings import Job
 from hpctrain.job.source import JobSource
 from hpctrain.launch.environment import given_settings
-from hpctrain.launch.script_imports import imports_hpctrain
 
 _PYTHON = re.compile(r"python(3(\.\d+)?)?")
 _OPTION = re.compile(r"-[bBOqsu]+")  # of Python, without a value
@@ -29,6 +28,7 @@ _RUN_BY_PYTHON = re.compile(rb"#!(.*\n'''exec')?.*python")  # pip writes two lin
 _ENTRANCES = {"Run", "fit"}
 _LAUNCHERS = {"torchrun", "accelerate", "deepspeed", "torch.distributed.run", "torch.distributed.launch"}
 ADOPT = ("-m", "hpctrain.adopt")
+_MOST_FILES = 200  # the ranks notice an import that is missed here
 
 
 @dataclass(frozen=True)
@@ -227,3 +227,37 @@ def _names_from_hpctrain(syntax: ast.Module) -> Iterator[str]:
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id in aliases:
             yield node.attr
+
+
+def imports_hpctrain(script: Path, root: Path) -> bool:
+    """Whether a script or the modules beside it import hpctrain, found by reading them.
+
+    `root`: the folder in which Python looks for the script's own modules.
+    """
+    files = [script]
+    for file in files:
+        for folder, names in _imports(file, root):
+            if names[:1] == ["hpctrain"]:
+                return True
+            for name in names:
+                folder = folder / name
+                for module in (folder / "__init__.py", folder.with_suffix(".py")):
+                    if len(files) < _MOST_FILES and module not in files and module.is_file():
+                        files.append(module)
+    return False
+
+
+def _imports(file: Path, root: Path) -> Iterator[tuple[Path, list[str]]]:
+    """The parts of each imported name, with the folder that it is relative to."""
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            syntax = ast.parse(file.read_bytes())
+    except (OSError, SyntaxError, ValueError):
+        return
+    for node in ast.walk(syntax):
+        if isinstance(node, ast.Import):
+            yield from ((root, alias.name.split(".")) for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            folder = file.parents[: node.level][-1] if node.level else root
+            package = node.module.split(".") if node.module else []
+            yield from ((folder, [*package, alias.name]) for alias in node.names)

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from hpctrain.train.forecast import auto_strategy, block_costs, choose_strategy, node_model
-from hpctrain.train.forecast.strategy_trial import StrategyTrial
+from hpctrain.train.forecast.auto_strategy import StrategyTrial
 
 
 class ScriptedTrial:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import gc
+import os
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -13,14 +15,15 @@ import numpy as np
 from hpctrain.data.order import Indices
 from hpctrain.data.sources.arrays import ArraySource, array_source, choose_arrays
 from hpctrain.data.sources.files import Place, existing_file, opened, reading
-from hpctrain.data.sources.hdf5_virtual import VirtualRows, check_files, has_many_files
 from hpctrain.data.sources.names import TARGET_NAMES, Names, shown
 from hpctrain.data.sources.netcdf import Coding, Variables
-from hpctrain.data.sources.source import SourceOptions, import_for
+from hpctrain.data.sources.source import SourceOptions, by_piece, import_for
 from hpctrain.errors import DataError
 
 _DENSE = 8  # rows with a smaller mean distance are read as one slab: HDF5 selects single rows very slowly
 _CALL = threading.RLock()  # h5py also allows only one thread at a time
+_FILES_IN_BLOCK = 16
+_OPEN_BLOCKS = 4
 
 
 @contextmanager
@@ -171,3 +174,50 @@ def _datasets(h5py: Any, file: Any, options: SourceOptions) -> dict[str, Any]:
 
     found = {min(same, key=preference): None if isinstance(item, str) else item for item, same in names.items()}
     return {name: found[name] for name in sorted(found)}
+
+
+def check_files(dataset: Any, path: Place) -> None:
+    """Raise DataError if a file with values of a virtual dataset is not where HDF5 looks for it.
+
+    HDF5 returns fill values for a file that it cannot open, without an error.
+    """
+    prefixes = os.fsdecode(dataset.id.get_access_plist().get_virtual_prefix()).split(":")
+    for name in dict.fromkeys(source.file_name for source in dataset.virtual_sources()):
+        if name == "." or "%" in name:  # the same file; a pattern for as many files as there are
+            continue
+        if not isinstance(path, Path):
+            raise DataError(f'{path}: "{dataset.name}" is a virtual dataset: copy its files to a local folder')
+        folders = (*map(Path, prefixes), Path(), path.parent, path.resolve().parent)
+        relative = Path(name).name if Path(name).is_absolute() else name
+        if not any(os.access(file, os.R_OK) for file in (name, *(Path(folder, relative) for folder in folders))):
+            raise DataError(f'{path}: "{dataset.name}" has values in {name}, which does not exist or cannot be read')
+
+
+class VirtualRows:
+    """A virtual dataset that is read in blocks of rows, and opened again before it holds too many files.
+
+    HDF5 keeps every file open that it has read.
+    """
+
+    def __init__(self, dataset: Any) -> None:
+        """Takes over the dataset, which must have no other handle."""
+        self._dataset = dataset
+        self._file, self._name = dataset.file, dataset.name
+        corners = (source.vspace.get_select_bounds() for source in dataset.virtual_sources())
+        starts = sorted(found[0][0] for found in corners if found)
+        self._bounds = np.unique([0, *starts[::_FILES_IN_BLOCK], len(dataset)])
+        self._open_blocks: set[int] = set()
+
+    def blocks(self, rows: Indices) -> Iterator[tuple[Any, Indices]]:
+        """Ascending rows in pieces, each with the dataset from which to read it before the next is requested."""
+        for block, places, _ in by_piece(rows, self._bounds):
+            if block not in self._open_blocks and len(self._open_blocks) == _OPEN_BLOCKS:
+                self._dataset.id.close()
+                self._dataset, self._open_blocks = self._file[self._name], set()
+            self._open_blocks.add(block)
+            yield self._dataset, rows[places]
+
+
+def has_many_files(dataset: Any) -> bool:
+    """Whether a virtual dataset consists of more parts than should be open together."""
+    return len(dataset.virtual_sources()) > _FILES_IN_BLOCK * _OPEN_BLOCKS

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
-from math import inf
+from math import inf, sqrt
 from statistics import median_low
 from typing import Any
 
@@ -24,7 +24,6 @@ from hpctrain.comm.communicator import Communicator
 from hpctrain.errors import AuthenticationError, CheckpointError
 from hpctrain.job.settings import Checkpoint
 from hpctrain.launch.supervision import tell_failure
-from hpctrain.run.saving.save_interval import SHARE, SaveInterval
 from hpctrain.run.start.decision import Start, lost_run_error
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.security.cipher import SecretKey
@@ -39,6 +38,47 @@ AUTOMATIC_MINUTES = 1, 30
 """The shortest and the longest automatic interval."""
 _SNAPSHOT_SECONDS = 2.0  # the shortest automatic interval
 _NEW_PAGES = 4  # a snapshot that takes new memory counts as so many times slower than the next ones
+SHARE = 0.02
+"""Of the time, for saves."""
+
+
+@dataclass
+class SaveInterval:
+    """The time between two saves, which is given or follows from their cost.
+
+    In seconds, by the clock of one rank. By default it never ends.
+
+    Attributes:
+        shortest: also the first one, when no cost is known.
+        longest: whatever a save costs.
+        cost: of the last save.
+        between_failures: so far; with frequent ones, more than `SHARE` pays, by the formula of Young.
+    """
+
+    shortest: float = inf
+    longest: float = inf
+    cost: float = 0.0
+    between_failures: float = 0.0
+
+    def __post_init__(self) -> None:
+        self.restart()
+
+    def restart(self, elapsed: float = 0.0) -> None:
+        """A save begins, or began so long ago."""
+        self._began = time.monotonic() - elapsed
+
+    @property
+    def elapsed(self) -> float:
+        """Since the last save began."""
+        return time.monotonic() - self._began
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the next save is due."""
+        seconds = self.cost / SHARE
+        if self.between_failures:
+            seconds = min(seconds, sqrt(2 * self.cost * self.between_failures))
+        return self.elapsed >= min(max(seconds, self.shortest), self.longest)
 
 
 @dataclass

@@ -11,18 +11,21 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from hpctrain.base.whole_file import write_whole
+from hpctrain.base.whole_file import write_json, write_whole
 from hpctrain.errors import InputError
 from hpctrain.launch.directory_lock import hold
+from hpctrain.run.summary import steady_rate
+from hpctrain.run.usage.meter import energy_entry
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.slurm.queue import consumed_energy
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.report.exports import as_csv
 from hpctrain.study.results import StudyRun
 from hpctrain.study.runs.adopted_runs import NO_SAMPLES, notes_on_adopted, too_few_steps
+from hpctrain.study.runs.finished import FinishedRun
 from hpctrain.study.runs.launch import command_of
 from hpctrain.study.runs.read import finished_run, read_run
 from hpctrain.study.runs.script_runs import NO_RUN, mode_in_words, with_measured_mode
-from hpctrain.study.runs.slurm_energy import add_slurm_energy
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
 
 _TABLE = "results.csv"
@@ -120,3 +123,20 @@ def _cell(value: Any) -> Any:
     if isinstance(value, Scaling):
         return value.value
     return json.dumps(value) if isinstance(value, dict) else value
+
+
+def add_slurm_energy(runs: Iterable[FinishedRun]) -> None:
+    """Add the energy from Slurm's accounting to the summaries that lack it: Slurm knows it only after a step's end.
+
+    Only if srun has started the ranks: a step of mpirun may omit the first node.
+    """
+    steps = {}
+    for run in runs:
+        step = [run.environment.get("variables", {}).get(name, "") for name in ("SLURM_JOB_ID", "SLURM_STEP_ID")]
+        is_own_step = run.environment.get("launcher") == "srun" and all(map(str.isdecimal, step))
+        if is_own_step and not run.summary.get("energy") and run.allocation.machine.nodes == 1:
+            steps[".".join(step)] = run
+    for name, (joules, seconds) in consumed_energy([*steps]).items():
+        run = steps[name]
+        energy = energy_entry("Slurm", joules, joules / seconds, steady_rate(run.summary))
+        write_json(run.run_dir.summary, {**run.summary, "energy": energy})

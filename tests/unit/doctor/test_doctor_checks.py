@@ -8,9 +8,8 @@ import pytest
 
 from hpctrain.doctor.__main__ import report
 from hpctrain.doctor.checks import Finding, Status, diagnose
-from hpctrain.doctor.diagnostics import Diagnostics
+from hpctrain.doctor.diagnostics import Diagnostics, network_without_plugin
 from hpctrain.doctor.mpi_probe import FoundMpi
-from hpctrain.doctor.nccl_network import network_without_plugin
 from hpctrain.launch.environment import Launcher, PreparedEnvironment
 from hpctrain.launch.host import Host
 

@@ -16,8 +16,7 @@ from hpctrain.job.load import job_of, load_job
 from hpctrain.job.record import read_record, record_content
 from hpctrain.job.settings import Checkpoint
 from hpctrain.job.source import JobSource
-from hpctrain.run.saving.checkpoint_saver import CheckpointSaver
-from hpctrain.run.saving.save_interval import SaveInterval
+from hpctrain.run.saving.checkpoint_saver import CheckpointSaver, SaveInterval
 
 
 def saver(rank: int = 0, **settings: Any) -> CheckpointSaver:

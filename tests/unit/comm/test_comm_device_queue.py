@@ -4,7 +4,7 @@ import ctypes
 
 import pytest
 
-from hpctrain.comm import graph_capture
+from hpctrain.comm import device_queue
 from hpctrain.comm.device_queue import DeviceQueue
 
 
@@ -32,7 +32,7 @@ def test_events_are_queried_in_the_relaxed_mode(monkeypatch, library, function):
         return False
 
     monkeypatch.setattr(ctypes, "CDLL", load)
-    monkeypatch.setattr(graph_capture, "_find_function", graph_capture._find_function.__wrapped__)
+    monkeypatch.setattr(device_queue, "_find_function", device_queue._find_function.__wrapped__)
     queue = DeviceQueue(str, bool)
     queue.add(b"record", query)
     assert queue.look() == (b"record", "")
