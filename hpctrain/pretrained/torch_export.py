@@ -19,9 +19,9 @@ from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.errors import CheckpointError, DataError, InputError
 from hpctrain.job.settings import Job
 from hpctrain.pretrained.hub import quiet
+from hpctrain.pretrained.torch_classifier import Classifier
 from hpctrain.pretrained.torch_export_weights import save_merged
 from hpctrain.pretrained.torch_generate import end_tokens
-from hpctrain.pretrained.torch_task import Classifier
 from hpctrain.train.task import Task
 from hpctrain.train.tasks.find_task import check_arguments, create_task
 from hpctrain.train.tasks.torch_task_model import seeded

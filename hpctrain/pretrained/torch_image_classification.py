@@ -21,7 +21,7 @@ from hpctrain.data.sources.files import Place, num_bytes, parts_below, place_of
 from hpctrain.errors import DataError, ModelError
 from hpctrain.pretrained.record_files import RecordFiles
 from hpctrain.pretrained.records import CorpusRecord, files_below
-from hpctrain.pretrained.torch_task import Classifier
+from hpctrain.pretrained.torch_classifier import Classifier
 
 _TRAIN, _TESTS = "train", ("validation", "val", "valid", "test")
 _AREAS, _ASPECT = (0.25, 1.0), 4 / 3  # of a random crop

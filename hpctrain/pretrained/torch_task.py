@@ -10,20 +10,13 @@ from zlib import crc32
 
 import numpy as np
 import torch
-from torch.nn.functional import cross_entropy
 from torch.utils.data import Subset
 
-from hpctrain.data.class_counts import ClassCounts, count_classes
-from hpctrain.data.decoding import probability_columns
+from hpctrain.data.class_counts import ClassCounts
 from hpctrain.data.order import hold_out, is_sorted, num_held_out
-from hpctrain.data.partition import by_range
-from hpctrain.data.rows import RowRange, RowsAt, chunks_of
 from hpctrain.data.sample_view import SampleView
-from hpctrain.data.saved_preparation import misfit_error
-from hpctrain.data.sources.names import not_among, shown
 from hpctrain.data.sources.source import ColumnUse
 from hpctrain.data.split import split_by_keys
-from hpctrain.data.survey import measured_rows
 from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.job.settings import Data, Job, Model
 from hpctrain.layout.rank_group import RankGroup
@@ -38,7 +31,6 @@ from hpctrain.pretrained.hub import (
     model_folder,
     revision_to_load,
 )
-from hpctrain.pretrained.labels import ONE_CLASS, REGRESSION, WHOLE_NUMBER, doubts_about
 from hpctrain.pretrained.model_changes import changes_since, meaning_of
 from hpctrain.pretrained.record_files import RecordFiles
 from hpctrain.pretrained.records import CorpusRecord
@@ -73,6 +65,7 @@ class PretrainedTask(Task):
 
     auto_class = ""
     peft_type: str | None = None
+    is_classifier = False
     reads_images = False
     pads = True
     _is_scoring = False
@@ -288,7 +281,7 @@ class PretrainedTask(Task):
     def meta_model(self) -> Any:
         """Return the model on the meta device, with its adapters."""
         text = self.config.get_text_config()
-        if getattr(text, "pad_token_id", 0) is None and isinstance(self, Classifier):
+        if getattr(text, "pad_token_id", 0) is None and self.is_classifier:
             text.pad_token_id = 0  # training takes it from the tokenizer
         if "flash" in str(self.config._attn_implementation):  # it needs a GPU, and keeps the same tensors
             self.config._attn_implementation = "sdpa"
@@ -311,9 +304,8 @@ class PretrainedTask(Task):
     def _check_new(self, model: Any, new: set[str]) -> None:
         """Only the head of a classifier may be new: other layers would silently start from random weights."""
         base = f"{model.base_model_prefix}."
-        is_classifier = isinstance(self, Classifier)
         if lost := sorted(
-            name for name in new if not is_classifier or (name.startswith(base) and "pooler" not in name)
+            name for name in new if not self.is_classifier or (name.startswith(base) and "pooler" not in name)
         ):
             raise ModelError(
                 f"{self._name} has no fitting weights for {lost[0]} and {len(lost) - 1} others of a "
@@ -322,7 +314,7 @@ class PretrainedTask(Task):
 
     def _with_lora(self, model: Any, new: set[str]) -> Any:
         settings = self._settings
-        trained = head_layers(model, new) if isinstance(self, Classifier) else []
+        trained = head_layers(model, new) if self.is_classifier else []
         options: dict[str, Any] = {"task_type": self.peft_type, "revision": self.commit or None}
         if settings.added_tokens:
             numbers = sorted({*self.preprocessor.convert_tokens_to_ids(settings.added_tokens)})
@@ -376,171 +368,3 @@ def _check_rotary_positions(config: Any, name: str) -> None:
     used = {"rope_type": "default", **vars(config), **(getattr(config, "rope_scaling", None) or {})}
     if any(used.get(key) != value for key, value in stored.items()):
         raise ModelError(f'{name} has rope_parameters, which transformers 4 ignores: pip install "transformers>=5"')
-
-
-class Classifier(PretrainedTask):
-    """Its batches are pairs of the model's arguments and the classes.
-
-    Its data sets have `classes_at` if each sample has one class.
-
-    Attributes:
-        problem: the `problem_type` of transformers. In a regression, the "classes" name the outputs.
-    """
-
-    problem = ONE_CLASS
-    _loss = "auto"
-    _class_weights: Sequence[float] = ()
-
-    def choose_loss(self, loss: str, class_weights: Sequence[float]) -> None:
-        """Take these settings of the section training, before `datasets`."""
-        self._loss = loss
-        self._class_weights = class_weights
-        if class_weights:  # only then, because a task with weights costs a collective in each step
-            self.weights = self._sample_weights  # type: ignore[method-assign]
-
-    def _sample_weights(self, batch: Any) -> dict[str, torch.Tensor]:
-        if self.problem != ONE_CLASS:
-            return {}
-        return {"loss": torch.tensor(self._class_weights, device=batch[1].device)[batch[1]]}
-
-    def _weights_like(self, logits: torch.Tensor) -> torch.Tensor | None:
-        return logits.new_tensor(self._class_weights) if self._class_weights else None
-
-    def own_arguments(self, batch: Any) -> dict[str, Any] | None:
-        """The model's own loss has no class weights."""
-        return None if self._class_weights else {**batch[0], "labels": batch[1]}
-
-    @property
-    def predicts_values(self) -> bool:
-        """Whether it is a regression."""
-        return self.problem == REGRESSION
-
-    def classes_of(self, sample: Any) -> list[int]:
-        """Return the numbers of the distinct classes of a sample."""
-        return [sample[1]]
-
-    @property
-    def class_names(self) -> list[str]:
-        """The names of the classes in the order of the logits, for metrics."""
-        return [name for _, name in sorted(self.config.id2label.items())]
-
-    def state_dict(self) -> dict[str, Any]:
-        """The names of the classes, with which the model can be created without the data."""
-        state: dict[str, Any] = {"classes": [*self.config.id2label.values()]}
-        if self.problem != ONE_CLASS:
-            state["problem_type"] = self.problem
-        return state
-
-    def describe_model(self) -> dict[str, Any]:
-        """The entry also has the names of the classes."""
-        return {**super().describe_model(), **self.state_dict()}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """For the next call of `model`."""
-        names = state["classes"]
-        self.config.id2label, self.config.label2id = dict(enumerate(names)), {name: n for n, name in enumerate(names)}
-        self.config.problem_type = self.problem = state.get("problem_type", ONE_CLASS)
-
-    def _split(self, train: Any, test: Any, test_checksum: int) -> tuple[Any, Any]:
-        """Also counts the classes on both sides."""
-        sides = super()._split(train, test, test_checksum)
-        if not hasattr(train, "classes_at"):
-            return sides
-        self.class_counts = ClassCounts(self.state_dict()["classes"], *map(self._count_classes, sides))
-        self.report += self.class_counts.notes(self._data.split)
-        return sides
-
-    def _count_classes(self, samples: Any) -> np.ndarray:
-        ranks = self._ranks
-        num_classes = len(self.config.id2label)
-        if samples is None:
-            return np.zeros(num_classes, np.int64)
-        rows: Any = RowRange(0, len(samples))
-        if isinstance(samples, Subset):
-            rows = samples.indices
-            samples = samples.dataset
-        rows = measured_rows(rows, self._data.split_seed, self._data.order)
-        local_rows = RowsAt(rows, by_range(len(rows), ranks.size, ranks.rank))
-        return count_classes(samples.classes_at, chunks_of(local_rows), num_classes, ranks)
-
-    def _number_classes(self, train: Sequence[str], test: Sequence[str]) -> dict[str, int]:
-        """The number of each label."""
-        labels, names = self._saved_classes(sorted({*train, *test})) or self._new_classes(train, test)
-        self.load_state_dict({"classes": names, "problem_type": self.problem})
-        self.fingerprint["classes"] = crc32(repr(labels).encode())
-        self.report.append(f"{len(names):,} classes: {', '.join(names[:10])}{', ...' * (len(names) > 10)}")
-        if weights := self._class_weights:
-            if len(weights) != len(names) or not any(weights):
-                raise SettingsError(
-                    f"training.class_weights has {len(weights)} numbers, but needs one, not all 0, for each of the "
-                    f"{len(names):,} classes, in this order: {shown(names)}"
-                )
-            named = [f"{name} {weight:g}" for name, weight in zip(names, weights, strict=True)]
-            self.report.append(f"class weights: {shown(named)}")
-        return {label: number for number, label in enumerate(labels)}
-
-    def _saved_classes(self, present: Sequence[str]) -> tuple[list[str], list[str]] | None:
-        """The labels and names of the classes of the weights that will be loaded, if the data have no others."""
-        names = self._saved.get("classes")
-        if not names:
-            return None
-        unknown = not_among(present, names)
-        if not unknown:
-            return names, names
-        numbers = [*map(str, range(len(names)))]
-        if dict(enumerate(names)) == self.config.id2label and not not_among(present, numbers):
-            return numbers, names  # the data number the classes that the pretrained model names
-        if self._is_scoring:
-            raise DataError(
-                f"{self._data.path} has classes that the run was not trained on: {shown(unknown)} (known: "
-                f"{shown(names)}). Correct or remove these samples"
-            )
-        if self._is_resumed:
-            raise misfit_error(f"the targets have the new classes {shown(unknown)} (known: {shown(names)})")
-        return None
-
-    def _new_classes(self, train: Sequence[str], test: Sequence[str]) -> tuple[list[str], list[str]]:
-        """The labels and names of the classes. A model that has them already keeps their order and its names."""
-        if unknown := sorted({*test} - {*train}):
-            raise DataError(f'{self._data.test_path} has the class "{unknown[0]}", but {self._data.path} has not')
-        if len(train) < 2:
-            raise DataError(f"{self._data.path} needs at least two classes, but has {', '.join(train) or 'no samples'}")
-        self._check_names(train)
-        are_numbers = all(WHOLE_NUMBER.fullmatch(label) for label in train)
-        labels = names = sorted(train, key=int) if are_numbers else sorted(train)
-        known = [self.config.id2label[number] for number in sorted(self.config.id2label)]
-        spellings = {label.casefold(): label for label in train}
-        respelled = [spellings.get(name.casefold(), name) for name in known]
-        if sorted(known) == sorted(train):
-            labels = names = known
-        elif sorted(respelled) == sorted(train):
-            labels = names = respelled
-        elif labels == [*map(str, range(len(known)))] and known[0] != "LABEL_0":
-            names = known
-        elif len(known) == len(names) and known[0] != "LABEL_0":
-            self.report.append(f"the model's outputs for {shown(known)} now stand for {shown(names)}, in this order")
-        return labels, names
-
-    def _check_names(self, classes: Sequence[str]) -> None:
-        """Refuse or report classes that look like mistakes. Folders of images are named on purpose."""
-        notes = []
-        for doubt, is_plausible in doubts_about(classes):
-            notes.append(f"{self._data.path} has {doubt}")
-            if not is_plausible and not self.reads_images and self._loss == "auto":
-                loss = "cross_entropy" if self.problem == ONE_CLASS else "binary_cross_entropy"
-                raise DataError(f"{notes[-1]}: correct these records, or set training.loss={loss} if that is meant")
-        self.report += notes[:5]
-
-    def prediction_columns(self, outputs: Any, batch: Any) -> Any:
-        """The name of the most probable class, and the probabilities."""
-        names = np.array(self.state_dict()["classes"], object)
-        scores = outputs["logits"].float().cpu().numpy()
-        return {"prediction": names[scores.argmax(1)], **probability_columns(scores, names)}
-
-    def loss(self, outputs: Any, batch: Any) -> torch.Tensor:
-        """Cross-entropy."""
-        return cross_entropy(outputs["logits"], batch[1], self._weights_like(outputs["logits"]), reduction="none")
-
-    def metrics(self, outputs: Any, batch: Any) -> dict[str, torch.Tensor]:
-        """Accuracy."""
-        return {"accuracy": outputs["logits"].argmax(1) == batch[1]}

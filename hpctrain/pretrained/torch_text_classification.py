@@ -17,8 +17,8 @@ from hpctrain.pretrained import labels
 from hpctrain.pretrained.labels import MULTI_LABEL, ONE_CLASS, REGRESSION
 from hpctrain.pretrained.records import CorpusRecord
 from hpctrain.pretrained.token_cache import Corpus
+from hpctrain.pretrained.torch_classifier import Classifier
 from hpctrain.pretrained.torch_padded_task import CorpusSamples, PaddedTask, first_among
-from hpctrain.pretrained.torch_task import Classifier
 
 
 class TextsWithTargets(CorpusSamples):

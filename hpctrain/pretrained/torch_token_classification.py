@@ -13,8 +13,8 @@ from hpctrain.errors import DataError
 from hpctrain.pretrained.labels import label_word, list_in
 from hpctrain.pretrained.records import CorpusRecord
 from hpctrain.pretrained.token_cache import Corpus
+from hpctrain.pretrained.torch_classifier import Classifier
 from hpctrain.pretrained.torch_padded_task import IGNORED, CorpusSamples, TokenLabelTask, first_among
-from hpctrain.pretrained.torch_task import Classifier
 
 _NO_TAG = str(IGNORED)
 
