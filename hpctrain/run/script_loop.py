@@ -32,7 +32,7 @@ from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run.reports import RunReports
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
-from hpctrain.run.saving.tracked import LOOP
+from hpctrain.run.saving.tracked_format import LOOP
 from hpctrain.run.step_end import StepEnd
 from hpctrain.run.summary import facts_of_world, summary_of_model
 from hpctrain.run.tf32 import leaves_tensor_cores_idle

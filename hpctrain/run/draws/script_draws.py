@@ -19,7 +19,7 @@ from hpctrain.run.draws.optimizer_noise import OptimizerNoise
 from hpctrain.run.draws.seeding import OF_TORCH, RunSeeding, derived_seed, state_checksum, torch_seed
 from hpctrain.run.replica_place import ReplicaPlace
 from hpctrain.run.run_state import RunState
-from hpctrain.run.saving.tracked import SavedGenerators
+from hpctrain.run.saving.tracked_loader import SavedGenerators
 
 FORMAT = 1
 _AFTER_LOOPS = "after_loops"

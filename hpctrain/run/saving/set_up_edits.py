@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from hpctrain.run.saving.tracked import LOOP, TrackedState
+from hpctrain.run.saving.tracked import TrackedState
+from hpctrain.run.saving.tracked_format import LOOP
 
 _MOST_BYTES = 2**20  # a longer file among the arguments holds data, not settings
 _MOST_PLACES = 32  # a script may have thousands of loops

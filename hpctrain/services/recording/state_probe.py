@@ -15,7 +15,7 @@ from hpctrain.comm.communicator import Communicator
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.model_state import ModelState
 from hpctrain.run.saving.stateful import stateful
-from hpctrain.run.saving.tracked import LOOP
+from hpctrain.run.saving.tracked_format import LOOP
 from hpctrain.run.saving.tracked_model import tracked_model
 
 _MOST_ELEMENTS = 128

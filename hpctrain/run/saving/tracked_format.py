@@ -1,0 +1,37 @@
+"""How tracked objects are stored in a checkpoint.
+
+A distributed model and its optimizers are written in parallel: see `model_state.py`. Any other object is a tree (see
+`state_tree.py`) below "tracked/NAME/" if it is the same on all ranks, and else below "tracked-0003/NAME/" for each.
+The entry "tracked" of the checkpoint's state says which it is.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from zlib import crc32
+
+import numpy as np
+
+from hpctrain.run.saving.state_tree import Arrays
+
+FORMAT = 1
+LOOP = "hpctrain_loop"
+"""The name under which the position of a script is tracked."""
+GENERATOR = "generator."  # before the name of a global one; no keyword argument has a dot
+METRICS = "metrics."  # before the name of an object, for the torchmetrics metrics in it
+
+_LARGE_BYTES = 2**16  # of an array for which a hash would take most of the time of a snapshot
+
+
+def owner_prefix(rank: int, *, is_own: bool) -> str:
+    """The first part of the names of an object's arrays."""
+    return f"tracked-{rank:04d}" if is_own else "tracked"
+
+
+def digest_of(arrays: Arrays) -> bytes:
+    """A short hash, by which states are compared between ranks and over time."""
+    digest = blake2b(digest_size=16)
+    for array in arrays.values():
+        content = np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
+        digest.update(crc32(content).to_bytes(4) if len(content) > _LARGE_BYTES else content)
+    return digest.digest()

@@ -1,0 +1,195 @@
+"""`TrackedLoader`: gives the tracked objects of a resumed run the states that they have in its checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cache, partial
+from typing import Any, Protocol
+
+from hpctrain.arrays.global_generators import Stateful
+from hpctrain.base.formatting import listed
+from hpctrain.checkpoint.node_memory import UnreadableSnapshotError
+from hpctrain.checkpoint.reader import Checkpoint
+from hpctrain.collectives.group import Group
+from hpctrain.errors import HpctrainError, ModelError, SettingsError
+from hpctrain.layout.rank_group import RankGroup
+from hpctrain.run.saving.model_state import ArraysBelow, ModelState
+from hpctrain.run.saving.nested_objects import NestedObjects, reuse_nested
+from hpctrain.run.saving.state_tree import decode, encode
+from hpctrain.run.saving.stateful import on_present_devices
+from hpctrain.run.saving.tracked_format import FORMAT, GENERATOR, LOOP, METRICS, digest_of, owner_prefix
+from hpctrain.run.saving.tracked_model import TrackedModel
+
+
+@dataclass(frozen=True)
+class SavedGenerators:
+    """The global generators in a checkpoint.
+
+    Attributes:
+        facts: see `TrackedGenerators.collect`; earlier releases wrote none.
+        entries: by the names of the generators.
+        has_same_size: whether it was written by as many ranks as the run has now.
+        read: returns the state of a generator on a rank.
+    """
+
+    facts: Mapping[str, Any] | None
+    entries: Mapping[str, Any]
+    has_same_size: bool
+    read: Callable[[str, int], Any]
+
+    def __contains__(self, name: str) -> bool:
+        return name in self.entries
+
+    def differs(self, name: str) -> bool:
+        """Whether ranks had different states of this generator."""
+        return name in self and bool(self.entries[name]["is_own"])
+
+
+class TrackedMetrics(Protocol):
+    """The states of torchmetrics, which `state_dict()` leaves out."""
+
+    def state_of(self, thing: Any) -> dict[str, Any]:
+        """Return this rank's states of the metrics in an object; nothing if it has none."""
+
+    def load(self, thing: Any, read: Callable[[int], Mapping[str, Any]], size_before: int) -> None:
+        """`read` returns what `state_of` gave on a rank of the earlier start."""
+
+
+class TrackedLoader:
+    """Exists from the start of a resumed run until training goes on. All ranks call each method.
+
+    Attributes:
+        generators: those of the checkpoint.
+    """
+
+    def __init__(
+        self,
+        world: Group,
+        checkpoint: Checkpoint,
+        objects: Mapping[str, Any],
+        models: Mapping[str, TrackedModel],
+        stateful: Callable[[str], Stateful],
+        note: Callable[[str], None],
+    ) -> None:
+        """Raises SettingsError if the checkpoint has a newer format.
+
+        Args:
+            world: the ranks.
+            checkpoint: the one that the run resumes.
+            objects, models: those of `TrackedState`, which go on growing.
+            stateful: gives access to the state of the object with this name.
+            note: shows a message.
+        """
+        self._world, self._checkpoint = world, checkpoint
+        self._objects, self._models, self._stateful = objects, models, stateful
+        self._note = cache(note)  # an object may be loaded several times, but each message is shown once
+        self._ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
+        before = checkpoint.state.get("tracked", {})
+        if before.get("format", FORMAT) != FORMAT:
+            raise SettingsError(
+                f"the tracked objects of the checkpoint have format {before['format']!r}, but this version of hpctrain "
+                f"reads format {FORMAT}: install a newer one"
+            )
+        self._saved: Mapping[str, Any] = before.get("objects", {})
+        self._size_before: int = before.get("world_size", world.size)
+        self.generators = self._generators_in(before.get("draws"))
+        self._as_loaded: dict[str, tuple[bytes, NestedObjects]] = {}  # with the digest of the state
+        self._load_errors: dict[str, ModelError] = {}  # of objects that the script may still replace
+
+    def load(self, name: str, metrics: TrackedMetrics | None, *, may_differ: bool) -> None:
+        """Load an object and the metrics in it. Raises ModelError; with `may_differ`, `check_loaded` does."""
+        self._load_state(name, may_differ=may_differ)
+        if metrics and METRICS + name in self._saved and name not in self._load_errors:
+            read = partial(self._read, METRICS + name)
+            self._ranks.each(partial(metrics.load, self._objects[name], read, self._size_before))
+
+    def forget(self, name: str) -> None:
+        """Another object has got this name."""
+        self._as_loaded.pop(name, None)
+
+    def check_loaded(self) -> None:
+        """Raise ModelError if an object has not got its saved state."""
+        for error in self._load_errors.values():
+            raise error
+
+    def check_all_tracked(self) -> None:
+        """Raise ModelError if the checkpoint has the state of an object that is not tracked."""
+        if missing := [name for name in self._saved if name not in self._objects and "." not in name]:
+            raise ModelError(
+                f"the checkpoint {self._checkpoint.path} has the state of {listed(missing)}: pass all of it to "
+                "run.track() before the first step, or start again in another directory"
+            )
+
+    def _load_state(self, name: str, *, may_differ: bool) -> None:
+        if name in self._as_loaded:
+            digest, _ = self._as_loaded[name]
+            if all(self._ranks.collect(lambda: self._digest_of(name) == digest)):
+                return
+            self._note(f"{name} is loaded again, because the script has changed it on its way to the checkpoint")
+        self._load_errors.pop(name, None)
+        try:
+            self._ranks.each(partial(self._restore, name))
+        except ModelError as error:
+            if not may_differ:
+                raise
+            self._load_errors[name] = error
+            return
+        if name not in self._models and name != LOOP:
+            self._as_loaded[name] = self._digest_of(name), NestedObjects(self._objects[name])
+
+    def _digest_of(self, name: str) -> bytes:
+        return digest_of(encode(self._stateful(name).get(), name))
+
+    def _restore(self, name: str) -> None:
+        entry, model = self._saved.get(name), self._models.get(name)
+        if entry is None:
+            self._note(f"{name} is not in the checkpoint, so it keeps its present state")
+            return
+        if ("is_model" in entry) != bool(model):
+            was, now = ("", " not") if model is None else (" not", "")
+            raise ModelError(
+                f"{name} was{was} distributed when the checkpoint was written, but is{now} now: call run.track() after "
+                "distribute(), with the same objects in the same order"
+            )
+        if entry["is_own"] and self._size_before != self._world.size:
+            self._note(f"{name} differed between the {self._size_before} ranks: all continue with that of rank 0")
+        try:
+            if model and "layout" in entry:
+                for message in ModelState(model.synchronizer, entry["prefix"]).load(self._checkpoint, entry["layout"]):
+                    self._note(message)
+            loaded = model.options() if model and "layout" in entry else self._stateful(name)
+            present = None if model else loaded.get()
+            saved = self._read(name, self._world.rank if self._size_before == self._world.size else 0)
+            saved = on_present_devices(saved, present)
+            if present is self._objects[name]:
+                self._keep_references(name, saved)
+            loaded.set(saved)
+        except UnreadableSnapshotError:
+            raise
+        except Exception as error:
+            cause = f"{error}" if isinstance(error, HpctrainError) else f"{type(error).__name__}: {error}"
+            raise ModelError(
+                f"{name} cannot be loaded from {self._checkpoint.path}: {cause[:600]}. Create it as before, or start "
+                "again in another directory"
+            ) from None
+
+    def _keep_references(self, name: str, saved: Any) -> None:
+        thing = self._objects[name]
+        if name not in self._as_loaded:
+            reuse_nested(thing, saved, {*self._saved[name].get("unreplaced", ())})
+            return
+        _, nested = self._as_loaded[name]
+        reuse_nested(thing, saved, {*nested.unreplaced()})
+        if isinstance(thing, Mapping):  # an edited script may have added entries after `track`
+            saved.update({key: value for key, value in thing.items() if key not in saved})
+
+    def _read(self, name: str, rank: int) -> Any:
+        prefix = owner_prefix(rank, is_own=self._saved[name]["is_own"])
+        return decode(ArraysBelow(self._checkpoint, f"{prefix}/{name}/").read)
+
+    def _generators_in(self, facts: Mapping[str, Any] | None) -> SavedGenerators:
+        names = [name.removeprefix(GENERATOR) for name in self._saved if name.startswith(GENERATOR)]
+        entries = {name: self._saved[GENERATOR + name] for name in names}
+        read = cache(lambda name, rank: self._read(GENERATOR + name, rank))
+        return SavedGenerators(facts, entries, self._size_before == self._world.size, read)
