@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import os
 import shlex
-import shutil
 import subprocess
 import sys
 import time
@@ -23,7 +22,7 @@ from benchmarks.campaign.parts import PARTS, Part
 from benchmarks.campaign.progress import Progress
 from benchmarks.campaign.stamps import fault_of
 from benchmarks.harness.machine import ROOT, describe_machine
-from benchmarks.harness.result_files import KEPT, LATEST
+from benchmarks.harness.result_files import KEPT, LATEST, copy_result
 from benchmarks.reproduce import __main__ as reproduce
 
 LOOK_SECONDS = 2.0
@@ -115,8 +114,7 @@ def measure(part: Part, folder: Path, data_options: Sequence[str]) -> str | None
 def keep(parts: Sequence[Part], folder: Path) -> None:
     for part in parts:
         for path in part.paths:
-            for file in folder.glob(f"{path}.*"):
-                shutil.copyfile(file, KEPT / part.benchmark / file.name)
+            copy_result(folder / path, KEPT / part.benchmark)
 
 
 def refuse(message: str) -> NoReturn:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from benchmarks.reproduce import summary
+
 
 @dataclass(frozen=True)
 class Part:
@@ -56,8 +58,5 @@ PARTS = (
     Part(f"memory --ranks 1,4 --contenders {DDP},hpctrain", is_timed=False),
     Part("sharded_memory --ranks 4", is_timed=False),
     Part("gpu_memory --cases all_weights,lora,sharded_lora", is_timed=False),
-    Part("reproduce llm_c", ("result-llm_c",), is_timed=False),
-    Part("reproduce fashion_mnist", ("result-fashion_mnist",), is_timed=False),
-    Part("reproduce nanogpt", ("result-nanogpt",), is_timed=False),
-    Part("reproduce dp_sgd", ("result-dp_sgd",), is_timed=False),
+    *(Part(f"reproduce {name}", (f"result-{name}",), is_timed=False) for name in summary.PARTS),
 )

@@ -78,10 +78,14 @@ def result_files(name: str, asked: argparse.Namespace, variant: str = "") -> Ite
         return
     print(f"written: {files.page}", flush=True)
     if asked.keep and files.page.parent.resolve() != (KEPT / name).resolve():
-        for path in (files.data, files.page, files.plot):
-            if path.exists():
-                shutil.copyfile(path, KEPT / name / path.name)
+        copy_result(files.data.with_suffix(""), KEPT / name)
         print(f"kept: {KEPT / name / files.page.name}", flush=True)
+
+
+def copy_result(result: Path, folder: Path) -> None:
+    """Copy the data, the page and any picture of a result. `result` is their path without a suffix."""
+    for path in result.parent.glob(f"{result.name}.*"):
+        shutil.copyfile(path, folder / path.name)
 
 
 def command_line(name: str, argv: Sequence[str]) -> str:

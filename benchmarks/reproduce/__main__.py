@@ -11,16 +11,17 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from dataclasses import asdict
+from importlib import import_module
 from pathlib import Path
 
 from benchmarks.harness.arguments import parser
 from benchmarks.harness.page import aligned, page
 from benchmarks.harness.result_files import read_environment, result_files
-from benchmarks.reproduce import data, dp_sgd, fashion_mnist, llm_c, nanogpt
+from benchmarks.reproduce import data, summary
 from benchmarks.reproduce.comparison import Comparison
 from benchmarks.reproduce.summary import table_of
 
-PARTS = {"llm_c": llm_c, "fashion_mnist": fashion_mnist, "nanogpt": nanogpt, "dp_sgd": dp_sgd}
+PARTS = {name: import_module(f"benchmarks.reproduce.{name}") for name in summary.PARTS}
 DEFAULT_PARTS = ["llm_c", "fashion_mnist"]
 MISSED, FAILED = 1, 3
 

@@ -1,0 +1,84 @@
+"""Every benchmark runs to its end with its smallest options, and writes its page. No figure is looked at."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+TINY = {
+    "all_reduce": "--ranks 2 --sizes 4 --programs openmpi,hpctrain",
+    "choice": "--links memory --ranks 2 --jobs cnn --engine numpy",
+    "drop_ins": "--ranks 2 --batches 8 --steps 1 --contenders ddp_gloo,ddp_hpctrain",
+    "finetune": "--model {tmp_path}/gpt2 --batch 1 --median 8 --steps 1 --others trainer",
+    "goodput": "--minutes 1 --kills 1 --contenders hpctrain",
+    "gpu_memory": "--cases lora",
+    "host_overhead": "--meshes replicas --layers 2",
+    "hosts_all_reduce": "--links 1gbit --ranks-per-host 1 --sizes 4KiB --programs openmpi,hpctrain",
+    "hosts_step_time": "--links 1gbit --ranks-per-host 1 --models cnn --contenders ddp,hpctrain",
+    "manifest": "--ranks 4",
+    "memory": "--ranks 1 --contenders hpctrain",
+    "pipeline": "--links memory --ranks 2 --models mlp --contenders torch_1f1b,hpctrain_1f1b",
+    "predict": "--formats parquet --rows 1000",
+    "privacy": "--ranks 1",
+    "run_overhead": "--ranks 1",
+    "saving": "--ranks 2",
+    "sending_less": "powersgd --job jobs/digits_mlp.toml --set model.engine=numpy training.max_steps=2",
+    "sharded_memory": "--ranks 2",
+    "sharded_parameters": "--ranks 2 --models cnn",
+    "startup": "--ranks 1",
+    "step_time": "--ranks 2 --models cnn --contenders ddp,hpctrain",
+    "strategies": "--cases cnn-node --contenders DDP,all_reduce",
+    "tensor": "--ranks 2 --models mlp --contenders dtensor,hpctrain",
+    "unchanged": "",
+    "waiting": "--ranks 2 --seconds 1 --programs openmpi,hpctrain",
+}
+# The fixtures that skip a benchmark on a machine without what it needs.
+NEEDS = {
+    "gpu_memory": "emulated_gpus",
+    "host_overhead": "emulated_gpus",
+    "hosts_all_reduce": "hosts",
+    "hosts_step_time": "hosts",
+    "sending_less": "hosts",
+}
+ELSEWHERE = {
+    "campaign": "runs the others; unit tests give it fake ones",
+    "compositions": "has other options; see below",
+    "gpu_collectives": "commands/test_on_emulated_gpus.py",
+    "gpu_step_time": "commands/test_on_emulated_gpus.py",
+    "peers": "measures nothing: it installs other MPIs",
+    "reproduce": "accepts only the published data and sizes; unit tests give it fake parts",
+}
+
+
+def test_every_benchmark_has_tiny_options(repository: Path) -> None:
+    names = {path.parent.name for path in repository.glob("benchmarks/*/__main__.py")}
+    assert names == TINY.keys() | ELSEWHERE.keys()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", TINY)
+def test_it_runs_at_a_tiny_size(launch: Callable, request: pytest.FixtureRequest, tmp_path: Path, name: str) -> None:
+    if name in NEEDS:
+        request.getfixturevalue(NEEDS[name])
+    if name == "finetune":
+        from support.tiny_pretrained import save_model
+
+        save_model(tmp_path / "gpt2", "gpt2")
+    options = [*TINY[name].format(tmp_path=tmp_path).split(), "--repeats", "1", "--results", str(tmp_path / "results")]
+
+    done = launch("python", "-m", f"benchmarks.{name}", *options, timeout=900)
+
+    assert done.returncode == 0
+    pages = list((tmp_path / "results" / name).glob("*.md"))
+    assert pages
+    assert all("| --- |" in page.read_text() for page in pages)
+
+
+@pytest.mark.slow
+def test_compositions_tries_the_meshes_of_two_ranks(launch: Callable, tmp_path: Path) -> None:
+    page = tmp_path / "meshes.md"
+    done = launch("python", "-m", "benchmarks.compositions", "--ranks", "2", "--out", str(page), timeout=900)
+    assert done.returncode == 0
+    assert "| --- |" in page.read_text()
