@@ -72,20 +72,24 @@ setup(
         # model-signing imports the other two without declaring them.
         "signing": ["certifi>=2024.7.4", "model-signing>=1.1", "pyopenssl>=26.5.1"],
         "privacy": ["cryptography>=42", "opacus>=1.6", "torch>=2.8.0a0"],
-        # The rest is for developers: `make test`, its slow tests, `make check`, and all of these.
+        # The rest is for developers: `make test`, the other quick tests, the slow ones, `make check`, and all.
+        "test-core": [
+            "hpctrain[encryption]",
+            "hypothesis",
+            "matplotlib>=3.8.4",
+            "pytest>=8.3",
+            "pytest-mpi>=0.6",
+            "pytest-xdist>=3.9",  # earlier ones do not see the groups of pytest 9.2
+        ],
         "test": [
-            "hpctrain[crypt4gh,privacy,remote,signing]",
+            "hpctrain[crypt4gh,privacy,remote,signing,test-core]",
             "array-api-strict",
             "build",
             "flask-cors",  # this, moto, py-partiql-parser and s3fs: S3 on loopback
-            "hypothesis",
             "markdown-it-py",
             "moto",
             "pandas",
             "py-partiql-parser",
-            "pytest>=8.3",
-            "pytest-mpi>=0.6",
-            "pytest-xdist>=3.9",  # earlier ones do not see the groups of pytest 9.2
             "pyyaml",
             "s3fs>=2024.6",
             "setuptools>=77",

@@ -3,7 +3,7 @@
 import ast
 from pathlib import Path
 
-FOR_DEVELOPERS = ("test", "test-slow", "check", "dev", "benchmarks")
+FOR_DEVELOPERS = ("test-core", "test", "test-slow", "check", "dev", "benchmarks")
 
 
 def user_requirements() -> list[str]:

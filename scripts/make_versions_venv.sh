@@ -42,7 +42,7 @@ system-mpi)
         exit 1
     }
     sh scripts/make_venv.sh "$venv" python3
-    "$venv/bin/python" -m pip install -c constraints.txt -e ".[torch,report,data,live,mlflow,pretrained,test]" mpi4py
+    "$venv/bin/python" -m pip install -c constraints.txt -e ".[torch,report,data,live,mlflow,pretrained,test,test-slow]" mpi4py
     ln -s "$mpirun" "$venv/bin/mpirun" # where the system tests look for it
     ;;
 esac

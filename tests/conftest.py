@@ -13,8 +13,19 @@ from hypothesis import settings
 
 # A busy machine must not fail a test: how long something takes is a question for benchmarks/.
 settings.register_profile("hpctrain", deadline=None)
-settings.register_profile("few", deadline=None, max_examples=10)  # in `make test`; `make test-all` tries 100
+settings.register_profile("few", deadline=None, max_examples=10)  # `make test-all` tries 100
 settings.load_profile("hpctrain")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--no-skips", action="store_true", help="fail if a test or a file is skipped")
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    reporter = session.config.pluginmanager.get_plugin("terminalreporter")
+    if session.config.getoption("--no-skips") and reporter and reporter.stats.get("skipped"):
+        reporter.write_line("\nA test of the core was skipped. Mark it outside_core if it needs root or a package.")
+        session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,4 +1,4 @@
-"""Each promise of README has a test that `make test` runs."""
+"""Each promise of README has a test that `make test-features` runs."""
 
 import ast
 

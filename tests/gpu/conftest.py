@@ -1,6 +1,6 @@
 """Tests that need an NVIDIA GPU, each skipped with its reason where there is none. `make test-gpu` runs them.
 
-`make test-unit` runs them on the stand-in for CuPy and the emulator, all but those of CUDA's driver and of CuPy itself.
+`make test-features` runs them on the stand-in for CuPy and the emulator, except those of CUDA's driver and CuPy itself.
 """
 
 from __future__ import annotations

@@ -9,8 +9,7 @@ test out of worlds without MPI.
 With --all-worlds one launch also runs the tests of the smaller worlds: first those of N ranks, then those of the first
 N - 1, and so on. A rank that has no tests left sleeps until the others end.
 
---share=quick is the choice of cases and worlds of `make test`, and --share=further what `make test-all` adds: see
-support/worlds.py.
+--share chooses the cases and worlds of a tier: see support/worlds.py.
 
 Rank 0 shows pytest's output. What goes wrong on any rank ends all of them, with a message: the others would wait in
 their next collective for ever. A skipped test is a failure here, since nobody would miss it.
@@ -32,7 +31,7 @@ from typing import TYPE_CHECKING, TypeVar
 import pytest
 from hypothesis import Phase, settings
 from pytest_mpi import MPIPlugin
-from support.worlds import LARGEST_WORLD, Case, Place, further_share, quick_share
+from support.worlds import LARGEST_WORLD, Case, Place, both_shares, core_share, further_share, quick_share
 
 from hpctrain.launch.world import World, join
 
@@ -45,7 +44,7 @@ Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 
 IS_EMULATED = "cuda_emulator" in sys.modules  # by `-p cuda_emulator`
-SHARES = {"quick": quick_share, "further": further_share}
+SHARES = {"core": core_share, "quick": quick_share, "further": further_share, "both": both_shares}
 IN_EVERY_WORLD = {
     f"test_{name}.py"
     for name in (
@@ -80,7 +79,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     # Ranks that draw different examples, or look again for a smaller one that fails, would call different collectives.
     alike = settings(deadline=None, derandomize=True, database=None, phases=[Phase.explicit, Phase.generate])
-    settings.register_profile("parallel", alike, max_examples=10 if config.getoption("--share") == "quick" else 25)
+    is_quick = config.getoption("--share") in ("core", "quick")
+    settings.register_profile("parallel", alike, max_examples=10 if is_quick else 25)
     settings.load_profile("parallel")
     config.addinivalue_line("markers", "needs_mpi: a parallel test of MPI itself; left out of local ranks")
     config.addinivalue_line("markers", "whole_launch: a parallel test that runs only on all ranks; see --all-worlds")

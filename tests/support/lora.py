@@ -1,4 +1,4 @@
-"""LoRA with the structure and the names of peft, which `make test` does not install."""
+"""LoRA with the structure and the names of peft, for tests that run without it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Which cases of a parallel test run in which worlds. All cases in all worlds would take most of a day.
 
-`make test` runs `quick_share`, and `make test-all` adds `further_share`. Both choose by the names of the cases, so that
-all ranks and launches agree.
+`make test` runs `core_share`, `make test-features` runs `quick_share`, and `make test-all` adds `further_share`. They
+choose by the names of the cases, so that all ranks and launches agree.
 """
 
 from typing import NamedTuple
@@ -52,6 +52,16 @@ def quick_share(cases, in_every_world):
     if in_every_world:
         share |= _further(cases, share, lambda case, place: {place})
     return share
+
+
+def core_share(cases, in_every_world):
+    """The quick share, with each case in its usual world only."""
+    return quick_share(cases, in_every_world=False)
+
+
+def both_shares(cases, in_every_world):
+    """All that any tier runs."""
+    return quick_share(cases, in_every_world) | further_share(cases, in_every_world)
 
 
 def further_share(cases, in_every_world):

@@ -35,7 +35,8 @@ LAUNCHER_FAILED = "The PMIx server's listener thread failed to start"
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Have pytest-xdist run those that share what takes long to make in one worker, one after the other."""
     for item in items:
-        shared = [name for name in SHARED if name in item.fixturenames]
+        parameters = item.callspec.params if hasattr(item, "callspec") else {}  # `ranks` is also a common parameter
+        shared = [name for name in SHARED if name in item.fixturenames and name not in parameters]
         if shared:  # two names would make a group of their own, whose worker makes both fixtures again
             item.add_marker(pytest.mark.xdist_group(shared[0]))
 
@@ -99,7 +100,7 @@ def train_all(ranks: Ranks) -> Callable[..., None]:
 
 @pytest.fixture(scope="session")
 def mpich_venv(repository: Path) -> Path:
-    """A virtual environment whose MPI is MPICH. `make test` makes it; without that, tests that need it are skipped."""
+    """A virtual environment whose MPI is MPICH. Without it, tests that need it are skipped, or fail under make."""
     told = os.environ.get("HPCTRAIN_MPICH_VENV")
     venv = Path(told) if told else repository / ".venv-mpich"
     if not (venv / "bin" / "mpirun").exists():

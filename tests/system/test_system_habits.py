@@ -69,7 +69,7 @@ def test_a_failure_in_a_smaller_world_ends_all_ranks(run_parallel: Callable) -> 
 @pytest.mark.parametrize("ranks", [1, 3])
 @pytest.mark.slow
 def test_a_launch_of_other_sizes_works_too(launch: Callable, ranks: int) -> None:
-    """`make test-parallel` starts four ranks, and makes smaller worlds out of them."""
+    """`make test` starts four ranks, and makes smaller worlds out of them."""
     tests = ("tests/parallel/collectives/test_group.py", "tests/parallel/train/test_step_statistics.py")
     done = launch("python", "-m", "pytest", "-q", *tests, "--ranks", str(ranks), ranks=ranks)
     assert done.returncode == 0

@@ -121,6 +121,7 @@ def test_a_record_cannot_vouch_for_itself(resume):
     assert "chmod -R o-w run" in notes_on_access(Run(), run_dir.path)[0]
 
 
+@pytest.mark.outside_core
 @as_root
 def test_a_project_group_is_a_stranger_only_to_private_runs():
     os.chown(".", -1, STRANGER)
@@ -135,6 +136,7 @@ def test_a_project_group_is_a_stranger_only_to_private_runs():
         RunDir.open(Run(dir="run", private=True))
 
 
+@pytest.mark.outside_core
 @as_root
 def test_no_rank_starts_in_the_memory_folder_of_a_stranger(tmp_path):
     command = _in_shell(["true"], {"NAME": ""}, tmp_path / "memory/launch-1")

@@ -23,7 +23,7 @@ ROUNDING = {"compression=fp16": 1e-5, "precision=bf16_mixed": 2**-8, "precision=
 
 
 def cases():
-    """`make test` has about every tenth."""
+    """`make test-features` has about every tenth."""
     for cell in cells():
         if not cell.refusal and cell.strategy not in BY_CHANCE and cell.option != "engine=numpy":
             name = f"{cell.strategy}-{cell.option}"

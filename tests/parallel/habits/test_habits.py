@@ -20,7 +20,7 @@ from habits.random_cells import mesh_of, random_cell
 from hpctrain import CommunicationError, Group, InputError
 
 REFUSED, ON_SOME_RANKS = refusals.read(refusals.REFUSED), refusals.read(refusals.ON_SOME_RANKS)
-SEED, SHARE, RANDOM_MODULES = (0, 1 / 3, 4) if DEVICE == "cpu" else (1, 1 / 10, 0)  # `make test` runs a third
+SEED, SHARE, RANDOM_MODULES = (0, 1 / 3, 4) if DEVICE == "cpu" else (1, 1 / 10, 0)  # CI runs a third
 
 
 def cells(habit: Habit) -> list[Cell]:

@@ -1,4 +1,4 @@
-"""Horovod's API for TensorFlow and Keras, where TensorFlow is installed; `make test` does not install it."""
+"""Horovod's API for TensorFlow and Keras, where TensorFlow is installed; make does not install it."""
 
 from __future__ import annotations
 

@@ -69,7 +69,7 @@ def test_the_same_bits_as_with_mpi(launch: Callable, no_mpi: dict[str, str], tmp
 @pytest.mark.parametrize("ranks", [2, 3])
 @pytest.mark.slow
 def test_the_parallel_tests_pass(launch: Callable, no_mpi: dict[str, str], ranks: int) -> None:
-    """Some of them; `make test-parallel` runs all."""
+    """Some of them; `make test-features` runs all."""
     tests = ("-m", "pytest", "-q", "tests/parallel/collectives/test_group.py", "--ranks", str(ranks))
     done = launch("python", "-m", "hpctrain.local", "-n", str(ranks), *tests, env=no_mpi, timeout=120)
     assert done.returncode == 0

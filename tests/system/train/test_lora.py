@@ -1,4 +1,4 @@
-"""LoRA of peft with divided layers, where peft and transformers are installed; `make test` does not install them."""
+"""LoRA of peft with divided layers, where peft and transformers are installed."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The package and the stand-in for CuPy use the names, parameters and constants of the real wheel.
 
-It imports without a driver. `make test` installs it into a folder of its own, so that all other tests run without it.
+It imports without a driver. make installs it into a folder of its own, so that all other tests run without it.
 Methods of CuPy's objects are checked in two steps: tests call those of the stand-in, which are compared here.
 """
 

@@ -419,6 +419,7 @@ def tiny_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", str(disk)], check=True)
 
 
+@pytest.mark.outside_core
 def test_a_disk_without_inodes_or_a_read_only_one_is_not_called_full(tiny_disk: Path) -> None:
     write(tiny_disk, 1, shards(1.0), STATE)
     system = os.statvfs(tiny_disk)
@@ -469,6 +470,7 @@ def test_a_limit_on_the_size_of_files_is_named(tmp_path: Path) -> None:
     assert "are free" not in str(raised.value)
 
 
+@pytest.mark.outside_core
 def test_a_full_disk_is_told_and_the_earlier_checkpoint_stays(tiny_disk: Path) -> None:
     write(tiny_disk, 1, shards(1.0), STATE)
     for array in (np.zeros(100_000), np.zeros(4_000)):  # the disk is full in the first write, or close to the last
@@ -480,6 +482,7 @@ def test_a_full_disk_is_told_and_the_earlier_checkpoint_stays(tiny_disk: Path) -
         assert value_of(newest(tiny_disk)[0]) == 1.0
 
 
+@pytest.mark.outside_core
 def test_a_read_only_disk_is_told(tiny_disk: Path) -> None:
     write(tiny_disk, 1, shards(1.0), STATE)
     subprocess.run(["mount", "-o", "remount,ro", str(tiny_disk)], check=True)

@@ -9,13 +9,14 @@ from contextlib import chdir
 from pathlib import Path
 
 import pytest
+from support.releases import RELEASES
 
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Job
 from hpctrain.study.runs.continuation import as_it_is_here, continued
 from hpctrain.study.runs.study_plan import read_plan
 
-FIRST_RELEASE = Path(__file__).parents[2] / "releases" / "3835b1a" / "project"
+FIRST_RELEASE = RELEASES / "3835b1a" / "project"
 
 
 @pytest.fixture

@@ -6,6 +6,7 @@ import statistics
 from pathlib import Path
 
 import pytest
+from support.releases import RELEASES
 
 from hpctrain.compare import main
 
@@ -70,7 +71,7 @@ def test_another_positive_class_gets_a_warning(capsys):
 
 
 def test_runs_of_releases_are_read():
-    summaries = sorted((Path(__file__).parents[2] / "releases").glob("*/project/*/summary.json"))
+    summaries = sorted(RELEASES.glob("*/project/*/summary.json"))
     rows = table(*(str(path.parent) for path in summaries))
     assert len(rows) == len(summaries) > 5
     for row, path in zip(rows, summaries, strict=True):

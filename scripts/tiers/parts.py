@@ -1,0 +1,165 @@
+"""The commands of each tier. A part is a list of commands that passes or fails as a whole."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from scripts.tiers.features import CORE, TESTS, Feature, all_stories, files_of
+
+
+@dataclass(frozen=True)
+class Command:
+    """One launch of pytest.
+
+    Attributes:
+        line: for the shell, in the root of the repository.
+        needs_emulator: whether it is left out with a build of torch for GPUs, whose device the emulator cannot replace.
+        may_be_empty: whether it passes without any test.
+    """
+
+    line: str
+    needs_emulator: bool = False
+    may_be_empty: bool = False
+
+
+Parts = dict[str, list[Command]]
+
+EMULATOR = TESTS / "without_gpu" / "cuda_emulator"
+ONE_THREAD = "env OMP_NUM_THREADS=1"
+SLOWEST = "--durations 10"
+WORLDS = f"-m pytest --ranks 4 --all-worlds {SLOWEST}"
+
+UNIT = f"{ONE_THREAD} python -m pytest -n auto --maxprocesses 8 --dist worksteal -rfEs {SLOWEST}"
+# Most system tests wait much of the time, so three run at once.
+SYSTEM = f"python -m pytest -n 3 --dist loadgroup -rfEs {SLOWEST}"
+WITH_MPI = f"{ONE_THREAD} mpirun -n 4 python {WORLDS} --with-mpi"
+WITHOUT_MPI = f"{ONE_THREAD} PYTHONPATH=tests/without_mpi python -m hpctrain.local -n 4 {WORLDS}"
+# No permission fails for root. In a namespace it is an ordinary user who owns root's files.
+WITHOUT_ROOT = "unshare --map-user=1000 --map-group=1000 " if os.geteuid() == 0 else ""
+
+QUICK = "-m 'not gpu and not slow'"
+IN_CORE = "-m 'not gpu and not slow and not outside_core' --no-skips"
+ON_GPUS = ("parallel/device", "parallel/habits/test_habits.py")
+HISTORIES = "tests/unit/start/test_start_histories.py"
+
+# The slow system tests, by their paths below tests/system/. The part "system" has all others.
+SLOW_LAUNCHES = {
+    "jobs": "train/test_model_jobs.py train/test_tuning_jobs.py",
+    "faults": "resilience/test_faults_around_saves.py",
+    "resilience": "checkpoint data resilience security",
+    "launch": "launch",
+    "slurm": "slurm",
+    "adopt": "adopt",
+    "manual": "commands compat examples package",
+    "limits": "parallel/test_model_larger_than_a_rank.py train/test_limits.py train/test_memory.py",
+    "benchmarks": "test_benchmarks.py",
+}
+
+
+def core_parts() -> Parts:
+    """`make test`."""
+    files = files_of(CORE)
+    return {
+        "core-unit": [Command(f"{UNIT} {IN_CORE} --hypothesis-profile few {_below('unit', files)}")],
+        "core-parallel": [Command(f"{WITH_MPI} {IN_CORE} --share=core {_below('parallel', files)}")],
+        "core-stories": [Command(f"{SYSTEM} --no-skips {_system_paths(CORE.stories)}")],
+    }
+
+
+def feature_parts(has_emulator: bool) -> Parts:
+    """`make test-features`."""
+    return {
+        "quick-unit": [
+            Command(f"{UNIT} {QUICK} --hypothesis-profile few tests/unit"),
+            Command(f"{_stand_ins(has_emulator)} python -m pytest -m 'gpu and not slow' tests/gpu"),
+        ],
+        "quick-parallel": _on_both_launchers("tests/parallel --share=quick"),
+        "quick-emulated": [_emulated(f"{_paths(ON_GPUS)} --share=quick")],
+        "quick-system": [Command(f"{SYSTEM} {QUICK} tests/system")],
+        "stories": [Command(f"{SYSTEM} -m slow {_system_paths(all_stories())}")],
+    }
+
+
+def slow_parts(has_emulator: bool) -> Parts:
+    """What `make test-all` adds. Each part should stay below 30 minutes on 2 cores."""
+    further = "tests/parallel --share=further --ignore tests/parallel/habits"
+    on_gpus = _paths(ON_GPUS)
+    compositions = "tests/parallel/distribute/test_compositions.py"
+    blocking = "CUDA_EMULATOR_BLOCKING=1"
+    parts = {
+        "unit": [
+            Command(f"{WITHOUT_ROOT}{UNIT} tests/unit --ignore {HISTORIES}"),
+            Command(f"{WITHOUT_ROOT}{SYSTEM} {QUICK} {_system_paths(['checkpoint', 'resilience/test_failures.py'])}"),
+        ],
+        "histories": [Command(f"{UNIT} -m slow {HISTORIES} -k 'not even_seed'")],
+        "more-histories": [Command(f"{UNIT} -m slow {HISTORIES} -k even_seed")],
+        "worlds": _on_both_launchers(f"{further} -m 'not slow'"),
+        "slow-cases": [Command(f"{WITH_MPI} {further} -m slow")],
+        "habits": [Command(f"{WITH_MPI} tests/parallel/habits --share=further")],
+        "emulated": [
+            Command(f"{_stand_ins(has_emulator)} python -m pytest -m 'gpu and slow' tests/gpu"),
+            _emulated(f"{on_gpus} {compositions} --share=further -k 'not every_kind_of_mesh'"),
+        ],
+        "emulated-blocking": [
+            _emulated(f"{on_gpus} --share=quick", blocking),
+            _emulated("tests/parallel/device --share=further", blocking),
+        ],
+        "emulated-habits": [_emulated(f"{on_gpus} --share=further -k every_kind_of_mesh")],
+    }
+
+    # Each path belongs to the first part that names it.
+    ignored = ""
+    for name, paths in {**SLOW_LAUNCHES, "system": "."}.items():
+        parts[name] = [Command(f"{SYSTEM} -m slow {_system_paths(paths.split())}{ignored}")]
+        ignored += "".join(f" --ignore=tests/system/{path}" for path in paths.split())
+    return parts
+
+
+def parts_of(feature: Feature, has_emulator: bool) -> Parts:
+    """`make test-features FEATURE=...`: all tests of its files that any tier runs, and its stories."""
+    files = files_of(feature)
+    parts = {}
+    if unit := _below("unit", files):
+        parts["unit"] = [Command(f"{UNIT} {unit}")]
+    if gpu := _below("gpu", files):
+        parts["stand-ins"] = [Command(f"{_stand_ins(has_emulator)} python -m pytest -m gpu {gpu}", may_be_empty=True)]
+    if parallel := _below("parallel", files):
+        # Some files have only tests for MPI, or only for the emulator.
+        launchers = WITH_MPI, WITHOUT_MPI
+        parts["parallel"] = [Command(f"{way} --share=both {parallel}", may_be_empty=True) for way in launchers]
+    if on_gpus := _paths(file for file in files if file.startswith(ON_GPUS)):
+        parts["emulated"] = [_emulated(f"{on_gpus} --share=both")]
+    other_stories = [story for story in feature.stories if f"system/{story.partition('::')[0]}" not in files]
+    parts["system"] = [Command(f"{SYSTEM} {_below('system', files)} {_system_paths(other_stories)}")]
+    return parts
+
+
+def _on_both_launchers(arguments: str) -> list[Command]:
+    return [Command(f"{WITH_MPI} {arguments}"), Command(f"{WITHOUT_MPI} {arguments}")]
+
+
+def _emulated(arguments: str, variables: str = "") -> Command:
+    return Command(f"{_stand_ins(True)} {variables} {WITH_MPI} -p cuda_emulator {arguments}", needs_emulator=True)
+
+
+def _stand_ins(has_emulator: bool) -> str:
+    """Starts a command in which `import cupy` finds the stand-in, and torch has emulated GPUs."""
+    folders = str(EMULATOR.parent)
+    if has_emulator:
+        folders += f":{EMULATOR / 'autoload'}"
+    return f"{ONE_THREAD} PYTHONPATH={shlex.quote(folders)}"
+
+
+def _below(folder: str, files: Iterable[str]) -> str:
+    return _paths(file for file in files if file.startswith(f"{folder}/"))
+
+
+def _system_paths(paths: Iterable[str]) -> str:
+    return _paths(f"system/{path}" for path in paths)
+
+
+def _paths(paths: Iterable[str]) -> str:
+    return shlex.join(f"tests/{path}" for path in paths)

@@ -1,0 +1,130 @@
+"""How `make test-all` runs, records and resumes its parts, with fake parts in a tiny repository."""
+
+from __future__ import annotations
+
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from scripts.tiers.__main__ import main
+from scripts.tiers.features import FEATURES, TESTS, all_files
+from scripts.tiers.parts import Command, Parts, core_parts, feature_parts, parts_of, slow_parts
+from scripts.tiers.record import Record, tree_of
+from scripts.tiers.runner import run_parts
+
+
+@pytest.fixture
+def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    for name in ("GIT_DIR", "GIT_INDEX_FILE", "GIT_WORK_TREE"):  # a hook of git sets them
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.chdir(tmp_path)
+    Path(".gitignore").write_text("/build/\n/ran\n/broken\n")
+    Path("code.py").write_text("first")
+    subprocess.run("git init -q && git add .", shell=True, check=True)
+    return tmp_path
+
+
+def fake(name: str, then: str = "true") -> list[Command]:
+    return [Command(f"echo {name} >> ran; printf '\\033[32m=== 3 passed in 0.10s ===\\033[0m\\n'; {then}")]
+
+
+def run(root: Path, parts: Parts, resume: bool = True) -> tuple[int, list[str]]:
+    """The exit code, and the parts that ran."""
+    Path("ran").write_text("")
+    code = run_parts(parts, has_emulator=False, record=Record(root), resume=resume)
+    return code, Path("ran").read_text().split()
+
+
+def test_it_goes_on_with_the_parts_that_have_not_passed(root: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    parts = {"a": fake("a"), "b": fake("b", "test ! -e broken"), "c": fake("c")}
+    Path("broken").touch()
+    assert run(root, parts) == (1, ["a", "b", "c"])
+    *_, second, third, verdict = capfd.readouterr().out.splitlines()
+    assert second.split(maxsplit=1) == ["b", "FAILED with exit code 1: 3 passed in 0.10s"]
+    assert third.split(maxsplit=1) == ["c", "3 passed in 0.10s"]
+    assert verdict.startswith("FAILED: b (")
+
+    Path("broken").unlink()
+    assert run(root, parts) == (0, ["b"])
+    assert run(root, parts) == (0, [])
+
+
+def test_a_named_part_runs_again_and_a_failure_undoes_its_record(root: Path) -> None:
+    parts = {"a": fake("a", "test ! -e broken")}
+    assert run(root, parts, resume=False) == (0, ["a"])
+    assert run(root, parts) == (0, [])
+    Path("broken").touch()
+    assert run(root, parts, resume=False) == (1, ["a"])
+    assert run(root, parts) == (1, ["a"])
+
+
+@pytest.mark.parametrize("change", ["echo second > code.py", "touch new.py", "rm code.py", "mv code.py other.py"])
+def test_an_uncommitted_change_repeats_all_parts(root: Path, change: str) -> None:
+    assert run(root, {"a": fake("a")}) == (0, ["a"])
+    subprocess.run(change, shell=True, check=True)
+    assert run(root, {"a": fake("a")}) == (0, ["a"])
+
+
+def test_only_the_content_counts(root: Path) -> None:
+    Path("new.py").touch()
+    Path("code.py").unlink()
+    before = tree_of(root)
+    subprocess.run("git add -A && touch new.py broken", shell=True, check=True)
+    assert tree_of(root) == before
+
+
+def test_a_part_during_which_files_change_is_not_recorded(root: Path) -> None:
+    assert run(root, {"a": fake("a", "echo second > code.py")}) == (0, ["a"])
+    assert not Record(root).has_passed("a")
+    Path("code.py").write_text("first")
+    assert not Record(root).has_passed("a")
+
+
+def test_a_part_is_recorded_only_if_all_its_commands_ran_and_passed(root: Path) -> None:
+    parts = {
+        "half": [*fake("first", "false"), *fake("second")],
+        "emulated": [Command("echo emulated >> ran", needs_emulator=True)],
+        "empty": [Command("exit 5")],
+        "may be empty": [Command("exit 5", may_be_empty=True)],
+    }
+    assert run(root, parts) == (1, ["first", "second"])
+    assert [name for name in parts if Record(root).has_passed(name)] == ["may be empty"]
+
+
+@pytest.mark.parametrize(("tier", "listed"), [("features", "pipeline"), ("all", "slow-cases")])
+def test_an_unknown_name_lists_the_names(tier: str, listed: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main([tier, "pipline"])
+    assert f" {listed}," in capsys.readouterr().err
+
+
+def test_the_parts_name_paths_that_exist() -> None:
+    tiers = [core_parts(), feature_parts(True), slow_parts(True), *(parts_of(each, True) for each in FEATURES.values())]
+    words = {word for parts in tiers for part in parts.values() for one in part for word in shlex.split(one.line)}
+    paths = {word.partition("::")[0] for word in words if word.startswith("tests/")}
+    assert len(paths) > 100
+    assert [path for path in paths if not (TESTS.parent / path).exists()] == []
+
+
+def test_the_slow_tests_of_each_system_file_are_in_one_part() -> None:
+    def holds(words: list[str], prefix: str, file: Path) -> bool:
+        return any(
+            file.is_relative_to(word.removeprefix(prefix)) for word in words if word.startswith(f"{prefix}tests")
+        )
+
+    lines = [shlex.split(command.line) for part in slow_parts(True).values() for command in part]
+    for file in (Path("tests", name) for name in all_files() if name.startswith("system/")):
+        found = [words for words in lines if "slow" in words and holds(words, "", file)]
+        assert sum(not holds(words, "--ignore=", file) for words in found) == 1, file
+
+
+@pytest.mark.parametrize(("option", "code"), [("--no-skips", 1), ("-q", 0)])
+def test_a_skip_fails_the_core(tmp_path: Path, option: str, code: int) -> None:
+    (tmp_path / "conftest.py").write_text((TESTS / "conftest.py").read_text())
+    (tmp_path / "test_it.py").write_text("import pytest\ndef test_it():\n    pytest.skip()")
+    done = subprocess.run([sys.executable, "-m", "pytest", option], cwd=tmp_path, capture_output=True, text=True)
+    assert "1 skipped" in done.stdout
+    assert done.returncode == code
