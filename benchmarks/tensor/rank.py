@@ -26,6 +26,7 @@ from hpctrain.data.batch import Batch
 from hpctrain.job.load import load_parallel
 from hpctrain.job.sections.training import Training
 from hpctrain.job.settings import Model
+from hpctrain.model_parallel.model_division import ModelDivision
 from hpctrain.model_parallel.tensor.torch_split_classes import split_cross_entropy
 from hpctrain.models.build import built_in_model
 from hpctrain.nn import torch_loss
@@ -138,7 +139,9 @@ def ours(model: str) -> Step:
     loss = build_loss("cross_entropy", Training(), torch_loss.LOSSES, split_cross_entropy, stage.classes)
     engine = TorchEngine(module, sgd(module.parameters()), loss=loss)
     plan = Plan.build(group, module, engine.optimizer, settings, axes=axes, parts=blocks.parts)
-    synchronizer = Synchronizer(plan, module, engine.optimizer, read_gradients=False, clip_norm=0.0, warn=print)
+    synchronizer = Synchronizer(
+        plan, module, engine.optimizer, read_gradients=False, clip_norm=0.0, warn=print, division=ModelDivision
+    )
     inputs, targets = batch_of(model)
     batch, timer = Batch(inputs, targets, np.arange(len(inputs)), len(inputs), 0, 0), StepTimer(group.traffic)
     return lambda: train_step(engine, synchronizer, batch, 0.01, timer, Votes()).sums.means()["loss"]

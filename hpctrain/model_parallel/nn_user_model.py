@@ -19,6 +19,7 @@ class NnLoopModel:
 
     names: Sequence[str] = ("",)
     notes: Sequence[str] = ()
+    stage = samples = None
 
     def __init__(self, model: Any, placements: Mapping[str, LayerPlacement], optimizers: Sequence[Any]) -> None:
         self._model, self._placements, self._optimizers = model, placements, optimizers

@@ -184,24 +184,11 @@ class TiedWeights:
             if name in marked:
                 notes[marked[name]] = mark
 
-    def num_weights(self) -> int:
-        """Number of trained weights of the whole model, tied ones counted once. All ranks of the pipeline."""
-        mine = (
-            prod(shape)
-            for bucket in self._trainable.buckets
-            for name, (_, shape) in zip(bucket.names, bucket.places, strict=True)
-            if name not in self.counted_elsewhere
-        )
-        return sum(self._pipeline.comm.gather_objects(sum(mine)))
-
-    def counted(self, gradients: Sequence[Any], others: Set[str]) -> Sequence[Any]:
-        """Parts of this rank's arrays, one for each bucket, without elements counted by an earlier stage or contained
-        in `others`.
-        """
-        elsewhere = self.counted_elsewhere | others
-        if not elsewhere:
+    def without(self, names: Set[str], gradients: Sequence[Any]) -> Sequence[Any]:
+        """The parts of this rank's arrays, one for each bucket, that belong to other parameters than these."""
+        if not names:
             return gradients
-        return [place.of(gradients[place.bucket]) for name, place in self._updated.items() if name not in elsewhere]
+        return [place.of(gradients[place.bucket]) for name, place in self._updated.items() if name not in names]
 
     def differing(self) -> str:
         """The name of a parameter whose bits differ between stages; "" if there is none.

@@ -24,6 +24,7 @@ from hpctrain.job.settings import Parallel
 from hpctrain.layout.parts import Parts, held_shape
 from hpctrain.layout.schedules.cut import chunk_ranges, cut_evenly
 from hpctrain.layout.slabs import WHOLE, DomainPart
+from hpctrain.model_parallel.loop_division import SplitLayers
 from hpctrain.model_parallel.placements import LayerPlacement
 from hpctrain.nn.torch_dropout import convert_dropout, unkey_dropout
 from hpctrain.nn.torch_operator import torch_axis
@@ -31,10 +32,8 @@ from hpctrain.nn.without_communication import Note, without_communication
 from hpctrain.parallel.adapters.torch_checks import check_trained
 from hpctrain.parallel.adapters.torch_precision import in_precision
 from hpctrain.parallel.plan import schedule_of
-from hpctrain.parallel.trainable import SplitLayers
 from hpctrain.torch_support.tracing.torch_deferred_init import (
     materialize,
-    stand_in,
     standing_in,
     why_whole,
     without_memory,
@@ -67,6 +66,7 @@ class LoopModule:
 
     Attributes:
         stage: in a pipeline, from `build` on.
+        samples: with the axis `domain`, from `check_split` on.
     """
 
     stage: LoopStage | None = None
@@ -93,7 +93,7 @@ class LoopModule:
         self._warn = warn
         self._axes = ModelAxes()
         self._layers: PlacedLayers | None = None
-        self._samples: SplitSamples | None = None
+        self.samples: SplitSamples | None = None
         self.notes = why_whole(module)
 
     def split_samples(self, axes: ModelAxes) -> None:
@@ -143,7 +143,7 @@ class LoopModule:
 
             groups = [*self._guarding(axes).values()]
             with self._as_in_training():
-                self._samples = checked_split(
+                self.samples = checked_split(
                     module, self._inputs, axes.domain, axes.ranks, self._layers, groups, compare=self._settings.check
                 )
 
@@ -182,7 +182,7 @@ class LoopModule:
     @property
     def _is_one_block(self) -> bool:
         """A module that ranks split without stages need not list its blocks."""
-        return bool(self._layers or self._samples) and self._axes.num_stages == 1
+        return bool(self._layers or self.samples) and self._axes.num_stages == 1
 
     @property
     def names(self) -> Sequence[str]:
@@ -197,7 +197,7 @@ class LoopModule:
     @property
     def domain(self) -> DomainPart:
         """Each rank reads whole samples."""
-        return self._samples.part if self._samples else WHOLE
+        return self.samples.part if self.samples else WHOLE
 
     @property
     def num_weights(self) -> Sequence[int]:
@@ -252,19 +252,19 @@ class LoopModule:
         domain, tensor, _ = without_communication(axes.domain, axes.tensor, axes.experts, note)
         copy._axes = replace(axes, domain=domain, tensor=tensor)
         copy._layers = self._layers and self._layers.for_copy(copy._module, torch_axis(tensor))
-        copy._samples = self._samples and SplitSamples(copy._module, self._samples.layout, domain, copy._layers)
+        copy.samples = self.samples and SplitSamples(copy._module, self.samples.layout, domain, copy._layers)
         return copy
 
     def _cut(self, chunks: Mapping[int, range] | None) -> Stage:
         if chunks is None or self._is_one_block:
             return Stage(self._module, dict.fromkeys(chunks or [0], self._module))
-        if self._samples:
-            self._samples.check_cut(chunks, self.names)
+        if self.samples:
+            self.samples.check_cut(chunks, self.names)
         return self._blocks.cut(chunks)
 
     def _split(self, stage: Stage, chunks: Mapping[int, range] | None, optimizers: Sequence[Any] = ()) -> Stage:
         """Give the layers of a stage their memory, and let them compute the part of this rank."""
-        layers, samples, is_cut = self._layers, self._samples, stage.model is not self._module
+        layers, samples, is_cut = self._layers, self.samples, stage.model is not self._module
         if layers:
             stage = replace(stage, classes=layers.classes)
             if is_cut:
@@ -290,9 +290,6 @@ class LoopModule:
     def build(self, chunks: Mapping[int, range] | None = None) -> Stage:
         """Uses the module itself, and reduces it and its optimizers to the parameters of this rank."""
         repeat_initial_state(self._optimizers)
-        if self._settings.shard == "parameters" and chunks is None and not (self._layers or self._samples):
-            stand_in(self._module)  # the buckets fill and shard one weight after the other
-            return self._cut(None)
         with standing_in(self._module):
             if chunks is None:
                 return self._split(self._cut(None), None, self._optimizers)
@@ -325,7 +322,7 @@ class LoopModule:
             self.stage.take_over()
         if self._layers and self._axes.tensor.size > 1 and shows_wholes:
             self._layers.take_over([*self.stage.chunks.values()] if self.stage else ())
-        if self._samples:
+        if self.samples:
             is_first = self._axes.world is not None and self._axes.world.rank == 0
-            self._samples.take_over(shows_wholes=shows_wholes, warn=self._warn if is_first else None)
-        return self._samples or self._layers
+            self.samples.take_over(shows_wholes=shows_wholes, warn=self._warn if is_first else None)
+        return self.samples or self._layers

@@ -1,51 +1,54 @@
-"""`distribute`: turns an ordinary training loop into one that runs on all ranks."""
+"""`distribute`: turns an ordinary training loop into one that runs on all ranks.
+
+This is where the core chooses `model_parallel/`: only for a mesh that has more than replicas, or for placements.
+"""
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from hpctrain.arrays.freed_memory import freeing_everything, keep_freed_memory
-from hpctrain.assembly.parallelize import parallelize
 from hpctrain.collectives.group import Group
 from hpctrain.deprecated import warn
-from hpctrain.errors import SettingsError
 from hpctrain.job.loop_settings import check_arguments, load_loop_settings
-from hpctrain.job.settings import Comm, Parallel, Training
+from hpctrain.job.settings import Parallel
 from hpctrain.launch.environment import has_allocator_settings
 from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.world import init
-from hpctrain.model_parallel.nn_user_model import NnLoopModel
-from hpctrain.model_parallel.placements import LayerPlacement, as_placements
-from hpctrain.model_parallel.stage_copies import copies_in_stages, whole_copies
+from hpctrain.layout.mesh import Mesh
+from hpctrain.layout.rank_group import RankGroup
+from hpctrain.parallel.apply_settings import LoopSettings, apply_plan, build_plan, groups_of
 from hpctrain.parallel.checks.agreement import Description, agree, describe, describe_settings
+from hpctrain.parallel.division import divides_model
 from hpctrain.parallel.local_parts import (
     chosen_parts,
-    register_stage,
     restore_optimizers,
     whole_module,
     with_all_stages,
 )
 from hpctrain.parallel.memory import is_on_gpu, is_torch, like_weights
-from hpctrain.parallel.optimizers.divisions import check_shards, check_stages, why_not_divided
-from hpctrain.parallel.optimizers.replicas_only import refuse_required_closures, refuse_wrappers
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import (
     check_new,
+    copies_in_stages,
     distributed_models,
     is_distributed_whole,
     register,
-    register_cut,
     synchronizer_of,
     unregister,
+    whole_copies,
 )
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.torch_support import patches
+
+if TYPE_CHECKING:
+    from hpctrain.model_parallel.placements import LayerPlacement
 
 M = TypeVar("M")
 O = TypeVar("O")  # noqa: E741
@@ -115,10 +118,10 @@ def distribute(
     models, optimizers or settings that differ between ranks. All ranks then raise the same error, and model and
     optimizer are unchanged, except that a model that has failed the check with `example_inputs` has rank 0's weights.
     """
+    # All ranks must have the same model and arguments.
     model = whole_module(model)
     _close_if_trained(model)
-    has_own = placements is None and parallel_settings.get("tensor", 1) != 1
-    placed = _own_placements(model) if has_own else as_placements(placements or {})
+    placed = _placements_of(model, placements, parallel_settings.get("tensor", 1))
     group = strategy.world if isinstance(strategy, Plan) else group or init()
     arguments = {"strategy": strategy, "clip_norm": clip_norm, **parallel_settings}
 
@@ -133,35 +136,30 @@ def distribute(
     agree(group, description)
     loop_parts = chosen_parts(parts)
     restore_optimizers(one_or_more(optimizer))
+
+    # Apply the user's own plan, or the one that the settings describe.
     if isinstance(strategy, Plan):
         check_arguments(arguments)
-        keep_state_whole = _state_keeper(model, optimizer)
-        _materialize(model, optimizer)
         if loop_parts == "local":
             strategy = replace(strategy, loop_parts=loop_parts)
-        synchronizer = Synchronizer(
-            strategy, model, optimizer, read_gradients=read_gradients, clip_norm=clip_norm, warn=warnings.warn
-        )
-        synchronizer.serve_loop(model)
-        keep_state_whole(synchronizer)
-        register(model, optimizer, synchronizer)
-        _keep_memory(model)
+        _apply_own_plan(strategy, model, optimizer, read_gradients=read_gradients, clip_norm=clip_norm)
         return model, optimizer
-
     settings = load_loop_settings(arguments, "torch" if is_torch(model) else "numpy")
     if (rehearsal := rehearsal_orders()) and rehearsal.without_mesh:
         settings = (Parallel(), *settings[1:])
-    given = None if has_own else placed
+    wants_own = placements is None and parallel_settings.get("tensor", 1) != 1
     synchronizer = distribute_with(
         model,
         optimizer,
         group,
         settings,
-        placements=given,
+        placements=None if wants_own else placed,
         example_inputs=example_inputs,
         read_gradients=read_gradients,
         loop_parts=loop_parts,
     )
+
+    # What a loop needs, and the model of a job does not.
     if is_torch(model):
         from hpctrain.parallel.adapters.torch_unfreezing import watch_unfreezing
 
@@ -173,12 +171,10 @@ def distribute(
     plan.precision.leave_scale_to_loop()
     for note in plan.notes if group.rank == 0 else ():
         warnings.warn(note, stacklevel=2)
-    if synchronizer.stage and loop_parts == "local":
-        from hpctrain.model_parallel.pipeline.torch_local_stage import LocalStage
+    if synchronizer.division.has_stage and loop_parts == "local":
+        from hpctrain.model_parallel.pipeline.torch_local_stage import local_stage
 
-        stage: Any = LocalStage(synchronizer.stage.model)
-        register_stage(stage, model, synchronizer.optimizers)
-        return stage, optimizer
+        return local_stage(model, synchronizer), optimizer
     return model, optimizer
 
 
@@ -198,7 +194,7 @@ def distribute_with(
     model: Any,
     optimizer: Any,
     group: Group,
-    settings: tuple[Parallel, Training, Comm, int],
+    settings: LoopSettings,
     *,
     placements: Mapping[str, LayerPlacement] | None = None,
     example_inputs: Any = (),
@@ -207,62 +203,112 @@ def distribute_with(
     loop_parts: str | None = None,
 ) -> Synchronizer:
     """`distribute`, with sections of the settings and a seed that are checked already. All ranks."""
-    parallel, training, comm, seed = settings
-    keep_state_whole, was_whole = _state_keeper(model, optimizer), not _is_deferred(model)
-    placed = placements if placements is not None else _own_placements(model) if parallel.tensor != 1 else {}
+    parallel, training, _, _ = settings
+    placed = _placements_of(model, placements, parallel.tensor)
     if not is_torch(model):  # ranks with a torch module have compared its devices
         group.agree_on_path(like_weights(model))
     mesh = Plan.fit(parallel, group.size, group.topology.nodes)
-    if placed or mesh.axes["tensor"] > 1:
-        _check_tensor(model, optimizer, mesh.axes["tensor"], placed, example_inputs)
-    divisible: LoopModule | NnLoopModel
     if is_torch(model):
-        from hpctrain.model_parallel.torch_user_module import LoopModule
         from hpctrain.parallel.adapters.torch_checks import require_features
         from hpctrain.parallel.loop_state.torch_loaded_parts import check_optimizer_parts
 
         require_features(mesh.axes, shards_weights=parallel.shard == "parameters", has_placements=bool(placed))
-        module: Any = model
-        check_optimizer_parts(module, one_or_more(optimizer), group, mesh)
-        if mesh.axes["pipeline"] > 1:  # before the model is cut: stages could come to different results
-            refuse_wrappers(one_or_more(optimizer))
-            refuse_required_closures(one_or_more(optimizer))
-            check_stages(model, optimizer, group, warn)
-            if parallel.shard != "none" and mesh.axes["data"] > 1:
-                check_shards(model, optimizer, parallel.shard)
-        divisible = LoopModule(
-            module, example_inputs, placements, one_or_more(optimizer), parallel, seed, training.precision, warn
+        check_optimizer_parts(model, one_or_more(optimizer), group, mesh)
+
+    # Often no rank has whole gradients. GradScaler needs them in float32, which only the ranks that update them have.
+    has_shards = is_torch(model) and parallel.shard in ("gradients", "parameters")
+    if placed or has_shards or mesh.axes["pipeline"] > 1 or training.precision == "fp16_mixed":
+        read_gradients = False
+
+    if placed or divides_model(mesh.axes):
+        from hpctrain.model_parallel.divide import divide
+
+        synchronizer = divide(
+            model,
+            optimizer,
+            group,
+            mesh,
+            settings,
+            placements=placed,
+            are_own_placements=placements is None,
+            example_inputs=example_inputs,
+            read_gradients=read_gradients,
+            warn=warn,
+            loop_parts=loop_parts,
         )
     else:
-        divisible = NnLoopModel(model, placed, one_or_more(optimizer))
-    # GradScaler needs gradients in float32, which only the ranks that update them have.
-    has_whole_gradients = not placed and mesh.axes["pipeline"] == 1 and training.precision != "fp16_mixed"
-    if is_torch(model) and parallel.shard in ("gradients", "parameters"):
-        has_whole_gradients = False
-    stage, synchronizer = parallelize(
-        divisible,
-        group,
-        parallel,
-        training,
-        comm,
-        seed=seed,
-        choose_cut=divisible.choose_cut,
-        optimizer_of=lambda stage: optimizer,
-        read_gradients=read_gradients and has_whole_gradients,
-        warn=warn,
-        loop_parts=loop_parts,
-    )
-    synchronizer.layers = divisible.take_over(shows_wholes=loop_parts != "local")
-    synchronizer.serve_loop(model)
-    if stage.model is not model:
-        synchronizer.stage = getattr(divisible, "stage", None)
-        if synchronizer.stage and synchronizer.meetings:
-            synchronizer.stage.connect(synchronizer.plan, synchronizer.meetings, was_whole=was_whole)
-        register_cut(model)
-    keep_state_whole(synchronizer)
+        plan = _plan_for_replicas(model, optimizer, group, mesh, settings, loop_parts)
+        synchronizer = apply_plan(plan, model, optimizer, settings, read_gradients=read_gradients, warn=warn)
+        _serve_loop(model, synchronizer)
     register(model, optimizer, synchronizer)
     _keep_memory(model)
     return synchronizer
+
+
+def _plan_for_replicas(
+    model: Any, optimizer: Any, world: Group, mesh: Mesh, settings: LoopSettings, loop_parts: str | None
+) -> Plan:
+    """Prepare a model that each replica has whole, and build its plan. All ranks."""
+    parallel, training, _, _ = settings
+    ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
+    notes: Sequence[str] = ()
+    if is_torch(model):
+        from hpctrain.parallel.adapters.torch_checks import check_trained
+        from hpctrain.torch_support.tracing.torch_deferred_init import why_whole
+
+        check_trained(model)
+        notes = why_whole(model)
+        ranks.each(lambda: _allocate_weights(model, optimizer, is_sharded=parallel.shard == "parameters"))
+    if training.checkpoint_activations:
+        from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
+
+        ranks.each(lambda: recompute_activations(model))
+    with groups_of(mesh, world) as groups:
+        return build_plan(model, optimizer, world, groups, settings, notes=notes, loop_parts=loop_parts)
+
+
+def _apply_own_plan(plan: Plan, model: Any, optimizer: Any, *, read_gradients: bool, clip_norm: float) -> None:
+    """The model is what the plan expects on this rank: a whole one, or a part that the user has made. All ranks."""
+    if is_torch(model):
+        _allocate_weights(model, optimizer, is_sharded=False)
+    synchronize = partial(
+        Synchronizer, plan, model, optimizer, read_gradients=read_gradients, clip_norm=clip_norm, warn=warnings.warn
+    )
+    if divides_model({axis: group.size for axis, group in plan.axes.items()}):
+        from hpctrain.model_parallel.divide import parameter_groups, show_whole_state
+        from hpctrain.model_parallel.loop_division import LoopDivision
+
+        whole_groups = parameter_groups(one_or_more(optimizer))
+        synchronizer = synchronize(division=LoopDivision)
+        synchronizer.serve_loop(model)
+        show_whole_state(model, synchronizer, whole_groups)
+    else:
+        synchronizer = synchronize()
+        _serve_loop(model, synchronizer)
+    register(model, optimizer, synchronizer)
+    _keep_memory(model)
+
+
+def _allocate_weights(module: Any, optimizer: Any, *, is_sharded: bool) -> None:
+    """Give memory to the weights that `deferred_init` has left without, and to their optimizer state."""
+    from hpctrain.torch_support.tracing.torch_deferred_init import materialize, stand_in, standing_in
+    from hpctrain.torch_support.tracing.torch_initial_state import allocate_initial_state, repeat_initial_state
+
+    repeat_initial_state(one_or_more(optimizer))
+    if is_sharded:
+        stand_in(module)  # the buckets fill and shard one weight after the other
+        return
+    with standing_in(module):
+        materialize(module.parameters())
+        allocate_initial_state(one_or_more(optimizer))
+
+
+def _serve_loop(model: Any, synchronizer: Synchronizer) -> None:
+    synchronizer.serve_loop(model)
+    if is_torch(model):
+        from hpctrain.parallel.loop_state.torch_loop_state import TorchLoopState
+
+        synchronizer.loop_state = TorchLoopState(model, synchronizer)
 
 
 def _keep_memory(model: Any) -> None:
@@ -270,39 +316,17 @@ def _keep_memory(model: Any) -> None:
         keep_freed_memory()  # each step allocates the same sizes
 
 
-def _state_keeper(model: Any, optimizer: Any) -> Callable[[Synchronizer], None]:
-    """Call it before the model is divided, and its result afterwards."""
-    groups = [[[*own["params"]] for own in getattr(one, "param_groups", ())] for one in one_or_more(optimizer)]
+def _placements_of(model: Any, given: Mapping[str, Any] | None, tensor: object) -> Mapping[str, LayerPlacement]:
+    """Those that are `given`; for None, those that the model defines if the setting `tensor` may split it."""
+    if given:
+        from hpctrain.model_parallel.placements import as_placements
 
-    def keep_whole(synchronizer: Synchronizer) -> None:
-        if is_torch(model):
-            from hpctrain.parallel.loop_state.torch_loop_state import TorchLoopState
+        return as_placements(given)
+    if given is None and tensor != 1:
+        from hpctrain.model_parallel.tensor.own_placements import own_placements
 
-            synchronizer.loop_state = TorchLoopState(model, synchronizer, groups)
-
-    return keep_whole
-
-
-def _own_placements(model: object) -> dict[str, LayerPlacement]:
-    """Plain replicas import nothing of the tensor axis."""
-    from hpctrain.model_parallel.tensor.own_placements import own_placements
-
-    return own_placements(model)
-
-
-def _check_tensor(model: Any, optimizer: Any, degree: int, placements: Mapping[str, Any], example_inputs: Any) -> None:
-    """Raise SettingsError if the arguments do not suffice to split layers."""
-    if not placements or (is_torch(model) and not len(example_inputs)):
-        raise SettingsError(
-            f"tensor={degree} needs placements of the layers, and example inputs to check them: distribute(..., "
-            'placements={"blocks.*.expansion": hpctrain.column(), "blocks.*.projection": hpctrain.row()}, '
-            'example_inputs=(inputs[:2],)). shard="parameters" needs neither'
-        )
-    if degree > 1 and (obstacle := why_not_divided(model, optimizer, "tensor")):
-        raise SettingsError(
-            f"tensor={degree}: each rank updates its parts of matrices, and {obstacle}: use one that does, such as "
-            "AdamW"
-        )
+        return own_placements(model)
+    return {}
 
 
 def _close_if_trained(model: Any) -> None:
@@ -312,26 +336,6 @@ def _close_if_trained(model: Any) -> None:
         if any(synchronizer.plan.world.comm.gather_objects(synchronizer.num_steps)):
             warn("distribute() of a distributed model", "hpctrain.close(model) before it", stacklevel=3)
             close(model)
-
-
-def _is_deferred(model: Any) -> bool:
-    """Whether `deferred_init` has left some weights without memory."""
-    if not is_torch(model):
-        return False
-    from hpctrain.torch_support.tracing.torch_deferred_init import without_memory
-
-    return bool(without_memory(model))
-
-
-def _materialize(model: Any, optimizer: Any) -> None:
-    """Allocate all weights that `deferred_init` has left without memory."""
-    if is_torch(model):
-        from hpctrain.torch_support.tracing.torch_deferred_init import materialize
-        from hpctrain.torch_support.tracing.torch_initial_state import allocate_initial_state, repeat_initial_state
-
-        materialize(model.parameters())
-        repeat_initial_state(one_or_more(optimizer))
-        allocate_initial_state(one_or_more(optimizer))
 
 
 def consensus(model: Any, *, rank0_only: bool | None = None) -> AbstractContextManager[object]:
@@ -360,10 +364,10 @@ def consensus(model: Any, *, rank0_only: bool | None = None) -> AbstractContextM
 
 @contextmanager
 def _consensus(synchronizer: Synchronizer, *, rank0_only: bool | None) -> Iterator[None]:
-    plan, stage, state = synchronizer.plan, synchronizer.stage, synchronizer.loop_state
+    plan, division, state = synchronizer.plan, synchronizer.division, synchronizer.loop_state
     synchronizer.meet("calls hpctrain.consensus()")
     if rank0_only is None:
-        rank0_only = stage is not None and (plan.loop_parts == "local" or not stage.fits_everywhere())
+        rank0_only = not division.fits_everywhere()
     is_wanted = not (rank0_only and plan.world.rank)
     with ExitStack() as stack:
         if state:
@@ -371,13 +375,11 @@ def _consensus(synchronizer: Synchronizer, *, rank0_only: bool | None) -> Iterat
                 synchronizer.state.gathering.entered(partial(state.with_master_weights, rank0_only=rank0_only))
             )
         stack.enter_context(synchronizer.state.consensus())
-        if stage:
-            whole = partial(stage.whole, is_wanted=is_wanted)
-            stack.enter_context(synchronizer.state.gathering.entered(whole))
+        stack.enter_context(synchronizer.state.gathering.entered(partial(division.whole_stages, is_wanted=is_wanted)))
         if state:
             stack.enter_context(state.serving())
         yield
-    synchronizer.note_new_weights("leaves hpctrain.consensus()")
+    division.note_new_weights("leaves hpctrain.consensus()")
 
 
 def gradient_norm(model: Any) -> float:
@@ -413,11 +415,8 @@ def close(model: Any) -> None:
     unchanged.
     """
     with freeing_everything():  # also shared memory
-        stage = synchronizer_of(model, "close()").stage
         with with_all_stages(model, synchronizer_of(model, "close()").optimizers):
             synchronizer_of(model, "close()").close()
         unregister(model)
-        if stage:
-            stage.close()
     if not distributed_models():
         patches.undo()

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import chain
+from math import prod
 from typing import TYPE_CHECKING, Protocol, cast
 
-from hpctrain.errors import CommunicationError
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.model_parallel.tied_weights import TiedWeights
+from hpctrain.parallel.division import Division
 from hpctrain.parallel.open_contexts import OpenContexts
-from hpctrain.parallel.partial_state import PartsByName, in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
+from hpctrain.parallel.partial_state import PartsByName, in_whole_arrays, is_of, num_elsewhere, of_rank
 from hpctrain.parallel.state import (
     Segment,
     StateSource,
@@ -25,7 +25,7 @@ from hpctrain.parallel.state import (
 if TYPE_CHECKING:
     from hpctrain.parallel.adapters.torch_state import TorchState
     from hpctrain.parallel.plan import Plan
-    from hpctrain.parallel.trainable import LoopState, SplitLayers, Trainable
+    from hpctrain.parallel.trainable import LoopState, Trainable
 
 
 class StateHolder(Protocol):
@@ -34,16 +34,11 @@ class StateHolder(Protocol):
     plan: Plan
     parts: PartsByName
     loop_state: LoopState | None
-    layers: SplitLayers | None
+    division: Division
     serves_loop: bool
 
     @property
     def trainable(self) -> Trainable: ...
-
-    @property
-    def trained(self) -> Sequence[str]: ...
-
-    def note_new_weights(self, action: str) -> None: ...
 
 
 class DistributedState:
@@ -53,8 +48,8 @@ class DistributedState:
         gathering: the contexts of `consensus` in which this rank has weights of others.
     """
 
-    def __init__(self, synchronizer: StateHolder, tied: TiedWeights) -> None:
-        self._synchronizer, self._tied = synchronizer, tied
+    def __init__(self, synchronizer: StateHolder) -> None:
+        self._synchronizer, self._division = synchronizer, synchronizer.division
         self._plan, self._trainable, self._parts = synchronizer.plan, synchronizer.trainable, synchronizer.parts
         self.gathering, self._agreeing = OpenContexts(), OpenContexts()
 
@@ -74,9 +69,7 @@ class DistributedState:
         with (
             self._agreeing.entered(self._agreed),
             self.gathering.entered(nullcontext if stay_sharded else weights.materialized),
-            self.gathering.entered(
-                self._synchronizer.layers.whole if self._synchronizer.layers and whole_layers else nullcontext
-            ),
+            self.gathering.entered(self._division.whole_layers if whole_layers else nullcontext),
         ):
             yield
             if stay_sharded and weights.on_demand:
@@ -88,12 +81,8 @@ class DistributedState:
 
         It may be inside `consensus`.
         """
-        with self.gathering.left(), self.with_plain_layers("hpctrain.state_dict()"), self._settled():
+        with self.gathering.left(), self._division.stepping("hpctrain.state_dict()"), self._settled():
             yield
-
-    def with_plain_layers(self, action: str) -> AbstractContextManager[object]:
-        """Context in which divided layers have plain tensors. All ranks must have come for this action."""
-        return self._synchronizer.layers.stepping(action) if self._synchronizer.layers else nullcontext()
 
     @contextmanager
     def _settled(self) -> Iterator[None]:
@@ -104,29 +93,28 @@ class DistributedState:
     @contextmanager
     def loading(self) -> Iterator[None]:
         """Context in which ranks may replace their parts of the state; the strategy starts again from it. All ranks."""
-        with self.gathering.left(), self._agreeing.left(), self.with_plain_layers("hpctrain.load_state_dict()"):
+        with self.gathering.left(), self._agreeing.left(), self._division.stepping("hpctrain.load_state_dict()"):
             with self._settled():
                 self._plan.world.comm.idle_barrier()  # no rank reads shared memory any more
             yield
             self._plan.weight_sync.start_again()
             self._plan.world.comm.idle_barrier()
-            self._synchronizer.note_new_weights("loads a state")
+            self._division.note_new_weights("loads a state")
 
     @contextmanager
     def updating(self, number: int) -> Iterator[None]:
         """Context in which a torch optimizer may change weights between steps, as it does in a step. All ranks."""
         action = "optimizer.train() or eval()"
-        with self.gathering.left(), self.with_plain_layers(action):
+        with self.gathering.left(), self._division.stepping(action):
             self._take_in_weights()
             with self._stored():
                 with cast("TorchState", self._trainable.state).updating(number):
                     yield
                     self._trainable.restore_weights()
-                    if self._tied.names:
-                        self._tied.copy_updated()
+                    self._division.copy_updated()
                 if not self._plan.weight_sync.has_replicas:
                     self._plan.weight_sync.after_step()
-            self._synchronizer.note_new_weights(f"calls {action}")
+            self._division.note_new_weights(f"calls {action}")
 
     def _take_in_weights(self) -> None:
         self._trainable.take_in_weights()
@@ -152,7 +140,7 @@ class DistributedState:
     def own_state(self) -> Iterator[None]:
         """Context in which `replica` and the state of the plan can be read. All ranks."""
         if self._synchronizer.serves_loop and self._plan.weight_sync.has_replicas:
-            with self.gathering.left(), self._agreeing.left(), self.with_plain_layers("a checkpoint"), self._stored():
+            with self.gathering.left(), self._agreeing.left(), self._division.stepping("a checkpoint"), self._stored():
                 self._take_in_weights()
                 yield
         else:
@@ -171,7 +159,7 @@ class DistributedState:
 
     def is_counted_elsewhere(self, name: str) -> bool:
         """Whether an array of the state belongs to tied weights that an earlier stage updates."""
-        return is_of(self._tied.counted_elsewhere, name)
+        return is_of(self._division.tied_elsewhere, name)
 
     def _segments(self) -> Iterator[Segment]:
         """Same as `full_state`, with the arrays of the model on this rank."""
@@ -200,7 +188,7 @@ class DistributedState:
     def of_stage(self) -> WholeState:
         """All arrays of this rank's part of the model, on each of its replicas; in `local`. All ranks."""
         with self._settled():
-            return WholeState(self._plan.axes["data"], with_tied(self._segments(), self._tied, self._plan.world))
+            return WholeState(self._plan.axes["data"], self._division.with_tied(self._segments()))
 
     def weights_sha256(self) -> str:
         """The hash of all weights and their names; it does not depend on how ranks divide them.
@@ -209,16 +197,15 @@ class DistributedState:
 
         Raises CommunicationError, on every rank, if ranks have different weights.
         """
-        with self.with_plain_layers("the end of the run"), self._stored():
-            if name := self._tied.differing():
-                raise CommunicationError(f'stages have different copies of the shared weights "{name}" at the end')
+        with self._division.stepping("the end of the run"), self._stored():
+            self._division.check_tied()
             comm = self._plan.world.comm
             gathers = self._plan.weight_sync.passes_are_collective and not self._plan.parts
             whole = cast("TorchState", self._trainable.state).gathered_weights(comm.rank) if gathers else None
             if all(comm.gather_objects(getattr(self._plan.device_array, "is_cuda", False))):
                 needed = self._compare_on_gpus()
                 return sha256_on_rank_0(comm, whole or full_state(comm, needed))
-            weights = (x for x in self._trainable.state.weights() if x.name not in self._tied.counted_elsewhere)
+            weights = (x for x in self._trainable.state.weights() if x.name not in self._division.tied_elsewhere)
             return sha256(comm, [*in_whole_arrays(weights, self._plan.parts)], whole)
 
     def _compare_on_gpus(self) -> Iterator[Segment]:
@@ -228,17 +215,23 @@ class DistributedState:
 
         stored = [*cast("TorchState", self._trainable.state).stored_weights()]
         dtypes = {segment.name: dtype for segment, dtype in stored}
-        counted = (segment for segment, _ in stored if segment.name not in self._tied.counted_elsewhere)
+        counted = (segment for segment, _ in stored if segment.name not in self._division.tied_elsewhere)
         segments = [*in_whole_arrays(counted, self._plan.parts)]
         names = names_held_first(self._plan.world.comm, segments, weights_checksum)
         return (weights_on_host(segment, dtypes[segment.name]) for segment in segments if segment.name in names)
 
     def num_weights(self) -> int:
         """Number of trained weights of the whole model. All ranks."""
-        trained = {*chain(*self._plan.axes["pipeline"].comm.gather_objects(self._synchronizer.trained))}
-        return self._tied.num_weights() + num_elsewhere(
-            {name: its for name, its in self._plan.parts.items() if name in trained}
-        )
+        shapes = {
+            name: shape
+            for bucket in self._trainable.buckets
+            for name, (_, shape) in zip(bucket.names, bucket.places, strict=True)
+        }
+        own = sum(prod(shape) for name, shape in shapes.items() if name not in self._division.tied_elsewhere)
+        of_stages = self._plan.axes["pipeline"].comm.gather_objects((own, [*shapes]))
+        trained = {name for _, names in of_stages for name in names}
+        trained_parts = {name: parts for name, parts in self._plan.parts.items() if name in trained}
+        return sum(count for count, _ in of_stages) + num_elsewhere(trained_parts)
 
     def replica(self) -> Iterable[Segment]:
         """State of model and optimizer that only this rank has; else nothing."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Protocol
 
+from hpctrain.parallel.division import Division
 from hpctrain.parallel.plan import Plan
 
 
@@ -12,18 +13,13 @@ class GradientAverage(Protocol):
     """`Synchronizer` describes the members."""
 
     plan: Plan
+    division: Division
 
     @property
     def has_passes(self) -> bool: ...
 
     @property
     def is_sending(self) -> bool: ...
-
-    @property
-    def tied_elsewhere(self) -> set[str]: ...
-
-    @property
-    def counted_elsewhere(self) -> set[str]: ...
 
     def means(self) -> Sequence[Any]: ...
 

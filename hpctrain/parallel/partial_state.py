@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import replace
 from functools import partial
 from math import prod
@@ -14,8 +14,7 @@ from hpctrain.arrays.parts import read_part
 from hpctrain.collectives.group import Group
 from hpctrain.layout.parts import Parts, held_shape, whole_shape
 from hpctrain.layout.shards import Slices
-from hpctrain.model_parallel.tied_weights import TiedWeights
-from hpctrain.parallel.state import ArrayKind, Described, Segment, StateSource, WholeState, parameters_in
+from hpctrain.parallel.state import ArrayKind, Described, Segment, StateSource, parameters_in
 from hpctrain.parallel.trainable import Trainable
 
 PartsByName = Mapping[str, Parts]
@@ -99,16 +98,6 @@ def of_rank(source: StateSource, parts: PartsByName, pipeline: Group, trainable:
     return StateOfStage(StateOfParts(source, parts), pipeline, trainable)
 
 
-def with_tied(segments: Iterable[Segment], tied: TiedWeights, world: Group) -> Iterable[Segment]:
-    """This state, and that of weights that this stage shares with an earlier one, which updates them. All ranks."""
-    if not tied.names:
-        return segments
-    own = [*segments]
-    earlier = WholeState(world, [its for its in own if is_of({*tied.names}, its.name)])
-    shapes = {name: its.shape for name, its in earlier.arrays.items() if is_of(tied.counted_elsewhere, name)}
-    return [*own, *(Segment(name, shape, 0, earlier.read(name)) for name, shape in shapes.items())]
-
-
-def is_of(parameters: set[str], name: str) -> bool:
+def is_of(parameters: Set[str], name: str) -> bool:
     """Whether an array of the state is of them."""
     return not parameters.isdisjoint(parameters_in(name))

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet, ref
@@ -16,6 +17,7 @@ from hpctrain.parallel.trainable import one_or_more
 from hpctrain.torch_support import patches
 
 if TYPE_CHECKING:
+    from hpctrain.parallel.division import WholeCopy
     from hpctrain.parallel.synchronizer import Synchronizer
 
 
@@ -101,6 +103,20 @@ def distributed_models() -> list[tuple[Any, Synchronizer]]:
     """All of this process, each with its synchronizer."""
     found = [(model, entry.synchronizer()) for model, entry in _MODELS.items()]
     return [(model, synchronizer) for model, synchronizer in found if synchronizer]
+
+
+def copies_in_stages(model: Any) -> list[WholeCopy]:
+    """One for each deep copy of a model in stages, such as a moving average, among `model` and its submodules."""
+    return [copy for _, synchronizer in distributed_models() for copy in synchronizer.division.copies_in(model)]
+
+
+@contextmanager
+def whole_copies(model: Any, action: str, *, rank0_only: bool | None = False) -> Iterator[None]:
+    """Context in which the `copies_in_stages` are whole. `action`: for a message if not all ranks enter it."""
+    with ExitStack() as stack:
+        for whole_copy in copies_in_stages(model):
+            stack.enter_context(whole_copy(action, rank0_only=rank0_only))
+        yield
 
 
 def is_synchronized(optimizer: Any) -> bool:

@@ -7,41 +7,30 @@ Parameters are views of flat buckets. A step passes through these methods:
 3. `_before_step`: the loop's changes to gradients and weights are taken over, gradients are clipped, and the optimizer
    gets the parts that this rank updates.
 4. `_after_step`: every rank gets the weights that the others have updated.
+
+The `Plan` decides what replicas send each other. If ranks also divide the model, a `Division` adds what that needs.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpctrain.arrays.host_transfers import as_scalar
-from hpctrain.collectives.agreement import DifferentCallsError
 from hpctrain.errors import HpctrainError, ModelError, SettingsError
 from hpctrain.layout.schedules.instructions import Reduce
-from hpctrain.model_parallel.checks.lockstep import left_behind, note_failure, require_in_step
-from hpctrain.model_parallel.shared_gradients import TensorGradients
-from hpctrain.model_parallel.tied_weights import TiedWeights
 from hpctrain.parallel.adapters import trainable_of
 from hpctrain.parallel.checks.agreement import OptionAgreement
 from hpctrain.parallel.checks.verify import Verification
 from hpctrain.parallel.distributed_state import DistributedState
+from hpctrain.parallel.division import Division
 from hpctrain.parallel.gradient_norm import (
     Number,
-    clipping_factor,
-    gradient_norm,
-    multiply,
-    norm_of_whole,
-    not_updated,
-    on_device,
-    stays_on_device,
     sum_of_norms,
 )
-from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.memory import why_not_standard
 from hpctrain.parallel.optimizers.modes import ModeHooks, has_modes
 from hpctrain.parallel.optimizers.replicas_only import (
@@ -54,25 +43,22 @@ from hpctrain.parallel.optimizers.replicas_only import (
 from hpctrain.parallel.partial_state import by_every_name
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.step_hooks import Closure, EvenSteps, JoinHooks, StepHooks, record_phase
+from hpctrain.parallel.step_norm import StepNorm
 from hpctrain.parallel.trainable import (
     BackwardHooks,
+    Bucket,
     FrozenParameters,
     LoopGradients,
     LoopState,
     Notes,
-    SplitLayers,
+    PrivatePasses,
     Trainable,
     one_or_more,
     refuse_pass,
 )
-from hpctrain.parallel.wide_gradients import WideGradients
 
 if TYPE_CHECKING:
-    from hpctrain.assembly.torch_passes import TorchChunks
     from hpctrain.job.settings import Parallel
-    from hpctrain.model_parallel.domain.torch_split_samples import SplitSamples
-    from hpctrain.model_parallel.pipeline.torch_stage import LoopStage
-    from hpctrain.privacy.torch_dp_sgd import DpSgd
 
 
 class Synchronizer:
@@ -84,21 +70,20 @@ class Synchronizer:
     Attributes:
         plan: the components of the strategy.
         optimizers: of the model.
+        division: how ranks divide the model, beyond its replicas.
+        parts: this rank's part of each divided tensor, by name.
+        state: what can be done with the model between steps.
+        norm: measures and clips the gradient of each step.
         num_steps: steps made by the first optimizer.
-        measures_norm: whether the next step computes `gradient_norm` in any case; alike on ranks that step together.
-        join_hooks: which ranks have a batch.
-        chunks: used by `forward_backward`, from its first call on.
-        layers: the layers of a user's model that are divided among ranks.
-        stage: of a user's module in a pipeline.
-        parts: this rank's part of each of their tensors, by name.
-        loop_state: of a torch module in the user's loop.
         settings: from which the plan was built; None for a plan of the user.
+        privacy: makes the passes of a step instead of the schedule, in a differentially private run.
+        serves_loop: whether a user's code has the model; see `serve_loop`. The remaining attributes are for such code.
+        join_hooks: which ranks have a batch.
+        loop_state: of a torch module.
+        unfreezing: of a torch module with frozen parameters.
+        chunks: kept for `forward_backward`, from its first call on.
         has_filler: whether the loop's batch only fills in for a rank without samples; see `note_filler`.
         is_filler: asks the run the same about an input, which may be of a batch that was read ahead.
-        unfreezing: of such a module with frozen parameters.
-        privacy: makes the passes of a step instead of the schedule, in a differentially private run.
-        serves_loop: whether a user's code has the model; see `serve_loop`.
-        state: what can be done with the model between steps.
     """
 
     def __init__(
@@ -110,66 +95,65 @@ class Synchronizer:
         read_gradients: bool,
         clip_norm: float,
         warn: Callable[[str], None],
+        division: type[Division] = Division,
     ) -> None:
         """See `distribute`. `warn` is called on rank 0 with messages for the user. All ranks."""
+        # Refuse what the plan cannot do, before the model is changed.
         if read_gradients and plan.gradient_sync.temporary_buffers:
             raise SettingsError(
                 "with parallel.shard=gradients or parameters no rank has all gradients after backward(): use "
                 "distribute(..., read_gradients=False), and clip_norm=... to clip them; or use shard=optimizer"
             )
-        self.plan = plan
-        plan.gradient_sync.read_gradients = read_gradients
-        self.optimizers = one_or_more(optimizer)
+        self.plan, self.optimizers = plan, one_or_more(optimizer)
+        self._read_gradients = plan.gradient_sync.read_gradients = read_gradients
         if not plan.makes_whole_steps:
             refuse_wrappers(self.optimizers)
         self._allows_closures = plan.makes_whole_steps and read_gradients
         if not self._allows_closures:
             refuse_required_closures(self.optimizers)
-        self._may_assign = bool(why_not_standard(model, optimizer))  # whether a step may set `p.data`
-        self._trainable = trainable = trainable_of(model, self.optimizers, plan, warn)
-        self._options = OptionAgreement(self.optimizers, plan, trainable, lambda: self.num_steps)
-        self._read_gradients = read_gradients
-        self._clip_norm = clip_norm
-        self.parts = by_every_name(model, plan.parts)
+
+        # What callers set later.
+        self.settings: Parallel | None = None
+        self.privacy: PrivatePasses | None = None
+        self.serves_loop = False
+        self.join_hooks: JoinHooks = EvenSteps()
         self.loop_state: LoopState | None = None
         self.unfreezing: FrozenParameters | None = None
-        self.privacy: DpSgd | None = None
-        self.num_steps = 0
-        self.measures_norm = False
-        self._norm: Number = math.nan
-        self._known_norm: float | None = None  # see `use_norm`
-        self.settings: Parallel | None = None
+        self.chunks: object = None
         self.has_filler = False
         self.is_filler: Callable[[Any], bool] | None = None
-        self.join_hooks: JoinHooks = EvenSteps()
-        self.chunks: TorchChunks | None = None
-        self.layers: SplitLayers | None = None
-        self.stage: LoopStage | None = None
+        self._loop_gradients: LoopGradients | None = None
+
+        # Where the current step is.
+        self.num_steps = 0
         self._passes = 0  # number of backward passes since the last step
-        self.expect_schedule(plan)
+        self._is_in_batch = False  # whether `forward_backward` is making its passes
         self._started = False  # whether some gradient buffer is being averaged
         self._has_raised = False  # whether a backward pass has raised, and its gradients are not discarded yet
+        self._notes: Notes | None = None  # notes received with averages that the model does not have yet
         self._to_step: set[int] = set()  # optimizers that have not used the current averages yet
         self._gradients: Sequence[Any] = ()  # this rank's part of the averages, ready for the optimizers
         self._is_rescaled = False  # whether they are divided by the loss scale, and clipped
-        self._shown_factor: Number | None = None  # the clipping that 16-bit gradient buffers still lack
-        self._loop_gradients: LoopGradients | None = None
-        self._num_changes: int | None = None  # of the gradients of the last step, if its norm is not computed yet
-        self.serves_loop = False
-        self._is_in_batch = False  # whether `forward_backward` is making its passes
-        self._notes: Notes | None = None  # notes received with averages that the model does not have yet
-        self._tensor = TensorGradients(plan.axes[plan.parts_axis], trainable, plan.parts, plan.parts_axis)
+        self.expect_schedule(plan)
+
+        # Move the parameters into buckets.
+        self._may_assign = bool(why_not_standard(model, optimizer))  # whether a step may set `p.data`
+        self._trainable = trainable = trainable_of(model, self.optimizers, plan, warn)
+        self._options = OptionAgreement(self.optimizers, plan, trainable, lambda: self.num_steps)
+        self.parts = by_every_name(model, plan.parts)
+        self.division = division(plan, model, trainable)
+        self.state = DistributedState(self)
+        self.norm = StepNorm(plan, trainable, self.division, clip_norm, read_gradients=read_gradients)
         self._verification = Verification(plan, trainable, warn)
         plan.accumulation.check(trainable, read_gradients)
+
+        # All ranks begin with the same model.
         for array in trainable.untrained():
             plan.axes["data"].broadcast(array)
-        self._tied = TiedWeights(plan.world, plan.axes, [name for name, _ in model.named_parameters()], trainable)
-        self.state = DistributedState(self, self._tied)
-        with plan.weight_sync.materialized() if self._tied.names else nullcontext():
-            self._tied.check(has_replicas=plan.weight_sync.has_replicas)
-        # whether gradients of tied weights are added before the mean over replicas
-        self._is_added_up = plan.accumulation.add_stages(self._tied)
+        self.division.check_weights()
         plan.weight_sync.attach(trainable.buckets)
+
+        # Follow backward passes and steps.
         trainable.watch_backward(BackwardHooks(self._begin_pass, self._fill, self._end_pass, self.drop_pass))
         if queue := plan.gradient_sync.device_queue:
             in_step = [group for axis, group in plan.axes.items() if axis != "data"]
@@ -183,8 +167,11 @@ class Synchronizer:
         self._passes_of_step = plan.num_passes
         # Without a pipeline, gradients are sent during the last backward pass or in the step, depending on the
         # strategy.
-        reduces = [its.chunk for its in plan.schedule if isinstance(its, Reduce) and plan.placement.num_stages > 1]
-        self._last_reduced = reduces[-1] if reduces else None
+        self._last_reduced: int | None = None
+        if plan.placement.num_stages > 1:
+            for instruction in plan.schedule:
+                if isinstance(instruction, Reduce):
+                    self._last_reduced = instruction.chunk
 
     def _hook_optimizer(self, number: int) -> None:
         optimizer = self.optimizers[number]
@@ -204,6 +191,15 @@ class Synchronizer:
             raise closure_error(optimizer)
         return lambda *args, **kwargs: mean_loss(self.plan.world, closure(*args, **kwargs))
 
+    def serve_loop(self, model: Any) -> None:
+        """A user's loop trains `model`, of which this rank may have a stage, and may use its gradients. All ranks."""
+        self.serves_loop = True
+        self._loop_gradients = self._trainable.serve_loop(model, self, are_whole=self._read_gradients)
+        if self._loop_gradients:
+            self.division.serve_loop(self._loop_gradients.meetings)
+
+    # Between steps
+
     @property
     def trainable(self) -> Trainable:
         """The model and its optimizers on this rank."""
@@ -212,8 +208,7 @@ class Synchronizer:
     @property
     def gradient_norm(self) -> float:
         """Of the whole model in the last step, before clipping; nan if it was not needed. May wait for a GPU."""
-        self._norm = norm = float(self._norm)
-        return norm
+        return self.norm.last
 
     @property
     def strategy(self) -> str:
@@ -244,45 +239,10 @@ class Synchronizer:
         """Whether their average has begun, so that no pass can add to them."""
         return self._started
 
-    @property
-    def tied_elsewhere(self) -> set[str]:
-        """Names of parameters that an earlier stage has too."""
-        return self._tied.counted_elsewhere
-
-    @property
-    def counted_elsewhere(self) -> set[str]:
-        """The same, and those that an earlier rank of the tensor axis has too."""
-        return self._tied.counted_elsewhere | self._tensor.counted_elsewhere
-
-    @property
-    def split_samples(self) -> SplitSamples | None:
-        """The `layers`, if ranks divide the samples of a torch module."""
-        if self.layers is None:
-            return None
-        from hpctrain.model_parallel.domain.torch_split_samples import SplitSamples
-
-        return self.layers if isinstance(self.layers, SplitSamples) else None
-
-    def serve_loop(self, model: Any) -> None:
-        """A user's loop trains `model`, of which this rank may have a stage, and may use its gradients. All ranks."""
-        self.serves_loop = True
-        self._loop_gradients = self._trainable.serve_loop(model, self, are_whole=self._read_gradients)
-
-    @property
-    def meetings(self) -> Meetings | None:
-        """Of the ranks of a pipeline in a user's loop."""
-        return self._loop_gradients.meetings if self._loop_gradients else None
-
     def meet(self, action: str) -> None:
         """In stages, raise ModelError unless all ranks have come for this action, after the same refusals."""
         self._trainable.end_failed_pass()
-        if self.meetings:
-            self.meetings.require(action)
-
-    def note_new_weights(self, action: str) -> None:
-        """Called on all ranks after an action that may have changed weights; see `FiniteWeights`."""
-        if self.stage and self.stage.finite:
-            self.stage.finite.exchange(action)
+        self.division.meet(action)
 
     def note_filler(self, *, is_filler: bool) -> None:
         """Say whether the next passes are of a filler."""
@@ -290,47 +250,37 @@ class Synchronizer:
             self.loop_state.count_samples(counts=not is_filler)
         self.has_filler = is_filler
 
+    # 1. Backward passes
+
     def before_batch(self) -> None:
         """Called before `forward_backward` compares its arguments. All ranks."""
         self._trainable.end_failed_pass()
-        if self.layers and not self.meetings:
-            require_in_step(self.plan.axes["domain"], "the start of forward_backward()")
+        self.division.before_batch()
         if self._loop_gradients:
             self._loop_gradients.before_batch()
 
     @contextmanager
     def batch(self) -> Iterator[None]:
         """Context in which `forward_backward` makes the passes of the schedule, and learns that all ranks have."""
-        try:
-            with self._typed_batch():
-                yield
-        except Exception as error:
-            if self.layers and isinstance(error, DifferentCallsError):
-                raise left_behind(self.plan.world, "forward_backward()") from error
-            if self.layers:
-                note_failure(self.plan.world, "forward_backward()", error)
-            raise
-
-    @contextmanager
-    def _typed_batch(self) -> Iterator[None]:
         loop_gradients = self._loop_gradients
-        if loop_gradients:
-            loop_gradients.begin_batch()
-        self._is_in_batch = True
-        self._trainable.expect_passes(self.plan.accumulation.num_micro_batches)
-        try:
-            yield
-        except BaseException:
-            self._trainable.end_failed_pass()
+        with self.division.batch():
             if loop_gradients:
-                self._has_raised = self._has_raised or self._passes > 0 or self._started
-                loop_gradients.forget()
-            raise
-        finally:
-            self._is_in_batch = False
-            self._trainable.expect_passes(1)
-        if loop_gradients:
-            loop_gradients.end_batch()
+                loop_gradients.begin_batch()
+            self._is_in_batch = True
+            self._trainable.expect_passes(self.plan.accumulation.num_micro_batches)
+            try:
+                yield
+            except BaseException:
+                self._trainable.end_failed_pass()
+                if loop_gradients:
+                    self._has_raised = self._has_raised or self._passes > 0 or self._started
+                    loop_gradients.forget()
+                raise
+            finally:
+                self._is_in_batch = False
+                self._trainable.expect_passes(1)
+            if loop_gradients:
+                loop_gradients.end_batch()
 
     def restart(self, *, is_used: bool) -> None:
         """Begin another average. `is_used`: whether the loop has kept the last one, to which it will be added."""
@@ -390,7 +340,8 @@ class Synchronizer:
         self.plan.accumulation.end_pass(self._trainable)
         if self._read_gradients:
             self._average()
-            self.plan.gradient_sync.skip_step_unless_finite(self._buffers)
+            buffers = [bucket.gradient_buffer for bucket in self._trainable.buckets]
+            self.plan.gradient_sync.skip_step_unless_finite(buffers)
         elif self._loop_gradients:
             if self._passes == self._passes_of_step:
                 self._start_the_rest()
@@ -415,8 +366,7 @@ class Synchronizer:
         It must not wait for other ranks now, so that the exception reaches the loop.
         """
         self._has_raised = True
-        if self.layers:
-            note_failure(self.plan.world, "backward()")
+        self.division.note_failed_pass()
         if self._loop_gradients and not self._is_in_batch:
             self._loop_gradients.forget()
 
@@ -431,86 +381,14 @@ class Synchronizer:
             self._passes = 0
 
     def _check_turns(self) -> None:
-        if 0 < len(self._to_step) < len(self.optimizers) and self._steps_in_turn:
+        # Each optimizer may have to use the averages in one step, after which ranks may mix their weights.
+        steps_in_turn = not self._read_gradients or self.plan.weight_sync.has_replicas
+        if 0 < len(self._to_step) < len(self.optimizers) and steps_in_turn:
             raise ModelError(
                 "one of several optimizers made a second step, or backward() ran again, before all optimizers had "
                 "made their first step: make one step with each of them per average, or omit read_gradients=False "
                 "and use a strategy in which ranks share one model, such as all_reduce"
             )
-
-    def _average(self, adds_to_means: bool = False, *, adds_stages: bool = True) -> None:
-        self._check_turns()
-        notes, self._notes = self._exchange(adds_to_means) if self._notes is None else self._notes, None
-        if self._tied.names and adds_stages:
-            self._add_stages(notes)
-        self._trainable.hand_back(notes[: -self._options.num_notes])
-        if self._read_gradients:
-            self.join_hooks.correct(bucket.gradient_buffer for bucket in self._trainable.buckets)
-        self._to_step.update(range(len(self.optimizers)))
-        self._gradients, self._started, self._is_rescaled = (), False, False
-        self._options.check(notes[-self._options.num_notes :])
-
-    def _exchange(self, adds_to_means: bool = False) -> Notes:
-        self.join_hooks.begin_average()
-        if self._has_raised:
-            self.plan.gradient_sync.wait_for_started()
-        of_model = self._trainable.collect(adds_to_means=adds_to_means)
-        notes = np.append(of_model, self._options.notes(self.join_hooks.has_batch))
-        if self._read_gradients:
-            self.plan.gradient_sync.finish_everywhere(notes)
-        elif not self._passes and not self._has_raised and self.plan.weight_sync.passes_are_collective:
-            raise ModelError(
-                "no backward pass since the last step(), but with shard=parameters other ranks need the weights on "
-                "this one in each pass: if it has no samples, let it compute any, with a loss of 0"
-            )
-        else:
-            self._finish(notes)
-        return notes
-
-    @record_phase("optimizer.step()")
-    def average(self) -> Number:
-        """Average gradients before ranks decide whether to use them: next must be a step, or `drop_step`.
-
-        Returns a number that is finite if this rank's part of the mean is finite. All ranks that step together.
-        """
-        if self._loop_gradients:
-            self._loop_gradients.means("calls optimizer.step()", lambda: bool(self._to_step))
-        elif not self._to_step:
-            self._notes, self._passes = self._exchange(), 0
-        return sum_of_norms(self.plan, self._trainable.owned_buffers())
-
-    @record_phase("optimizer.step()")
-    def norm_for_step(self) -> Number | None:
-        """After `average`, the norm that the step needs on the host, if it is on a device. All ranks.
-
-        The caller reads it with its other results, in one wait, and passes it to `use_norm`.
-        """
-        if not (stays_on_device(self.plan) and (self.plan.precision.scales or self.measures_norm)):
-            return None
-        with on_device(self.plan):
-            return self._unscaled_norm(self.plan.gradient_sync.reduced_gradients(self.means()))
-
-    def use_norm(self, norm: float) -> None:
-        """Give the next step the value of `norm_for_step`."""
-        self._known_norm = norm
-
-    @property
-    def _steps_in_turn(self) -> bool:
-        """Whether each optimizer uses the averages in one step, after which ranks may mix their weights."""
-        return not self._read_gradients or self.plan.weight_sync.has_replicas
-
-    def _finish(self, notes: Notes) -> None:
-        """Also makes up for passes that a rank without samples has not made."""
-        for _ in range(self._passes, self._passes_of_step):
-            self.plan.gradient_sync.end_round()
-        self.plan.gradient_sync.finish(notes)
-
-    def _add_stages(self, notes: Notes) -> None:
-        """Add the gradients of weights that several stages use, of which each stage has a part. All ranks."""
-        if not self._is_added_up:
-            buffers = self._trainable.owned_buffers()
-            self._tied.add_up({number: buffers[number] for number in self._tied.buckets})
-        self._tied.share_marks(notes)
 
     def reduce(self, chunk: int) -> None:
         """The gradients of a chunk are complete: average all gradients of this rank after its last chunk.
@@ -537,6 +415,104 @@ class Synchronizer:
         elif number and self._loop_gradients:
             self._start_the_rest()
 
+    # 2. The average
+
+    def _average(self, adds_to_means: bool = False, *, adds_stages: bool = True) -> None:
+        """Give the model the mean gradients, which all optimizers then have to use. All ranks."""
+        self._check_turns()
+        notes = self._notes  # `average` may have exchanged the gradients already
+        if notes is None:
+            notes = self._exchange(adds_to_means)
+        self._notes = None
+        if adds_stages:
+            self.division.add_stages(notes)
+
+        # The last notes are about the optimizers; the others tell which parameters have a gradient on some rank.
+        self._trainable.hand_back(notes[: -self._options.num_notes])
+        if self._read_gradients:
+            self.join_hooks.correct(bucket.gradient_buffer for bucket in self._trainable.buckets)
+        self._to_step.update(range(len(self.optimizers)))
+        self._gradients, self._started, self._is_rescaled = (), False, False
+        self._options.check(notes[-self._options.num_notes :])
+
+    def _exchange(self, adds_to_means: bool = False) -> Notes:
+        self.join_hooks.begin_average()
+        if self._has_raised:
+            self.plan.gradient_sync.wait_for_started()
+        of_model = self._trainable.collect(adds_to_means=adds_to_means)
+        notes = np.append(of_model, self._options.notes(self.join_hooks.has_batch))
+        if self._read_gradients:
+            self.plan.gradient_sync.finish_everywhere(notes)
+        elif not self._passes and not self._has_raised and self.plan.weight_sync.passes_are_collective:
+            raise ModelError(
+                "no backward pass since the last step(), but with shard=parameters other ranks need the weights on "
+                "this one in each pass: if it has no samples, let it compute any, with a loss of 0"
+            )
+        else:
+            self._finish(notes)
+        return notes
+
+    def _finish(self, notes: Notes) -> None:
+        """Also makes up for passes that a rank without samples has not made."""
+        for _ in range(self._passes, self._passes_of_step):
+            self.plan.gradient_sync.end_round()
+        self.plan.gradient_sync.finish(notes)
+
+    def means(self) -> Sequence[Any]:
+        """For each bucket, the mean gradient of what this rank updates, averaged now if need be: 1-D. All ranks."""
+        if not self._to_step:
+            self._clear_up()
+            self._average()
+        if not self._gradients:
+            self._gradients = self._trainable.owned_gradients()
+            reduced = self.plan.gradient_sync.reduced_gradients(self._gradients)
+            if not self._read_gradients:
+                self.join_hooks.correct(reduced)
+            self.division.complete(reduced)
+        return self._gradients
+
+    @record_phase("optimizer.step()")
+    def average(self) -> Number:
+        """Average gradients before ranks decide whether to use them: next must be a step, or `drop_step`.
+
+        Returns a number that is finite if this rank's part of the mean is finite. All ranks that step together.
+        """
+        if self._loop_gradients:
+            self._loop_gradients.means("calls optimizer.step()", lambda: bool(self._to_step))
+        elif not self._to_step:
+            self._notes, self._passes = self._exchange(), 0
+        return sum_of_norms(self.plan, self._trainable.owned_buffers())
+
+    @record_phase("optimizer.step()")
+    def norm_for_step(self) -> Number | None:
+        """After `average`, the norm that the step needs on the host, if it is on a device; see `StepNorm.for_host`."""
+        return self.norm.for_host(self.means()) if self.norm.is_needed_on_host else None
+
+    def current_gradient_norm(self) -> float:
+        """See `hpctrain.gradient_norm`."""
+        self._trainable.end_failed_pass()
+        is_after_step = not self._passes and not self._has_unused_means
+        if is_after_step and not self.norm.is_put_off:
+            return self.norm.last if self.num_steps else 0.0
+        self.norm.require_means()
+        action = "calls gradient_norm()"
+        if is_after_step:
+            if self._loop_gradients:
+                self._loop_gradients.meet(action)
+            return self.norm.of_last_step()
+
+        # Before the step, the loop may have changed the gradients.
+        means: Sequence[Any] = ()
+        if self._read_gradients:
+            self._trainable.take_changes()
+        else:
+            if self._loop_gradients:
+                self._loop_gradients.means(action, lambda: bool(self._to_step))
+            means = self.means()
+        return float(self.norm.of(means)) / self.plan.precision.loss_scale
+
+    # 3. The update
+
     def step_without_batch(self) -> None:
         """Make a step with the gradients of the other ranks. All ranks; the others make an ordinary step."""
         for optimizer in self.optimizers:
@@ -554,30 +530,34 @@ class Synchronizer:
         if self._to_step and not self.serves_loop:
             self._trainable.forget_gradients()
         self._to_step.clear()
-        self._started, self._passes, self._notes, self._known_norm = False, 0, None, None
+        self._started, self._passes, self._notes, self.norm.known = False, 0, None, None
 
     def _stepping(self) -> AbstractContextManager[object]:
         """A rank that has missed a backward pass would not update its part of the layers."""
         self._trainable.end_failed_pass()
         action = f"optimizer.step() after {0 if self._has_raised else self._passes} backward passes"
-        return self.layers.stepping(action) if self.layers else nullcontext()
+        return self.division.stepping(action)
 
     @record_phase("optimizer.step()")
     def _before_step(self, number: int) -> None:
+        # Complete the average. A rank with an empty batch has made no backward pass, and contributes zeros here.
         self._clear_up()
         loop_gradients = self._loop_gradients
-        # A rank with an empty batch has made no backward pass, and contributes zeros here.
         if loop_gradients:
             loop_gradients.means("calls optimizer.step()", lambda: number in self._to_step)
         elif number not in self._to_step:
             self._average()
         self._passes = 0
+
+        # Take over what the loop has done with the gradients since.
+        readable: Sequence[Bucket] = ()
         if self._read_gradients:
             self._trainable.take_changes()
-        self.join_hooks.begin_step(self.optimizers[number], self._trainable.buckets if self._read_gradients else ())
-        if self._read_gradients:
-            self._gradients, self._is_rescaled = (), False
+            self._gradients, self._is_rescaled, readable = (), False, self._trainable.buckets
+        self.join_hooks.begin_step(self.optimizers[number], readable)
         gradients = self.means()
+
+        # Hide them from the loop while the optimizer has them.
         if loop_gradients:
             loop_gradients.begin_step()
         try:
@@ -588,182 +568,99 @@ class Synchronizer:
             raise
 
     def _prepare_step(self, number: int, gradients: Sequence[Any]) -> None:
+        # Unscale and clip once for all optimizers.
         if not self._is_rescaled:
             self._is_rescaled = True
-            if not self._rescale(self.plan.gradient_sync.reduced_gradients(gradients), self.optimizers[number]):
+            optimizer, is_first = self.optimizers[number], self._has_unused_means
+            if not self.norm.rescale(gradients, optimizer, is_first=is_first, serves_loop=self.serves_loop):
                 self.plan.gradient_sync.skip_step()
                 self._trainable.forget_gradients()
+
+        # Take over what the loop has done with the weights.
         if self.serves_loop or not self.plan.is_on_device:
             self._options.sample_weights()
         self._trainable.restore_weights()
-        if not self.plan.weight_sync.has_replicas or len(self._to_step) == len(self.optimizers):
+        if not self.plan.weight_sync.has_replicas or self._has_unused_means:
             self.plan.weight_sync.before_step()
+
+        # Leave the optimizer only what this rank updates.
         if self.loop_state:
             self.loop_state.begin_step(number)
         try:
             self._trainable.before_step(number, gradients)
         except HpctrainError as error:
-            if self.meetings:
-                self.meetings.refuse(str(error))  # other stages may find nothing wrong with their parameters
+            self.division.announce_refusal(str(error))  # other stages may find nothing wrong with their parameters
             self._end_step(number)
             raise
 
     def _begin_update(self, number: int) -> None:
         self._trainable.begin_update(number, self._gradients)
-        # The loop sees clipped gradients too. Any earlier, the update would have got their rounded values.
-        if self._shown_factor is not None:
-            shown = not_updated(self._buffers, self._trainable.owned, self._trainable.owned_weights())
-            multiply(shown, self._shown_factor)
-            self._shown_factor = None
+        self.norm.show_clipping()
 
     def _end_step(self, number: int) -> None:
         if self.loop_state:
             self.loop_state.end_step(number)
 
-    def means(self) -> Sequence[Any]:
-        """For each bucket, the mean gradient of what this rank updates, averaged now if need be: 1-D. All ranks."""
-        if not self._to_step:
-            self._clear_up()
-            self._average()
-        if not self._gradients:
-            self._gradients = self._trainable.owned_gradients()
-            reduced = self.plan.gradient_sync.reduced_gradients(self._gradients)
-            if not self._read_gradients:
-                self.join_hooks.correct(reduced)
-            self._tensor.complete(reduced)
-        return self._gradients
-
-    @property
-    def _buffers(self) -> Sequence[Any]:
-        return [bucket.gradient_buffer for bucket in self._trainable.buckets]
-
-    def _counted(self, gradients: Sequence[Any]) -> Sequence[Any]:
-        if isinstance(gradients, WideGradients):
-            gradients = gradients.for_reading()
-        return self._tied.counted(gradients, self._tensor.counted_elsewhere)
-
-    def _rescale(self, gradients: Sequence[Any], optimizer: Any) -> bool:
-        """Divide by the loss scale, and clip. Returns whether the gradients can be used for a step. All ranks."""
-        precision = self.plan.precision
-        left = getattr(optimizer, "grad_scale", None)  # GradScaler lets fused optimizers unscale gradients
-        left_scale = 1.0 if left is None else as_scalar(left) if stays_on_device(self.plan) else float(left)
-        if not (self._clip_norm or precision.scales or self.measures_norm):
-            if self.serves_loop and self._has_unused_means:
-                self._prepare_norm(optimizer, left_scale, is_scaled=left is not None)
-            return True
-        norm, self._known_norm = self._known_norm, None
-        with on_device(self.plan):
-            norm = self._unscaled_norm(gradients) / left_scale if norm is None else norm
-            factor = clipping_factor(norm, self._clip_norm)
-            multiply(gradients, factor / precision.loss_scale)
-            if self._read_gradients and isinstance(gradients, WideGradients):
-                self._shown_factor = factor
-            elif self._read_gradients:
-                multiply(not_updated(self._buffers, self._trainable.owned, gradients), factor)
-        if self._has_unused_means:  # a further optimizer gets clipped gradients
-            self._norm, self._num_changes = norm, None
-        if not precision.scales:
-            return True
-        is_finite = math.isfinite(norm)
-        self.plan.gradient_sync.rescale(precision.update(is_finite))
-        return is_finite
-
-    def _unscaled_norm(self, gradients: Sequence[Any]) -> Number:
-        return gradient_norm(self.plan, self._counted(gradients)) / self.plan.precision.loss_scale
-
-    def _prepare_norm(self, optimizer: Any, left_scale: Number, *, is_scaled: bool) -> None:
-        """A loop may ask for the norm after the step: compute it now only if the gradients will be gone. All ranks."""
-        is_overwritten = is_scaled or getattr(optimizer, "defaults", {}).get("nesterov")
-        are_copies = self.plan.precision.sixteen_bits and not self._read_gradients
-        if (is_overwritten or are_copies) and self._has_means:
-            self._norm, self._num_changes = self._norm_of(self._gradients) / left_scale, None
-        else:
-            self._norm, self._num_changes = math.nan, self._trainable.num_gradient_changes()
-
-    @property
-    def _has_means(self) -> bool:
-        """Whether these ranks have the mean gradient, and not only parameter servers."""
-        return self._read_gradients or not self.plan.weight_sync.has_optimizer_state
-
-    def _norm_of(self, means: Sequence[Any]) -> Number:
-        """Of the whole model. All ranks, unless each has whole gradients."""
-        with on_device(self.plan):
-            if self._read_gradients:
-                return norm_of_whole(self.plan, self._buffers)
-            return gradient_norm(self.plan, self._counted(means))
-
-    def current_gradient_norm(self) -> float:
-        """See `hpctrain.gradient_norm`."""
-        self._trainable.end_failed_pass()
-        is_after_step = not self._passes and not self._has_unused_means
-        if is_after_step and self._num_changes is None:
-            return self.gradient_norm if self.num_steps else 0.0
-        if not self._has_means:
-            raise ModelError(
-                "with parameter servers and read_gradients=False, gradient_norm() is only known after step(), and if "
-                'gradients are clipped: use distribute(..., clip_norm=float("inf")), or omit read_gradients=False'
-            )
-        action = "calls gradient_norm()"
-        if is_after_step:
-            if self._loop_gradients:
-                self._loop_gradients.meet(action)
-            if self._num_changes != self._trainable.num_gradient_changes():
-                raise ModelError(
-                    "gradient_norm() was called after the step, but the optimizer or zero_grad(set_to_none=False) has "
-                    'overwritten its gradients: call it before step(), or use distribute(..., clip_norm=float("inf"))'
-                )
-            return float(self._norm_of(self._trainable.owned_buffers()))
-        if self._read_gradients:
-            self._trainable.take_changes()
-        elif self._loop_gradients:
-            self._loop_gradients.means(action, lambda: bool(self._to_step))
-        return float(self._norm_of(() if self._read_gradients else self.means())) / self.plan.precision.loss_scale
+    # 4. The new weights
 
     @record_phase("end of optimizer.step()")
     def _after_step(self, number: int, raised: bool) -> None:
-        if self._may_assign:  # before other ranks get the weights from the buckets
+        # The updated weights go into the buckets, from which other ranks get them.
+        if self._may_assign:
             self._trainable.restore_weights()
-        if self._tied.names:
-            self._tied.copy_updated()
+        self.division.copy_updated()
         self._trainable.after_step(number, raised)
         self._to_step.discard(number)
+        is_last = not self._to_step
         if self._loop_gradients:
-            self._loop_gradients.end_step(is_last=not self._to_step)
-        if not self.plan.weight_sync.has_replicas or not self._to_step:
+            self._loop_gradients.end_step(is_last=is_last)
+        if not self.plan.weight_sync.has_replicas or is_last:
             self.plan.weight_sync.after_step()
         try:
             self._verification.after_step()
         finally:
             self._end_step(number)
-        if not self._to_step:
+
+        # The gradients have served all optimizers.
+        if is_last:
             self._gradients = ()
             if not self._read_gradients and not self._loop_gradients:
                 self._trainable.use_up_gradients()
-        self.num_steps += number == 0
-        self.note_new_weights("ends optimizer.step()")
+        if number == 0:
+            self.num_steps += 1
+        self.division.note_new_weights("ends optimizer.step()")
+
+    # Closing
 
     def close(self) -> None:
         """See `hpctrain.close`; also closes the plan. All ranks."""
         self._trainable.end_failed_pass()
-        if self.meetings:
-            self.meetings.close()
-        with self.state.with_plain_layers("hpctrain.close()"):
-            self._close()
+        self.division.stop_meeting()
+        with self.division.stepping("hpctrain.close()"):
+            self._drop_gradients()
+            self._give_back_model()
+            self.plan.close()
+        self.division.close()
 
-    def _close(self) -> None:
+    def _drop_gradients(self) -> None:
         if self._loop_gradients:
             self._loop_gradients.close()
         self._clear_up()
         if any(self.plan.world.comm.gather_objects(self._passes > 0)):
             self.drop_step()  # its gradients may still be in transfer
+
+    def _give_back_model(self) -> None:
+        # First each rank gets its own copy of its part, without hooks.
         with self.state.local():
             self._trainable.close(self.state.of_stage())
         if self.loop_state:
             self.loop_state.close()
-        for handle in filter(None, (*self._handles, self.unfreezing)):
+        for handle in self._handles:
             handle.remove()
-        if self.layers:
-            self.layers.restore(self.optimizers)
+        if self.unfreezing:
+            self.unfreezing.remove()
+
+        # Then the parts are joined: layers, and after them stages.
+        self.division.restore(self.optimizers)
         if self.loop_state:
             self.loop_state.join_stages()
-        self.plan.close()

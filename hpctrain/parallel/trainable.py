@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 import numpy as np
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.state import State, StateSource
+
+if TYPE_CHECKING:
+    from hpctrain.parallel.meetings import Meetings
 
 Places = Sequence[tuple[int, Sequence[int]]]
 """First element and shape of each parameter in a bucket."""
@@ -43,20 +45,14 @@ class Bucket:
     orders: Sequence[tuple[int, ...]] = ()
 
 
-class SplitLayers(Protocol):
-    """Layers of a user's model that are divided among ranks. All ranks of the tensor axis call each method."""
+class PrivatePasses(Protocol):
+    """Makes the passes of a step in the place of the schedule, for differential privacy; see `DpSgd`."""
 
-    def agree(self, *samples: Any) -> None:
-        """Raise ModelError, on all of them, if ranks have different samples."""
+    def begin_batch(self, num_samples: int) -> None: ...
 
-    def stepping(self, action: str) -> AbstractContextManager[None]:
-        """Context in which parameters are the plain parts of this rank. Raises ModelError if `action` differs."""
+    def backward(self, micro_batches: Sequence[Any], loss_of: Callable[[Any], Any]) -> Any: ...
 
-    def whole(self) -> AbstractContextManager[None]:
-        """Context in which the model is whole on each rank."""
-
-    def restore(self, optimizers: Sequence[Any]) -> None:
-        """Make model and optimizer state whole again permanently."""
+    def end_batch(self) -> None: ...
 
 
 class LoopGradients(Protocol):

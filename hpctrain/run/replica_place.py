@@ -23,10 +23,16 @@ class ReplicaPlace:
         self._last_count = world.size
 
     @property
+    def synchronizer(self) -> Synchronizer | None:
+        """That of the model that has the fewest replicas."""
+        on_all_ranks = [one for one in self._synchronizers() if one.plan.world.size == self._world.size]
+        return min(on_all_ranks, key=lambda one: one.plan.num_replicas, default=None)
+
+    @property
     def plan(self) -> Plan | None:
-        """The plan of the model that has the fewest replicas."""
-        plans = [one.plan for one in self._synchronizers() if one.plan.world.size == self._world.size]
-        return min(plans, key=lambda plan: plan.num_replicas, default=None)
+        """Its plan."""
+        synchronizer = self.synchronizer
+        return synchronizer.plan if synchronizer else None
 
     @property
     def has_model(self) -> bool:

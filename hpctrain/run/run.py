@@ -195,13 +195,9 @@ class Run(RunLifecycle):
         return mean
 
     def _check_losses(self, values: Any) -> None:
-        """A model with split layers compares its inputs, but only the losses show whether the targets differ."""
         self._num_losses += 1
-        if is_check_due(self._num_losses) and (plan := self._place.plan) and plan.loop_parts != "local":
-            from hpctrain.model_parallel.forward_backward.torch_same_batch import check_same_values
-
-            losses = values if getattr(values, "requires_grad", False) else ()
-            check_same_values(plan, losses, "passed different losses to run.mean()")
+        if is_check_due(self._num_losses) and (synchronizer := self._place.synchronizer):
+            synchronizer.division.check_losses(values if getattr(values, "requires_grad", False) else ())
 
     def sum(self, values: Any, *, loader: RunLoader | None = None) -> torch.Tensor:
         """The sum of `values`, (samples, ...), over the samples of the global batch: in 64 bits, without a gradient."""

@@ -11,7 +11,7 @@ only to the ranks that update them. No pass can add to these pieces, so they are
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from functools import partial
 from math import nan
 from typing import TYPE_CHECKING, Any
@@ -127,7 +127,7 @@ class TypedGradients:
         if is_divided and plan.loop_parts == "local":
             self._local = LocalGradientRanks(plan, self.average)
         self._advice = f". {LOCAL_PARTS_ADVICE}" if is_divided and plan.loop_parts == "whole" else ""
-        counted_elsewhere = set() if self._local else synchronizer.counted_elsewhere
+        counted_elsewhere = set() if self._local else synchronizer.division.counted_elsewhere
         with plain():
             self._entries = [*_entries_of(named, places, parts, plan, counted_elsewhere)]
         if self._local:
@@ -136,7 +136,8 @@ class TypedGradients:
                 entry.layout = self._local.local_layout(entry.layout)
         self._entry_of = {entry.parameter: entry for entry in self._entries}
         self._trained = [self._entry_of[parameter] for parameter in places]
-        self._tied = {self._entry_of[p] for p, (name, _) in places.items() if name in synchronizer.tied_elsewhere}
+        tied_elsewhere = synchronizer.division.tied_elsewhere
+        self._tied = {self._entry_of[p] for p, (name, _) in places.items() if name in tied_elsewhere}
         are_added = any(num_holders(split) > 1 for split in plan.parts.values())
         # whether a tensor that the loop sets as `p.grad` can be averaged like the result of a pass
         self._takes_any = not (plan.gradient_sync.temporary_buffers or self._in_stages or are_added or self._local)
@@ -498,7 +499,7 @@ def _entries_of(
     places: Mapping[torch.Tensor, tuple[str, ParameterPlace]],
     parts: Sequence[OwnedPart],
     plan: Plan,
-    counted_elsewhere: set[str],
+    counted_elsewhere: Set[str],
 ) -> Iterable[_Entry]:
     """The parameters that any stage trains. All ranks."""
     data, owned = plan.axes["data"], [(part.start, len(part.weights)) for part in parts]

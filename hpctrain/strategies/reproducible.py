@@ -33,7 +33,6 @@ from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.layout.blocks import blocks
 from hpctrain.layout.summation_tree import Subtree, TreeSum, subtrees
-from hpctrain.model_parallel.tied_weights import TiedWeights
 from hpctrain.parallel.data.gradient_sync.gradient_sync import PrivateGradientBuffers
 from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.memory import private
@@ -84,12 +83,12 @@ class ReproducibleGradients(PrivateGradientBuffers):
                 "of each rank, and so on the number of ranks: use GroupNorm or LayerNorm instead"
             )
 
-    def add_stages(self, tied: TiedWeights) -> bool:
+    def add_stages(self, buckets: Collection[int], add_up: Callable[[Mapping[int, Any]], None]) -> bool:
         """True, to add in the order of one process: first within a micro-batch.
 
         This needs memory until the end of a step.
         """
-        self._tied, self._add_up = tied.buckets, tied.add_up
+        self._tied, self._add_up = buckets, add_up
         return True
 
     def end_pass(self, trainable: Trainable) -> None:

@@ -53,9 +53,11 @@ class TensorPart(torch.Tensor):
 
     Attributes:
         precedence: of several marks, or of the arguments of a function, the kind with the highest is asked.
+        is_split: whether its memory has a part of the values, and the ranks of the tensor axis have the others.
     """
 
     precedence: ClassVar[int] = 0
+    is_split: ClassVar[bool] = False
     _marks: ClassVar[tuple[type[TensorPart], ...]] = ()
     _own_class: ClassVar[type[torch.Tensor]] = torch.Tensor
 
@@ -75,6 +77,10 @@ class TensorPart(torch.Tensor):
             tensor.__class__ = _marked_class(tensor._own_class, others)  # type: ignore[assignment]
         for attribute in attributes:
             tensor.__dict__.pop(attribute, None)
+
+    def same_part(self, values: torch.Tensor) -> torch.Tensor:
+        """Plain `values` with the shape of this tensor's memory, as the user's code is to see them."""
+        return values
 
     def refusal(self, operation: str) -> str:
         """The message for an operation that is not supported, such as "norm": why, and what to write."""

@@ -1,4 +1,4 @@
-"""What a job does around the passes of `parallel/step.py`: the update, evaluations, and losses that are not finite."""
+"""What a job does around the passes of `assembly/step.py`: the update, evaluations, and losses that are not finite."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def train_step(
     if agreed.is_finite:
         with timer.section("optimizer"):
             if norms:
-                synchronizer.use_norm(*norms)
+                (synchronizer.norm.known,) = norms
             engine.step(learning_rate)
     else:
         synchronizer.drop_step()

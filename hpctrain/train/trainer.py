@@ -289,7 +289,7 @@ class Trainer:
         run, mode = self.run, self.plan.execution_mode
         rate = self.learning_rate(self.step, self.total_steps) * self.monitor.plateaus.factor
         is_logged = (self.step + 1) % run.settings.run.log_every == 0 or self.step + 1 == self.total_steps
-        self.synchronizer.measures_norm = is_logged
+        self.synchronizer.norm.is_wanted = is_logged
         for service in run.services:
             service.on_batch((batch.ids, batch.inputs, batch.targets), len(batch))
 

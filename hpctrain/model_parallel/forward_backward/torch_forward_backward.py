@@ -23,6 +23,7 @@ from hpctrain.model_parallel.forward_backward.torch_loop_passes import LoopChunk
 from hpctrain.model_parallel.forward_backward.torch_loss_weights import global_sums
 from hpctrain.model_parallel.forward_backward.torch_same_batch import check_same_batch
 from hpctrain.model_parallel.forward_backward.torch_user_loss import LossFunction, UserLoss
+from hpctrain.model_parallel.loop_division import LoopDivision, loop_stage, split_samples
 from hpctrain.model_parallel.pipeline.torch_keyed_draws import use_up_key
 from hpctrain.nn.loss import Loss
 from hpctrain.parallel.adapters.torch_sync_batch_norm import refuse_training
@@ -92,8 +93,9 @@ def run_passes(
     is_loss: bool = True,
 ) -> float:
     """See `forward_backward`. If `loss_fn` only keeps the outputs, it is not checked, and a rank alone gets all."""
-    if synchronizer.stage and synchronizer.plan.loop_parts == "local":
-        model = synchronizer.stage.module
+    stage = loop_stage(synchronizer.division)
+    if stage and synchronizer.plan.loop_parts == "local":
+        model = stage.module
     _check_call(synchronizer, model)
     plan, trains = synchronizer.plan, torch.is_grad_enabled()
     if is_loss and plan.has_sync_batch_norm and plan.num_passes > 1:
@@ -107,8 +109,8 @@ def run_passes(
         check_same_batch(synchronizer, inputs, targets)
     with synchronizer.batch() if trains else nullcontext(), CountedSamples(count=plan.axes["tensor"].rank == 0):
         loss, has_borrowed = _compute(synchronizer, model, loss_fn, batch, kind, divisor, is_loss=is_loss)
-    if has_borrowed and synchronizer.stage:
-        synchronizer.stage.repay()
+    if has_borrowed and stage:
+        stage.repay()
     return loss
 
 
@@ -123,12 +125,12 @@ def _compute(
     is_loss: bool,
 ) -> tuple[float, bool]:
     """The mean loss of a batch on which all ranks have agreed, and whether it has gradients for other stages."""
-    plan, stage, trains = synchronizer.plan, synchronizer.stage, torch.is_grad_enabled()
+    plan, stage, trains = synchronizer.plan, loop_stage(synchronizer.division), torch.is_grad_enabled()
     in_stages = plan.placement.num_stages > 1
     chunks = synchronizer.chunks = synchronizer.chunks or _chunks_of(model, synchronizer)
+    assert isinstance(chunks, LoopChunks)
     user_loss = chunks.loss_fn
     assert isinstance(user_loss, UserLoss)
-    assert isinstance(chunks, LoopChunks)
     step = StepPasses(chunks, plan, batch, None if is_loss or in_stages else 1, divisor=divisor)
     plan.messages.begin(kind)
     failure: Exception | None = None
@@ -171,8 +173,8 @@ def _check_call(synchronizer: Synchronizer, model: torch.nn.Module) -> None:
             "that context, and keep calling forward_backward() on these ranks without samples, inputs[:0], "
             "targets[:0]"
         )
-    if synchronizer.stage:
-        synchronizer.stage.check_modes()
+    if stage := loop_stage(synchronizer.division):
+        stage.check_modes()
     in_stages = plan.placement.num_stages > 1
     if in_stages and plan.messages.is_under_way:  # on all stages: none returns before the others
         raise ModelError(
@@ -192,10 +194,12 @@ def _agree_on_batch(
     num_targets = next(others, num_samples if lengths[1] else 0)
     kind = _agree(plan, num_samples, num_targets, _kind(inputs))
     global_size, divisor, key = global_sums(plan, num_samples, weights)
-    if synchronizer.layers and plan.placement.num_stages > 1:  # otherwise the model compares them
-        synchronizer.layers.agree(inputs, targets)
-    if synchronizer.stage and synchronizer.stage.needs_inputs:
-        synchronizer.stage.samples.check(inputs)
+    division = synchronizer.division
+    if isinstance(division, LoopDivision):
+        if division.layers and plan.placement.num_stages > 1:  # otherwise the model compares them
+            division.layers.agree(inputs, targets)
+        if division.stage and division.stage.needs_inputs:
+            division.stage.samples.check(inputs)
     number, count = replica(model)
     ids = number + count * np.arange(num_samples)  # numbered as in the global batch
     return Batch(inputs, targets, ids, global_size, key, 0, is_array=is_tensor), kind, divisor
@@ -205,7 +209,8 @@ def _chunks_of(model: torch.nn.Module, synchronizer: Synchronizer) -> TorchChunk
     """The passes of a distributed model."""
     plan = synchronizer.plan
     is_divided = plan.world.size * plan.accumulation.num_micro_batches > 1
-    loss, layers, stage = Loss(UserLoss(is_divided=is_divided)), synchronizer.split_samples, synchronizer.stage
+    loss = Loss(UserLoss(is_divided=is_divided))
+    layers, stage = split_samples(synchronizer.division), loop_stage(synchronizer.division)
     model = stage.model if stage else model
     if layers is not None:
         return LoopChunks(model, layers.chunks, loss, layers.part, stage)

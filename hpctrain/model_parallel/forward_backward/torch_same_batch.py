@@ -13,22 +13,19 @@ from weakref import WeakKeyDictionary
 import torch
 
 from hpctrain.errors import ModelError
+from hpctrain.model_parallel.checks.torch_same_values import SAME_BATCH_REMEDY, check_same_values, dense_tensors
+from hpctrain.model_parallel.loop_division import loop_stage
 from hpctrain.parallel.checks.check_interval import is_check_due
 from hpctrain.torch_support.torch_checksums import checksum
-from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 if TYPE_CHECKING:
     from hpctrain.parallel.plan import Plan
     from hpctrain.parallel.synchronizer import Synchronizer
 
-_ROUNDING = 1e-3  # ranks may compute the same targets with kernels that are not repeatable
-_REMEDY = (
-    "give all ranks of a replica the same batch. Leave seeding to hpctrain.Run, or seed by hpctrain.replica(model)[0], "
-    "not by the rank; what only some ranks draw needs a generator of its own"
-)
 _OF_STAGES = (
     "the first and the last stage of a replica got different inputs and different targets, so the outputs of one batch "
-    f"are compared with the targets of another: {_REMEDY}. If a stage gets dummies for what it does not use, pass zeros"
+    f"are compared with the targets of another: {SAME_BATCH_REMEDY}. If a stage gets dummies for what it does not use, "
+    "pass zeros"
 )
 
 
@@ -45,7 +42,7 @@ class SameBatchCheck:
         self._num_calls[trains] += 1
         if not is_check_due(self._num_calls[trains]):
             return
-        plan, stage = synchronizer.plan, synchronizer.stage
+        plan, stage = synchronizer.plan, loop_stage(synchronizer.division)
         has_loss = stage is None or plan.placement.num_chunks - 1 in stage.chunks
         check_same_values(plan, targets if has_loss else (), "passed different targets to forward_backward()")
         if plan.placement.num_stages > 1:
@@ -76,36 +73,9 @@ def check_same_batch(synchronizer: Synchronizer, inputs: Any, targets: Any) -> N
     _CHECKS[synchronizer].check(synchronizer, inputs, targets)
 
 
-def check_same_values(plan: Plan, values: Any, mistake: str) -> None:
-    """Raise ModelError on all ranks if those that split layers or samples have different values. All ranks."""
-    if plan.placement.num_stages * plan.num_replicas >= plan.world.size:
-        return  # no two ranks compute the same loss, so no GPU is waited for
-    axes = plan.axes["tensor"], plan.axes["domain"]
-    sketch, tolerance = _sketch(values)
-    others = [other for axis in axes for other in axis.comm.gather_objects(sketch)]
-    if any(plan.world.comm.gather_objects(any(abs(other - sketch) > tolerance for other in others))):
-        raise ModelError(f"the ranks of a replica {mistake}: {_REMEDY}")
-
-
-def _sketch(values: Any) -> tuple[float, float]:
-    """A sum with irregular factors, which also changes with the order; and how far rounding may change it."""
-    sketch = tolerance = 0.0
-    for tensor in _dense(values):
-        flat = tensor.detach().cpu().real.flatten().float().nan_to_num(0.0, 0.0, 0.0)
-        factors = torch.randn(len(flat), generator=torch.Generator().manual_seed(0), device="cpu")
-        sketch += float((flat * factors).sum())
-        rounding = 4 * torch.finfo(tensor.dtype).eps if tensor.is_floating_point() else 0.0
-        tolerance += max(rounding, _ROUNDING) * float(flat.norm())
-    return sketch, tolerance
-
-
-def _dense(samples: Any) -> list[torch.Tensor]:
-    return [tensor for tensor in tensors_in(samples) if tensor.layout == torch.strided and not tensor.is_meta]
-
-
 def _content(samples: Any) -> int | None:
     """A checksum of the dense tensors; None for dummies, in which each tensor repeats one value."""
-    flat = [tensor.detach().flatten().clone(memory_format=torch.contiguous_format) for tensor in _dense(samples)]
+    flat = [tensor.detach().flatten().clone(memory_format=torch.contiguous_format) for tensor in dense_tensors(samples)]
     if all(((values == values[:1]) | values.isnan()).all() for values in flat):
         return None
     return checksum(flat)

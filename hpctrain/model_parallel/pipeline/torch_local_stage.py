@@ -7,9 +7,11 @@ from typing import Any, Self
 import torch
 
 from hpctrain.errors import ModelError
+from hpctrain.model_parallel.loop_division import loop_stage
 from hpctrain.model_parallel.pipeline.torch_other_stages import stage_of
-from hpctrain.parallel.local_parts import whole_module
+from hpctrain.parallel.local_parts import register_stage, whole_module
 from hpctrain.parallel.registry import distributed_in
+from hpctrain.parallel.synchronizer import Synchronizer
 
 
 class LocalStage(torch.nn.Module):
@@ -50,3 +52,12 @@ class LocalStage(torch.nn.Module):
                 "called: load its state_dict() into the model, and call hpctrain.predict(model, inputs)"
             )
         return module(*args, **kwargs)
+
+
+def local_stage(module: Any, synchronizer: Synchronizer) -> Any:
+    """The `LocalStage` that stands for a module in stages from now on, also in its optimizers."""
+    stage = loop_stage(synchronizer.division)
+    assert stage
+    local = LocalStage(stage.model)
+    register_stage(local, module, synchronizer.optimizers)
+    return local

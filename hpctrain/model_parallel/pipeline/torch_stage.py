@@ -199,6 +199,11 @@ class LoopStage:
         """Whether a module with weights of other stages is a deep copy that ranks can still gather."""
         return self._meetings is not None and module is not uncompiled(self.module)
 
+    def copies_in(self, model: torch.nn.Module) -> list[torch.nn.Module]:
+        """The deep copies of the module, such as moving averages, among `model` and its submodules."""
+        in_stages = (module for module in model.modules() if refuse_call in module._forward_pre_hooks.values())
+        return [module for module in in_stages if stage_of(module) is self and self.is_copy(module)]
+
     @contextmanager
     def whole_copy(self, copy: torch.nn.Module, action: str, *, rank0_only: bool | None) -> Iterator[None]:
         """Like `whole`, for a deep copy. All ranks come for this `action`."""

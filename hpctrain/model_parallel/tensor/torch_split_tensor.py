@@ -47,6 +47,7 @@ _NORMS = frozenset({"norm", "linalg_vector_norm"})
 class SplitTensor(TensorPart):
     """Its memory has this rank's part; its shape is that of the whole. All ranks of the axis must use it alike."""
 
+    is_split = True
     _cut: Cut
     _label: str  # for messages, such as 'the weights "head.weight"'
 
@@ -56,6 +57,9 @@ class SplitTensor(TensorPart):
         made = own.view_as(own)
         cls.mark(made, _cut=cut, _label=label)
         return made
+
+    def same_part(self, values: torch.Tensor) -> torch.Tensor:
+        return SplitTensor.alias(values, self._cut, self._label)
 
     @classmethod
     def mark_weight(cls, tensor: torch.Tensor, cut: Cut, name: str) -> None:

@@ -8,12 +8,11 @@ from typing import Any, Protocol
 from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError
-from hpctrain.model_parallel.stage_copies import whole_copies
 from hpctrain.parallel.checks.raise_together import raise_together
 from hpctrain.parallel.local_parts import with_all_stages
 from hpctrain.parallel.loop_state.nn_state_dict import NnStateDict
 from hpctrain.parallel.memory import is_torch
-from hpctrain.parallel.registry import distributed_in
+from hpctrain.parallel.registry import distributed_in, whole_copies
 from hpctrain.parallel.trainable import one_or_more
 
 

@@ -6,10 +6,8 @@ model do not have the same values.
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import chain, pairwise
-from traceback import walk_stack
 from typing import Any
 
 import torch
@@ -19,12 +17,10 @@ from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.layout.mesh import Mesh
 from hpctrain.parallel.adapters.torch_hidden_state import visible
-from hpctrain.parallel.adapters.torch_parameters import NUMBERS, persistent_tensors
-from hpctrain.parallel.checks.raise_together import raise_together
+from hpctrain.parallel.adapters.torch_parameters import NUMBERS
 from hpctrain.parallel.memory import is_standard
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import checksum
-from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import unmarked
 
 SAVE_WHOLE = (
@@ -55,48 +51,6 @@ def check_optimizer_parts(model: torch.nn.Module, optimizers: Sequence[Any], wor
     for first, second in chain.from_iterable(map(pairwise, mesh.groups("tensor"))):
         if everybody[first] and everybody[first] == everybody[second]:
             raise _same_parts_error("distribute(), after optimizer.load_state_dict()", first, second)
-
-
-def check_model_parts(
-    plan: Plan,
-    held: Mapping[torch.Tensor, tuple[int, ...]],
-    model: torch.nn.Module,
-    state: dict[str, Any],
-    prefix: str,
-    *_: Any,
-) -> None:
-    """A hook before `load_state_dict`, in which ranks only meet if `state` is not that of the whole model.
-
-    `held`: the shape of this rank's part of each divided tensor.
-    """
-    from hpctrain.model_parallel.pipeline.torch_other_stages import OfOtherStage
-
-    tensors = {prefix + name: tensor for name, tensor in persistent_tensors(model)}
-    own = {name: tensor for name, tensor in tensors.items() if not isinstance(tensor, OfOtherStage)}
-    parts = [
-        value
-        for name, value in state.items()
-        if name in own and type(value) is torch.Tensor and value.shape == held.get(own[name])
-    ]
-
-    def check_stage() -> None:
-        if missing := [name for name, x in own.items() if name not in state and isinstance(x, torch.nn.Parameter)]:
-            raise ModelError(
-                f'model.load_state_dict(): the state has no "{missing[0]}", like that of another stage. {SAVE_WHOLE}'
-            )
-
-    if plan.placement.num_stages > 1:
-        given = {name for name in state if name.startswith(prefix) and not name.endswith("_extra_state")}
-        if len(own) < len(tensors) and given < tensors.keys() and _is_strict():
-            raise_together(plan.world, check_stage)
-            refuse_same_parts(plan, "model.load_state_dict()", (), parts)
-    elif parts:
-        refuse_same_parts(plan, "model.load_state_dict()", (), parts)
-
-
-def _is_strict() -> bool:
-    """The argument of the current `load_state_dict`, which torch does not pass to hooks."""
-    return any(internals.strictly_loaded_by(frame) is not None for frame, _ in walk_stack(sys._getframe()))
 
 
 def refuse_same_parts(plan: Plan, call: str, of_stage: Iterable[torch.Tensor], parts: Iterable[torch.Tensor]) -> None:

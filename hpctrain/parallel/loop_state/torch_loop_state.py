@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -13,20 +13,16 @@ import torch
 from hpctrain.collectives.agreement import DifferentCallsError
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
-from hpctrain.layout.parts import held_shape, whole_shape
 from hpctrain.parallel.adapters.torch_hidden_state import WholeOptimizerState
 from hpctrain.parallel.adapters.torch_state import TorchState
 from hpctrain.parallel.adapters.torch_sync_batch_norm import count_samples
 from hpctrain.parallel.adapters.torch_unfreezing import unwatched
-from hpctrain.parallel.loop_state.torch_loaded_parts import check_model_parts
-from hpctrain.parallel.loop_state.torch_local_hook import LocalHook
-from hpctrain.parallel.loop_state.torch_whole_model import WholeModel, add_state, copied
-from hpctrain.parallel.registry import unregister_cut
+from hpctrain.parallel.division import divides_weights
+from hpctrain.parallel.loop_state.torch_whole_model import WholeModel
 from hpctrain.torch_support.torch_part import plain
 
 if TYPE_CHECKING:
     from hpctrain.collectives.group import Group
-    from hpctrain.model_parallel.torch_loop_optimizer import LoopOptimizer
     from hpctrain.parallel.loop_state.torch_master_weights import MasterWeights
     from hpctrain.parallel.synchronizer import Synchronizer
 
@@ -34,24 +30,16 @@ if TYPE_CHECKING:
 class TorchLoopState:
     """Implements `LoopState`. A model whose ranks all have everything gets no hooks."""
 
-    def __init__(
-        self,
-        model: torch.nn.Module,
-        synchronizer: Synchronizer,
-        groups: Sequence[Sequence[list[torch.Tensor]]],
-    ) -> None:
-        """`groups`: of each optimizer, the parameters that it had before `distribute`. All ranks."""
-        self._model, self._stages = model, synchronizer.plan.axes["pipeline"]
-        self._stage = synchronizer.stage
-        plan, optimizers = synchronizer.plan, synchronizer.optimizers
+    def __init__(self, model: torch.nn.Module, synchronizer: Synchronizer) -> None:
+        """All ranks."""
+        plan = synchronizer.plan
         state = cast(TorchState, synchronizer.trainable.state)
         state.keeps_objects = True
-        self._world, self._data, self._optimizers = plan.world, plan.axes["data"], optimizers
+        self._model, self._optimizers = model, synchronizer.optimizers
+        self._world, self._data = plan.world, plan.axes["data"]
         self._is_sharded = plan.partition.is_sharded
-        is_divided = plan.axes["pipeline"].size * plan.axes["tensor"].size > 1
-        self._is_local = is_divided and plan.loop_parts == "local"
-        self._has_parts = is_divided or self._is_sharded
-        self._views: list[LoopOptimizer] = []
+        self._is_local = divides_weights(plan) and plan.loop_parts == "local"
+        self._has_parts = divides_weights(plan) or self._is_sharded
         self._masters: MasterWeights | None = None
         self._hooks: list[Any] = []
         self._num_consensus = 0  # of open contexts
@@ -62,41 +50,24 @@ class TorchLoopState:
             from hpctrain.parallel.loop_state.torch_master_weights import MasterWeights
 
             self._masters = MasterWeights(model, self._whole, state)
-        if is_divided:
-            parts = {tensor: self._whole.parts_of(tensor) for tensor in self._whole.names}
-            held = {tensor: held_shape(own) for tensor, own in parts.items() if held_shape(own) != whole_shape(own)}
-            check = LocalHook(partial(check_model_parts, plan, held))
-            self._hooks.append(model.register_load_state_dict_pre_hook(check))  # type: ignore[no-untyped-call]
-        names: dict[torch.Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
-        for number, optimizer in enumerate(optimizers if self._has_parts else ()):
-            if is_divided:
-                from hpctrain.model_parallel.torch_loop_optimizer import LoopOptimizer
+        if self._has_parts:
+            self._add_hooks()
 
-                self._views.append(LoopOptimizer(optimizer, groups[number], names, synchronizer.parts, plan))
+    def _add_hooks(self) -> None:
+        for number, optimizer in enumerate(self._optimizers):
             before = partial(self._before_state_dict, number)
             self._hooks.append(optimizer.register_state_dict_pre_hook(before, prepend=True))
             self._hooks.append(optimizer.register_state_dict_post_hook(self._after_state_dict))
 
     def begin_step(self, number: int) -> None:
-        """See `LoopOptimizer`."""
-        if self._views:
-            self._views[number].begin_step()
+        """Does nothing: the optimizer has the whole model."""
 
     def end_step(self, number: int) -> None:
-        """See `LoopOptimizer`."""
-        if self._views:
-            self._views[number].end_step()
+        """Does nothing."""
 
-    @contextmanager
-    def local(self) -> Iterator[None]:
-        """As in a step."""
-        for view in self._views:
-            view.begin_step()
-        try:
-            yield
-        finally:
-            for view in self._views:
-                view.end_step()
+    def local(self) -> AbstractContextManager[object]:
+        """Changes nothing."""
+        return nullcontext()
 
     @contextmanager
     def stored(self) -> Iterator[None]:
@@ -158,26 +129,8 @@ class TorchLoopState:
         """Removes all hooks."""
         for hook in self._hooks:
             hook.remove()
-        for view in self._views:
-            view.close()
         if self._masters:
             self._masters.close()
 
     def join_stages(self) -> None:
-        """Weights, buffers, extra state, and the state of the optimizers, if every rank can hold them."""
-        states = [[*optimizer.state.values()] for optimizer in self._optimizers]
-        if not (self._stage and self._stage.fits_everywhere(states)):
-            return
-        from hpctrain.model_parallel.pipeline.torch_other_stages import OfOtherStage
-
-        for module, value in self._whole.extra_states().items():
-            module.set_extra_state(value)
-        for parameter in self._model.parameters():
-            is_here = not isinstance(parameter, OfOtherStage)
-            own = [copied(optimizer.state.get(parameter), "cpu") for optimizer in self._optimizers] if is_here else None
-            found = next(filter(None, self._stages.comm.gather_objects(own)))
-            for optimizer, values in zip(self._optimizers, found, strict=True):
-                if values and not is_here:
-                    add_state(optimizer, {parameter: values})
-        self._stage.join()
-        unregister_cut(self._model)
+        """Does nothing."""

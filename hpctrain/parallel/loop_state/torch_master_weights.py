@@ -62,7 +62,7 @@ class MasterWeights:
                 continue
             if (master := self._master_of(tensor)) is not None:
                 state[prefix + name] = Master.of(master, partial(_round, master, tensor))
-            elif not isinstance(shown, TensorPart) or _is_split(shown):
+            elif not isinstance(shown, TensorPart) or shown.is_split:
                 warnings.warn(_ROUNDED, stacklevel=1)
 
     def _master_of(self, tensor: torch.Tensor) -> torch.Tensor | None:
@@ -73,10 +73,7 @@ class MasterWeights:
         with plain():
             master = self._state.master(tensor)
         if master is not None and isinstance(tensor, TensorPart):
-            from hpctrain.model_parallel.tensor.torch_split_tensor import SplitTensor
-
-            if isinstance(tensor, SplitTensor):
-                return SplitTensor.alias(master, tensor._cut, tensor._label)
+            return tensor.same_part(master)
         return master
 
     @torch.no_grad()
@@ -87,7 +84,7 @@ class MasterWeights:
             if tensor not in self._rounded or not torch.is_tensor(value) or value.itemsize < 4:
                 continue
             value = value._master if isinstance(value, Master) else value
-            if isinstance(value, TensorPart) and not _is_split(value):
+            if isinstance(value, TensorPart) and not value.is_split:
                 continue
             value = unmarked(value)
             if self._gathered and value.shape == self._gathered[tensor].shape:
@@ -143,12 +140,6 @@ class Master(TensorPart):
 @torch.no_grad()
 def _round(master: torch.Tensor, tensor: torch.Tensor) -> None:
     tensor.copy_(master)
-
-
-def _is_split(part: TensorPart) -> bool:
-    from hpctrain.model_parallel.tensor.torch_split_tensor import SplitTensor
-
-    return isinstance(part, SplitTensor)
 
 
 def _tensors_of(layer: torch.nn.Module) -> dict[str, torch.Tensor]:

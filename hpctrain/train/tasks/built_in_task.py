@@ -30,6 +30,7 @@ from hpctrain.job.settings import Data, Job, Parallel
 from hpctrain.layout.mesh import Mesh
 from hpctrain.models.layers.blocks import LayerBlocks
 from hpctrain.optim.learning_rate import learning_rate
+from hpctrain.parallel.division import Division, divides_model
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.run import Run
@@ -125,6 +126,7 @@ class BuiltInTask:
             optimizer_of=optimizer_of,
             read_gradients=False,
             warn=(lambda text: None) if is_trial else run.note,
+            division=_division_for(mesh),
         )
         plan = synchronizer.plan
         check_lr_factors(job.optimizer.lr_factors, stage.model, ranks)
@@ -266,3 +268,11 @@ def _test_loader(loader: Callable[..., Loader], samples: Dataset | None, plan: P
         return None
     rank, size = plan.part_of_batch(readers)
     return loader(samples, rank=rank, size=size)
+
+
+def _division_for(mesh: Mesh) -> type[Division]:
+    if not divides_model(mesh.axes):
+        return Division
+    from hpctrain.model_parallel.model_division import ModelDivision
+
+    return ModelDivision

@@ -59,7 +59,7 @@ class FactoryJob(BuiltInTask):
 
         model = distribute_task(task, job, run, task, optimizer_for, expected, is_trial=is_trial)
         engine = FactoryEngine(task, model, seed=job.run.seed)
-        if not (model.synchronizer.stage or run.privacy):  # micro-batches are added as in built-in models
+        if not (model.synchronizer.division.has_stage or run.privacy):  # micro-batches are added as in built-in models
             ranks.each(lambda: engine.prepare_backward(model.synchronizer.plan.num_passes, in_halves=False))
         return replace(self._with_loaders(job, data, model.synchronizer, engine, state), expected=model.expected)
 

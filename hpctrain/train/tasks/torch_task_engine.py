@@ -22,6 +22,7 @@ from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.model_parallel.forward_backward.torch_loop_passes import LoopChunks
 from hpctrain.model_parallel.forward_backward.torch_predict import with_all_classes
+from hpctrain.model_parallel.loop_division import loop_stage, split_samples
 from hpctrain.model_parallel.pipeline.torch_keyed_draws import KeyedDraws
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.torch_dropout import KeyedDropout
@@ -78,7 +79,7 @@ class TaskEngine(LoopChunks):
     def __init__(self, task: Task, model: TaskModel, *, seed: int, has_own_schedule: bool = False) -> None:
         """`has_own_schedule`: a scheduler sets the learning rates."""
         module, synchronizer, terms = model.module, model.synchronizer, model.terms
-        layers, stage = synchronizer.split_samples, synchronizer.stage
+        layers, stage = split_samples(synchronizer.division), loop_stage(synchronizer.division)
         self._has_step = overrides(task, "step")
         whole = partial(task.step if self._has_step else call_with, module)
         loss = Loss(lambda *_: (), terms.names)

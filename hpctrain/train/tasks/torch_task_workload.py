@@ -298,7 +298,7 @@ class _TaskBlocks(LoopModule):
     def build_copy(self, chunks: Mapping[int, range] | None, note: Note) -> Stage:
         """The result of an earlier call can no longer compute."""
         self._lent.restore()
-        is_split = bool(self._layers or self._samples)
+        is_split = bool(self._layers or self.samples)
         blocks = self._split_copy(note) if is_split else self
         stage = blocks._split(blocks._cut(chunks), chunks) if is_split else self._cut(chunks)
         cut = chunks if chunks and stage.model is not blocks._module else {}

@@ -27,6 +27,7 @@ from hpctrain.comm.solo import Solo
 from hpctrain.job.load import load_job, load_parallel
 from hpctrain.launch.world import World
 from hpctrain.layout.blocks import block
+from hpctrain.model_parallel.model_division import ModelDivision
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.nn.sequential import Sequential
@@ -98,7 +99,13 @@ def some_steps(group: Group, job: TorchJob | NnJob, way: str, bucket_bytes: int,
     """Go on from the checkpoint after step `first`, if that is not the beginning, and write the next one."""
     plan = Plan.build(group, job.model, job.optimizer, load_parallel(WAYS[way]), bucket_bytes=bucket_bytes)
     synchronizer = Synchronizer(
-        plan, job.model, job.optimizer, read_gradients=False, clip_norm=0.0, warn=lambda text: None
+        plan,
+        job.model,
+        job.optimizer,
+        read_gradients=False,
+        clip_norm=0.0,
+        warn=lambda text: None,
+        division=ModelDivision,
     )
     if first:
         checkpoint = read(folder / f"step-{first:08d}", group.comm)

@@ -16,6 +16,7 @@ from hpctrain.job.sections.parallel import AXES
 from hpctrain.job.settings import Model, Optimizer
 from hpctrain.layout.blocks import block
 from hpctrain.layout.mesh import Mesh
+from hpctrain.model_parallel.model_division import ModelDivision
 from hpctrain.models.build import build_nn, build_torch
 from hpctrain.nn import loss as nn_loss
 from hpctrain.nn import torch_loss
@@ -90,7 +91,13 @@ def train(engine: Engine, plan: Plan, line: int, clip_norm: float) -> dict[str, 
     """Each line has batches of its own; returns the weights that its ranks come to."""
     told: list[str] = []
     synchronizer = Synchronizer(
-        plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=clip_norm, warn=told.append
+        plan,
+        engine.model,
+        engine.optimizer,
+        read_gradients=False,
+        clip_norm=clip_norm,
+        warn=told.append,
+        division=ModelDivision,
     )
     rank, timer = plan.axes["data"].rank, StepTimer(plan.world.traffic)
     mine = block(SAMPLES, plan.num_readers, rank) if rank < plan.num_readers else slice(0, 0)

@@ -66,7 +66,7 @@ class Training:
 
     def backward(self) -> list[torch.Tensor]:
         self.optimizer.zero_grad()
-        if self.is_distributed and self.synchronizer.stage:
+        if self.is_distributed and self.synchronizer.division.has_stage:
             hpctrain.forward_backward(
                 self.model, lambda x, y: (x - y).square().mean(1), self.inputs, self.inputs[:, :3]
             )
@@ -82,7 +82,7 @@ class Training:
 def assert_same_steps(ours: Training, alone: Training) -> None:
     for _ in range(2):
         found, expected = ours.backward(), alone.backward()
-        if not ours.synchronizer.stage:
+        if not ours.synchronizer.division.has_stage:
             assert_close(found, expected)
         norm = clip_grad_norm_(alone.model.parameters(), 0.5)
         assert hpctrain.gradient_norm(ours.model) == pytest.approx(float(norm), rel=1e-10)

@@ -25,6 +25,7 @@ from hpctrain.job.load import load_parallel
 from hpctrain.job.settings import Model, Optimizer, Parallel
 from hpctrain.launch.world import World
 from hpctrain.layout.blocks import block
+from hpctrain.model_parallel.model_division import ModelDivision
 from hpctrain.models.build import built_in_model
 from hpctrain.nn import loss as nn_loss
 from hpctrain.nn import torch_loss
@@ -142,7 +143,9 @@ def train(group: Group, library: str, settings: Parallel) -> tuple[list[float], 
     axes = Plan.axes_of(Plan.fit(settings, group.size), group)
     engine, blocks = make_engine(library, MODELS["3 by 3"], axes)
     plan = Plan.build(group, engine.model, engine.optimizer, settings, axes=axes, parts=blocks.parts, bucket_bytes=500)
-    synchronizer = Synchronizer(plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.5, warn=print)
+    synchronizer = Synchronizer(
+        plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.5, warn=print, division=ModelDivision
+    )
     timer, losses = StepTimer(group.traffic), []
     for step in range(STEPS):
         whole = batch_of(step, LAST if step == STEPS - 1 else SAMPLES)

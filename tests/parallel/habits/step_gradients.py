@@ -71,7 +71,7 @@ def pieces_of(model: nn.Module, synchronizer: Any, number: int, means: Sequence[
         for name, place in zip(trainable._names, trainable._places, strict=True):
             part, parameter = trainable._parts[place.bucket], place.parameter
             within = part.within(place)
-            is_counted = parameter in own and parameter in names and name not in synchronizer.tied_elsewhere
+            is_counted = parameter in own and parameter in names and name not in synchronizer.division.tied_elsewhere
             if is_counted and within.start < within.stop:
                 values = means[place.bucket][within.start - part.start : within.stop - part.start].detach().clone()
                 values = values if trainable._gradients.has(parameter) else values.zero_()

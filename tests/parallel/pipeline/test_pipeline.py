@@ -19,6 +19,7 @@ from hpctrain.job.settings import Model, Optimizer
 from hpctrain.layout.blocks import block
 from hpctrain.layout.blocks import blocks as even_blocks
 from hpctrain.layout.schedules.placement import Placement
+from hpctrain.model_parallel.model_division import ModelDivision
 from hpctrain.models.build import built_in_model
 from hpctrain.nn import loss as nn_loss
 from hpctrain.nn import torch_loss
@@ -64,7 +65,9 @@ def train(
     engine: Engine, plan: Plan, model: Model, dtype: str = "float64"
 ) -> tuple[list[float], dict[str, np.ndarray]]:
     """The losses, and the weights of this rank."""
-    synchronizer = Synchronizer(plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.2, warn=print)
+    synchronizer = Synchronizer(
+        plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.2, warn=print, division=ModelDivision
+    )
     if plan.splits_backward:
         engine.prepare_backward(2, in_halves=True)
     timer, losses = StepTimer(plan.world.traffic), []
@@ -177,5 +180,13 @@ def test_stages_must_begin_with_the_same_weights_where_they_share_some(group: Gr
         dict(engine.model.named_parameters())["0.weight"].value[7, 1] += 1e-9
     plan = Plan.build(group, engine.model, engine.optimizer, parallel)
     with pytest.raises(ModelError, match=r'share the weights "0\.weight", but start with different values'):
-        Synchronizer(plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.0, warn=print)
+        Synchronizer(
+            plan,
+            engine.model,
+            engine.optimizer,
+            read_gradients=False,
+            clip_norm=0.0,
+            warn=print,
+            division=ModelDivision,
+        )
     plan.close()

@@ -32,6 +32,7 @@ from hpctrain.layout.blocks import block
 from hpctrain.layout.blocks import blocks as blocks_of
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import Part
+from hpctrain.model_parallel.model_division import ModelDivision
 from hpctrain.model_parallel.shared_gradients import TensorGradients
 from hpctrain.model_parallel.tensor.torch_split_classes import split_cross_entropy
 from hpctrain.models.build import built_in_model
@@ -119,7 +120,9 @@ def train(
         loss = build_loss("cross_entropy", training, nn_loss.LOSSES, nn_loss.split_cross_entropy, own.classes)
         engine = NnEngine(own.model, stepper, xp, loss=loss, chunks=own.chunks)
     plan = Plan.build(group, engine.model, engine.optimizer, settings, axes=axes, parts=blocks.parts, bucket_bytes=2000)
-    synchronizer = Synchronizer(plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.5, warn=print)
+    synchronizer = Synchronizer(
+        plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.5, warn=print, division=ModelDivision
+    )
     if plan.splits_backward:
         engine.prepare_backward(2, in_halves=True)
     if first:

@@ -16,6 +16,7 @@ from hpctrain.arrays.nest import map_arrays
 from hpctrain.data.batch import Batch
 from hpctrain.job.load import load_parallel
 from hpctrain.job.settings import Model, Optimizer
+from hpctrain.model_parallel.model_division import ModelDivision
 from hpctrain.models.build import build_nn
 from hpctrain.nn.loss import Loss
 from hpctrain.optim.build import build_optimizer
@@ -79,7 +80,9 @@ def in_one_process() -> tuple[float, dict[str, torch.Tensor]]:
 def job_step(group: Group, engine: Engine, inputs: Any, targets: Any, shard: str) -> tuple[MetricSums, Synchronizer]:
     settings = load_parallel({"shard": shard})
     plan = Plan.build(group, engine.model, engine.optimizer, settings, accumulate_batches=MICRO_BATCHES)
-    synchronizer = Synchronizer(plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.0, warn=print)
+    synchronizer = Synchronizer(
+        plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.0, warn=print, division=ModelDivision
+    )
     batch = Batch(inputs, targets, np.arange(SAMPLES)[group.rank :: group.size], SAMPLES, 0, 0)
     return train_step(engine, synchronizer, batch, RATE, StepTimer(group.traffic), Votes()).sums, synchronizer
 

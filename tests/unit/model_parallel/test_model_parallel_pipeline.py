@@ -30,6 +30,7 @@ from hpctrain.job.load import load_parallel
 from hpctrain.job.settings import Checkpoint, Model, Optimizer
 from hpctrain.layout.blocks import block, blocks
 from hpctrain.layout.schedules.cut import chunk_ranges
+from hpctrain.model_parallel.model_division import ModelDivision
 from hpctrain.models.build import built_in_model
 from hpctrain.nn import loss as nn_loss
 from hpctrain.optim.build import build_optimizer
@@ -119,7 +120,13 @@ def make(
     if plan.splits_backward:
         engine.prepare_backward(2, in_halves=True)
     return engine, Synchronizer(
-        plan, engine.model, optimizer, read_gradients=False, clip_norm=0.2, warn=lambda text: None
+        plan,
+        engine.model,
+        optimizer,
+        read_gradients=False,
+        clip_norm=0.2,
+        warn=lambda text: None,
+        division=ModelDivision,
     )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, TypeVar
@@ -10,7 +10,6 @@ from typing import Any, Protocol, TypeVar
 from hpctrain.collectives.group import Group
 from hpctrain.comm.background import BackgroundTask, BackgroundWorker, Condition
 from hpctrain.comm.communicator import Steps
-from hpctrain.model_parallel.tied_weights import TiedWeights
 from hpctrain.parallel.data.gradient_sync.device_bucket_queue import DeviceBucketQueue
 from hpctrain.parallel.data.node_sums import NodeSums
 from hpctrain.parallel.memory import private
@@ -300,8 +299,11 @@ class Accumulation(Protocol):
     def check(self, trainable: Trainable, read_gradients: bool) -> None:
         """Raise ModelError if this model is not supported, or if gradients are read after each pass."""
 
-    def add_stages(self, tied: TiedWeights) -> bool:
-        """Whether gradients of weights that several stages use are added here, and not after averaging."""
+    def add_stages(self, buckets: Collection[int], add_up: Callable[[Mapping[int, Any]], None]) -> bool:
+        """Whether gradients of weights that several stages use are added here, and not after averaging.
+
+        `buckets`: the numbers of those with such weights. `add_up` adds their gradients over the stages, in place.
+        """
 
     def end_pass(self, trainable: Trainable) -> None:
         """End a backward pass: gradients are in their buffers or as autograd left them. This rank alone."""
@@ -317,7 +319,7 @@ class InPlaceAccumulation:
     def check(self, trainable: Trainable, read_gradients: bool) -> None:
         """Does nothing: all models are supported."""
 
-    def add_stages(self, tied: TiedWeights) -> bool:
+    def add_stages(self, buckets: Collection[int], add_up: Callable[[Mapping[int, Any]], None]) -> bool:
         """False: adding the means is less work."""
         return False
 
