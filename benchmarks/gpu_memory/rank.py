@@ -25,7 +25,7 @@ DIVISORS = {
     "pretrained.torch_lever_pass:_FEWEST_CHUNK_TOKENS": SCALE,
     "pretrained.torch_token_loss:_ROWS_ON_GPU": SCALE,
     "pretrained.torch_weights:_SMALL": SCALE,
-    "parallel.adapters.torch_frozen_shards:SMALL_BYTES": SCALE,
+    "sharding.torch_sharded_buckets:SMALL_BYTES": SCALE,
     "parallel.adapters.torch_parameters:COMPARED_ON_GPU": SCALE**2,
 }
 """The constants that shrink with the model."""

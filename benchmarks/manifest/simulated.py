@@ -11,8 +11,8 @@ from hpctrain.checkpoint.cuts import describe_file
 from hpctrain.checkpoint.write import WrittenFiles
 from hpctrain.layout.buckets import BucketParameter, cut_buckets
 from hpctrain.layout.shards import Shard, boxes
-from hpctrain.parallel.data.weight_partition import Shards
 from hpctrain.parallel.plan import DEFAULT_BUCKET_BYTES
+from hpctrain.sharding.partitions import Shards
 
 _LAYER = {
     **{f"self_attn.{name}_proj": (4096, 4096) for name in "qkvo"},

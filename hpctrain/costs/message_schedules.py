@@ -89,7 +89,7 @@ def sharded(
     *,
     is_shared: bool = False,
 ) -> Schedule:
-    """`parallel/data/shard_exchange.py`: gradients are reduced, and weights gathered `num_gathers` times.
+    """`sharding/shard_exchange.py`: gradients are reduced, and weights gathered `num_gathers` times.
 
     `is_shared`: a node has one copy of the weights, and gathers nothing within.
     """

@@ -1,6 +1,6 @@
 """The strategies of data parallelism by name, with the facts that a job needs about each.
 
-The implementation of a strategy is in `parallel/data/strategies.py`, and its communication in `costs/strategy.py`. Only
+`parallel/data/strategies.py` chooses the implementation of a strategy, and its costs are in `costs/strategy.py`. Only
 these three files and the setting name strategies: all other code that depends on a strategy uses the facts here.
 """
 

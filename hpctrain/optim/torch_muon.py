@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from math import sqrt
 from typing import Any
 
@@ -10,16 +10,9 @@ import torch
 
 from hpctrain.optim.muon import OfMatrix, orthogonal
 
-OverMatrices = Callable[[OfMatrix, Sequence[torch.Tensor], Sequence[torch.Tensor]], Sequence[torch.Tensor]]
-
 
 class Muon(torch.optim.Optimizer):
-    """See `hpctrain.optim.muon`.
-
-    Attributes:
-        over_matrices: applies a function to whole matrices, given parameters or parts of them and a tensor for each,
-            and returns the same part of each result. By default this rank has whole matrices.
-    """
+    """See `hpctrain.optim.muon`."""
 
     def __init__(
         self,
@@ -36,7 +29,16 @@ class Muon(torch.optim.Optimizer):
         groups = [{"params": matrices, "of_matrices": True}, {"params": others, "of_matrices": False}]
         options = {"lr": lr, "momentum": momentum, "betas": betas, "eps": eps, "weight_decay": weight_decay}
         super().__init__([its for its in groups if its["params"]] or groups, options)
-        self.over_matrices: OverMatrices = alone
+
+    def over_matrices(
+        self, function: OfMatrix, parameters: Sequence[torch.Tensor], tensors: Sequence[torch.Tensor]
+    ) -> Sequence[torch.Tensor]:
+        """Apply a function to whole matrices, given parameters or parts of them and a tensor for each.
+
+        Returns the same part of each result. This rank has whole matrices; where it has not, `distribute` replaces the
+        method.
+        """
+        return [function(tensor) for tensor in tensors]
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]
@@ -78,10 +80,3 @@ class Muon(torch.optim.Optimizer):
             divisor = square.sqrt().div_(sqrt(1 - beta2**number)).add_(options["eps"])
             value.mul_(1 - options["lr"] * options["weight_decay"])
             value.addcdiv_(mean, divisor, value=-options["lr"] / (1 - beta1**number))
-
-
-def alone(
-    function: OfMatrix, parameters: Sequence[torch.Tensor], tensors: Sequence[torch.Tensor]
-) -> Sequence[torch.Tensor]:
-    """Apply the function to parameters that are complete on this rank."""
-    return [function(its) for its in tensors]

@@ -30,18 +30,17 @@ from hpctrain.layout.schedules.kinds import SCHEDULES
 from hpctrain.layout.schedules.lower import lower
 from hpctrain.layout.schedules.placement import Placement
 from hpctrain.layout.schedules.schedule import Schedule, forward_only
+from hpctrain.parallel.data.components import ShardGroups, StrategyInputs
 from hpctrain.parallel.data.execution_mode import ExecutionMode, Synchronous
 from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, GradientSync, InPlaceAccumulation
-from hpctrain.parallel.data.strategies import SIZE_CHECKS, STRATEGIES, StrategyInputs
+from hpctrain.parallel.data.strategies import SIZE_CHECKS, STRATEGIES, shard_groups_of
 from hpctrain.parallel.data.weight_partition import NodeSlices, ReplicatedPartition, WeightPartition
-from hpctrain.parallel.data.weight_sync.replicated import ReplicatedWeights
-from hpctrain.parallel.data.weight_sync.weight_sync import WeightSync
+from hpctrain.parallel.data.weight_sync.weight_sync import ReplicatedWeights, WeightSync
 from hpctrain.parallel.memory import StateMemory, is_on_gpu, is_torch, like_weights
 from hpctrain.parallel.messages.stage_messages import StageMessages
 from hpctrain.parallel.model_channels import ModelChannel
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.state import StateArrays
-from hpctrain.sharding.hybrid_transport import HybridTransport
 
 SLICE_BYTES = 256 * 1024
 """Of a bucket, for each rank of a node: a rank needs a page table for each slice that it reads, however short."""
@@ -113,7 +112,7 @@ class Plan:
     channel: ModelChannel | None = None
     is_on_device: bool = False
     device_array: Any = None
-    hybrid: HybridTransport | None = None
+    hybrid: ShardGroups | None = None
     loop_parts: str | None = None
     schedule_for: Callable[[int], Schedule] = accumulate
 
@@ -264,7 +263,7 @@ class Plan:
         like = like_weights(model)
         is_on_device, device_array = _agree_on_devices(world, axes, like, has_gpu=is_on_gpu(model))
         transport = None if like is None else axes["data"].transport(like)
-        hybrid = HybridTransport.of(world, axes["data"], settings, like if transport else None)
+        hybrid = shard_groups_of(world, axes["data"], settings, like if transport else None)
         channel = None
         # Other strategies send after backward, and write state by buckets, which must fit on any device.
         if transport and settings.strategy == "all_reduce" and settings.compression == "none":

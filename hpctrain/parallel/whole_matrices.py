@@ -18,7 +18,7 @@ from typing import Any
 from hpctrain.arrays.library import library_of
 from hpctrain.arrays.parts import among_zeros, take_part
 from hpctrain.layout.parts import Parts, num_holders, whole_shape
-from hpctrain.parallel.data.weight_partition import NodeShards, NodeSlices, ReplicatedPartition, ShardedPartition
+from hpctrain.parallel.data.weight_partition import NodeSlices, ReplicatedPartition, ShardedPartition
 from hpctrain.parallel.plan import Plan
 
 
@@ -52,7 +52,7 @@ class WholeMatrices:
                 self._teams: Sequence[int] = range(self._group.size)
             case NodeSlices():
                 self._teams = self._group.topology.nodes
-            case NodeShards():
+            case ShardedPartition():
                 self._teams = plan.partition.groups
             case _:
                 self._teams = [0] * self._group.size

@@ -12,12 +12,12 @@ from hpctrain.comm.operation import Op
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Parallel
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.parallel.data.weight_partition import NodeShards
 from hpctrain.parallel.model_channels import ModelChannel
+from hpctrain.sharding.partitions import NodeShards
 
 
 class HybridTransport:
-    """The transports of one model.
+    """Implements `ShardGroups`: the transports of one model.
 
     Attributes:
         shards: the partition.
@@ -45,8 +45,6 @@ class HybridTransport:
 
         Raises SettingsError on all of them for nodes of different sizes.
         """
-        if settings.shard_group == "all":
-            return None
         fewest = data.nodes.num_leaders
 
         def check() -> None:

@@ -13,11 +13,10 @@ from typing import Any
 from hpctrain.arrays.library import library_of
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
-from hpctrain.parallel.adapters.nn_parameters import ABSENT, NnPlace
-from hpctrain.parallel.data.gather_buckets import gather_buckets
+from hpctrain.nn_adapter.nn_parameters import ABSENT, NnPlace
 from hpctrain.parallel.data.weight_partition import DisjointPartition
-from hpctrain.parallel.data.weight_sync.replicated import FullyShardedWeights
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
+from hpctrain.sharding.gathered_weights import FullyShardedWeights, gather_buckets
 
 
 class NnWeightsForStep(FullyShardedWeights):

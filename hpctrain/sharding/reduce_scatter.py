@@ -26,9 +26,6 @@ from hpctrain.comm.background import limited_thread_level
 from hpctrain.comm.backoff import Backoff
 from hpctrain.comm.communicator import Steps, run
 from hpctrain.comm.operation import Op
-from hpctrain.job.settings import Parallel
-from hpctrain.parallel.data.gather_buckets import gather_buckets
-from hpctrain.parallel.data.gradient_sync.all_reduce import CompressedGradients
 from hpctrain.parallel.data.gradient_sync.gradient_sync import (
     BUCKETS_IN_BACKWARD,
     BucketQueue,
@@ -36,10 +33,12 @@ from hpctrain.parallel.data.gradient_sync.gradient_sync import (
     StatelessGradientSync,
     TemporaryBuffers,
 )
-from hpctrain.parallel.data.shard_exchange import reduce_steps
-from hpctrain.parallel.data.weight_partition import DisjointPartition, NodeShards
+from hpctrain.parallel.data.weight_partition import DisjointPartition
 from hpctrain.parallel.memory import private
 from hpctrain.parallel.trainable import Notes, Places
+from hpctrain.sharding.gathered_weights import gather_buckets
+from hpctrain.sharding.partitions import NodeShards
+from hpctrain.sharding.shard_exchange import reduce_steps
 
 T = TypeVar("T")
 _MOST_BUFFERS = 4  # maximum number in memory: one being sent, one or two full, and one being filled
@@ -67,18 +66,6 @@ class ReduceScatterGradients(PrivateGradientBuffers):
         """Followed by an all-gather."""
         self.finish(notes)
         gather_buckets(self._group, self._shards, self._gradient_buffers)
-
-    def add_owners(self, number: float) -> float:
-        """The sum over a shard group."""
-        return sum_over_shards(self._group, self._shards, number)
-
-
-class CompressedShards(CompressedGradients):
-    """Implements `GradientSync`: every rank gets all compressed means, and uses those for what it owns."""
-
-    def __init__(self, group: Group, shards: DisjointPartition, settings: Parallel, seed: int) -> None:
-        super().__init__(group, settings, seed)
-        self._shards = shards
 
     def add_owners(self, number: float) -> float:
         """The sum over a shard group."""

@@ -9,8 +9,8 @@ import torch
 from hpctrain.arrays.library import bits_of
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
-from hpctrain.parallel.data.shard_exchange import gather_steps
 from hpctrain.parallel.data.weight_partition import DisjointPartition
+from hpctrain.sharding.shard_exchange import gather_steps
 
 
 class GatheredBucket:

@@ -40,12 +40,11 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, in_own_storage, take_over_changes
-from hpctrain.parallel.data.gather_buckets import require_same_gather
 from hpctrain.parallel.data.weight_partition import DisjointPartition
-from hpctrain.parallel.data.weight_sync.replicated import FullyShardedWeights
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
 from hpctrain.sharding.device_reduce_scatter import DeviceReduceScatterBetweenGathers
 from hpctrain.sharding.gather_order import NO_BUCKET, GatherOrder, GatherPhase, Turn
+from hpctrain.sharding.gathered_weights import FullyShardedWeights, require_same_gather
 from hpctrain.sharding.reduce_scatter import ReduceScatterBetweenGathers
 from hpctrain.sharding.torch_bucket_gather import BucketGather, GatheredBucket, Gathering
 from hpctrain.sharding.torch_parameter_switch import ParameterSwitch

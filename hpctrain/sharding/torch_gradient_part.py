@@ -73,7 +73,7 @@ class GradientLayout:
         bucket, start: their position in this rank's means.
         is_counted: whether sums include them here, and not on another rank that has the same.
         order: in which its dims are flattened; see `ParameterPlace`.
-        is_local: whether the loop sees only a stage or a part of a layer; see `torch_local_gradients.py`.
+        is_local: whether the loop sees only a stage or a part of a layer; see `LocalGradientRanks`.
     """
 
     name: str

@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from math import nan
 from typing import TYPE_CHECKING, Any
@@ -24,7 +26,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
 from hpctrain.layout.parts import Parts, num_holders, whole_shape
-from hpctrain.parallel.adapters.gradients.torch_gradients import Gradients
+from hpctrain.parallel.adapters.torch_buckets import TorchBuckets
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace
 from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.plan import Plan
@@ -34,7 +36,6 @@ from hpctrain.sharding.torch_gradient_part import (
     GradientPart,
     GradientValues,
 )
-from hpctrain.sharding.torch_local_gradients import LocalGradientRanks
 from hpctrain.torch_support import internals, patches
 from hpctrain.torch_support.torch_constructors import watch_constructors
 from hpctrain.torch_support.torch_grad_dtype import assign_gradient
@@ -90,33 +91,16 @@ class _Entry:
 
 
 class TypedGradients:
-    """Implements `LoopGradients` and `GradientRanks`.
+    """Implements `TorchLoopGradients` and `GradientRanks`."""
 
-    Attributes:
-        is_shown: whether the loop is running, and not a pass or a step.
-        is_beginning: whether a pass is still dealing with the gradients of earlier ones.
-        meetings: see `LoopGradients`.
-    """
-
-    def __init__(
-        self,
-        named: Sequence[tuple[str, torch.Tensor]],
-        places: Mapping[torch.Tensor, tuple[str, ParameterPlace]],
-        parts: Sequence[OwnedPart],
-        gradients: Gradients,
-        synchronizer: GradientAverage,
-    ) -> None:
-        """All ranks.
-
-        Args:
-            named: all parameters of the model, also those of other stages.
-            places: those that this rank trains, with their names on this rank.
-            parts: for each bucket, the part that this rank updates.
-            gradients: what autograd and the optimizers use.
-            synchronizer: averages them.
-        """
+    def __init__(self, model: torch.nn.Module, weights: TorchBuckets, synchronizer: GradientAverage) -> None:
+        """`model` has the parameters of all stages; `weights` those that this rank trains. All ranks."""
+        named, parts = [*model.named_parameters()], weights.parts
+        places: dict[torch.Tensor, tuple[str, ParameterPlace]] = {
+            place.parameter: (name, place) for name, place in zip(weights.names, weights.places, strict=True)
+        }
         plan = self._plan = synchronizer.plan
-        self._synchronizer, self._gradients = synchronizer, gradients
+        self._synchronizer, self._gradients = synchronizer, weights.gradients
         self._is_on_servers = plan.weight_sync.has_optimizer_state
         self._in_stages = plan.placement.num_stages > 1
         self._has_replicas = plan.num_readers > 1 and not plan.weight_sync.has_replicas
@@ -473,6 +457,37 @@ class TypedGradients:
         self._is_closed = True
         if all(self._ranks is not group for group in (self._plan.world, *self._plan.axes.values())):
             self._ranks.close()
+
+
+class LocalGradientRanks:
+    """Implements `GradientRanks`: the replicas that have pieces of this gradient, or this rank if it has them all.
+
+    With `parts="local"`, `p.grad` is the mean gradient of this rank's stage, or of its part of a layer.
+    """
+
+    def __init__(self, plan: Plan, average: Callable[[], None]) -> None:
+        """`average`: see `GradientRanks`. All ranks."""
+        self.average = average
+        self._ranks = plan.axes["data"]
+        has_own_model = plan.weight_sync.has_replicas or not plan.execution_mode.together
+        self._has_all_pieces = has_own_model or all(self._ranks.comm.gather_objects(plan.partition.is_whole))
+        if self._has_all_pieces:
+            self._ranks = self._ranks.alone()
+
+    def meet(self, action: str) -> Group:
+        """See `GradientRanks`."""
+        with suppress(DifferentCallsError):
+            if all(self._ranks.all_equal(fingerprint(action))):
+                return self._ranks
+        raise ModelError(
+            f"this rank {action}, but another replica does something else. Each has a piece of the mean gradient: "
+            "compute the result on all ranks, before `if world.rank == 0:`"
+        )
+
+    def local_layout(self, layout: GradientLayout) -> GradientLayout:
+        """The layout in which this rank's part of a parameter counts as a whole one."""
+        is_counted = layout.is_counted or self._has_all_pieces
+        return replace(layout, shape=layout.blank.shape, parts=(), is_counted=is_counted, is_local=True)
 
 
 def _not_all_ranks(action: str) -> str:

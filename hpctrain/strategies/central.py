@@ -6,6 +6,7 @@ On N > 1 nodes each sums its gradients first, and rank 0 receives (N-1) n bytes.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -16,17 +17,25 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import wait_for
 from hpctrain.comm.operation import Op
 from hpctrain.job.settings import Parallel
-from hpctrain.parallel.data.averaging import CompressionErrors
+from hpctrain.parallel.checks.raise_together import raise_together
+from hpctrain.parallel.data.components import Components, StrategyInputs
 from hpctrain.parallel.data.gradient_sync.gradient_sync import PrivateGradientBuffers
-from hpctrain.parallel.data.node_sums import NodeSums
 from hpctrain.parallel.data.route import Route
+from hpctrain.parallel.data.weight_sync.weight_sync import OneModel, PrivateWeights
+from hpctrain.parallel.memory import why_not_standard
+from hpctrain.parallel.optimizers.divisions import check_central
 from hpctrain.parallel.trainable import Notes
+from hpctrain.strategies.averaging import (
+    CompressionErrors,
+)
+from hpctrain.strategies.node_sums import NodeSums
 
 
 class CentralGradients(PrivateGradientBuffers):
     """Implements `GradientSync`: after `finish`, rank 0 has the mean gradients."""
 
     description = "central (rank 0 updates)"
+    node_sums: NodeSums | None
 
     def __init__(self, group: Group, route: Route) -> None:
         super().__init__(group)
@@ -89,3 +98,51 @@ class CompressedCentralGradients(CompressionErrors, CentralGradients):
             wait_for(self._route.exchange(receives=[(payload, other)]))
             feedback.compressor.add(payload, buffer)
         Op.MEAN.finish(buffer, len(self._senders))
+
+
+@dataclass(frozen=True)
+class RootPartition:
+    """Rank 0 owns all weights."""
+
+    rank: int
+    is_sharded = False
+
+    @property
+    def is_whole(self) -> bool:
+        """True on rank 0."""
+        return self.rank == 0
+
+    @property
+    def has_all_state(self) -> bool:
+        """True on rank 0."""
+        return self.rank == 0
+
+    def owned(self, length: int, itemsize: int) -> slice:
+        """The whole bucket on rank 0, else an empty part."""
+        return slice(0, 0 if self.rank else length)
+
+
+class WeightsFromRoot(PrivateWeights, OneModel):
+    """Implements `WeightSync`: only rank 0 updates, and broadcasts each bucket."""
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+
+    def after_step(self) -> None:
+        """Broadcast the weights of rank 0."""
+        for bucket in self._buckets:
+            self._group.broadcast(bucket.weights)
+
+
+def build_central(inputs: StrategyInputs) -> Components:
+    """The components. Raises ModelError for an optimizer that needs its weights on every rank. All ranks."""
+    group, settings = inputs.group, inputs.settings
+    if why_not_standard(inputs.model, inputs.optimizer):
+        without_weights = inputs.optimizer if group.rank else []
+        raise_together(group, lambda: check_central(inputs.model, without_weights))
+    gradients = (
+        CentralGradients(group, inputs.route)
+        if settings.compression == "none"
+        else CompressedCentralGradients(group, inputs.route, settings, inputs.seed)
+    )
+    return Components(RootPartition(group.rank), gradients, WeightsFromRoot(group))

@@ -24,8 +24,11 @@ from hpctrain.comm.background import BackgroundTask, Condition
 from hpctrain.comm.communicator import Steps
 from hpctrain.comm.window import SharedWindow, Window
 from hpctrain.layout.blocks import blocks
-from hpctrain.parallel.data.gradient_sync.gradient_sync import OwnGradients
+from hpctrain.parallel.data.components import Components, StrategyInputs
+from hpctrain.parallel.data.weight_partition import ReplicatedPartition
 from hpctrain.parallel.trainable import Bucket, Notes
+from hpctrain.strategies.asynchronous_mode import Asynchronous
+from hpctrain.strategies.replicas import OwnGradients
 from hpctrain.strategies.staleness import SampledWeights, Staleness, StaleWeights, histogram
 
 _LINE = 64  # bytes of a cache line
@@ -201,3 +204,12 @@ class HogwildGradients(OwnGradients):
         """In the first step, all ranks share the initial weights."""
         self._weights.begin()
         super().finish(notes)
+
+
+def build_hogwild(inputs: StrategyInputs) -> Components:
+    """The components. All ranks."""
+    group, locking = inputs.group, inputs.settings.locking
+    weights = HogwildWeights(group, locking)
+    gradients = HogwildGradients(group, weights, locking)
+    notes = inputs.notes_through_host("hogwild's shared weights are there", "strategy=local_sgd")
+    return Components(ReplicatedPartition(), gradients, weights, Asynchronous(group), notes=notes)

@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -26,12 +27,22 @@ import numpy as np
 from hpctrain.arrays.library import library_of
 from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import Steps, run
-from hpctrain.parallel.data.averaging import Mean
-from hpctrain.parallel.data.route import OverlappedRoute, restore, stored
-from hpctrain.parallel.data.weight_sync.replicated import Replicas
+from hpctrain.parallel.data.components import Components, StrategyInputs
+from hpctrain.parallel.data.route import restore, stored
+from hpctrain.parallel.data.weight_partition import ReplicatedPartition
 from hpctrain.parallel.memory import private
 from hpctrain.parallel.state import StateArrays, load_arrays
 from hpctrain.parallel.trainable import Bucket, Places
+from hpctrain.strategies.averaging import (
+    BackgroundCollectives,
+    CompressedMean,
+    GroupCollectives,
+    Mean,
+    PlainMean,
+    with_compression_notes,
+)
+from hpctrain.strategies.overlapped_route import OverlappedRoute
+from hpctrain.strategies.replicas import OwnGradients, Replicas
 from hpctrain.strategies.sync_schedule import SyncSchedule, cut_fragments
 
 
@@ -335,3 +346,26 @@ def _apply(pending: PendingAverage) -> None:
         own[...] = pending.mean
     anchor.descend(own)
     weights += anchor.values
+
+
+def build_local_sgd(inputs: StrategyInputs) -> Components:
+    """The components of local SGD, or of its elastic variant. All ranks."""
+    return _local_steps(inputs, partial(Anchor, inputs.settings.elasticity or 1.0))
+
+
+def build_diloco(inputs: StrategyInputs) -> Components:
+    """The components of DiLoCo. All ranks."""
+    settings = inputs.settings
+    return _local_steps(inputs, partial(NesterovAnchor, settings.outer_lr, settings.outer_momentum))
+
+
+def _local_steps(inputs: StrategyInputs, make_anchor: Callable[[Any], Anchor]) -> Components:
+    group, settings = inputs.group, inputs.settings
+    route = OverlappedRoute(group, inputs.transported) if settings.overlap else None
+    ranks = BackgroundCollectives(route.comm, route.transport) if route else GroupCollectives(group)
+    mean = PlainMean(ranks) if settings.compression == "none" else CompressedMean(ranks, settings, inputs.seed)
+    schedule = SyncSchedule(settings.sync_every, settings.sync_growth, settings.fragments)
+    kind = ElasticSteps if settings.elasticity else partial(OverlappedSteps, route=route) if route else LocalSteps
+    gradients = OwnGradients(group, f"{settings.strategy} (averages every {settings.sync_every} steps)")
+    weights = kind(group, schedule, mean, make_anchor)
+    return with_compression_notes(inputs, Components(ReplicatedPartition(), gradients, weights))

@@ -30,12 +30,16 @@ from hpctrain.arrays.portable import copy_of, empty
 from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import wait_for
 from hpctrain.comm.operation import Op
+from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError
 from hpctrain.layout.blocks import blocks
 from hpctrain.layout.summation_tree import Subtree, TreeSum, subtrees
+from hpctrain.parallel.data.components import Components, StrategyInputs
 from hpctrain.parallel.data.gradient_sync.gradient_sync import PrivateGradientBuffers
 from hpctrain.parallel.data.route import Route
-from hpctrain.parallel.memory import private
+from hpctrain.parallel.data.weight_partition import ReplicatedPartition
+from hpctrain.parallel.data.weight_sync.weight_sync import ReplicatedWeights
+from hpctrain.parallel.memory import is_on_gpu, private
 from hpctrain.parallel.trainable import Notes, Trainable
 
 
@@ -144,3 +148,14 @@ class ReproducibleGradients(PrivateGradientBuffers):
 def _add(left: Any, right: Any) -> Any:
     left += right
     return left
+
+
+def build_reproducible(inputs: StrategyInputs) -> Components:
+    """The components for `training.reproducible`. All ranks."""
+    group, micro_batches = inputs.group, inputs.micro_batches
+    gradients = ReproducibleGradients(group, inputs.route, micro_batches)
+    idle = group.calls.world_ranks[micro_batches:]
+    notes = [f"{named(idle)} idle: training.micro_batches is only {micro_batches}"] if idle else []
+    if is_on_gpu(inputs.model):
+        notes.append("kernels on a GPU may sum in any order: bitwise identical results are only guaranteed on CPUs")
+    return Components(ReplicatedPartition(), gradients, ReplicatedWeights(), accumulation=gradients, notes=tuple(notes))

@@ -55,12 +55,13 @@ MAY_IMPORT = {
         "launch",
     },
 }
-MAY_IMPORT["sharding"] = {*MAY_IMPORT["parallel"], "parallel", "model_parallel"}
-MAY_IMPORT["strategies"] = {*MAY_IMPORT["parallel"], "parallel", "model_parallel"}
+MAY_IMPORT["nn_adapter"] = {"layout", "arrays", "nn", "optim", "parallel"}
+MAY_IMPORT["sharding"] = {*MAY_IMPORT["parallel"], "parallel", "nn_adapter"}
+MAY_IMPORT["strategies"] = {*MAY_IMPORT["sharding"], "sharding"}
 MAY_IMPORT["model_parallel"] = {*MAY_IMPORT["parallel"], "parallel", "sharding"}
 MAY_IMPORT["assembly"] = {*MAY_IMPORT["parallel"], "parallel"}
 MAY_IMPORT["model_parallel"] |= {"assembly"}
-MAY_IMPORT["parallel"] |= {"sharding", "strategies", "model_parallel"}
+MAY_IMPORT["parallel"] |= {"nn_adapter", "sharding", "strategies", "model_parallel"}
 MAY_IMPORT["models"] |= {"assembly", "model_parallel"}
 MAY_IMPORT["slurm"] = {"layout", "job", "run_dir", "launch"}
 MAY_IMPORT["run"] = {*MAY_IMPORT, "services"} - {"doctor", "bench", "models", "slurm"}
@@ -117,11 +118,11 @@ MPI_FILE = "hpctrain.comm.mpi"
 ENVIRONMENT_FILE = "hpctrain.launch.environment"
 STRATEGIES = {*get_args(Parallel.model_fields["strategy"].annotation)} - {"auto"}
 DATA_PARALLELISM = ("hpctrain.parallel.data.", "hpctrain.strategies.", "hpctrain.sharding.")
-OF_PARALLELISM = {"parallel", "assembly", "model_parallel", "sharding", "strategies"}
+OF_PARALLELISM = {"parallel", "nn_adapter", "assembly", "model_parallel", "sharding", "strategies"}
 NAMING_STRATEGIES = {f"hpctrain.{name}" for name in ("job.strategies", "costs.strategy", "parallel.data.strategies")}
 OTHER_MEANINGS = {"all_reduce", "central", "gossip"}  # that these names have too
 WITHOUT_TEXT_OF_USERS = {"hpctrain.doctor.mpi_probe", "hpctrain.job.composition_table", "hpctrain.compat.horovod.keras"}
-ADAPTERS = "hpctrain.parallel.adapters."
+ADAPTERS = ("hpctrain.parallel.adapters.", "hpctrain.nn_adapter.")
 WORDS_WITHOUT_MEANING = {"util", "utils", "helper", "helpers", "common", "misc"}
 OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     *("__init__", "plan", "submit", "train.__main__", "train.run", "run.start.load"),  # start or describe one
@@ -323,7 +324,7 @@ def strategies_are_named_in_three_files(codebase: Codebase) -> Iterator[str]:
 
 
 def a_librarys_model_names_no_strategy(codebase: Codebase) -> Iterator[str]:
-    """`parallel/adapters/` asks the protocols of a Plan: it names no class that implements one, in whatever way."""
+    """ADAPTERS ask the protocols of a Plan: they name no class that implements one, in whatever way."""
     strategies = {
         node.name
         for module in codebase.modules

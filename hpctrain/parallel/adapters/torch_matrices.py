@@ -6,8 +6,6 @@ from collections.abc import Callable, Mapping, Sequence
 
 import torch
 
-from hpctrain.optim.muon import OfMatrix
-from hpctrain.optim.torch_muon import alone
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
@@ -51,13 +49,12 @@ def connect_matrices(
 
 
 def disconnect_matrices(optimizer: torch.optim.Optimizer) -> None:
-    """Let the optimizer compute alone again."""
-    if hasattr(optimizer, "over_matrices"):
-        optimizer.over_matrices = alone
+    """Let the optimizer compute alone again, with the method of its class."""
+    vars(optimizer).pop("over_matrices", None)
 
 
 class TorchMatrices:
-    """Implements `OverMatrices` of `optim.torch_muon`."""
+    """Takes the place of `over_matrices` of `optim.torch_muon.Muon`."""
 
     def __init__(
         self,
@@ -75,7 +72,10 @@ class TorchMatrices:
         self._nothing = like.new_empty(0)
 
     def __call__(
-        self, function: OfMatrix, parameters: Sequence[torch.Tensor], tensors: Sequence[torch.Tensor]
+        self,
+        function: Callable[[torch.Tensor], torch.Tensor],
+        parameters: Sequence[torch.Tensor],
+        tensors: Sequence[torch.Tensor],
     ) -> Sequence[torch.Tensor]:
         """All ranks must call, including those without any part."""
         own: dict[str, list[torch.Tensor]] = {

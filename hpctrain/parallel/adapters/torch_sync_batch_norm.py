@@ -6,7 +6,7 @@ for each layer and step, of one number for each channel.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
@@ -18,12 +18,12 @@ import torch
 
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
-from hpctrain.nn.tensor_axis import Operator
-from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.plan import Plan
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
 from hpctrain.torch_support.torch_layer_kinds import NormBase
+
+Sum = Callable[[torch.Tensor], torch.Tensor]
 
 
 @dataclass
@@ -32,18 +32,17 @@ class _Replicas:
 
     Attributes:
         group: the axis "data", which includes "domain".
+        sum: over these ranks; autograd sums its gradients.
         per_sample: number of ranks that divide each sample.
         refusal: why they cannot; empty if they can.
         has_samples: False during the pass of a placeholder.
     """
 
     group: Group
+    sum: Sum
     per_sample: int
     refusal: str
     has_samples: bool = True
-
-    def sum(self, numbers: torch.Tensor) -> torch.Tensor:
-        return self.group.all_reduce(numbers.clone(memory_format=torch.contiguous_format))  # type: ignore[no-any-return]
 
 
 _REPLICAS: WeakKeyDictionary[torch.nn.Module, _Replicas] = WeakKeyDictionary()  # a copy of a layer has none
@@ -52,13 +51,17 @@ _REPLICAS: WeakKeyDictionary[torch.nn.Module, _Replicas] = WeakKeyDictionary()  
 class SyncedLayers:
     """Makes the SyncBatchNorm layers of a model normalise over the replicas, until `remove`."""
 
-    def __init__(self, model: torch.nn.Module, plan: Plan) -> None:
+    def __init__(self, model: torch.nn.Module, plan: Plan, differentiable: Callable[[Sum], Sum]) -> None:
+        """`differentiable` makes an operation of autograd of a sum over ranks."""
         self._classes: dict[torch.nn.Module, type[torch.nn.Module]] = {}
         group, per_sample = plan.axes["data"], plan.axes["domain"].size
-        for name, layer in _named_layers(model) if plan.has_sync_batch_norm and group.size > per_sample else ():
+        if group.size <= per_sample:
+            return
+        over_ranks = differentiable(lambda x: group.all_reduce(x.clone(memory_format=torch.contiguous_format)))
+        for name, layer in _named_layers(model):
             reason = _obstacle(layer, plan)
             refusal = reason and f'the layer "{name}" (SyncBatchNorm) needs the samples of all replicas, but {reason}'
-            _REPLICAS[layer] = _Replicas(group, per_sample, refusal)
+            _REPLICAS[layer] = _Replicas(group, over_ranks, per_sample, refusal)
             own_class: Any = type(layer)
             self._classes[layer], layer.__class__ = own_class, _synced_class(own_class)
 
@@ -130,9 +133,9 @@ class SyncBatchNorm(torch.nn.SyncBatchNorm):
     def _normalise(self, input: torch.Tensor, replicas: _Replicas, num_copies: int) -> torch.Tensor:
         x = input.float() if input.itemsize == 2 else input
         others, shape = [0, *range(2, x.dim())], [-1, *[1] * (x.dim() - 2)]
-        over_ranks, counted = Operator(replicas.sum, replicas.sum), slice(None if replicas.has_samples else 0)
+        counted = slice(None if replicas.has_samples else 0)
         own_count, own_sums = x[counted].numel() // x.shape[1], x[counted].sum(others).double()
-        sums = apply_operator(over_ranks, torch.cat([own_sums, own_sums.new_full((1,), own_count)]))
+        sums = replicas.sum(torch.cat([own_sums, own_sums.new_full((1,), own_count)]))
         # Reading the count from a GPU would make the host wait.
         count = int(sums[-1].detach() if x.is_cpu else replicas.group.all_reduce(np.array([own_count]))[0])
         if count == num_copies:
@@ -142,7 +145,7 @@ class SyncBatchNorm(torch.nn.SyncBatchNorm):
             )
         mean = (sums[:-1] / max(count, 1)).to(x.dtype)
         centred = x - mean.view(shape)
-        variance = apply_operator(over_ranks, centred[counted].square().sum(others)) / max(count, 1)
+        variance = replicas.sum(centred[counted].square().sum(others)) / max(count, 1)
         if self.track_running_stats:
             self._follow(mean.detach(), variance.detach(), count // num_copies)
         scale = (variance + self.eps).rsqrt()

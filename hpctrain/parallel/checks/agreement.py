@@ -18,7 +18,6 @@ from hpctrain.collectives.agreement import are_equal, fingerprint, moments
 from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import named, ranks_by_text
 from hpctrain.errors import HpctrainError, ModelError
-from hpctrain.optim.optimizer import Optimizer
 from hpctrain.optim.options import OptionsChecksum, as_text, describe_options
 from hpctrain.parallel.memory import is_torch
 from hpctrain.parallel.plan import Plan
@@ -210,7 +209,7 @@ def _describe_layers(model: Any) -> Iterator[Fact]:
 
 
 def _check_optimizer(optimizer: Any) -> None:
-    if not isinstance(optimizer, Optimizer):
+    if not hasattr(optimizer, "slots"):  # the kinds of state, which every optimizer of hpctrain.optim names
         raise ModelError(
             f"cannot train a model of hpctrain.nn with a {type(optimizer).__qualname__}: use an optimizer of "
             "hpctrain.optim"
@@ -235,6 +234,6 @@ def _describe_optimizer(optimizer: Any, title: str, names: Mapping[int, str]) ->
 
 
 def _groups(optimizer: Any) -> list[list[Any]]:
-    if isinstance(optimizer, Optimizer):
-        return [[parameter for _, parameter in optimizer.parameters]]
-    return [group["params"] for group in optimizer.param_groups]
+    if hasattr(optimizer, "param_groups"):
+        return [group["params"] for group in optimizer.param_groups]
+    return [[parameter for _, parameter in optimizer.parameters]]

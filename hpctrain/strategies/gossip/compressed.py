@@ -28,9 +28,9 @@ from hpctrain.collectives.group import Group
 from hpctrain.compress.compressor import Compressor
 from hpctrain.compress.power_sgd import matrices_in
 from hpctrain.job.settings import Parallel
-from hpctrain.parallel.data.averaging import compressor_of
 from hpctrain.parallel.state import StateArrays
 from hpctrain.parallel.trainable import Bucket, Places
+from hpctrain.strategies.averaging import compressor_of
 from hpctrain.strategies.gossip.d_psgd import GossipWeights
 from hpctrain.strategies.gossip.neighbourhood import Neighbourhood, Received, add_differences
 

@@ -22,11 +22,12 @@ from hpctrain.arrays.portable import zeros
 from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import Steps
 from hpctrain.layout.mixing import Mixing
-from hpctrain.parallel.data.route import OverlappedRoute, load_onto, stored
-from hpctrain.parallel.data.weight_sync.replicated import Replicas
+from hpctrain.parallel.data.route import load_onto, stored
 from hpctrain.parallel.state import StateArrays
 from hpctrain.parallel.trainable import Bucket
 from hpctrain.strategies.gossip.neighbourhood import Neighbourhood, add_differences
+from hpctrain.strategies.overlapped_route import OverlappedRoute
+from hpctrain.strategies.replicas import Replicas
 
 _MOST_RANKS_FOR_EIGENVALUE = 512  # its time grows with the cube of the ranks
 

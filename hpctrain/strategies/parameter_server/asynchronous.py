@@ -21,7 +21,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from hpctrain.collectives.group import Group
-from hpctrain.parallel.data.gradient_sync.gradient_sync import OwnGradients
 from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.state import Segment, StateArrays, StateSource
 from hpctrain.parallel.trainable import Bucket, Notes
@@ -29,6 +28,7 @@ from hpctrain.strategies.parameter_server.server import Server
 from hpctrain.strategies.parameter_server.shard_optimizer import shard_optimizer
 from hpctrain.strategies.parameter_server.shards import Servers, ServerShard, gather_parts
 from hpctrain.strategies.parameter_server.worker import DeviceWorker, PushCodec, Worker
+from hpctrain.strategies.replicas import OwnGradients
 from hpctrain.strategies.staleness import SampledWeights, StaleWeights, histogram
 
 

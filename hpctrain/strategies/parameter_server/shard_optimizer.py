@@ -17,9 +17,9 @@ import numpy as np
 
 from hpctrain.arrays.library import on_host
 from hpctrain.errors import ModelError
+from hpctrain.nn_adapter.nn_state import NnOptimizerState
 from hpctrain.optim.optimizer import Optimizer
 from hpctrain.optim.options import option_groups
-from hpctrain.parallel.adapters.nn_state import NnOptimizerState
 from hpctrain.parallel.data.route import restore
 from hpctrain.parallel.memory import StateMemory
 from hpctrain.parallel.state import Segment, StateSource

@@ -23,9 +23,9 @@ from hpctrain.collectives.group import Group
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Parallel
 from hpctrain.layout.blocks import blocks, merged
-from hpctrain.parallel.data.node_sums import NodeSums
 from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.trainable import Bucket, Places
+from hpctrain.strategies.node_sums import NodeSums
 
 BLOCK = 4096
 """Number of elements of a block that is hashed."""

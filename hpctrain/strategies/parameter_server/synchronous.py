@@ -24,12 +24,11 @@ from hpctrain.comm.operation import Op
 from hpctrain.comm.solo import CompletedRequest
 from hpctrain.job.settings import Parallel
 from hpctrain.parallel.data.gradient_sync.gradient_sync import PrivateGradientBuffers
-from hpctrain.parallel.data.node_sums import NodeSums
 from hpctrain.parallel.data.route import Route
-from hpctrain.parallel.data.weight_sync.replicated import OneModel
-from hpctrain.parallel.data.weight_sync.weight_sync import PrivateWeights
+from hpctrain.parallel.data.weight_sync.weight_sync import OneModel, PrivateWeights
 from hpctrain.parallel.state import Segment, StateSource
 from hpctrain.parallel.trainable import NUM_AGREEMENT_NOTES, Bucket, Notes, Places
+from hpctrain.strategies.node_sums import NodeSums
 from hpctrain.strategies.parameter_server.shard_optimizer import shard_optimizer
 from hpctrain.strategies.parameter_server.shards import (
     Servers,
@@ -50,7 +49,7 @@ class GradientsToServers(PushCodec, PrivateGradientBuffers):
         PrivateGradientBuffers.__init__(self, group)
         self._route = route
         self._servers = servers
-        self.node_sums = NodeSums.of(group, len(servers.workers))
+        self.node_sums: NodeSums | None = NodeSums.of(group, len(servers.workers))
         self.has_node_state = self.node_sums is not None and settings.compression != "none"
         self._senders: Sequence[int] = self.node_sums.senders if self.node_sums else servers.workers
         self.description = f"parameter_server (synchronous, {servers.words})"

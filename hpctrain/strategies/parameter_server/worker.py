@@ -43,9 +43,9 @@ from hpctrain.comm.backoff import Backoff
 from hpctrain.comm.communicator import Request, wait_for
 from hpctrain.compress.compressor import Compressor
 from hpctrain.job.settings import Parallel
-from hpctrain.parallel.data.averaging import CompressionErrors, compressor_of
 from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.trainable import Bucket, Places
+from hpctrain.strategies.averaging import CompressionErrors, compressor_of
 from hpctrain.strategies.parameter_server.shards import Pieces, Servers, joined, num_elements, scatter, within
 
 _LONGEST_SLEEP = 5e-4  # seconds after which an answer is noticed at the latest

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 from hpctrain import Group
-from hpctrain.parallel.data.execution_mode import Asynchronous, SumChannel, Synchronous
+from hpctrain.parallel.data.execution_mode import Synchronous
+from hpctrain.strategies.asynchronous_mode import Asynchronous, SumChannel
 
 NUM_METRICS, NUM_VOTES = 2, 3
 NOTHING = np.zeros(NUM_VOTES)
@@ -16,7 +17,7 @@ NOTHING = np.zeros(NUM_VOTES)
 
 @pytest.fixture(params=[64, 1], ids=["star", "tree"])
 def mode(group: Group, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Asynchronous:
-    monkeypatch.setattr("hpctrain.parallel.data.execution_mode._FAN_OUT", request.param)
+    monkeypatch.setattr("hpctrain.strategies.asynchronous_mode._FAN_OUT", request.param)
     return Asynchronous(group)
 
 

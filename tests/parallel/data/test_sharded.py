@@ -22,10 +22,10 @@ from hpctrain.layout.blocks import block
 from hpctrain.models.build import build_nn, build_torch
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.optim.build import build_optimizer
-from hpctrain.parallel.data.weight_partition import Shards
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
+from hpctrain.sharding.partitions import Shards
 from hpctrain.sharding.reduce_scatter import BackwardReduceScatter
 
 pytestmark = pytest.mark.many_cases

@@ -11,8 +11,9 @@ from support.several_nodes import SeveralNodes
 
 from hpctrain import Group
 from hpctrain.layout.parts import Part, held_shape
-from hpctrain.parallel.data.weight_partition import NodeShards, NodeSlices, ReplicatedPartition, Shards
+from hpctrain.parallel.data.weight_partition import NodeSlices, ReplicatedPartition
 from hpctrain.parallel.whole_matrices import MatrixPlace, WholeMatrices
+from hpctrain.sharding.partitions import NodeShards, Shards
 
 SHAPES = {"a": (40, 30), "b": (7, 90), "c": (30, 40), "d": (3, 2), "without": (5, 5)}
 GAP = 11  # between them in the bucket

@@ -19,7 +19,7 @@ from hpctrain.checkpoint.reader import read
 from hpctrain.collectives.device.torch_backend import TorchNccl
 from hpctrain.errors import ModelError
 from hpctrain.job.settings import Checkpoint
-from hpctrain.parallel.adapters import torch_trainable
+from hpctrain.parallel.adapters import torch_backward
 from hpctrain.parallel.registry import synchronizer_of
 from hpctrain.run.saving.checkpoint_saver import CheckpointSaver
 from hpctrain.run.saving.model_state import ModelState
@@ -269,7 +269,7 @@ def test_a_pass_that_raises_leaves_nothing(group, device, monkeypatch, is_late, 
     model, alone = perceptron(device), perceptron(device)
     own_optimizer = sgd(alone)
     if is_late:  # autograd's thread has not got to it when the loop goes on
-        monkeypatch.setattr(torch_trainable, "_on_dropped", lambda *_: None)
+        monkeypatch.setattr(torch_backward, "_on_dropped", lambda *_: None)
     with distributed(model, group, read_gradients=read_gradients) as optimizer:
         for step in range(2):
             make_step(model, optimizer, batch(model, group.rank, step))

@@ -20,7 +20,7 @@ import hpctrain
 from hpctrain import Group
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.parallel.registry import synchronizer_of
-from hpctrain.sharding import torch_frozen_shards
+from hpctrain.sharding import torch_sharded_buckets
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.filterwarnings("ignore:no gradient of")]
 
@@ -127,8 +127,8 @@ class Training:
 
 @pytest.fixture(autouse=True)
 def frozen_matrices_are_sharded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch_frozen_shards, "_WHOLE_BYTES", 0)
-    monkeypatch.setattr(torch_frozen_shards, "SMALL_BYTES", 1000)
+    monkeypatch.setattr(torch_sharded_buckets, "_WHOLE_BYTES", 0)
+    monkeypatch.setattr(torch_sharded_buckets, "SMALL_BYTES", 1000)
 
 
 @pytest.mark.parametrize("shard", ["optimizer", "gradients", "parameters"])

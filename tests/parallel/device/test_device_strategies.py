@@ -15,9 +15,9 @@ from hpctrain import Group
 from hpctrain.comm.communicator import run
 from hpctrain.job.settings import Parallel
 from hpctrain.launch.world import World
-from hpctrain.parallel.data.averaging import CompressedMean, GroupCollectives
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import synchronizer_of
+from hpctrain.strategies.averaging import CompressedMean, GroupCollectives
 
 pytestmark = [
     pytest.mark.mpi(min_size=2),

@@ -23,7 +23,7 @@ from hpctrain.nn.linear import Linear
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
-from hpctrain.parallel.data.execution_mode import Asynchronous
+from hpctrain.strategies.asynchronous_mode import Asynchronous
 
 ONE_MODEL: dict[str, dict[str, Any]] = {  # each step is that of one rank with the whole batch
     "node_shared": {"gradient_sync": "node_shared"},

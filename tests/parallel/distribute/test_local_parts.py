@@ -210,7 +210,7 @@ def test_one_rank_reads_frozen_weights_unless_they_are_many(apart, monkeypatch):
     results = []
     for parts, are_many in (("whole", False), ("local", True), ("whole", True)):
         if are_many:
-            monkeypatch.setattr("hpctrain.sharding.torch_frozen_shards._WHOLE_BYTES", 1000)
+            monkeypatch.setattr("hpctrain.sharding.torch_sharded_buckets._WHOLE_BYTES", 1000)
         torch.manual_seed(0)
         model = nn.Sequential(nn.Embedding(2000, 64).requires_grad_(False), nn.Linear(64, 3))
         expected = model[0].weight[7].bfloat16()

@@ -14,7 +14,6 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 import hpctrain
 from hpctrain.checkpoint.reader import Checkpoint
-from hpctrain.parallel.data import strategies
 from hpctrain.parallel.registry import synchronizer_of
 from hpctrain.run.start.load import load_continued
 from hpctrain.sharding.torch_bucket_gather import BucketGather
@@ -78,7 +77,7 @@ def train(world, folder, *settings):
 )
 def test_a_rank_has_its_share_and_a_few_buckets(world, folder, monkeypatch, name):
     settings, num_arrays = JOBS[name]
-    monkeypatch.setattr(strategies, "left_by_ulimit", lambda: 0)
+    monkeypatch.setattr("hpctrain.sharding.build.left_by_ulimit", lambda: 0)
     monkeypatch.setattr(torch_init_recorder, "_RECENT_BYTES", LAYER)
     for steps in (1, 2):
         with LiveBytes() as live:

@@ -14,7 +14,7 @@ from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.communicator import run as run_steps
 from hpctrain.comm.operation import Op
 from hpctrain.compress.half import Bf16, Fp16, Half
-from hpctrain.parallel.data.averaging import BackgroundCollectives
+from hpctrain.strategies.averaging import BackgroundCollectives
 
 
 def traced_mean(size: int, length: int) -> list[MessageTrace]:

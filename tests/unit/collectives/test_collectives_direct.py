@@ -14,7 +14,7 @@ from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.communicator import run as run_steps
 from hpctrain.comm.operation import Op
 from hpctrain.layout.segments import SEGMENT_BYTES
-from hpctrain.parallel.data.averaging import BackgroundCollectives
+from hpctrain.strategies.averaging import BackgroundCollectives
 
 
 def numbers(length: int, *seed: int) -> np.ndarray:

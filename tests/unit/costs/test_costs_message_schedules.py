@@ -27,8 +27,8 @@ from hpctrain.costs import message_schedules
 from hpctrain.costs.message_schedules import BY_MESSAGES, Schedule, all_reduce
 from hpctrain.layout.partners import power_of_two
 from hpctrain.layout.topology import Topology
-from hpctrain.parallel.data.shard_exchange import gather_steps, reduce_steps
-from hpctrain.parallel.data.weight_partition import NodeShards
+from hpctrain.sharding.partitions import NodeShards
+from hpctrain.sharding.shard_exchange import gather_steps, reduce_steps
 
 SIZES = range(1, 18)
 RUNS = {

@@ -7,7 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpctrain.layout.topology import Topology
-from hpctrain.parallel.data.weight_partition import NodeShards, NodeSlices, Shards
+from hpctrain.parallel.data.weight_partition import NodeSlices
+from hpctrain.sharding.partitions import NodeShards, Shards
 
 
 @given(length=st.integers(0, 200), size=st.integers(1, 9))

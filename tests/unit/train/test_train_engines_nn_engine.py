@@ -17,8 +17,8 @@ from hpctrain.data.batch import Batch
 from hpctrain.job.settings import Model, Optimizer
 from hpctrain.models.build import build_nn
 from hpctrain.nn import loss as nn_loss
+from hpctrain.nn_adapter.nn_state import NnState
 from hpctrain.optim.build import build_optimizer
-from hpctrain.parallel.adapters.nn_state import NnState
 from hpctrain.parallel.state import shards
 from hpctrain.train.engines.nn_engine import NnEngine
 

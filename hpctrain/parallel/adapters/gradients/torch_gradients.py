@@ -12,9 +12,6 @@ import torch
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace, in_own_storage
-from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.trainable import Bucket
-from hpctrain.sharding.torch_temporary_gradients import GradientsOfStep, GradientsThroughBuffers
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_lost_hooks import guard_prehooks
 
@@ -311,18 +308,6 @@ class GradientsOfPasses(GradientsAddedToMeans):
         """Also removes gradients of a pass that raised an exception."""
         self._sums.clear()
         super().forget()
-
-
-def gradients_of(places: Sequence[ParameterPlace], buckets: Sequence[Bucket], plan: Plan) -> Gradients:
-    """The gradients of these parameters, in the kind of buffers that the plan needs."""
-    temporary = plan.gradient_sync.temporary_buffers
-    if temporary is None:
-        narrow = GradientsOfPasses if plan.num_passes > 1 else GradientsAddedToMeans
-        kind = narrow if plan.precision.sixteen_bits else GradientsInBuffers
-        return kind(places, [bucket.gradient_buffer for bucket in buckets])
-    if temporary.last_for_step:
-        return GradientsOfStep(places, temporary)
-    return GradientsThroughBuffers(places, temporary)
 
 
 class MissingGradients:

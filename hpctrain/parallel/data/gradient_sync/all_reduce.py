@@ -18,11 +18,9 @@ from hpctrain.collectives.all_reduce import choose
 from hpctrain.collectives.device import operations
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
-from hpctrain.comm.communicator import Steps, run
+from hpctrain.comm.communicator import Steps
 from hpctrain.comm.operation import Op
-from hpctrain.job.settings import Parallel
 from hpctrain.layout.blocks import block
-from hpctrain.parallel.data.averaging import CompressedMean, GroupCollectives
 from hpctrain.parallel.data.gradient_sync.device_bucket_queue import DeviceBucketQueue
 from hpctrain.parallel.data.gradient_sync.gradient_sync import (
     BUCKETS_IN_BACKWARD,
@@ -32,8 +30,6 @@ from hpctrain.parallel.data.gradient_sync.gradient_sync import (
     BucketQueue,
     PrivateGradientBuffers,
 )
-from hpctrain.parallel.data.node_sums import NodeSums
-from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.data.weight_partition import NodeSlices
 from hpctrain.parallel.memory import private
 from hpctrain.parallel.trainable import Notes
@@ -181,37 +177,3 @@ class BackwardAllReduce(PrivateGradientBuffers):
             yield from by_size.all_reduce_steps(across, mine, Op.SUM)
             Op.MEAN.finish(mine, self._group.size)
             yield from by_size.all_gather_steps(on_node, buffer, starts)
-
-
-class CompressedGradients(CompressedMean, PrivateGradientBuffers):
-    """Implements `GradientSync`: each rank gets the mean of the compressed gradients; the error is sent later.
-
-    Every rank decodes the same bytes in the same order, so replicas stay bitwise identical. Bytes sent: `wire_bytes` of
-    the compressor (`compress/`) for each bucket. On several nodes, unless parallel.gradient_sync=replicated, a leader
-    compresses the sum of its node, as in `CompressedNodeSharedGradients`, and broadcasts the mean there.
-    """
-
-    def __init__(self, group: Group, settings: Parallel, seed: int) -> None:
-        if settings.gradient_sync != "replicated":
-            self.node_sums = NodeSums.of(group, num_leaders=group.nodes.num_leaders)
-        self.has_node_state = self.node_sums is not None
-        CompressedMean.__init__(
-            self, GroupCollectives(self.node_sums.across if self.node_sums else group), settings, seed
-        )
-        PrivateGradientBuffers.__init__(self, group)
-        self.description = f"all_reduce ({settings.compression})"
-
-    def finish(self, notes: Notes) -> None:
-        """Average every gradient buffer over all ranks."""
-        self._group.all_reduce(notes, Op.SUM)
-        sums, buffers = self.node_sums, self._gradient_buffers
-        if sums:
-            for gradient_buffer in buffers:
-                with Route(sums.node.comm, sums.node.transport(gradient_buffer)).buffer(gradient_buffer) as buffer:
-                    sums.average(buffer)
-        for number, (gradient_buffer, places) in enumerate(zip(buffers, self._places, strict=True)):
-            if not sums or sums.leader_of(number) == sums.node.rank:
-                run(self.mean(number, gradient_buffer, places))
-        if sums:
-            for number, gradient_buffer in enumerate(buffers):
-                sums.node.broadcast(gradient_buffer, sums.leader_of(number))

@@ -11,7 +11,6 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.background import BackgroundTask, BackgroundWorker, Condition
 from hpctrain.comm.communicator import Steps
 from hpctrain.parallel.data.gradient_sync.device_bucket_queue import DeviceBucketQueue
-from hpctrain.parallel.data.node_sums import NodeSums
 from hpctrain.parallel.memory import private
 from hpctrain.parallel.state import StateArrays
 from hpctrain.parallel.trainable import Notes, Places, Trainable
@@ -38,6 +37,13 @@ class TemporaryBuffers(Protocol):
         """The gradient buffer for the whole bucket, 1-D; a new one may contain `zeros`, and has the dtype of `like`."""
 
 
+class LocalAggregation(Protocol):
+    """The ranks of a node sum their private gradients before any are compressed, or leave the node."""
+
+    def merge_errors(self, state: StateArrays) -> StateArrays:
+        """This rank's part of the node's compression errors, from those of ranks that each compressed. All ranks."""
+
+
 class GradientSync(Protocol):
     """Averages gradient buffers over ranks.
 
@@ -49,7 +55,6 @@ class GradientSync(Protocol):
         is_reproducible: whether the sum is bitwise identical for any number of ranks. Then nothing else in the model
             may depend on which rank has which sample.
         has_node_state: whether `state` belongs to the node, and so only fits ranks that are placed in the same way.
-        node_sums: if a node sums private gradients before it sends them.
         read_gradients: whether each pass ends with `finish_everywhere`; set before buffers are allocated.
         device_queue: decides when buffers start on a transport, if they take turns with other calls.
     """
@@ -58,9 +63,12 @@ class GradientSync(Protocol):
     fewest_buckets: int
     is_reproducible: bool
     has_node_state: bool
-    node_sums: NodeSums | None
     read_gradients: bool
     device_queue: DeviceBucketQueue | None
+
+    @property
+    def node_sums(self) -> LocalAggregation | None:
+        """Present if a node sums private gradients before it sends them."""
 
     @property
     def temporary_buffers(self) -> TemporaryBuffers | None:
@@ -140,7 +148,7 @@ class StatelessGradientSync:
     fewest_buckets = 1
     is_reproducible = False
     has_node_state = False
-    node_sums: NodeSums | None = None
+    node_sums: LocalAggregation | None = None
     read_gradients = False
     device_queue: DeviceBucketQueue | None = None
 
@@ -215,21 +223,6 @@ class PrivateGradientBuffers(StatelessGradientSync):
         self._gradient_buffers.append(private(like, length))
         self._places.append(places)
         return self._gradient_buffers[-1]
-
-
-class OwnGradients(PrivateGradientBuffers):
-    """Implements `GradientSync`: each rank uses its own gradients; ranks exchange weights instead."""
-
-    def __init__(self, group: Group, description: str) -> None:
-        super().__init__(group)
-        self.description = description
-
-    def finish(self, notes: Notes) -> None:
-        """Does nothing: there is only this rank."""
-
-    def gather(self, value: T) -> dict[int, T]:
-        """Only the value of this rank."""
-        return {self._group.world_rank: value}
 
 
 class BucketQueue:

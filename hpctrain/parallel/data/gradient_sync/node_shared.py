@@ -26,8 +26,6 @@ from hpctrain.comm.background import Condition
 from hpctrain.comm.communicator import Steps
 from hpctrain.comm.fence import Fence
 from hpctrain.comm.operation import Op
-from hpctrain.job.settings import Parallel
-from hpctrain.parallel.data.averaging import BackgroundCollectives, CompressionErrors
 from hpctrain.parallel.data.gradient_sync.gradient_sync import (
     BUCKETS_IN_BACKWARD,
     NUM_CHANNELS,
@@ -198,45 +196,3 @@ class HierarchicalNodeSharedGradients(NodeSharedGradients):
                 for buffer, cut in zip(buffers, self._slices.all_owned(mine.size, mine.itemsize), strict=True):
                     mine[cut] = buffer[cut]
             self._group.nodes.barrier()
-
-
-class CompressedNodeSharedGradients(CompressionErrors, HierarchicalNodeSharedGradients):
-    """Implements `GradientSync` for several nodes: the sum of each node is compressed, and sent during backward.
-
-        node A  rank 0: buckets 0, 2     rank 1: buckets 1, 3      a leader sums a bucket over the node, compresses ...
-                   │                        │
-        node B  rank 2: buckets 0, 2     rank 3: buckets 1, 3      ... and averages it with its leaders elsewhere
-
-    So a node compresses each gradient once, and sends as much as a single rank would. Leaders take whole buckets
-    instead of slices, because PowerSGD needs whole matrices. Compression errors belong to the node. For compressors
-    that are linear (powersgd, random_k), the mean is the same as if each rank had compressed its own gradients.
-    """
-
-    has_node_state = True
-    fewest_buckets = 2  # each short message takes processor time, but a single bucket would wait for all of backward
-
-    def __init__(self, group: Group, slices: NodeSlices, settings: Parallel, seed: int) -> None:
-        CompressionErrors.__init__(self, settings, seed)
-        HierarchicalNodeSharedGradients.__init__(self, group, slices)
-        self._leaders = [BackgroundCollectives(channel) for channel in self._channels]
-        self._places: list[Places] = []
-        self.description = f"node_shared ({group.num_nodes} nodes, {settings.compression} between them)"
-
-    def allocate(self, like: Any, length: int, places: Places = ()) -> Any:
-        """Allocates memory of this rank that the others of the node can read and write."""
-        self._places.append(places)
-        return super().allocate(like, length, places)
-
-    def _exchange(self, number: int, channel: int) -> Steps[None]:
-        """On its leader: average a bucket, and write each slice into the buffer of its owner. In the background."""
-        group = self._group
-        if number % self._slices.num_owners != group.local_rank:
-            return
-        buffers = yield from self._filled(number)
-        total = buffers[group.local_rank]
-        # With this divisor the mean over nodes is that over ranks, also if nodes have different numbers of them.
-        with self._node_mean(buffers, group.size / group.num_nodes) as mean:
-            yield from self.feedback(number, mean, self._places[number]).average(mean, self._leaders[channel])
-        for buffer, cut in zip(buffers, self._slices.all_owned(total.size, total.itemsize), strict=True):
-            if buffer is not total:
-                buffer[cut] = total[cut]

@@ -22,16 +22,14 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from hpctrain.arrays.library import bits_of, host_buffer, on_host
+from hpctrain.arrays.library import bits_of, on_host
 from hpctrain.collectives.group import Group
-from hpctrain.comm.communicator import run
 from hpctrain.comm.copy_on_write import CopyOnWrite, open_pagemap, runs
 from hpctrain.comm.rank_ranges import named
 from hpctrain.comm.shared_memory import map_shared
 from hpctrain.errors import ModelError
-from hpctrain.parallel.data.shard_exchange import gather_steps
-from hpctrain.parallel.data.weight_partition import NodeShards, NodeSlices
-from hpctrain.parallel.data.weight_sync.replicated import OneModel
+from hpctrain.parallel.data.weight_partition import NodeSlices
+from hpctrain.parallel.data.weight_sync.weight_sync import OneModel
 from hpctrain.parallel.memory import NodeMemory, host_dtype, wrap_like
 
 T = TypeVar("T")
@@ -184,28 +182,6 @@ class NodeSharedWeights(NodeWeights):
     def after_step(self) -> None:
         """Wait for the ranks of the node."""
         with self._group.traffic.timed():
-            self._group.nodes.barrier()
-
-
-class NodeGatheredWeights(NodeWeights):
-    """Implements `WeightSync`: each rank gathers its slice from the ranks of other nodes that have updated parts of it.
-
-        node A   |  a0  .  |  a1  .  |          |  a0  b0  |  a1  b1  |        rank 0: slice 0, from rank 0 of node B
-        node B   |  .  b0  |  .  b1  |    ->    |  a0  b0  |  a1  b1  |        rank 1: slice 1, from rank 1 of node B
-
-    Bytes sent per step: (N-1)/N of its slice by each owner, so (N-1)/N of the weights by each of N nodes.
-    """
-
-    def __init__(self, group: Group, shards: NodeShards) -> None:
-        super().__init__(group, shards.slices)
-        self._shards = shards
-
-    def after_step(self) -> None:
-        """No other rank of the node writes this slice, and none reads it yet."""
-        with self._group.traffic.timed():
-            for bucket in self._buckets:
-                with host_buffer(bits_of(bucket.weights)) as buffer:
-                    run(gather_steps(self._group.comm, self._shards, buffer, is_shared=True))
             self._group.nodes.barrier()
 
 

@@ -1,4 +1,4 @@
-"""`WeightSync`, the protocol of weight synchronisation, and its base classes."""
+"""`WeightSync`, the protocol of weight synchronisation, its base classes, and plain replicas."""
 
 from __future__ import annotations
 
@@ -230,3 +230,24 @@ class PrivateWeights:
 
     def before_step(self) -> None:
         """Does nothing: no other rank reads these weights."""
+
+
+class OneModel(StatelessWeightSync):
+    """Base for strategies in which all ranks have the same weights after each step."""
+
+    has_replicas = False
+
+    def consensus(self) -> AbstractContextManager[object]:
+        """Does nothing: all ranks have the same weights."""
+        return nullcontext()
+
+    def common(self) -> Sequence[slice]:
+        """All weights."""
+        return [slice(0, len(bucket.weights)) for bucket in self._buckets]
+
+
+class ReplicatedWeights(PrivateWeights, OneModel):
+    """Implements `WeightSync`: every rank makes the same update with the same gradients. Bytes sent: 0."""
+
+    def after_step(self) -> None:
+        """Does nothing: every rank has updated all weights."""

@@ -1,4 +1,6 @@
-"""Frozen weights with `shard="parameters"`, such as the base model of LoRA: buckets without gradients or optimizer.
+"""`ShardedBuckets`: the buckets of a torch module with `parallel.shard`.
+
+With `shard="parameters"`, frozen weights such as the base model of LoRA get buckets without gradients or optimizer.
 
 On one node of CPUs in float32, a sharded model is usually whole during its passes. The ranks then share one copy of the
 frozen weights instead, if these exceed 32 MiB in all. A rank that writes to a shared weight gets its own copy.
@@ -15,46 +17,63 @@ import torch
 from hpctrain.comm.shared_memory import copy_on_write
 from hpctrain.errors import SharedMemoryError
 from hpctrain.layout.buckets import BucketParameter
-from hpctrain.parallel.adapters.torch_initial_readers import readers_in_turn
+from hpctrain.parallel.adapters.gradients.torch_gradients import Gradients
+from hpctrain.parallel.adapters.torch_buckets import TorchBuckets, readers_in_turn
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, channels_last_order, initial_bucket
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
+from hpctrain.sharding.torch_sharded_blocks import block_numbers
+from hpctrain.sharding.torch_temporary_gradients import GradientsOfStep, GradientsThroughBuffers
 from hpctrain.torch_support.tracing.torch_deferred_init import future_dtype, is_deferred, materialize
 from hpctrain.torch_support.tracing.torch_init_recorder import SMALL_BYTES
 
 _WHOLE_BYTES = 32 * 2**20  # of all frozen weights of a loop: little beside the memory that torch itself takes
 
 
-class FrozenShards:
-    """Empty unless weights are gathered for each use.
+class ShardedBuckets(TorchBuckets):
+    """Buckets may follow the blocks of the model, have temporary gradient buffers, and hold frozen weights."""
 
-    Attributes:
-        whole: the frozen parameters that every rank keeps: small ones, and those of other classes or of integers;
-            in a user's loop possibly all.
-    """
+    def __init__(self, model: torch.nn.Module, plan: Plan) -> None:
+        """Sharded frozen weights have no memory afterwards, and must be passed to `WeightsOnDemand.watch`."""
+        self._frozen_places: list[ParameterPlace] = []
+        self._frozen_buckets: list[Bucket] = []
+        self._frozen_parts: list[OwnedPart] = []
+        super().__init__(model, plan)
 
-    def __init__(
+    def with_frozen(self) -> tuple[list[ParameterPlace], list[Bucket], list[OwnedPart]]:
+        """Frozen weights only have buckets if weights are gathered for each use."""
+        moved = [replace(place, bucket=len(self.buckets) + place.bucket) for place in self._frozen_places]
+        return self.places + moved, self.buckets + self._frozen_buckets, self.parts + self._frozen_parts
+
+    def _block_numbers(self, model: torch.nn.Module, plan: Plan) -> Mapping[torch.Tensor, int]:
+        return block_numbers(model) if plan.cuts_by_block else {}
+
+    def _make_gradients(self, plan: Plan) -> Gradients:
+        temporary = plan.gradient_sync.temporary_buffers
+        if temporary is None:
+            return super()._make_gradients(plan)
+        if temporary.last_for_step:
+            return GradientsOfStep(self.places, temporary)
+        return GradientsThroughBuffers(self.places, temporary)
+
+    def _keep_frozen(
         self,
         model: torch.nn.Module,
         plan: Plan,
         kept_as: Mapping[torch.Tensor, torch.dtype],
         blocks: Mapping[torch.Tensor, int],
-    ) -> None:
-        """The others have no memory afterwards, and must be passed to `WeightsOnDemand.watch`. All ranks."""
-        self._places: list[ParameterPlace] = []
-        self._buckets: list[Bucket] = []
-        self._parts: list[OwnedPart] = []
+    ) -> list[torch.nn.Parameter]:
+        """Every rank keeps small ones, and those of other classes or of integers; in a user's loop possibly all."""
         frozen = {p: name for name, p in model.named_parameters() if not p.requires_grad}
         names = {p: name for p, name in frozen.items() if plan.weight_sync.passes_are_collective and _is_shardable(p)}
         if _stay_whole([*names], plan):
             names = {}
-        self.whole = [p for p in frozen if p not in names]
-        if waiting := [*filter(is_deferred, self.whole)]:
+        whole = [p for p in frozen if p not in names]
+        if waiting := [*filter(is_deferred, whole)]:
             materialize(waiting)
         if not names:
-            shared = _share_on_node(self.whole, plan)
-            self.whole = [p for p in self.whole if p not in shared]
-            return
+            shared = _share_on_node(whole, plan)
+            return [p for p in whole if p not in shared]
         group, parameters = plan.axes["data"], [*names]
         entries = [
             BucketParameter(
@@ -75,20 +94,14 @@ class FrozenShards:
             dtype = kept_as[places[0].parameter]
             values = initial_bucket(places, plan.bucket_length(slots, dtype.itemsize), group, next(readers))
             owned = plan.partition.owned(len(values), dtype.itemsize)
-            self._parts.append(OwnedPart(values[owned].clone(), owned.start, is_apart=True))
+            self._frozen_parts.append(OwnedPart(values[owned].clone(), owned.start, is_apart=True))
             weights = torch.empty_like(values, dtype=dtype)
             for place in places:
                 place.parameter.data = place.view(weights)
             weights.untyped_storage().resize_(0)
-            self._places += places
-            self._buckets.append(Bucket(weights, None, (), (), ()))
-
-    def after(
-        self, places: Sequence[ParameterPlace], buckets: Sequence[Bucket], parts: Sequence[OwnedPart]
-    ) -> tuple[list[ParameterPlace], list[Bucket], list[OwnedPart]]:
-        """These of the trained parameters, followed by those of the frozen ones."""
-        moved = (replace(place, bucket=len(buckets) + place.bucket) for place in self._places)
-        return [*places, *moved], [*buckets, *self._buckets], [*parts, *self._parts]
+            self._frozen_places += places
+            self._frozen_buckets.append(Bucket(weights, None, (), (), ()))
+        return whole
 
 
 def _stay_whole(frozen: Sequence[torch.Tensor], plan: Plan) -> bool:

@@ -12,7 +12,7 @@ from hpctrain.parallel.state import StateArrays
 
 
 class NodeSums:
-    """Sums go through shared memory, or by a transport. All ranks call each method.
+    """Implements `LocalAggregation`. Sums go through shared memory, or by a transport. All ranks call each method.
 
     Attributes:
         node: the ranks of this node.

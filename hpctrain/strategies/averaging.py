@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import reduce
 from operator import and_
 from typing import Any, Protocol
@@ -23,6 +24,7 @@ from hpctrain.compress.compressor import Collectives, Compressor
 from hpctrain.compress.error_feedback import ErrorFeedback
 from hpctrain.errors import CheckpointError
 from hpctrain.job.settings import Parallel
+from hpctrain.parallel.data.components import Components, StrategyInputs
 from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.state import StateArrays
 from hpctrain.parallel.trainable import Places
@@ -193,20 +195,24 @@ def compressor_of(settings: Parallel, seed: int, number: int, like: Any, places:
     return compressor
 
 
-def notes_on_compression(settings: Parallel, like: Any, num_senders: int, senders: str) -> tuple[str, ...]:
-    """A warning if so many `senders`, "ranks" or "nodes", save nothing in a mean of arrays with the dtype of `like`."""
-    length, itemsize = 2**20, max(getattr(like, "itemsize", 4), 4)
+def with_compression_notes(inputs: StrategyInputs, components: Components) -> Components:
+    """The same components, with a warning if so many ranks or nodes send that compression saves nothing."""
+    group, settings = inputs.group, inputs.settings
+    by_node = components.gradient_sync.has_node_state
+    num_senders, senders = (group.num_nodes, "nodes") if by_node else (group.size, "ranks")
+    length, itemsize = 2**20, max(getattr(inputs.like, "itemsize", 4), 4)
     compressor = build_compressor(
         settings.compression, dtype=np.dtype(f"f{itemsize}"), ratio=settings.compression_ratio
     )
     if not compressor.exceeds_dense(length, itemsize, num_senders):
-        return ()
+        return components
     most = 2 * length * itemsize // compressor.payload_bytes(length, itemsize)
-    return (
+    note = (
         f"parallel.compression={settings.compression} saves no bytes between {num_senders} {senders}, only up to "
         f"{most}: its payloads cannot be summed, so they are decoded for a dense all-reduce. Use powersgd, random_k, "
-        "bf16 or none",
+        "bf16 or none"
     )
+    return replace(components, notes=(*components.notes, note))
 
 
 class CompressionErrors:

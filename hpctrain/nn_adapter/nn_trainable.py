@@ -14,9 +14,9 @@ import numpy as np
 from hpctrain.arrays.freed_memory import give_back_freed_memory
 from hpctrain.errors import ModelError
 from hpctrain.layout.buckets import BucketParameter, Slot
+from hpctrain.nn_adapter.nn_parameters import ABSENT, NnPlace
+from hpctrain.nn_adapter.nn_state import NnState
 from hpctrain.optim.muon import Muon
-from hpctrain.parallel.adapters.nn_parameters import ABSENT, NnPlace
-from hpctrain.parallel.adapters.nn_state import NnState
 from hpctrain.parallel.data.gradient_sync.gradient_sync import TemporaryBuffers
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
 from hpctrain.parallel.memory import StateMemory, private
