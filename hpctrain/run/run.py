@@ -11,7 +11,7 @@ from os import PathLike, fspath
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hpctrain.arrays.host_transfers import read_scalars
+from hpctrain.arrays.host_transfers import as_scalar, read_scalars
 from hpctrain.deprecated import moved_method
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job.describe import written
@@ -23,7 +23,6 @@ from hpctrain.run.lifecycle import RunLifecycle
 from hpctrain.run.loader import RunLoader
 from hpctrain.run.loading.batch_source import LoadedBatch
 from hpctrain.run.loading.source_choice import batch_source
-from hpctrain.run.logged_values import as_scalars
 from hpctrain.run.metric_objects import MetricObjects
 from hpctrain.run.reports import RunReports
 from hpctrain.run.script_loop import ScriptLoop
@@ -33,6 +32,9 @@ from hpctrain.run_dir.run_dir import RunDir
 
 if TYPE_CHECKING:
     import torch
+
+_RECORDED = ("step", "epoch")  # in every line anyway
+_RESERVED = ("seconds", "samples_per_second", "bytes_sent")
 
 
 class Run(RunLifecycle):
@@ -270,7 +272,7 @@ class Run(RunLifecycle):
 
     def _read(self, caller: str, values: Mapping[str, Any]) -> dict[str, float]:
         """With one wait for a GPU. Raises ModelError."""
-        scalars = as_scalars(caller, values)
+        scalars = _as_scalars(caller, values)
         self.timer.learning_rate, *numbers = read_scalars([self.timer.learning_rate, *scalars.values()])
         if any(map(isnan, numbers)) and isnan(self._divisors):
             raise ModelError(
@@ -322,3 +324,21 @@ class Run(RunLifecycle):
     write_checkpoint = moved_method("step_end", StepEnd.write_checkpoint)
     write_snapshot = moved_method("step_end", StepEnd.write_snapshot)
     note_stop = moved_method("step_end", StepEnd.note_stop)
+
+
+def _as_scalars(caller: str, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Raises ModelError for a value that is not one number, or a name that metrics.jsonl uses for something else."""
+    numbers = {}
+    for name, value in values.items():
+        if name in _RESERVED:
+            raise ModelError(f"{caller} got {name}=..., which the run measures itself: use another name")
+        try:
+            if isinstance(value, str | bytes):
+                raise TypeError
+            numbers[name] = as_scalar(value)
+        except (TypeError, ValueError, RuntimeError):
+            shape = f" of shape {tuple(value.shape)}" if hasattr(value, "shape") else ""
+            raise ModelError(
+                f"{caller} got a {type(value).__name__}{shape} as {name}: pass one number, such as run.mean(values)"
+            ) from None
+    return {name: number for name, number in numbers.items() if name not in _RECORDED}

@@ -17,11 +17,13 @@ from hpctrain.job.record import JobRecord
 from hpctrain.job.settings import Data, Optimizer
 from hpctrain.job.unused import missing_kind
 from hpctrain.layout.rank_group import RankGroup
+from hpctrain.run.start.loaded_job import LoadedJob
 from hpctrain.train.trainer import Trainer
 
 log = logging.getLogger("hpctrain")
 
 _POSITION = ("seed", "batch_size", "samples", "shuffle", "split_seed", "test_fraction", "optimizer")
+_OF_SWEEPS = ("optimizer.", "schedule.", "model.")
 _RANDOM_SPLIT = {"split": "random", "split_column": ""}  # that of checkpoints without these entries
 _PREPARED_BY = (
     "features",
@@ -137,3 +139,37 @@ def check_data(before: Mapping[str, Any], now: Mapping[str, Any]) -> None:
             f"the training data have changed: {listed(found)} differ. Restore the original data, set "
             "data.changed=accept to continue with the new ones, or start again in another run.dir"
         )
+
+
+def check_same_task(loaded: LoadedJob, trainer: Trainer, checkpoint: Checkpoint) -> tuple[str, ...]:
+    """Raise SettingsError if the run was trained for another task, such as another fold; else return notes.
+
+    A run may train on with other arguments, such as another rate. But another fold has been trained on the validation
+    data, and a run without a step left would pass for the result of the new arguments.
+    """
+    start, stated = loaded.start, loaded.start.request.statement
+    if start.run is None or start.source:
+        return ()
+    names = stated.other_arguments(start.run.statement)
+    if "task.options" in loaded.changes:
+        names.append("task.options")
+    test_data = trainer.data.test_fingerprint
+    has_other_data = checkpoint.state.get("test_data", test_data) != test_data
+    # The same script may pass a time or a temporary path, which differs at each launch.
+    is_over = checkpoint.step >= trainer.total_steps and not (start.is_same_command and start.request.is_restart)
+    is_guessed = bool(stated.task) and not start.request.run.dir  # `fit` has taken the newest run
+    settings = [name for name in loaded.changes if name.startswith(_OF_SWEEPS)]
+    if names:
+        difference, is_refused = f"other arguments of the task ({listed(names)})", has_other_data or is_over
+        if is_refused:
+            difference += ", and other validation data" if has_other_data else ", and has no step left"
+    elif stated.task and has_other_data:  # a fold may also be an attribute, or a global variable
+        difference, is_refused = "other validation data", is_guessed and start.run.status == "completed"
+    elif settings and is_guessed and is_over:
+        difference, is_refused = f"other settings ({listed(settings)}), and has no step left", True
+    else:
+        return ()
+    message = f"the run in {start.run.path} was trained with {difference}"
+    if is_refused and loaded.job.data.changed == "refuse":
+        raise SettingsError(f"{message}: give this task its own run.dir, or set data.changed=accept to take that model")
+    return (message,)

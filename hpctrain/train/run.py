@@ -22,8 +22,7 @@ from hpctrain.run.tf32 import using_tf32
 from hpctrain.run.timing.pipeline_bubble import find_bubble
 from hpctrain.train.build_trainer import build_trainer
 from hpctrain.train.forecast.memory_check import explained
-from hpctrain.train.resume import first_release_settings, resume, with_order_of
-from hpctrain.train.same_task import check_same_task
+from hpctrain.train.resume import check_same_task, first_release_settings, resume, with_order_of
 from hpctrain.train.summary import job_summary, run_info
 from hpctrain.train.trainer import Trainer
 
@@ -59,6 +58,7 @@ def run_job(run: Run, loaded: LoadedJob, staged: StagedCopies | None = None, tas
 
 
 def _train(run: Run, loaded: LoadedJob, staged: StagedCopies | None, task: Task | None) -> Trainer:
+    # Build the trainer, with the settings that the checkpoint needs.
     asked, checkpoint = loaded.job, run.checkpoint
     notes = (*loaded.notes, *notes_on_unused(asked))
     if checkpoint is not None:
@@ -71,6 +71,8 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies | None, task: Task 
     if pretrained := trainer.state.get("pretrained"):  # the record names the commit, because a branch moves
         job = job.model_copy(update={"model": job.model.model_copy(update={"revision": pretrained["commit"]})})
     run.session.strategy = job.parallel.strategy
+
+    # Load the state from which it starts.
     if checkpoint is not None:
         start = run.loaded.start
         notes += check_same_task(run.loaded, trainer, checkpoint)
@@ -91,15 +93,20 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies | None, task: Task 
     if job.training.ema:
         notes += (f"evaluations use the moving average (EMA) of the weights, with decay {job.training.ema}",)
     run.startup.end("resume")
+
+    # Record the job, and show the header.
     run.reports.describe(record_content(job, asked), trainer.data.preparation)
     staging_notes = staged.notes if staged else ()
     info = run_info(trainer, (*staging_notes, *trainer.notes, *(() if run.privacy else trainer.data.report), *notes))
     run.reports.begin(info)
-    # TF32 begins after the checks of the model, which compare more digits than it has.
+
+    # Train. TF32 begins after the checks of the model, which compare more digits than it has.
     sets_tf32 = job.training.tf32 != "auto" and job.model.engine == "torch" and trainer.engine.device != "cpu"
     arithmetic = using_tf32(job.training.tf32 is True) if sets_tf32 else nullcontext()
     with arithmetic, np.errstate(over="ignore", invalid="ignore", divide="ignore"):  # reported once
         status = trainer.fit()
+
+    # Write the summary and the pictures.
     bubble = None if run.quick_stop else find_bubble(trainer.plan, job.parallel, run.timer.passes)
 
     def draw_pipeline() -> None:
