@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from hpctrain.run.following.loader_passes import LoaderPasses
-from hpctrain.run.following.saved_pass import SavedPass
+from hpctrain.run.following.passes import SavedPass
 from hpctrain.run.position import LoopPosition
 from hpctrain.run.saving.set_up_edits import SetUpEdits
 from hpctrain.run.saving.tracked import TrackedState

@@ -233,7 +233,7 @@ class RunLifecycle(RunState):
         # Choose the device, and seed its generators.
         if "torch" in sys.modules:
             _ = self.device  # before the script allocates on a GPU
-        self._place = ReplicaPlace(self.world, self._loop.synchronizers)
+        self._place = ReplicaPlace(self.world, self._loop.models.synchronizers)
         self.tracked.generators = self._loop.draws = ScriptDraws(self, self._place)
         self.at_end(self._loop.draws.close)
         self.reports.describe(script_record(self.settings.tables(), sys.argv))

@@ -96,7 +96,7 @@ class RunLoader:
             loop.end_pass(current, is_exhausted=is_exhausted)
 
     def _batches(self, current: LoaderPass) -> Generator[LoadedBatch]:
-        replica, start = self._loop.replica(), current.num_batches
+        replica, start = self._loop.models.replica(), current.num_batches
         is_cycled = current.call.innermost.callee == "cycle"
         if is_cycled and (isinstance(self.source, IndexedSource) or hasattr(self.source, "sampler")):
             # `itertools.cycle` would repeat only the rest of a resumed pass, and without telling the run.

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from hpctrain.data.order import SampleOrder
-from hpctrain.run.following.saved_pass import Section
+from hpctrain.run.following.passes import Section
 from hpctrain.run.following.source_loops import SourceLoop
 
 

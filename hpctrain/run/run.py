@@ -206,7 +206,7 @@ class Run(RunLifecycle):
         from hpctrain.run.torch_mean import global_sum
 
         is_filler = self._is_filler("sum", values, loader)
-        return global_sum(self.world, values, self._script_loop("sum").num_copies, is_filler=is_filler)
+        return global_sum(self.world, values, self._script_loop("sum").models.num_copies, is_filler=is_filler)
 
     def gather(self, values: Any, *, loader: RunLoader | None = None) -> torch.Tensor:
         """The `values`, (samples, ...), of the global batch on every rank: in its order, and without fillers.

@@ -1,31 +1,21 @@
-"""`ScriptLoop`: follows the loop of a script through its epochs, batches and steps, and decides when it saves and ends.
-
-A checkpoint is written only where a run can go on: after a step, if a loader knows the place in the epoch, or between
-two epochs. One that is due after the last batch waits for the end of the epoch, so that a continued run does not begin
-with an empty pass. `SavePlaces` knows the other reasons to wait.
-"""
+"""`ScriptLoop`: follows the loop of a script through its epochs, batches and steps, to its end."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from math import ceil, isfinite, nan
+from math import ceil, isfinite
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
-from weakref import WeakKeyDictionary
 
-import numpy as np
-
-from hpctrain.errors import ModelError, Preempted, SettingsError
-from hpctrain.parallel.registry import distributed_models
+from hpctrain.errors import Preempted, SettingsError
 from hpctrain.parallel.step import MetricSums
-from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.arrival import LoopArrival
 from hpctrain.run.draws.script_draws import ScriptDraws
 from hpctrain.run.following.loader_passes import LoaderPasses
 from hpctrain.run.following.passes import Feed, LoaderPass, UsedBatches
-from hpctrain.run.following.save_places import SAVE_PATIENCE, STOP_PATIENCE, Place, SavePlaces
+from hpctrain.run.following.save_places import SavePlaces
 from hpctrain.run.following.script_stack import ScriptCall, ScriptStack
 from hpctrain.run.following.served_batches import ServedBatches
-from hpctrain.run.loading.batch_source import BatchSource, LoadedBatch, Replica, of_all_replicas
+from hpctrain.run.loading.batch_source import BatchSource, LoadedBatch, of_all_replicas
 from hpctrain.run.log_comparison import OF_LOG, OF_METRIC, LogComparison
 from hpctrain.run.position import LoopPosition
 from hpctrain.run.reporters.reporter import RunInfo
@@ -33,6 +23,8 @@ from hpctrain.run.reports import RunReports
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.tracked_format import LOOP
+from hpctrain.run.script_models import ScriptModels
+from hpctrain.run.script_saves import ScriptSaves
 from hpctrain.run.step_end import StepEnd
 from hpctrain.run.summary import facts_of_world, summary_of_model
 from hpctrain.run.tf32 import leaves_tensor_cores_idle
@@ -66,7 +58,7 @@ class _Loader(Protocol):
 
 
 class ScriptLoop:
-    """Implements `SavedLoop`. All ranks call each method, except `info` and `replica`.
+    """Implements `SavedLoop`. All ranks call each method, except `info` and `end_pass`.
 
     Attributes:
         is_over: whether the run has made its last step, because of its step limit or `run.stop()`.
@@ -78,38 +70,48 @@ class ScriptLoop:
 
     def __init__(self, run: RunState, reports: RunReports, step_end: StepEnd) -> None:
         """Raises SettingsError if the checkpoint is not that of a script, or cannot be continued."""
-        self.run, self.position = run, LoopPosition()
-        self.stack = ScriptStack()
-        self.passes = LoaderPasses(self.position, self.stack)
-        self.served = ServedBatches(self.passes, self.synchronizers, run.warn)
-        self.arrival = LoopArrival(run.tracked, self.position, self.passes, self.note_once, self._load_sources)
-        self.logged_values = LogComparison(run, OF_LOG)
-        self.metric_states = LogComparison(run, OF_METRIC)
-        self._places = SavePlaces(run, self.position, self.passes, self.stack, self.note_once)
-        self.sources: list[tuple[BatchSource, Any, int]] = []  # of the first loader: with its data set and batch size
-        self.is_over = False
-        self._is_at_limit = self._has_stepped = False
+        self.run = run
         self._reports = reports
         self._step_end = step_end
-        self._step_end.follow(self)
-        self._step_end.mark_loaded()
+        self._notes: set[str] = set()
+
+        # Where the script is.
+        self.models = ScriptModels(run)
+        self.position = LoopPosition()
+        self.stack = ScriptStack(run)
+        self.passes = LoaderPasses(self.position, self.stack)
+        self.served = ServedBatches(self.passes, self.models.synchronizers, run.warn)
+        self.arrival = LoopArrival(run.tracked, self.position, self.passes, self.note_once, self._load_sources)
+        self.is_over = self._is_at_limit = self._has_stepped = False
+
+        # What it reports.
+        self.logged_values = LogComparison(run, OF_LOG)
+        self.metric_states = LogComparison(run, OF_METRIC)
+        self.sources: list[tuple[BatchSource, Any, int]] = []  # of the first loader: with its data set and batch size
         self.private: LoopPrivacy | None = None
-        self._num_epochs = self._total_steps = self._num_weights = 0
-        self._steps_per_epoch = 0
+        self._num_epochs = self._total_steps = self._steps_per_epoch = self._num_weights = 0
         self._summed_epoch: tuple[int, int] = (0, 0)
+
+        # What it saves, and where.
+        self._places = SavePlaces(run, self.position, self.passes, self.stack, self.note_once)
+        self._saves = ScriptSaves(run, step_end, self.models, self.position, self.passes, self._places)
         self._has_all_models = True
         self._streams: list[Any] = []  # the sources with a state, whose loaders a resumed script makes again
         self._stream_ends: list[Any] = []  # their states between passes in the checkpoint
-        self._notes: set[str] = set()
-        self._logged: tuple[float, int, bool] | None = None  # see `note_results`
-        self._replica: Replica | None = None
-        self._steps_before = WeakKeyDictionary({one: one.num_steps for _, one in distributed_models()})
+        step_end.follow(self)
+        step_end.mark_loaded()
+        self._resume()
+
+    # Checkpoints
+
+    def _resume(self) -> None:
+        run = self.run
         if run.checkpoint and LOOP not in run.checkpoint.state.get("tracked", {}).get("objects", {}):
             raise SettingsError(
                 f"{run.checkpoint.path} is the checkpoint of a job, which a script cannot continue: use another "
                 "directory, and hpctrain.load_model() to start from its weights"
             )
-        run.tracked.add({LOOP: self})
+        run.tracked.add({LOOP: self})  # calls `load_state_dict`
         if not self._has_all_models:
             raise SettingsError(
                 f"the run in {run.dir} cannot be continued, because its checkpoints lack a model that it has trained: "
@@ -146,49 +148,37 @@ class ScriptLoop:
         self.run.final.update(state["final"])
         self.is_over, self._has_all_models = state["is_stopped"], state["has_all_models"]
 
-    # Models
+    def snapshots(self) -> Snapshots:
+        """A script tracks all its arrays."""
+        yield from ()
 
-    def synchronizers(self) -> list[Synchronizer]:
-        """Of the tracked models, or else of all that were distributed in the run."""
-        tracked = [synchronizer for model in self.run.tracked.models for synchronizer in model.synchronizers]
-        return tracked or [one for _, one in distributed_models() if one not in self._steps_before]
+    def checkpoint_state(self) -> dict[str, Any]:
+        """See `SavedLoop`."""
+        if self.private:
+            self.private.restore_generators()
+        self.compare_results()
+        strategy = next((one.strategy for one in self.models.synchronizers()), "")
+        return {"seed": self.run.seed, "world_size": self.run.world.size, "strategy": strategy}
 
-    def trained(self) -> list[Synchronizer]:
-        """Of the models that have made a step in the run."""
-        return [one for _, one in distributed_models() if one.num_steps > self._steps_before.get(one, 0)]
+    def compare_results(self) -> None:
+        """Warn of those that are of one rank's samples."""
+        self.logged_values.compare()
+        self.metric_states.compare()
 
-    def replica(self) -> Replica:
-        """For the next pass of a loader. Raises ModelError if the models of the run do not divide batches alike."""
-        self._replica = self._replica_of(self.synchronizers())
-        return self._replica
-
-    def _replica_of(self, synchronizers: Sequence[Synchronizer]) -> Replica:
-        world, plans = self.run.world, [synchronizer.plan for synchronizer in synchronizers]
-        if other := next((plan for plan in plans if plan.world.size != world.size), None):
-            raise ModelError(
-                f"the run has {world.size} ranks, but a model is distributed over {other.world.size}: to train with a "
-                "part of the ranks, call hpctrain.init(comm=...) with it before the run"
-            )
-        found = {Replica(plan.part_of_batch(plan.axes["data"])[0], plan.num_replicas) for plan in plans}
-        if len(found) > 1:
-            raise ModelError("the models of the run have different meshes, so a rank would need other samples for each")
-        return found.pop() if found else Replica(world.rank, world.size)
-
-    @property
-    def num_copies(self) -> int:
-        """The number of ranks that compute the same samples."""
-        axes = next((synchronizer.plan.axes for synchronizer in self.synchronizers()), None)
-        return axes["pipeline"].size * axes["tensor"].size * axes["domain"].size if axes else 1
+    def note_results(self, values: Mapping[str, float]) -> None:
+        """They were logged. Any rank."""
+        self._saves.note_results(values, has_stepped=self._has_stepped)
 
     def after_track(self) -> None:
         """The header describes the models that are tracked before the first step."""
         if not self._has_stepped:
-            self._num_weights = sum(one.state.num_weights() for one in dict.fromkeys(self.synchronizers()))
-            for synchronizer in self.synchronizers()[:1]:
-                self._reports.find_device_path(synchronizer)
+            synchronizers = self.models.synchronizers()
+            self._num_weights = sum(model.state.num_weights() for model in dict.fromkeys(synchronizers))
+            if synchronizers:
+                self._reports.find_device_path(synchronizers[0])
         self.run.timer.restart()
 
-    # Epochs and batches
+    # Loops over epochs and steps
 
     def epochs(self, number: int) -> Iterator[int]:
         """See `Run.epochs`."""
@@ -216,7 +206,7 @@ class ScriptLoop:
 
     def _end_epoch(self, *, is_last: bool) -> None:
         if self._is_at_limit and self._step_end.is_saved:
-            self._keep_best("epoch")
+            self._saves.keep_best("epoch")
             return  # the checkpoint is that of the last step, so that a higher limit goes on from there
         self._check_restored()
         self.position.next_epoch()
@@ -224,12 +214,8 @@ class ScriptLoop:
         self.arrival.begin_section()
         self._step_end.mark_changed()
         self._vote({}, 0)
-        self._keep_best("epoch")
-        if is_last or self.is_over:
-            self._places.allow("epoch", 0.0)
-            self._step_end.save()
-        else:
-            self._save_or_stop("epoch")
+        if self._saves.after_epoch(is_last=is_last or self.is_over):
+            self._exit_preempted()
 
     def steps(self, number: int) -> Iterator[int]:
         """See `Run.steps`."""
@@ -241,20 +227,25 @@ class ScriptLoop:
                     break
                 self.position.step = step
                 yield step
-                self._keep_best("batch")
+                self._saves.keep_best("batch")
 
     def _begin_work(self) -> None:
         self.run.timer.restart()
         if not self._has_stepped:
             self.run.startup.end("model")
 
+    # Loaders
+
     def add_source(self, source: BatchSource) -> None:
         """A stream or a sampler begins each pass in the state that the last has left, so checkpoints hold that too."""
         if not hasattr(source, "ended") or self.position.is_inside:
             return
         is_between_loops = not (self.position.steps_loop or self.passes.is_in_pass() or self.stack.rounds())
-        is_sampler = hasattr(source, "sampler")
-        if (is_between_loops and len(self._streams) < _MOST_SAMPLERS) if is_sampler else not self._has_stepped:
+        if hasattr(source, "sampler"):
+            is_made_again = is_between_loops and len(self._streams) < _MOST_SAMPLERS
+        else:
+            is_made_again = not self._has_stepped
+        if is_made_again:
             source.ended = next(iter(self._stream_ends[len(self._streams) :]), None)
             self._streams.append(source)
 
@@ -277,7 +268,8 @@ class ScriptLoop:
         current, saved = self.passes.begin(source.description, name, source.length, call)
         if not self.stack.is_in_thread:
             self.arrival.begin_pass(saved)
-        if not (self._has_stepped or self.passes.open_passes) and (saved.is_open if saved else not self.run.checkpoint):
+        is_skipped_or_set_up = not saved.is_open if saved else bool(self.run.checkpoint)
+        if not (self._has_stepped or self.passes.open_passes or is_skipped_or_set_up):
             self._begin_work()
         return current
 
@@ -295,9 +287,8 @@ class ScriptLoop:
 
     def end_batch(self) -> None:
         """The script asks for the next one, and has made a step since it got the last."""
-        self._keep_best("batch")
-        if self._places.is_waiting and self._may_save:
-            self._save_or_stop("batch")
+        if self._saves.after_batch(is_over=self.is_over):
+            self._exit_preempted()
 
     def batch_of(self, values: Any, loader: _Loader | None) -> LoadedBatch | None:
         """See `ServedBatches.batch_of`. Any rank."""
@@ -307,70 +298,56 @@ class ScriptLoop:
 
     def step(self, values: Mapping[str, float]) -> None:
         """See `Run.step`."""
-        run, position = self.run, self.position
+        run = self.run
         if self.is_over:  # a loop that does not end with its loader
             run.note(f"the loop goes on after the last step, {run.num_steps}, so run.step() ends the script here")
             self.finish()
             raise SystemExit(0)
         seconds = run.timer.end_step()
-        seconds["compute"], seconds["other"] = seconds["compute"] + seconds["other"], 0.0
+        seconds["compute"] += seconds["other"]
+        seconds["other"] = 0.0
         self._check_restored()
         self.arrival.end_step()
+
+        # Find the batches that the step has used.
         is_first_of_section = not self.passes.has_stepped
-        read = [one for one in self.passes.active if one.feed.num_read and not one.feed.is_in_thread]
+        read = self.passes.read_since_step()
         used = self.passes.end_step(run.num_steps + 1)
-        self._places.after_step(sum(seconds.values()), is_first_of_section=is_first_of_section)
-        samples = sum(part.num_samples for part in used.values())
-        own = sum(part.num_local_samples for part in used.values())
+        self._places.after_step(sum(seconds.values()), used, is_first_of_section=is_first_of_section)
+        samples = sum(batches.num_samples for batches in used.values())
+        weight = sum(batches.num_local_samples for batches in used.values()) if samples else 1
         if self.private:
             values, samples = self.private.step(values)
-            own = 1
-        if is_first := not self._has_stepped:
+            weight = 1
+
+        # Ranks exchange their values and votes.
+        is_first = not self._has_stepped
+        if is_first:
             self._first_step(used)
-        means = self._vote(values, own if samples else 1, read)
+        means = self._vote(values, weight, read)
         if is_first:
             run.timer.restart()  # rank 0 has started the reporters, and the others have waited for that
+
+        # Count and record the step.
         run.num_steps += 1
         self._add_to_epoch(means, samples or 1)
         record = self._step_end.record_step(
             {"learning_rate": run.learning_rate, **means},
-            epoch=position.epoch,
+            epoch=self.position.epoch,
             samples=samples,
             local_samples=0 if run.world.rank else samples,
             seconds=seconds,
         )
+
+        # Save, and perhaps stop.
         self._is_at_limit = run.num_steps == run.settings.max_steps
         self.is_over = self.is_over or self._is_at_limit
-        self._keep_best("step")
-        must_save = self._can_continue and (self._is_at_limit or self._step_end.is_stopping)
-        must_save = must_save and self._places.allow("step", 0.0 if self._is_at_limit else STOP_PATIENCE)
-        self._step_end.finish_step(record, must_save=must_save, may_save=False, is_last=self.is_over)
-        if not (must_save or self._step_end.is_stopping) and self._may_save:
-            self._save_or_stop("step")
-        elif must_save and self._may_save and not self.is_over and run.num_steps != self._total_steps:
-            self._exit_preempted()
-
-    @property
-    def _can_continue(self) -> bool:
-        """Whether a run could go on from here: inside an epoch, only a loader knows how far it has come."""
-        return not self.position.is_inside or any(one.batch for one in self.passes.active)
-
-    @property
-    def _may_save(self) -> bool:
-        """After the last batch of an epoch, its end saves."""
-        if not self.position.is_inside:
-            return True
-        return any(one.batch and not one.batch.is_last for one in self.passes.open_passes[:1])
-
-    def _save_or_stop(self, place: Place) -> None:
-        step_end = self._step_end
-        if not step_end.is_stopping:
-            step_end.save_what_is_due(may_save=False)  # ranks agree on what is due
-            if step_end.is_due() and self._places.allow(place, SAVE_PATIENCE):
-                # The script may go on for long after the last of its steps, which therefore gets a snapshot too.
-                step_end.save_what_is_due(is_last=self.is_over)
-        elif not self.is_over and self._places.allow(place, STOP_PATIENCE):
-            step_end.save()
+        if self._saves.after_step(
+            record,
+            is_at_limit=self._is_at_limit,
+            is_over=self.is_over,
+            is_last_of_loop=run.num_steps == self._total_steps,
+        ):
             self._exit_preempted()
 
     def _check_restored(self) -> None:
@@ -396,14 +373,9 @@ class ScriptLoop:
     def _first_step(self, used: Mapping[LoaderPass, UsedBatches]) -> None:
         self._has_stepped = True
         passes = self.passes.open_passes
-        tracked = [synchronizer for model in self.run.tracked.models for synchronizer in model.synchronizers]
-        trained = self.trained()
-        if passes and trained and self._replica_of(trained) != self._replica:
-            raise ModelError(
-                "the loader has divided the batch without knowing the mesh of the model: call distribute() and "
-                "run.track(model=model) before the loop"
-            )
-        self._has_all_models = all(any(one is known for known in tracked) for one in trained)
+        if passes:
+            self.models.check_replica()
+        self._has_all_models = {*self.models.trained()} <= {*self.models.tracked()}
         if not self._has_all_models:
             self.run.note("the run cannot be continued, because its model is not passed to run.track()")
             self.run.saver.only_as_told()
@@ -432,51 +404,7 @@ class ScriptLoop:
             total, samples = self._step_end.epoch_sums[name]
             self.run.final[f"train_{name}"] = total / samples
 
-    # Checkpoints and the end
-
-    def note_results(self, values: Mapping[str, float]) -> None:
-        """They were logged. Other ranks may not know, so a checkpoint has to wait for `_keep_best`. Any rank."""
-        if (best := self.run.best) and best.metric.name in values:
-            self._logged = values[best.metric.name], self._num_updates(), self._has_stepped
-
-    def _num_updates(self) -> int:
-        return sum(synchronizer.num_steps for synchronizer in self.synchronizers())
-
-    def _keep_best(self, place: Place) -> None:
-        """Save if rank 0 has logged the best value so far. Raises ModelError if the weights have changed since."""
-        run, best = self.run, self.run.best
-        if best is None or not (place == "epoch" or self._may_save):
-            return
-        (value, num_updates, has_stepped), self._logged = self._logged or (nan, 0, False), None
-        is_stale = num_updates != self._num_updates()
-        own = np.array([value if has_stepped or not is_stale else nan, is_stale and has_stepped], np.float64)
-        run.world.broadcast(own)
-        if own[1]:
-            raise ModelError(
-                f"checkpoint.keep_best: the optimizer has changed the weights since run.log() got {best.metric.name}: "
-                "evaluate and log at the end of an epoch, or after optimizer.step() in a loop over run.loader() or "
-                "run.steps()"
-            )
-        if best.is_better(float(own[0])) and not self._step_end.is_saved:
-            self._places.allow(place, 0.0)
-        self._step_end.keep_if_best(float(own[0]))
-
-    def snapshots(self) -> Snapshots:
-        """A script tracks all its arrays."""
-        yield from ()
-
-    def checkpoint_state(self) -> dict[str, Any]:
-        """See `SavedLoop`."""
-        if self.private:
-            self.private.restore_generators()
-        self.compare_results()
-        strategy = next((one.strategy for one in self.synchronizers()), "")
-        return {"seed": self.run.seed, "world_size": self.run.world.size, "strategy": strategy}
-
-    def compare_results(self) -> None:
-        """Warn of those that are of one rank's samples."""
-        self.logged_values.compare()
-        self.metric_states.compare()
+    # The end
 
     def _exit_preempted(self) -> NoReturn:
         self._step_end.note_stop()
@@ -490,36 +418,42 @@ class ScriptLoop:
         self.passes.has_stepped = False  # so no pass leads to this place
         if self._has_stepped or self.run.saver.is_from_snapshot:
             self._step_end.save()
-        self._keep_best("epoch")
+        self._saves.keep_best("epoch")
         self._end("completed")
 
     def _end(self, status: str) -> None:
         run = self.run
         self._reports.begin(self.info())
-        synchronizer = next(iter(self.synchronizers()), None)
+        synchronizer = next(iter(self.models.synchronizers()), None)
         per_epoch = self._steps_per_epoch
         epochs = run.num_steps / per_epoch if per_epoch else self.position.epoch
-        self._reports.end(
-            status, {"epochs": epochs, **(summary_of_model(synchronizer) if synchronizer else {"strategy": ""})}
-        )
+        of_model = summary_of_model(synchronizer) if synchronizer else {"strategy": ""}
+        self._reports.end(status, {"epochs": epochs, **of_model})
 
     def info(self) -> RunInfo:
         """What is known so far; totals that are not known are 0."""
-        run, synchronizer = self.run, next(iter(self.synchronizers()), None)
-        described = {one.source for one in self.passes.open_passes[:1]}
-        found = [entry for entry in self.sources if entry[0].description in described] or self.sources
-        source, dataset, batch_size = found[0] if found else (None, None, 0)
-        per_epoch = self._steps_per_epoch or (source and source.length) or 1
-        total = self._total_steps or self._num_epochs * per_epoch * bool(source is None or source.length)
+        run, synchronizer = self.run, next(iter(self.models.synchronizers()), None)
+
+        # The data: those of the loader that drives the loop, or else of the first.
+        driving = {first.source for first in self.passes.open_passes[:1]}
+        sources = [entry for entry in self.sources if entry[0].description in driving] or self.sources
+        source, dataset, batch_size = sources[0] if sources else (None, None, 0)
+        total = self._total_steps
+        if not total and (source is None or source.length):
+            total = self._num_epochs * (self._steps_per_epoch or (source and source.length) or 1)
+
+        # The models.
         modules = [model.module for model in run.tracked.models] or [
             thing for thing in run.tracked.objects.values() if hasattr(thing, "named_parameters")
         ]
         kinds = " and ".join(type(module).__name__ for module in dict.fromkeys(modules))
+        if kinds and self._num_weights:
+            kinds += f", {self._num_weights:,} weights"
         return RunInfo(
             name=run.name,
             run_dir=run.dir,
             device=run.device_name,
-            model=kinds + f", {self._num_weights:,} weights" * bool(kinds and self._num_weights),
+            model=kinds,
             num_weights=self._num_weights,
             data=f"{type(dataset).__name__}: {source.description}" if source else "",
             batch_size=batch_size,

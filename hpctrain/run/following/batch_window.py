@@ -73,6 +73,8 @@ class BatchWindow:
             return []
         batches = [*self.recent][-size:]
         fitting = [batch for batch in batches if max(batch.num_samples, 1) == num_rows]
+
+        # A queue or a group is used in order, so the number of uses tells whose turn it is.
         is_queue = self.has_queue and (second <= 1 or not self._first_bursts)
         is_group = size == self._burst and self._uses_per_batch == 1 and self.is_wide
         if is_queue and self._first_bursts and not self._is_exhausted:

@@ -12,9 +12,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from hpctrain.run.following.batch_window import BatchWindow
-from hpctrain.run.following.passes import Feed, LoaderPass, UsedBatches
+from hpctrain.run.following.passes import Feed, LoaderPass, SavedPass, UsedBatches
 from hpctrain.run.following.pending_passes import PendingPasses
-from hpctrain.run.following.saved_pass import SavedPass
 from hpctrain.run.following.script_stack import ScriptCall, ScriptStack
 from hpctrain.run.following.source_loops import SourceLoop
 from hpctrain.run.loading.batch_source import LoadedBatch
@@ -71,23 +70,30 @@ class LoaderPasses:
     # Checkpoints
 
     def saved(self) -> list[SavedPass]:
+        """What a checkpoint at this place holds."""
         self._forget_inner_passes()
+
+        # Each pass goes back to the first batch that a resumed script must read again.
         entries = {}
-        for one in self._passes:
-            feed, is_active = one.feed, one in self.active
+        for loader_pass in self._passes:
+            feed = loader_pass.feed
             is_of_earlier_epoch = feed.epoch != self._position.phase_and_epoch and feed.section[1]
-            if is_active and is_of_earlier_epoch:
-                if not feed.ends_with_epoch:
-                    entries[one] = one.saved(feed.ahead.in_iterator)
-            elif is_active or one.steps_loop in (0, self._position.steps_loop):
-                entries[one] = one.saved(feed.num_unused if is_active else 0)
+            if loader_pass not in self.active:
+                if loader_pass.steps_loop in (0, self._position.steps_loop):
+                    entries[loader_pass] = loader_pass.saved(0)
+            elif not is_of_earlier_epoch:
+                entries[loader_pass] = loader_pass.saved(feed.num_unused)
+            elif not feed.ends_with_epoch:
+                entries[loader_pass] = loader_pass.saved(feed.ahead.in_iterator)
+
+        # The pass that drives the loop is the place where a resumed script loads its state again.
         if self.has_stepped and not self._position.steps_loop:
-            for one in self.open_passes:
-                if one in entries and one.feed.drives:
-                    entries[one].loads = "all"
+            for loader_pass in self.open_passes:
+                if loader_pass in entries and loader_pass.feed.drives:
+                    entries[loader_pass].loads = "all"
                     break
-                if one in entries and one.feed.is_shared:
-                    entries[one].loads = "generators"
+                if loader_pass in entries and loader_pass.feed.is_shared:
+                    entries[loader_pass].loads = "generators"
         return [*entries.values(), *self.pending.untaken]
 
     def state_dict(self) -> dict[str, Any]:
@@ -128,6 +134,8 @@ class LoaderPasses:
             self._position.section, first_read.checksum, BatchWindow(has_queue=has_queue), first_read.is_in_thread
         )
         current = LoaderPass(source, loader, 0, feed, call, self._stack.rounds(), length=length, began=self.clock)
+
+        # It continues an endless iterator, or a pass of the checkpoint, or else it is new.
         saved = None
         if previous := self._predecessor(current):
             current.feed = feed = previous.feed
@@ -137,6 +145,7 @@ class LoaderPasses:
             saved = self._take_saved(current)
         if saved is None:
             current.key = feed.next_keys.pop(0) if feed.next_keys else self._position.next_key(source)
+
         if call.innermost.site not in feed.sites:
             feed.sites.append(call.innermost.site)
         self._passes.append(current)
@@ -152,10 +161,12 @@ class LoaderPasses:
         for previous in reversed(self._just_ended):
             before = previous.call.innermost
             is_in_loop = before.site != line.site or self.step_loops & {*current.call.around}
-            is_renewed = before.callee == line.callee == "iter" and (
-                is_endless or (is_in_loop and not previous.feed.drives)
-            )
-            if previous.is_over_same_loader(current) and (is_renewed or (is_endless and before.site == line.site)):
+            is_renewed = before.callee == line.callee == "iter"
+            if is_endless:
+                goes_on = is_renewed or before.site == line.site
+            else:
+                goes_on = is_renewed and bool(is_in_loop) and not previous.feed.drives
+            if goes_on and previous.is_over_same_loader(current):
                 return previous
         return None
 
@@ -189,11 +200,12 @@ class LoaderPasses:
         for other in self.open_passes:
             if not other.feed.headers:
                 other.feed.window.leave_out(current.began, self.clock, self.num_uses)
+
         if is_exhausted:
             feed.window.add(None, self.clock, self.num_uses)
             self._just_ended.append(current)
             if feed.ahead.count or not feed.ahead.is_known or (feed.ahead.is_watching and feed.window.has_queue):
-                return
+                return  # it stays active, because its last batches may still wait for their steps
         else:
             feed.release()
             if feed.epoch != self._position.phase_and_epoch and self._position.is_inside:
@@ -207,28 +219,38 @@ class LoaderPasses:
 
     # Steps and epochs
 
+    def read_since_step(self) -> list[LoaderPass]:
+        """The active passes that the script's own thread has read from since the last step."""
+        return [current for current in self.active if current.feed.num_read and not current.feed.is_in_thread]
+
     def end_step(self, step: int) -> dict[LoaderPass, UsedBatches]:
         """Returns the active passes with what the step has used of them."""
         if self._new or not self.has_stepped or any(one.feed.ahead.is_watching for one in self.active):
             self._find_step_loops()
-        used, self.stepped = {}, [*self.active]
-        for one in self.active:
-            feed = one.feed
-            if not (one.is_open or one.has_steps or feed.drives):
-                self._deactivate(one)  # an evaluation
+
+        # Count the batches that the step has used.
+        used = {}
+        self.stepped = [*self.active]
+        for loader_pass in self.stepped:
+            feed = loader_pass.feed
+            if not (loader_pass.is_open or loader_pass.has_steps or feed.drives):
+                self._deactivate(loader_pass)  # an evaluation
                 continue
             if feed.ahead.is_watching:
                 feed.ahead.add_step(self._stack.call(), self.step_loops)
             if feed.num_read:
-                one.last_step = step
-            one.has_steps, one.steps_loop = True, self._position.steps_loop
-            used[one] = feed.end_step(self.num_uses - self._uses_at_step, is_open=one.is_open)
-            if not (one.is_open or feed.num_left) and feed.ahead.is_known:
-                self._deactivate(one)
+                loader_pass.last_step = step
+            loader_pass.has_steps = True
+            loader_pass.steps_loop = self._position.steps_loop
+            used[loader_pass] = feed.end_step(self.num_uses - self._uses_at_step, is_open=loader_pass.is_open)
+            if not (loader_pass.is_open or feed.num_left) and feed.ahead.is_known:
+                self._deactivate(loader_pass)
+
+        # Drop what neither later steps nor a resumed script will need.
         self._forget_inner_passes()
-        for one in self._just_ended:
-            if all(one.feed is not other.feed for other in self.active):
-                one.feed.release()
+        for ended in self._just_ended:
+            if all(ended.feed is not other.feed for other in self.active):
+                ended.feed.release()
         self._just_ended = []
         self._num_steps += 1
         self._uses_at_step = self.num_uses
@@ -252,7 +274,7 @@ class LoaderPasses:
             if current.has_steps and not is_counted and current in self._passes:
                 self._passes = [one for one in self._passes if not self._is_replaced(one, current)]
         if self._new or self._just_ended:
-            self._passes = [one for one in self._passes if one in self.active or _is_met_again(one)]
+            self._passes = [one for one in self._passes if one in self.active or _is_reached_on_resume(one)]
         self._new = []
 
     def _is_replaced(self, earlier: LoaderPass, current: LoaderPass) -> bool:
@@ -275,27 +297,36 @@ class LoaderPasses:
         """Iterators that are still open may go on in the next one, or be replaced."""
         self.begin_section()
         self.pending.end_epoch()
-        may_replace = any(loop.may_create_iterators for loop in self._position.epoch_loops)
-        for one in self.active:
-            feed, line = one.feed, one.call.innermost
-            if not one.has_steps:
-                feed.ahead.stop_watching()
-            if not feed.section[1]:
-                feed.ends_with_epoch = False
-            elif feed.ends_with_epoch is not None or feed.caller in self._ends_with_epoch:
-                feed.ends_with_epoch = self._ends_with_epoch.get(feed.caller, feed.ends_with_epoch)
-            elif (
-                line.callee in ("iter", "cycle") and len(feed.sites) == 1 and not (one.is_inner or line.is_in_iterator)
-            ):
-                feed.ends_with_epoch = bool(self._position.epoch_loops & {*one.call.around})
-            elif not may_replace:
-                feed.ends_with_epoch = False
+        for loader_pass in self.active:
+            if not loader_pass.has_steps:
+                loader_pass.feed.ahead.stop_watching()
+            loader_pass.feed.ends_with_epoch = self._is_of_one_epoch(loader_pass)
+
+    def _is_of_one_epoch(self, loader_pass: LoaderPass) -> bool | None:
+        """None if only the next epoch can show it."""
+        feed, line = loader_pass.feed, loader_pass.call.innermost
+        if not feed.section[1]:
+            return False  # it began outside of the epochs
+
+        # What earlier epochs have shown goes before the source.
+        if feed.caller in self._ends_with_epoch:
+            return self._ends_with_epoch[feed.caller]
+        if feed.ends_with_epoch is not None:
+            return feed.ends_with_epoch
+
+        epoch_loops = self._position.epoch_loops
+        is_made_directly = line.callee in ("iter", "cycle") and not line.is_in_iterator
+        if is_made_directly and len(feed.sites) == 1 and not loader_pass.is_inner:
+            return bool(epoch_loops & {*loader_pass.call.around})
+        if any(loop.may_create_iterators for loop in epoch_loops):
+            return None
+        return False
 
 
 def _is_retry() -> bool:
     return isinstance(sys.exception(), StopIteration)
 
 
-def _is_met_again(finished: LoaderPass) -> bool:
+def _is_reached_on_resume(finished: LoaderPass) -> bool:
     """An inner one may be the first of `chain(first, second)`."""
     return not finished.is_inner or (finished.has_steps and not finished.feed.drives)

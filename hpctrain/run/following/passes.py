@@ -1,17 +1,64 @@
-"""The passes of a script over its loaders, and the iterators that they make up."""
+"""The passes of a script over its loaders, the iterators that they make up, and what checkpoints hold."""
 
 from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from hpctrain.run.following.batch_window import BatchWindow
 from hpctrain.run.following.read_ahead import MOST_AHEAD, ReadAhead
-from hpctrain.run.following.saved_pass import SavedPass, Section
 from hpctrain.run.following.script_stack import CallSite, ScriptCall
 from hpctrain.run.following.source_loops import SourceLoop
 from hpctrain.run.loading.batch_source import LoadedBatch
+
+Section = tuple[int, bool]
+"""The number of loops over `run.epochs` that have begun, and whether the script is inside the last."""
+
+
+@dataclass(eq=False)
+class SavedPass:
+    """Checkpoints of version 0.1.0 have only the first six fields.
+
+    Attributes:
+        source: the description of the loader.
+        key: of its order and its random numbers; in the first pass of an epoch, that epoch.
+        num_batches: that steps have used.
+        state: of the last of them.
+        has_steps: whether the run has made a step while it was open.
+        section: in which its iterator began.
+        loader: tells loaders with the same description apart; empty for one that was created between steps.
+        sites: the lines at which its iterator has called `iter()` on the loader.
+        caller: a checksum of all lines that led to the first batch.
+        rounds: see `ScriptStack.rounds`.
+        last_step: the last one that read from it.
+        drives: whether a loop over it makes steps.
+        is_shared: whether all ranks read it.
+        ends_with_epoch: whether each epoch has a new iterator, if that is known.
+        next_keys: of the passes after it that were begun by reading ahead.
+        loads: what is loaded again when the script comes to it.
+    """
+
+    source: str
+    key: int
+    num_batches: int
+    state: Any
+    has_steps: bool
+    is_open: bool
+    section: Section
+    loader: str = ""
+    sites: list[CallSite] = field(default_factory=list)
+    caller: int = 0
+    rounds: str = ""
+    last_step: int = 0
+    drives: bool = True
+    is_shared: bool = True
+    ends_with_epoch: bool | None = None
+    next_keys: list[int] = field(default_factory=list)
+    loads: Literal["all", "generators", "nothing"] = "nothing"
+
+    def state_dict(self) -> dict[str, Any]:
+        return {**vars(self), "sites": [tuple(site) for site in self.sites]}
 
 
 class UsedBatches(NamedTuple):
@@ -70,6 +117,7 @@ class Feed:
 
     def end_step(self, num_uses: int, *, is_open: bool) -> UsedBatches:
         """Returns what a step with this many means or sums has used."""
+        # How many batches remain for later steps.
         ahead, num_waiting = self.ahead, self.num_left + self.num_read
         if not ahead.is_known and (self.window.has_queue or ahead.before_loop):
             num_used = max(num_uses, 1) if self.num_read or not is_open else 0
@@ -79,11 +127,14 @@ class Feed:
             self._num_per_step = max(min(self.num_read, num_waiting - ahead.count), 1)
         else:
             self.num_left = max(num_waiting - self._num_per_step, 0)
+
+        # The step has used the others.
         used = UsedBatches(self.num_read, *self._samples_read)
         if self.num_left or num_waiting > self.num_read:
             batches = [*reversed(self.window.recent)][self.num_left : num_waiting]
             num_samples = sum(batch.global_size for batch in batches)
             used = UsedBatches(len(batches), num_samples, sum(batch.num_samples for batch in batches))
+
         self.num_read, self._samples_read = 0, (0, 0)
         while not ahead.is_watching and len(self.marks) > self.num_left:
             self.marks.popleft()  # the state of a stream may be large

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-from hpctrain.run.following.passes import LoaderPass
-from hpctrain.run.following.saved_pass import SavedPass, Section
+from hpctrain.run.following.passes import LoaderPass, SavedPass, Section
 from hpctrain.run.following.script_stack import CallSite, ScriptCall
 
 
@@ -45,10 +44,13 @@ class PendingPasses:
             and saved.loader not in other_loaders
             and (saved.section == section or (saved.is_open and _is_reached(self._section, section)))
         ]
+
         # An evaluation must not take the pass of the training. But a line may be edited, or depend on rank or flags.
         of_site = [saved for saved in fitting if call.innermost.site in saved.sites]
         fitting = of_site or [saved for saved in fitting if _may_move(saved, call)]
         fitting = [saved for saved in fitting if current.rounds and saved.rounds == current.rounds] or fitting
+
+        # Finished passes come in their order. Among open ones, the caller decides, and then the latest step.
         if fitting and not fitting[0].is_open:
             return fitting[0]
         still_open = [saved for saved in fitting if saved.is_open]

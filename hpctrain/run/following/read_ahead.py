@@ -59,14 +59,19 @@ class ReadAhead:
         """A step was made in these loops."""
         self._num_steps += 1
         inside = [(call, clock) for call, clock in self._reads if {*call.around, *call.headers} & {*loops}]
+
+        # Reads before the loop fill a queue. The second step shows whether the loop refills it after `run.step`.
         if self._num_steps == 1 and loops:
             self.before_loop = len(self._reads) - len(inside)
         if self._num_steps == 2:
             self.after_step = min(sum(call.comes_after(step) for call, _ in inside), self.before_loop)
             self.is_known = True
+
+        # An iterator that holds batches back reads more for its first item than for later ones.
         if inside:
             self._compare_requests(inside, loops)
-        if self._num_steps == 1 and self.before_loop and _may_read_after(step, loops):
+
+        if self._num_steps == 1 and self.before_loop and step.goes_on_in(loops):
             self.is_known = False
         if not self.is_watching or (inside and self.is_known and not self.in_iterator):
             self.stop_watching()
@@ -85,10 +90,6 @@ class ReadAhead:
         surplus = max(first - later[0], 0) if later else 0
         self.is_irregular = bool(surplus) and (not has_queue or max(later) > later[0])
         self.in_iterator = 0 if self.is_irregular else surplus
-
-
-def _may_read_after(step: ScriptCall, loops: Collection[SourceLoop]) -> bool:
-    return any(loop in loops and loop.goes_on_after(line.number) for line in step.lines for loop in line.around)
 
 
 def _consumer(call: ScriptCall, loops: Collection[SourceLoop]) -> tuple[ScriptLine, ...]:

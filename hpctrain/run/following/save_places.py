@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from typing import Literal, NamedTuple
 
 from hpctrain.run.following.loader_passes import LoaderPasses
+from hpctrain.run.following.passes import LoaderPass, UsedBatches
 from hpctrain.run.following.read_ahead import MOST_AHEAD
-from hpctrain.run.following.script_stack import ScriptStack
+from hpctrain.run.following.script_stack import ScriptCall, ScriptStack
 from hpctrain.run.following.source_loops import SourceLoop
 from hpctrain.run.position import LoopPosition
 from hpctrain.run.run_state import RunState
@@ -55,25 +56,58 @@ class SavePlaces:
         self._deadline = self._step_seconds = 0.0
         self._warned: set[str] = set()
         self._repeated: tuple[int, SourceLoop] | None = None  # a loop outside of all epochs, and its phase
+        self._num_rounds: Counter[SourceLoop] = Counter()  # of each loop over a loader, if they had a step
+        self._with_several_steps: set[SourceLoop] = set()  # the loops that have made two steps with a batch
+        self._allowed: tuple[Place, int] | None = None  # the last save, with its step
 
-    def after_step(self, seconds: float, *, is_first_of_section: bool) -> None:
+    def after_step(self, seconds: float, used: Mapping[LoaderPass, UsedBatches], *, is_first_of_section: bool) -> None:
+        """Learn from a step, before the run counts it."""
         self._step_seconds = 0.0 if is_first_of_section else seconds  # the first includes starting workers
+        self._count_rounds(used)
         if is_first_of_section and not (self._position.is_inside or self._position.steps_loop or self._repeated):
             around = self._stack.call().around
             if around and around[-1].begins_again and not self._driven() & {*around}:
                 self._repeated = (self._position.phase, around[-1])
 
+    def _count_rounds(self, used: Mapping[LoaderPass, UsedBatches]) -> None:
+        with_new_batch: set[SourceLoop] = set()
+        for loader_pass, batches in used.items():
+            if batches.num_batches:
+                with_new_batch |= loader_pass.feed.headers
+        for loop in self._loops_over_loaders() - self._with_several_steps:
+            if loop in with_new_batch:
+                self._num_rounds[loop] += 1
+                continue
+            self._with_several_steps.add(loop)
+            if self._allowed == ("step", self._run.num_steps):
+                self._run.wants_checkpoint = True  # the last one lies between two steps with one batch
+
     def allow(self, place: Place, patience: float) -> bool:
         """Whether to save here, if the save can wait for this many seconds in all. All ranks."""
         self.is_waiting, self.flaw = self._run.session.world.ranks.once(lambda: self._decide(place, patience))
+        if not self.is_waiting:
+            self._allowed = (place, self._run.num_steps)
         return not self.is_waiting
 
+    def may_step_again(self) -> bool:
+        """Whether the script calls more after this step, before its loop asks for the next batch. All ranks."""
+        return self._run.session.world.ranks.once(lambda: self._stack.call().goes_on_in(self._loops_over_loaders()))
+
+    def is_round_over(self) -> bool:
+        """Whether it is the loop around the steps that asks for a batch. All ranks."""
+        return self._run.session.world.ranks.once(self._is_in_header)
+
     def _decide(self, place: Place, patience: float) -> tuple[bool, str]:
+        """Returns `is_waiting` and `flaw`."""
         now = time.monotonic()
         self._deadline = min(self._deadline, now + patience) if self.is_waiting else now + patience
         if place == "batch" and patience and not self._is_between_rounds():
             return True, ""
         obstacles = [*self._of_loops(place), *self._of_iterators(place)]
+        if not obstacles:
+            return False, ""
+
+        # Wait if that helps, and there is time for another step.
         passing = [obstacle for obstacle in obstacles if obstacle.until]
         if passing and now + self._step_seconds < self._deadline:
             if not passing[0].is_doubt:
@@ -82,9 +116,9 @@ class SavePlaces:
                     f"{STOP_PATIENCE:.0f} seconds after a stop request, because {passing[0].reason}"
                 )
             return True, ""
-        if not obstacles:
-            return False, ""
-        obstacle = min(obstacles, key=lambda one: one.is_doubt)
+
+        # Otherwise save, with a warning.
+        obstacle = min(obstacles, key=lambda obstacle: obstacle.is_doubt)
         if obstacle.reason not in self._warned and (patience or not obstacle.is_doubt):
             self._warned.add(obstacle.reason)
             self._run.warn(
@@ -97,11 +131,20 @@ class SavePlaces:
         return "the end of the epoch" if self._position.is_inside else ""
 
     def _driven(self) -> set[SourceLoop]:
-        return {loop for one in self._passes.stepped for loop in one.feed.headers}
+        return {loop for loader_pass in self._passes.stepped for loop in loader_pass.feed.headers}
+
+    def _loops_over_loaders(self) -> set[SourceLoop]:
+        """Those around the last step. Where `run.steps` is in the header too, it gives the position."""
+        return (self._driven() & self._passes.step_loops) - self._position.step_loops
+
+    def _is_in_header(self) -> bool:
+        return bool(self._stack.call().headers & self._passes.step_loops)
 
     def _is_between_rounds(self) -> bool:
-        has_next_batch = any(one.feed.num_read for one in self._passes.active)
-        return not has_next_batch and bool(self._stack.call().headers & self._passes.step_loops)
+        has_next_batch = any(loader_pass.feed.num_read for loader_pass in self._passes.active)
+        return not has_next_batch and self._is_in_header()
+
+    # Obstacles
 
     def _of_loops(self, place: Place) -> Iterator[_Obstacle]:
         position = self._position
@@ -109,44 +152,56 @@ class SavePlaces:
             yield _Obstacle(_begins_again(self._repeated[1]))
         if place == "epoch":
             return
+
+        # The loops around this place, outermost first. Those of an iterator that is asked for a batch do not count.
         call = self._stack.call()
         loops = [loop for line in call.lines for loop in (*line.around, line.header_of) if loop]
-        ours = (self._driven() & self._passes.step_loops) | position.step_loops
+        of_run = self._loops_over_loaders() | position.step_loops
         if place == "step":
             loops = [*call.around]
-        elif headers := call.headers & ours:
+        elif headers := call.headers & of_run:
             loops = loops[: max(map(loops.index, headers)) + 1]
-        if loops and not self._passes.stepped and (variable := loops[-1].prepared_variable):
-            yield _Obstacle(
-                f"the loop at {loops[-1]} gets {variable} from the step before: compute it at the top of each step, or "
-                "keep it in a tracked dict"
-            )
-        if driver := next((loop for loop in loops if loop in ours), None):
-            yield from self._of_driven_loop(
-                driver, [loop for loop in loops[loops.index(driver) :] if loop is not driver], place
-            )
-        elif loops and loops[-1] in position.epoch_loops:
-            yield _Obstacle("the epoch would begin again", self._end_of_epoch, is_doubt=True)
-        elif loops and not position.steps_loop and loops[-1].begins_again:
-            yield _Obstacle(_begins_again(loops[-1]), self._end_of_epoch)
-
-    def _of_driven_loop(self, loop: SourceLoop, inner: Sequence[SourceLoop], place: Place) -> Iterator[_Obstacle]:
-        if loop in self._position.step_loops:
-            if self._run.num_steps != self._position.step + 1:
-                yield _Obstacle(f"the loop over run.steps() at {loop} does not make one step in each round")
+        if not loops:
             return
+
+        innermost = loops[-1]
+        if not self._passes.stepped and innermost.prepared_variable:
+            yield _Obstacle(
+                f"the loop at {innermost} gets {innermost.prepared_variable} from the step before: compute it at the "
+                "top of each step, or keep it in a tracked dict"
+            )
+
+        # A resumed script gets its position from the outermost loop that has its items from the run.
+        driver = next((loop for loop in loops if loop in of_run), None)
+        if driver in position.step_loops:
+            if self._run.num_steps != position.step + 1:
+                yield _Obstacle(f"the loop over run.steps() at {driver} does not make one step in each round")
+        elif driver:
+            has_inner_loop = any(loop is not driver for loop in loops[loops.index(driver) :])
+            yield from self._of_loop_over_loader(driver, call, place, has_inner_loop=has_inner_loop)
+        elif innermost in position.epoch_loops:
+            yield _Obstacle("the epoch would begin again", self._end_of_epoch, is_doubt=True)
+        elif not position.steps_loop and innermost.begins_again:
+            yield _Obstacle(_begins_again(innermost), self._end_of_epoch)
+
+    def _of_loop_over_loader(
+        self, loop: SourceLoop, call: ScriptCall, place: Place, *, has_inner_loop: bool
+    ) -> Iterator[_Obstacle]:
         if loop.counts_its_items:
             yield _Obstacle(
                 f"the loop at {loop} would count its batches from 0 again: use loader.index or run.num_steps",
                 self._end_of_epoch,
             )
-        if inner or (place == "step" and loop.has_several_steps):
-            yield _Obstacle(f"the loop at {loop} may make several steps with a batch", "its next batch")
+        several_steps = f"the loop at {loop} may make several steps with a batch"
+        if has_inner_loop or (place == "step" and loop in self._with_several_steps):
+            yield _Obstacle(several_steps, "its next batch")
+        elif place == "step" and self._num_rounds[loop] < 2 and call.goes_on_in([loop]):
+            yield _Obstacle(several_steps, "its next batch", is_doubt=True)  # no round has been counted to its end
 
     def _of_iterators(self, place: Place) -> Iterator[_Obstacle]:
         position, active = self._position, self._passes.active
-        for one in active:
-            feed, ahead = one.feed, one.feed.ahead
+        for loader_pass in active:
+            feed, ahead = loader_pass.feed, loader_pass.feed.ahead
             until = self._end_of_epoch if place != "epoch" and feed.section[1] else ""
             if feed.is_in_thread:
                 yield _Obstacle("a thread reads ahead from a loader: give the loader num_workers instead", until)
@@ -156,12 +211,14 @@ class SavePlaces:
                     "that drops none",
                     until,
                 )
-            elif not (ahead.is_known and one.is_open):
+            elif not (ahead.is_known and loader_pass.is_open):
                 yield _Obstacle("the loop may hold batches that it has read ahead", "the next step", is_doubt=True)
             elif ahead.in_iterator:
                 self._note(f"the loop is {ahead.count} behind its loader: a resumed run reads those batches again")
             if place == "epoch" and feed.ends_with_epoch is None and feed.epoch == (position.phase, position.epoch - 1):
                 yield _Obstacle("the next epoch may replace an open iterator", "the next step", is_doubt=True)
+
+        # A resumed script tells the passes of loaders without a name apart by their data and their caller.
         unnamed = Counter((one.source, one.feed.caller) for one in active if not (one.loader or one.feed.drives))
         if max(unnamed.values(), default=0) > 1:
             yield _Obstacle("two loaders of equal size could be confused: create them before the loop")

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import ast
 import inspect
 import linecache
 import re
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from hpctrain.run.following.source_loops import SourceLoop, loops_at
+from hpctrain.run.following.source_loops import SourceLoop, end_of_calls, real_name, scope_and_loops_at
 
 _TRANSPARENT = frozenset({"hpctrain", "contextlib", "tqdm", "rich"})
 _EXPRESSIONS = frozenset({"<lambda>", "<genexpr>", "<listcomp>", "<setcomp>", "<dictcomp>"})
@@ -42,16 +44,17 @@ class ScriptLine:
         around: the loops that have it in their body, outermost first.
         header_of: the loop that has it in its header.
         callee: the name of the function that it is calling, if any.
+        is_last_call: whether the source shows that the function calls nothing after it.
         is_in_iterator: whether the function is a generator or `__next__`.
         passes_on: whether it yields each item as it gets it.
     """
 
     site: CallSite
-    number: int = 0
     end: tuple[int, int] = (0, 0)
     around: tuple[SourceLoop, ...] = ()
     header_of: SourceLoop | None = None
     callee: str = ""
+    is_last_call: bool = False
     is_in_iterator: bool = False
     is_in_method: bool = False
     passes_on: bool = False
@@ -81,6 +84,15 @@ class ScriptCall:
         """Whether it is further down in the source, in the innermost function that both go through."""
         return [line.end for line in self.lines] > [line.end for line in other.lines]
 
+    def goes_on_in(self, loops: Collection[SourceLoop]) -> bool:
+        """Whether one of these loops may call something else before its round ends: a step, or a loader."""
+        for depth, line in enumerate(self.lines):
+            for loop in line.around:
+                helpers = self.lines[depth + 1 :]
+                if loop in loops and (loop.end_of_calls > line.end or not all(inner.is_last_call for inner in helpers)):
+                    return True
+        return False
+
     @property
     def checksum(self) -> int:
         return crc32(ascii([line.site for line in self.lines]).encode())
@@ -89,10 +101,12 @@ class ScriptCall:
 class ScriptStack:
     """Create it when the run begins. Loops around the run, such as that of a sweep, do not count."""
 
-    def __init__(self) -> None:
+    def __init__(self, run: object) -> None:
+        self._run = run
         self._first_lines = {(id(frame), frame.f_code): frame.f_lineno for frame in _frames()}
         self._thread = threading.get_ident()
         self._lines: dict[tuple[CodeType, int], ScriptLine] = {}
+        self._loops: dict[ast.stmt, SourceLoop] = {}
 
     @property
     def is_in_thread(self) -> bool:
@@ -108,7 +122,7 @@ class ScriptStack:
             for loop in line.around:
                 if loop.counter and loop.may_leave_out_rounds:
                     name, key = loop.counter
-                    value = variables_of(frame).get(name, frame.f_globals.get(name))
+                    value = _value_of(frame, name)
                     if isinstance(value, dict):
                         value = value.get(key)
                     if isinstance(value, int):
@@ -122,8 +136,45 @@ class ScriptStack:
                 return
             place = (frame.f_code, frame.f_lasti)
             if place not in self._lines:
-                self._lines[place] = _describe(frame, first_line)
+                self._lines[place] = self._describe(frame, first_line)
             yield frame, self._lines[place]
+
+    def _describe(self, frame: FrameType, first_line: int) -> ScriptLine:
+        # Where the call begins and ends.
+        code, number = frame.f_code, frame.f_lineno or 0
+        text = linecache.getline(code.co_filename, number)
+        _, last_line, column, last_column = next(islice(code.co_positions(), max(frame.f_lasti, 0) // 2, None))
+        if column is None:
+            column = len(text) - len(text.lstrip())
+        end = (last_line or number, last_column or 0)
+
+        # The loops of its function.
+        scope, loops = self._scope_and_loops(frame, number)
+        header_of = next((loop for loop in loops if loop.has_in_header(number, column)), None)
+        around = [loop for loop in loops if loop.has_in_body(number, column) and not loop.has_in_body(first_line)]
+
+        owner = code.co_qualname.rpartition(".")[0]
+        return ScriptLine(
+            site=CallSite(frame.f_globals.get("__name__", ""), code.co_name, _checksum(text)),
+            end=(number, 0) if header_of else end,
+            around=tuple(around),
+            header_of=header_of,
+            callee=_callee(frame, text.encode()[column:]),
+            is_last_call=scope is not None and end_of_calls(scope) == end,
+            is_in_iterator=bool(code.co_flags & inspect.CO_GENERATOR) or code.co_name == "__next__",
+            is_in_method=owner[-1:] not in ("", ">"),  # the owner of a nested function ends with "<locals>"
+            passes_on="yield from" in text or code.co_name == "<genexpr>" or bool(header_of and header_of.only_yields),
+        )
+
+    def _scope_and_loops(self, frame: FrameType, line: int) -> tuple[ast.AST | None, list[SourceLoop]]:
+        filename = frame.f_code.co_filename
+        scope, nodes = scope_and_loops_at(filename, line)
+        if scope is None or frame.f_code.co_name in _EXPRESSIONS:
+            return None, []
+        for node in nodes:
+            if node not in self._loops:
+                self._loops[node] = SourceLoop(node, scope, filename, partial(_value_of, frame), self._run)
+        return scope, [self._loops[node] for node in nodes]
 
 
 def _frames() -> Iterator[FrameType]:
@@ -134,25 +185,20 @@ def _frames() -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def _describe(frame: FrameType, first_line: int) -> ScriptLine:
-    code, number = frame.f_code, frame.f_lineno or 0
-    text = linecache.getline(code.co_filename, number)
-    loops = [] if code.co_name in _EXPRESSIONS else loops_at(code.co_filename, number)
-    _, last_line, column, last_column = next(islice(code.co_positions(), max(frame.f_lasti, 0) // 2, None))
-    column = len(text) - len(text.lstrip()) if column is None else column
-    header_of = next((loop for loop in loops if loop.has_in_header(number, column)), None)
-    callee = re.match(rb"(?:\w+\.)*(\w+)\(", text.encode()[column:])
-    return ScriptLine(
-        site=CallSite(frame.f_globals.get("__name__", ""), code.co_name, _checksum(text)),
-        number=number,
-        end=(number, 0) if header_of else (last_line or number, last_column or 0),
-        around=tuple(loop for loop in loops if loop.has_in_body(number, column) and not loop.has_in_body(first_line)),
-        header_of=header_of,
-        callee=callee[1].decode() if callee else "",
-        is_in_iterator=bool(code.co_flags & inspect.CO_GENERATOR) or code.co_name == "__next__",
-        is_in_method=code.co_varnames[:1] == ("self",),
-        passes_on="yield from" in text or code.co_name == "<genexpr>" or bool(header_of and header_of.only_yields),
-    )
+def _callee(frame: FrameType, source: bytes) -> str:
+    """The name of the function that is called at the beginning of this source; else empty."""
+    match = re.match(rb"(\w+\.)*(\w+)\(", source)
+    if match is None:
+        return ""
+    name = match[2].decode()
+    return name if match[1] else real_name(name, partial(_value_of, frame))
+
+
+def _value_of(frame: FrameType, name: str) -> Any:
+    code = frame.f_code
+    if name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars):
+        return variables_of(frame).get(name)
+    return frame.f_globals.get(name)
 
 
 def variables_of(frame: FrameType) -> dict[str, Any]:

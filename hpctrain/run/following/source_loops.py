@@ -1,6 +1,7 @@
 """What the source of a script says about its `for` and `while` loops.
 
 No call tells `for _ in range(100)`, which a resumed script begins again, from `while run.num_steps < 100`.
+A script chooses its own names, so the run and Python's iterators are recognized by the values of its variables.
 """
 
 from __future__ import annotations
@@ -9,23 +10,40 @@ import ast
 import linecache
 import sys
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import cache, cached_property
 from operator import attrgetter
 from pathlib import Path
+from types import BuiltinFunctionType
+from typing import Any
 
 _SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
-_PRINTING = frozenset({"print", "format", "info", "debug", "set_description", "set_postfix", "add_scalar", "log"})
+_MAY_CALL = (ast.Call, ast.ListComp, ast.SetComp, ast.DictComp)
+_PRINTING = frozenset({"print", "info", "debug", "set_description", "set_postfix", "add_scalar", "log"})
+
+ValueOf = Callable[[str], Any]
+"""Returns the present value of a variable of the script, or None."""
 
 
 class SourceLoop:
-    """There is one object for each loop in a file."""
+    """A run has one object for each loop.
 
-    def __init__(self, node: ast.For | ast.While, scope: ast.AST, filename: str) -> None:
+    Attributes:
+        end_of_calls: see the function of this name.
+    """
+
+    def __init__(
+        self, node: ast.For | ast.While, scope: ast.AST, filename: str, value_of: ValueOf, run: object
+    ) -> None:
         self._node = node
         self._scope = scope
         self._filename = filename
         self._header = node.iter if isinstance(node, ast.For) else node.test
+        self.end_of_calls = max(map(end_of_calls, node.body))
+        self._header_calls = {call: _real_name_of(call, value_of) for call in _calls_in(self._header)}
+        tests = [self._header, *self._tests_for(ast.Break, ast.Continue, ast.Return)]
+        self._asks_for_steps = any(_reads_num_steps(test, value_of, run) for test in tests)
 
     def __str__(self) -> str:
         return f"{Path(self._filename).name}:{self._node.lineno}"
@@ -37,14 +55,9 @@ class SourceLoop:
         first, last = self._node.body[0], self._node.body[-1]
         return (first.lineno, first.col_offset) <= (line, column) and line <= _last_line(last)
 
-    def goes_on_after(self, line: int) -> bool:
-        last = self._node.body[-1]
-        is_after_semicolon = last.col_offset > self._node.body[0].col_offset
-        return last.lineno > line or is_after_semicolon
-
-    def calls(self, name: str) -> bool:
-        """Whether its header calls a function of this name."""
-        return bool(_calls_in(self._header, name))
+    def calls(self, *names: str) -> list[ast.Call]:
+        """The calls in its header of the functions with these names."""
+        return [call for call, name in self._header_calls.items() if name in names]
 
     @cached_property
     def begins_again(self) -> bool:
@@ -53,7 +66,7 @@ class SourceLoop:
             return False
         if isinstance(self._node, ast.While):
             return any(map(self._is_counted_from_constant, _names_in(self._header)))
-        if any(_has_computed_start(call) for call in _calls_in(self._header, "range", "trange")):
+        if any(_has_computed_start(call) for call in self.calls("range", "trange")):
             return False
         return not any(_skips_first_rounds(test, self._node.target) for test in self._tests_for(ast.Continue))
 
@@ -64,9 +77,9 @@ class SourceLoop:
             return False
         if self.calls("islice"):
             return True
-        if ranges := _calls_in(self._header, "range", "trange"):
-            return self.calls("zip") and not any(map(_has_computed_start, ranges))
-        for call in _calls_in(self._header, "enumerate"):
+        if ranges := self.calls("range", "trange"):
+            return bool(self.calls("zip")) and not any(map(_has_computed_start, ranges))
+        for call in self.calls("enumerate"):
             starts = [*call.args[1:], *(keyword.value for keyword in call.keywords)]
             if self.counter and all(isinstance(start, ast.Constant) for start in starts):
                 return any(_computes_with(statement, self.counter[0]) for statement in self._node.body)
@@ -96,12 +109,6 @@ class SourceLoop:
         return False
 
     @cached_property
-    def has_several_steps(self) -> bool:
-        """Whether more than one statement of its body calls `run.step`."""
-        callees = [[ast.unparse(call.func) for call in _calls_in(part, "step")] for part in self._node.body]
-        return sum(any(callee.endswith("run.step") for callee in some) for some in callees) > 1
-
-    @cached_property
     def prepared_variable(self) -> str:
         """One that each round gets from the round before, and the first from the same call before the loop."""
         assignments = [part for part in ast.walk(self._scope) if isinstance(part, ast.Assign)]
@@ -122,12 +129,6 @@ class SourceLoop:
         """Whether each round assigns the result of a call."""
         return any(isinstance(part, ast.Assign) and _calls_in(part.value) for part in self._node.body)
 
-    @cached_property
-    def _asks_for_steps(self) -> bool:
-        tests = [self._header, *self._tests_for(ast.Break, ast.Continue, ast.Return)]
-        attributes = [part for test in tests for part in ast.walk(test) if isinstance(part, ast.Attribute)]
-        return any(part.attr == "num_steps" and "run" in ast.unparse(part.value) for part in attributes)
-
     def _tests_for(self, *jumps: type[ast.stmt]) -> list[ast.expr]:
         return [part.test for part in self._node.body if isinstance(part, ast.If) and isinstance(part.body[-1], jumps)]
 
@@ -140,21 +141,33 @@ class SourceLoop:
         return bool(values) and all(isinstance(value, ast.Constant) for value in values)
 
 
-def loops_at(filename: str, line: int) -> list[SourceLoop]:
-    """The loops of the innermost function that contain a line, outermost first. None are known without the source."""
+def scope_and_loops_at(filename: str, line: int) -> tuple[ast.AST | None, list[ast.For | ast.While]]:
+    """The innermost function around a line, and its loops there, outermost first. None without the source."""
     node: ast.AST | None = _parse(filename)
     scope = node
-    loops: list[SourceLoop] = []
+    loops: list[ast.For | ast.While] = []
     while node is not None:
         if isinstance(node, _SCOPES):
             scope, loops = node, []
         elif isinstance(node, ast.For | ast.While):
-            loops.append(_loop_of(node, scope, filename))
+            loops.append(node)
         node = next((part for part in _statements_of(node) if part.lineno <= line <= _last_line(part)), None)
-    return loops
+    return scope, loops
 
 
-_loop_of = cache(SourceLoop)
+@cache
+def end_of_calls(node: ast.AST) -> tuple[int, int]:
+    """The line and column at which the last call in this code ends."""
+    ends = [(_last_line(part), part.end_col_offset or 0) for part in ast.walk(node) if isinstance(part, _MAY_CALL)]
+    return max(ends, default=(0, 0))
+
+
+def real_name(name: str, value_of: ValueOf) -> str:
+    """Such as "cycle" for `repeated`, after `from itertools import cycle as repeated`."""
+    value = value_of(name)
+    if isinstance(value, type | BuiltinFunctionType) and value.__module__ in ("builtins", "itertools"):
+        return value.__name__
+    return name
 
 
 @cache
@@ -186,8 +199,32 @@ def _name_of(call: ast.Call) -> str:
     return getattr(call.func, "id", None) or str(getattr(call.func, "attr", ""))
 
 
-def _calls_in(node: ast.AST, *names: str) -> list[ast.Call]:
-    return [part for part in ast.walk(node) if isinstance(part, ast.Call) and (not names or _name_of(part) in names)]
+def _real_name_of(call: ast.Call, value_of: ValueOf) -> str:
+    if isinstance(call.func, ast.Name):
+        return real_name(call.func.id, value_of)
+    return _name_of(call)
+
+
+def _calls_in(node: ast.AST) -> list[ast.Call]:
+    return [part for part in ast.walk(node) if isinstance(part, ast.Call)]
+
+
+def _reads_num_steps(test: ast.expr, value_of: ValueOf, run: object) -> bool:
+    owners = [part.value for part in ast.walk(test) if isinstance(part, ast.Attribute) and part.attr == "num_steps"]
+    return any(_look_up(owner, value_of) is run for owner in owners)
+
+
+def _look_up(node: ast.expr, value_of: ValueOf) -> Any:
+    """The value of an expression such as `self.job` or `context["job"]`; None for others, such as calls."""
+    with suppress(AttributeError, LookupError, TypeError):
+        match node:
+            case ast.Name(id=name):
+                return value_of(name)
+            case ast.Attribute(value=owner, attr=name):
+                return getattr(_look_up(owner, value_of), name)
+            case ast.Subscript(value=owner, slice=ast.Constant(key)):
+                return _look_up(owner, value_of)[key]
+    return None
 
 
 def _is_in_every_round(statement: ast.stmt, block: ast.For | ast.While | ast.With) -> bool:
@@ -209,9 +246,9 @@ def _skips_first_rounds(test: ast.expr, target: ast.expr) -> bool:
 def _computes_with(node: ast.AST, index: str) -> bool:
     """A printed index does no harm, nor does its remainder, by which loops accumulate gradients and log."""
     match node:
-        case ast.JoinedStr() | ast.BinOp(op=ast.Mod()):
+        case ast.JoinedStr() | ast.BinOp(op=ast.Mod()) | ast.Call(func=ast.Attribute(attr="format")):
             return False
-        case ast.Call() if _name_of(node) in _PRINTING:
+        case ast.Expr(value=ast.Call() as call) if _name_of(call) in _PRINTING:  # but not `rate = math.log(index)`
             return False
         case ast.Name(id=name, ctx=ast.Load()):
             return name == index

@@ -54,7 +54,7 @@ class PrivateLoop(Service):
 
     def begin_pass(self) -> None:
         """Call it before samples are drawn. Raises ModelError."""
-        synchronizers = self._loop.synchronizers()
+        synchronizers = self._loop.models.synchronizers()
         if self._dp_sgd or not synchronizers:
             return
         models = [model for model, one in distributed_models() if one in synchronizers]
@@ -107,7 +107,7 @@ class PrivateLoop(Service):
         """What `run.step` may report instead of these values, and the expected samples. Raises ModelError."""
         self.restore_generators()
         num_batches, self._last_step = self.budget.ledger.step - self._last_step, self.budget.ledger.step
-        if not num_batches or any(one.privacy is None for one in self._loop.trained()):
+        if not num_batches or any(one.privacy is None for one in self._loop.models.trained()):
             raise ModelError(
                 "this step is not private: distribute() and run.track() one model, take each batch from a shuffled "
                 "run.loader() of a data set with a length, and call run.mean(losses).backward() or forward_backward()"

@@ -1,19 +1,23 @@
 """Scripts are composed of loops as people write them, stopped at every step, and compared with plain torch."""
 
 import random
+import re
 import signal
 import sys
 from collections import deque
 from contextlib import suppress
+from functools import partial
 from importlib.util import module_from_spec, spec_from_file_location
 from itertools import chain, cycle, islice
 from textwrap import indent
+from types import SimpleNamespace
 
 import pytest
 import torch
 from torch.utils.data import DataLoader, RandomSampler
 
 import hpctrain
+from hpctrain.checkpoint import manifest
 from hpctrain.errors import ModelError
 from hpctrain.run.following import save_places
 
@@ -141,6 +145,12 @@ for epoch in run.epochs(1):
         for factor in (1, 2):
             s.train(batch * factor)
 """,
+    "two steps": """
+for epoch in run.epochs(1):
+    for batch in {pass_a}:
+        s.train(batch)
+        s.train(-batch)
+""",
     "groups": """
 for epoch in run.epochs(4):
     group = []
@@ -196,6 +206,34 @@ batches = {endless_a}
 while run.num_steps < end:
     s.train(next(batches))
 """,
+    "break": """
+batches = {endless_a}
+for _ in range(99):
+    if run.num_steps >= end:
+        break
+    s.train(next(batches))
+""",
+}
+
+# Other spellings of a name in the loops: the lines that define it, and what replaces it.
+SPELLINGS = {
+    "run": [
+        ("job = run", "job"),
+        ("", "s.run"),
+        ("context = dict(job=run)", "context['job']"),
+        ("job, run = run, SimpleNamespace(num_steps=0)", "job"),
+    ],
+    "s.train": [
+        ("train = s.train", "train"),
+        ("", "getattr(s, 'train')"),
+        ("train = partial(Script.train, s)", "train"),
+        ("train = lambda *batches: s.train(*batches)", "train"),
+        ("def train(*batches):\n    s.update(*batches)\n    s.step()\n    return len(batches)", "train"),
+    ],
+    "cycle": [("repeated = cycle", "repeated")],
+    "islice": [("take = islice", "take")],
+    "enumerate": [("numbered = enumerate", "numbered")],
+    "iter": [("begin = iter", "begin")],
 }
 
 
@@ -258,6 +296,10 @@ class Script:
         self.update(*batches)
         self.step()
 
+    def train_twice(self, batch):
+        self.train(batch)
+        self.train(-batch)
+
     def result(self):
         return self.run.num_steps, self.state["score"], self.model.weight.detach()
 
@@ -270,12 +312,19 @@ def compose(draw, names):
             for kind, wrappers in (("pass", ONE_PASS), ("endless", ENDLESS))
             for loader in "ab"
         }
-        set_up = draw.choice(SET_UPS[:3] if name == "while" else SET_UPS)
+        set_up = draw.choice(SET_UPS[:3] if name in ("while", "break") else SET_UPS)
         new = draw.choice(["pass", "s.new_model()", "a, b = s.loaders()"])
         parts += [new, set_up, "end += 8", LOOPS[name].format(**wrapped)]
-        if name == "while":  # the run does not see this loop end, and so not whether its iterator goes on
+        if name in ("while", "break"):  # the run does not see this loop end, and so not whether its iterator goes on
             parts.append("a, b = s.loaders()")
     return "\n".join(parts)
+
+
+def respell(draw, body):
+    for name, spellings in SPELLINGS.items():
+        definition, spelling = draw.choice(spellings)
+        body = definition + "\n" + re.sub(rf"\b{re.escape(name)}\b", spelling, body)
+    return body
 
 
 @pytest.fixture
@@ -289,7 +338,7 @@ def as_function(tmp_path, monkeypatch):
         spec = spec_from_file_location("composed", path)
         module = module_from_spec(spec)
         monkeypatch.setitem(sys.modules, "composed", module)
-        helpers = (forever, prefetch, Renewing, Preloading, chain, cycle, islice)
+        helpers = (forever, prefetch, Renewing, Preloading, Script, SimpleNamespace, chain, cycle, islice, partial)
         vars(module).update({helper.__name__: helper for helper in helpers})
         spec.loader.exec_module(module)
         return module.main
@@ -322,13 +371,92 @@ def test_each_loop_resumes_exactly(folder, as_function, name, capfd):
     assert "cannot be resumed exactly" not in capfd.readouterr().err
 
 
+@pytest.mark.parametrize("name", ["two steps", "enumerate", "islice", "renewed", "break"])
+def test_loops_resume_exactly_under_other_names(folder, as_function, name, capfd):
+    draw = random.Random(name)
+    body = respell(draw, compose(draw, [name]))
+    assert_resumes(folder, as_function(body), body, stops=[1, 5])
+    assert "cannot be resumed exactly" not in capfd.readouterr().err
+
+
+def test_cycle_resumes_under_another_name(folder, as_function):
+    body = """
+from itertools import cycle as repeated
+batches = repeated(s.loaders()[0])
+for _ in run.steps(8):
+    s.train(next(batches))
+"""
+    assert_resumes(folder, as_function(body), body, stops=[2])
+
+
+def stop_and_resume(folder, main, stops, *settings):
+    """Returns the steps at which the script has exited, and checks its result."""
+    plain = Plain()
+    expected = main(plain, Script(plain))
+    exits = []
+    for _ in range(len(stops) + 1):
+        try:
+            with hpctrain.Run("test", *QUIET, *settings, dir=folder) as run:
+                result = main(run, Script(run, stops))
+        except SystemExit:
+            exits.append(run.num_steps)
+    torch.testing.assert_close(result, expected, rtol=0, atol=1e-12)
+    return exits
+
+
+def epoch_of(*lines):
+    loops = "a, _ = s.loaders()\nfor epoch in run.epochs(2):\n    for batch in a:\n"
+    return loops + indent("\n".join(lines), " " * 8)
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ["s.train(batch)", "s.train(-batch)"],
+        ["s.train(batch); s.train(-batch)"],
+        ["s.train(batch)", "s.update(-batch)", "getattr(run, 'step')()"],
+        ["[s.train(part) for part in (batch, -batch)]"],
+        ["(lambda: (s.train(batch), s.train(-batch)))()"],
+        ["s.train_twice(batch)"],
+    ],
+    ids=["lines", "one line", "getattr", "comprehension", "lambda", "method"],
+)
+def test_a_stop_waits_for_the_second_step_with_a_batch(folder, as_function, lines):
+    """Steps 1 and 3 are the first of their starts, and 7 follows a whole round."""
+    assert stop_and_resume(folder, as_function(epoch_of(*lines)), [1, 3, 7]) == [2, 4, 8]
+
+
+RARE_STEP = ["s.train(batch)", "if run.num_steps == 3:", "    s.update(-batch)", "    s.step()"]
+
+
+def test_a_stop_waits_for_a_second_step_that_no_earlier_batch_had(folder, as_function):
+    assert stop_and_resume(folder, as_function(epoch_of(*RARE_STEP)), [3]) == [4]
+
+
+def test_a_checkpoint_before_an_unexpected_second_step_is_followed_by_another(folder, as_function):
+    main = as_function(epoch_of(*RARE_STEP))
+    with hpctrain.Run("test", *QUIET, "checkpoint.every_steps=3", "checkpoint.keep=9", dir=folder) as run:
+        main(run, Script(run))
+    assert [manifest.step_of(name) for name in manifest.newest_first(run.saver.storage)][-2:] == ["4", "3"]
+
+
+@pytest.mark.parametrize("after", ["pass", "SimpleNamespace(step=int).step()"])
+def test_one_step_with_each_batch_stops_at_the_step_of_the_request(folder, as_function, after, capfd):
+    main = as_function(epoch_of("s.train(batch)", after))
+    assert stop_and_resume(folder, main, [1, 2, 4, 7]) == [1, 2, 4, 7]
+    assert "several steps" not in "".join(capfd.readouterr())
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(150))
 def test_composed_scripts_resume_exactly(folder, as_function, seed):
     draw = random.Random(seed)
     body = compose(draw, draw.choices([*LOOPS], k=draw.choice([1, 2])))
     stops = draw.choice([range(99), range(2, 99, 3), range(3, 99, 4)])
-    assert_resumes(folder, as_function(body), body, stops, shuffle=draw.random() < 0.5)
+    shuffle = draw.random() < 0.5
+    if seed % 2:
+        body = respell(draw, body)
+    assert_resumes(folder, as_function(body), body, stops, shuffle=shuffle)
 
 
 @pytest.mark.slow
@@ -404,6 +532,14 @@ def test_random_splits_factors_and_updates_are_those_of_an_undisturbed_run(folde
             "composed.py:5 gets x from the step",
         ),
         ("x = s.draw()\nfor _ in run.steps(4):\n    s.train(x + 0); x = s.draw()", "composed.py:5 gets x from"),
+        (
+            "run = SimpleNamespace(num_steps=4)\nfor _ in range(run.num_steps):\n    s.train(next(batches))",
+            "composed.py:5 would begin again",
+        ),
+        (
+            "import math\nfor n, batch in enumerate(batches):\n    s.train(batch * math.log(n + 2))",
+            "composed.py:5 would count its batches from 0",
+        ),
         ("n = 0\nwhile n < 4:\n    n += 1\n    s.train(next(batches))", "composed.py:5 would begin again"),
         (
             "for _ in run.epochs(1):\n  for _ in range(4):\n    s.train(next(batches))",
@@ -412,7 +548,7 @@ def test_random_splits_factors_and_updates_are_those_of_an_undisturbed_run(folde
     ],
 )
 def test_what_cannot_resume_says_so_at_its_first_save(group, folder, as_function, capfd, monkeypatch, loop, message):
-    monkeypatch.setattr("hpctrain.run.script_loop.STOP_PATIENCE", save_places.STOP_PATIENCE * 1e-12)
+    monkeypatch.setattr("hpctrain.run.script_saves.STOP_PATIENCE", save_places.STOP_PATIENCE * 1e-12)
     main = as_function(f"a, _ = s.loaders()\nbatches = forever(a)\n{loop}")
     with pytest.raises(SystemExit), hpctrain.Run("test", *QUIET, dir=folder) as run:
         main(run, Script(run, stops=[2]))

@@ -1,0 +1,72 @@
+"""`ScriptModels`: the distributed models of a script's run, and how they divide a batch."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from weakref import WeakKeyDictionary
+
+from hpctrain.errors import ModelError
+from hpctrain.parallel.registry import distributed_models
+from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.run.loading.batch_source import Replica
+from hpctrain.run.run_state import RunState
+
+
+class ScriptModels:
+    """Create it when the run begins. It never communicates."""
+
+    def __init__(self, run: RunState) -> None:
+        self._run = run
+        self._steps_before = WeakKeyDictionary({model: model.num_steps for _, model in distributed_models()})
+        self._replica: Replica | None = None  # that a loader has got last
+
+    def tracked(self) -> list[Synchronizer]:
+        """Of the models that were passed to `run.track`."""
+        return [synchronizer for model in self._run.tracked.models for synchronizer in model.synchronizers]
+
+    def synchronizers(self) -> list[Synchronizer]:
+        """Of the tracked models, or else of all that were distributed in the run."""
+        return self.tracked() or [model for _, model in distributed_models() if model not in self._steps_before]
+
+    def trained(self) -> list[Synchronizer]:
+        """Of the models that have made a step in the run."""
+        return [model for _, model in distributed_models() if model.num_steps > self._steps_before.get(model, 0)]
+
+    @property
+    def num_updates(self) -> int:
+        """The steps of their optimizers."""
+        return sum(synchronizer.num_steps for synchronizer in self.synchronizers())
+
+    @property
+    def num_copies(self) -> int:
+        """The number of ranks that compute the same samples."""
+        axes = next((synchronizer.plan.axes for synchronizer in self.synchronizers()), None)
+        return axes["pipeline"].size * axes["tensor"].size * axes["domain"].size if axes else 1
+
+    def replica(self) -> Replica:
+        """For the next pass of a loader. Raises ModelError if the models of the run do not divide batches alike."""
+        self._replica = self._replica_of(self.synchronizers())
+        return self._replica
+
+    def check_replica(self) -> None:
+        """Raise ModelError if the trained models need other samples than the loader has given this rank."""
+        trained = self.trained()
+        if trained and self._replica_of(trained) != self._replica:
+            raise ModelError(
+                "the loader has divided the batch without knowing the mesh of the model: call distribute() and "
+                "run.track(model=model) before the loop"
+            )
+
+    def _replica_of(self, synchronizers: Sequence[Synchronizer]) -> Replica:
+        world = self._run.world
+        plans = [synchronizer.plan for synchronizer in synchronizers]
+        for plan in plans:
+            if plan.world.size != world.size:
+                raise ModelError(
+                    f"the run has {world.size} ranks, but a model is distributed over {plan.world.size}: to train with "
+                    "a part of the ranks, call hpctrain.init(comm=...) with it before the run"
+                )
+        replicas = {Replica(plan.part_of_batch(plan.axes["data"])[0], plan.num_replicas) for plan in plans}
+        if len(replicas) > 1:
+            raise ModelError("the models of the run have different meshes, so a rank would need other samples for each")
+        return replicas.pop() if replicas else Replica(world.rank, world.size)

@@ -1,0 +1,143 @@
+"""`ScriptSaves`: writes the checkpoints of a script that are due, the best, or the last before a stop.
+
+A checkpoint is written only where a run can resume: after a step, if a loader knows the place in the epoch, or between
+two epochs. One that is due after the last batch waits for the end of the epoch, so that a resumed run does not begin
+with an empty pass. `SavePlaces` knows the other reasons to wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import nan
+
+import numpy as np
+
+from hpctrain.errors import ModelError
+from hpctrain.run.following.loader_passes import LoaderPasses
+from hpctrain.run.following.save_places import SAVE_PATIENCE, STOP_PATIENCE, Place, SavePlaces
+from hpctrain.run.position import LoopPosition
+from hpctrain.run.reporters.reporter import StepRecord
+from hpctrain.run.run_state import RunState
+from hpctrain.run.script_models import ScriptModels
+from hpctrain.run.step_end import StepEnd
+
+
+class ScriptSaves:
+    """All ranks call each method, except `note_results`. Those named `after_` return whether the script is to exit."""
+
+    def __init__(
+        self,
+        run: RunState,
+        step_end: StepEnd,
+        models: ScriptModels,
+        position: LoopPosition,
+        passes: LoaderPasses,
+        places: SavePlaces,
+    ) -> None:
+        self._run = run
+        self._step_end = step_end
+        self._models = models
+        self._position = position
+        self._passes = passes
+        self._places = places
+        self._logged: tuple[float, int, bool] | None = None  # see `note_results`
+        self._stopped_step: int | None = None  # it is saved, and the exit waits for the end of its round
+
+    def after_step(self, record: StepRecord, *, is_at_limit: bool, is_over: bool, is_last_of_loop: bool) -> bool:
+        """Also shows the step. `is_last_of_loop`: whether `run.steps` has no more."""
+        step_end = self._step_end
+        self.keep_best("step")
+
+        # The step limit and a stop request save at once, if the place allows it.
+        must_save = False
+        if self._can_resume and (is_at_limit or step_end.is_stopping):
+            must_save = self._places.allow("step", 0.0 if is_at_limit else STOP_PATIENCE)
+        step_end.finish_step(record, must_save=must_save, may_save=False, is_last=is_over)
+        if not self._may_save:
+            return False
+        if not (must_save or step_end.is_stopping):
+            self._save_what_is_due("step", is_over=is_over)
+        if not must_save or is_over or is_last_of_loop:
+            return False
+
+        # Any call may be a second step with this batch, which needs a later checkpoint. Only running it shows that.
+        if self._stopped_step is None and not self._places.flaw and self._places.may_step_again():
+            self._stopped_step = self._run.num_steps
+            return False
+        return True
+
+    def after_batch(self, *, is_over: bool) -> bool:
+        """The script asks a loader for the next one, and has made a step since it got the last."""
+        self.keep_best("batch")
+        if self._stopped_step == self._run.num_steps:
+            return self._places.is_round_over()
+        if self._places.is_waiting and self._may_save:
+            return self._save_or_stop("batch", is_over=is_over)
+        return False
+
+    def after_epoch(self, *, is_last: bool) -> bool:
+        """`is_last`: whether the loop over epochs ends here."""
+        self.keep_best("epoch")
+        if not is_last:
+            return self._save_or_stop("epoch", is_over=False)
+        self._places.allow("epoch", 0.0)
+        self._step_end.save()
+        return False
+
+    @property
+    def _can_resume(self) -> bool:
+        """Inside an epoch, only a loader knows how far the run has come."""
+        return not self._position.is_inside or bool(self._passes.open_passes)
+
+    @property
+    def _may_save(self) -> bool:
+        """After the last batch of an epoch, its end saves."""
+        if not self._position.is_inside:
+            return True
+        return any(first.batch and not first.batch.is_last for first in self._passes.open_passes[:1])
+
+    def _save_or_stop(self, place: Place, *, is_over: bool) -> bool:
+        if not self._step_end.is_stopping:
+            self._save_what_is_due(place, is_over=is_over)
+        elif not is_over and self._places.allow(place, STOP_PATIENCE):
+            self._step_end.save()
+            return True
+        return False
+
+    def _save_what_is_due(self, place: Place, *, is_over: bool) -> None:
+        self._step_end.save_what_is_due(may_save=False)  # ranks agree on what is due
+        if self._step_end.is_due() and self._places.allow(place, SAVE_PATIENCE):
+            # The script may go on for long after the last of its steps, which therefore gets a snapshot too.
+            self._step_end.save_what_is_due(is_last=is_over)
+
+    # The best checkpoint
+
+    def note_results(self, values: Mapping[str, float], *, has_stepped: bool) -> None:
+        """They were logged. Other ranks may not know, so a checkpoint has to wait for `keep_best`. Any rank."""
+        best = self._run.best
+        if best and best.metric.name in values:
+            self._logged = values[best.metric.name], self._models.num_updates, has_stepped
+
+    def keep_best(self, place: Place) -> None:
+        """Save if rank 0 has logged the best value so far. Raises ModelError if the weights have changed since."""
+        best = self._run.best
+        if best is None or not (place == "epoch" or self._may_save):
+            return
+        value, num_updates, has_stepped = self._logged or (nan, 0, False)
+        self._logged = None
+        is_stale = num_updates != self._models.num_updates
+        if is_stale and not has_stepped:
+            value = nan  # an evaluation before training
+
+        message = np.array([value, is_stale and has_stepped], np.float64)
+        self._run.world.broadcast(message)
+        value, is_refused = message.tolist()
+        if is_refused:
+            raise ModelError(
+                f"checkpoint.keep_best: the optimizer has changed the weights since run.log() got {best.metric.name}: "
+                "evaluate and log at the end of an epoch, or after optimizer.step() in a loop over run.loader() or "
+                "run.steps()"
+            )
+        if best.is_better(value) and not self._step_end.is_saved:
+            self._places.allow(place, 0.0)
+        self._step_end.keep_if_best(value)
