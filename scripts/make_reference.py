@@ -221,7 +221,8 @@ def torch() -> Iterator[str]:
         "Plain replicas in a script get only the first of these. If another library replaces a function after "
         "hpctrain has, `hpctrain.close()` leaves that library's function in place. A part of a tensor outlives "
         "`close()` if the program keeps an earlier `p.grad` or `state_dict()` of a divided model, or if a rank keeps "
-        "only its stage. The changes that guard parts then stay until a later `close()` finds none."
+        "only its stage. The changes that guard parts then stay until a later `close()` finds none. The last rows "
+        "change libraries that build on torch."
     )
     rows = ["| Changed | Why | Who gets it | Undone |", "| --- | --- | --- | --- |"]
     for change in vars(patches).values():

@@ -12,8 +12,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import chdir
-from functools import partial, wraps
-from importlib import import_module
+from functools import wraps
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -24,6 +23,7 @@ from hpctrain.adopt.first_failure import DeathNotice, end_after_failure
 from hpctrain.adopt.optimizer_steps import OptimizerSteps
 from hpctrain.adopt.own_resume import OwnResume
 from hpctrain.adopt.rendezvous import torchrun_variables
+from hpctrain.adopt.trainer_gate import LIBRARIES, TrainerGate
 from hpctrain.base.import_hooks import after_import, hide_until_imported
 from hpctrain.errors import HpctrainError, Preempted
 from hpctrain.launch.environment import set_variables
@@ -31,13 +31,6 @@ from hpctrain.launch.preload import run_program
 from hpctrain.launch.user_script import UserScript
 from hpctrain.launch.world import World
 from hpctrain.torch_support import patches
-
-# By the module of a library, the one whose `install(module, open_run)` adapts its trainer.
-_ADAPTERS: dict[str, str] = {
-    "lightning.pytorch": "hpctrain.adopt.lightning_adapter",
-    "pytorch_lightning": "hpctrain.adopt.lightning_adapter",
-    "transformers.trainer": "hpctrain.adopt.transformers_trainer",
-}
 
 
 class Adoption:
@@ -52,6 +45,7 @@ class Adoption:
         self._run: AdoptedRun | None = None
         self._connections = BackendConnections()
         self._own_resume = OwnResume()
+        self._gates = [TrainerGate(library, self.open_run) for library in LIBRARIES]
 
     def run_script(self) -> int:
         """Returns the exit code. After a failure it ends all ranks. All ranks."""
@@ -76,16 +70,17 @@ class Adoption:
             sys.stdout.reconfigure(line_buffering=True)  # torchrun starts Python with -u
         hide_until_imported("mpi4py")  # if ASE finds it, every rank gets the samples that rank 0 reads
         after_import("torch", self._adapt_torch)
-        for library, adapter in _ADAPTERS.items():
-            after_import(library, partial(self._adapt, adapter))
+        for gate in self._gates:
+            after_import(gate.library.module, gate.install)
         if self._world.group.rank == 0:
             self._own_resume.watch_files()
 
-    def _adapt(self, adapter: str, library: ModuleType) -> None:
-        import_module(adapter).install(library, self.open_run)
+    def _check_gates(self, run: AdoptedRun) -> None:
+        for gate in self._gates:
+            gate.check_installed(run)
 
     def _adapt_torch(self, torch: ModuleType) -> None:
-        OptimizerSteps(self.open_run, self._own_resume).install()
+        OptimizerSteps(self.open_run, self._own_resume, self._check_gates).install()
         if torch.distributed.is_available():
             patches.replace(patches.PROCESS_GROUP, *[self._opening_run] * len(patches.PROCESS_GROUP.targets))
 

@@ -6,9 +6,10 @@ validations and steps of schedulers. So methods of its loops are wrapped, on the
 
 from __future__ import annotations
 
+import re
 import signal
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from inspect import BoundArguments, signature
 from types import ModuleType
 from typing import Any
@@ -17,30 +18,31 @@ from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.lightning_fit import LightningFit
 from hpctrain.adopt.lightning_position import replays_of
 from hpctrain.adopt.lightning_records import FitRecords
-from hpctrain.adopt.wrapping import wrap_method
 from hpctrain.errors import SettingsError
+from hpctrain.torch_support import patches
 
-_OLDEST_VERSION = (2, 2)
+# Probes decide between these versions. They cannot see the order in which the loops call their hooks.
+_OLDEST_VERSION, _NEXT_MAJOR_VERSION = (2, 2), (3, 0)
 _SHARDED = {"FSDPStrategy", "DeepSpeedStrategy", "ModelParallelStrategy", "XLAStrategy"}
 
 _records_of = cache(FitRecords)  # both import names share them
+_wrap = partial(patches.wrap_method, patches.LIGHTNING_LOOPS)
+_replace = partial(patches.set_attribute, patches.LIGHTNING_LOOPS)
 
 
-def install(library: ModuleType, open_run: Callable[[], AdoptedRun | None]) -> None:
-    """Adapt `lightning.pytorch` or `pytorch_lightning`."""
-    wrap_method(library.Trainer, "fit", _LightningAdapter(library, open_run).fit)
+class LightningAdapter:
+    """For `lightning.pytorch` or `pytorch_lightning`, if that has passed its probes."""
 
-
-class _LightningAdapter:
-    def __init__(self, library: ModuleType, open_run: Callable[[], AdoptedRun | None]) -> None:
+    def __init__(self, library: ModuleType, run: AdoptedRun) -> None:
         self._library = library
-        self._open_run = open_run
+        self._run = run
         self._has_taken_over = False
         self._fit: LightningFit | None = None
 
-    def fit(self, original: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        run = self._open_run()
-        if run is None or self._fit:  # a callback may fit a probe
+    def train(self, original: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        """Stands in for `Trainer.fit`."""
+        run = self._run
+        if self._fit:  # a callback may fit a probe
             return original(trainer, *args, **kwargs)
         if obstacle := self._obstacle(trainer, run):
             if run.checkpoint and not run.trainer:
@@ -69,7 +71,7 @@ class _LightningAdapter:
 
     def _obstacle(self, trainer: Any, run: AdoptedRun) -> str:
         version = self._library.__version__
-        if not _OLDEST_VERSION <= tuple(map(int, version.split(".")[:2])) < (3, 0):
+        if not _OLDEST_VERSION <= tuple(map(int, re.findall(r"\d+", version)[:2])) < _NEXT_MAJOR_VERSION:
             return f"they need Lightning 2.2 or a later 2.x, and this is {version}"
         strategy = trainer.strategy
         if _SHARDED & {kind.__name__ for kind in type(strategy).__mro__}:
@@ -95,8 +97,8 @@ class _LightningAdapter:
         self._hand_to_fit(epoch_loop, "on_advance_end", LightningFit.end_batch)
         # After the last of `max_steps`, a validation and the end of the epoch are still to come.
         is_done = fit_loop.done.fget
-        fit_loop.done = property(lambda loop: not self._is_resuming_epoch(loop.trainer) and is_done(loop))
-        wrap_method(type(trainer._signal_connector), "register_signal_handlers", _leave_signals_to_run)
+        _replace(fit_loop, "done", property(lambda loop: not self._is_resuming_epoch(loop.trainer) and is_done(loop)))
+        _wrap(type(trainer._signal_connector), "register_signal_handlers", _leave_signals_to_run)
         self._wrap_loaders(run)
 
     def _fit_of(self, trainer: Any) -> LightningFit | None:
@@ -113,7 +115,7 @@ class _LightningAdapter:
                 return method(fit, original.__get__(part), *args, **kwargs)
             return original(part, *args, **kwargs)
 
-        wrap_method(owner, name, wrapper)
+        _wrap(owner, name, wrapper)
 
     def _wrap_loaders(self, run: AdoptedRun) -> None:
         note = _records_of(run).note
@@ -134,9 +136,9 @@ class _LightningAdapter:
                 return original(combined)
 
         combined_loader = self._library.utilities.CombinedLoader
-        wrap_method(combined_loader, "__iter__", iterate)
-        wrap_method(combined_loader, "__next__", fetch)
-        combined_loader.__getstate__ = lambda combined: {**vars(combined), "_iterator": None}
+        _wrap(combined_loader, "__iter__", iterate)
+        _wrap(combined_loader, "__next__", fetch)
+        _replace(combined_loader, "__getstate__", lambda combined: {**vars(combined), "_iterator": None})
 
 
 def _leave_signals_to_run(_: object, connector: Any) -> None:

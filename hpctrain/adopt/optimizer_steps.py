@@ -23,9 +23,15 @@ _STEPS_WITH_COUNT = (2, 3)
 class OptimizerSteps:
     """Optimizers that take turns, as those of a GAN, make one step together."""
 
-    def __init__(self, open_run: Callable[[], AdoptedRun | None], own_resume: OwnResume) -> None:
+    def __init__(
+        self,
+        open_run: Callable[[], AdoptedRun | None],
+        own_resume: OwnResume,
+        on_first_update: Callable[[AdoptedRun], None],
+    ) -> None:
         self._open_run = open_run
         self._own_resume = own_resume
+        self._on_first_update = on_first_update
         self._num_steps = 0  # of this start
         self._last_steps: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # in which each optimizer has updated
         self._is_updating = False
@@ -45,6 +51,7 @@ class OptimizerSteps:
         run = self._open_run()
         if run and not self._has_updated:
             self._has_updated = True
+            self._on_first_update(run)
             run.meter.earlier_steps = earlier_steps(optimizer)
         if run is None or run.trainer or run.checkpoint or not was_updating:
             return

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
-from functools import partial, wraps
 from typing import Any
 
 import transformers.trainer
@@ -17,10 +16,13 @@ from transformers.trainer_utils import has_length
 
 from hpctrain.adopt import transformers_state as states
 from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.adopt.torch_loader_replay import generator_states
+from hpctrain.adopt.torch_prepared_loader import ReplayedLoader
+from hpctrain.torch_support import patches
 
 Method = Callable[..., Any]
 
-WRAPPED_METHODS = (
+_WRAPPED_METHODS = (
     *("get_train_dataloader", "set_initial_training_values", "get_batch_samples", "training_step", "log"),
     "_load_best_model",
 )
@@ -54,7 +56,7 @@ class TrainCall:
         """Return what `train_from(folder)` returns. `folder` is the script's `resume_from_checkpoint`."""
         trainer = self._trainer
         with self._undo:
-            for name in WRAPPED_METHODS:
+            for name in _WRAPPED_METHODS:
                 self._wrap(trainer, name, getattr(self, name))
             for name in _WRAPPED_EVENTS:
                 self._wrap(trainer.callback_handler, name, getattr(self, name))
@@ -73,18 +75,11 @@ class TrainCall:
         return output
 
     def _wrap(self, owner: Any, name: str, wrapper: Method) -> None:
-        original = getattr(owner, name)
-        if name in vars(owner):
-            self._undo.callback(setattr, owner, name, original)
-        else:
-            self._undo.callback(delattr, owner, name)
-        setattr(owner, name, wraps(original)(partial(wrapper, original)))
+        self._undo.callback(patches.wrap_method(patches.TRAINER_CALL, owner, name, wrapper))
 
     # The start
 
     def get_train_dataloader(self, original: Method) -> Any:
-        from hpctrain.adopt.torch_prepared_loader import ReplayedLoader
-
         if hasattr(self, "_loader"):  # only the first is that of the loop
             return original()
         self._loader: Any = ReplayedLoader(original(), self._run.note, self._before_pass)
@@ -215,8 +210,6 @@ class TrainCall:
 
     def _store(self, position: dict[str, int], *, copies: bool) -> None:
         """Prepare a save. Raises NonFiniteLossError."""
-        from hpctrain.adopt.torch_loader_replay import generator_states
-
         trainer, ranks = self._trainer, self._run.session.world.ranks
         self._run.check_weights(trainer.model)
         weights, buffers = states.model_state(trainer.model, self._base, copies=copies)

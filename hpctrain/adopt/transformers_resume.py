@@ -17,6 +17,7 @@ from transformers.trainer_callback import TrainerState
 
 from hpctrain.adopt import transformers_state as states
 from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.adopt.torch_loader_replay import set_generator_states
 from hpctrain.adopt.transformers_call import Method, TrainCall
 from hpctrain.errors import SettingsError
 
@@ -115,8 +116,6 @@ class ResumedTrainCall(TrainCall):
 
     def _arrive(self) -> None:
         """Load all, which undoes what callbacks have repeated at the start of training and of the epoch."""
-        from hpctrain.adopt.torch_loader_replay import set_generator_states
-
         trainer = self._trainer
         self._has_arrived = True
         self._load_start()

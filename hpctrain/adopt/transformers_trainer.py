@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Callable, Mapping
 from numbers import Real
 from types import ModuleType
 from typing import Any
 
 from hpctrain.adopt.adopted_run import AdoptedRun
-from hpctrain.adopt.transformers_call import WRAPPED_METHODS, TrainCall
+from hpctrain.adopt.torch_prepared_loader import shelter_workers
+from hpctrain.adopt.transformers_call import TrainCall
 from hpctrain.adopt.transformers_resume import ResumedTrainCall
 from hpctrain.adopt.transformers_state import StoredCalls
-from hpctrain.adopt.wrapping import wrap_method
-from hpctrain.base.formatting import listed
 from hpctrain.errors import SettingsError
+from hpctrain.torch_support import patches
 
 _NAME = "transformers"
 _KNOWN_TO_RUN = ("loss", "learning_rate", "epoch", "step", "train_loss", "total_flos")
@@ -23,27 +22,20 @@ _OF_SPEED = ("_runtime", "_per_second", "_preparation_time")
 _RENAMED = {"eval_loss": "loss", "eval_accuracy": "accuracy"}
 
 
-def install(module: ModuleType, open_run: Callable[[], AdoptedRun | None]) -> None:
-    """`module` is `transformers.trainer`, which is of no use without accelerate."""
-    if hasattr(module, "Accelerator"):
-        adapter = _TrainerAdapter(module.Trainer, open_run)
-        wrap_method(module.Trainer, "train", adapter.train)
-        wrap_method(module.CallbackHandler, "on_log", adapter.on_log)
-        wrap_method(module.Accelerator, "prepare_data_loader", adapter.prepare_loader)
+class TrainerAdapter:
+    """For the module `transformers.trainer`, if that has passed its probes."""
 
-
-class _TrainerAdapter:
-    def __init__(self, base: Any, open_run: Callable[[], AdoptedRun | None]) -> None:
-        self._base = base
-        self._open_run = open_run
-        self._run: AdoptedRun | None = None
+    def __init__(self, library: ModuleType, run: AdoptedRun) -> None:
+        self._library = library
+        self._run = run
         self._stored: StoredCalls | None = None
         self._call: TrainCall | None = None
         self._num_calls = 0
 
     def train(self, train: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        run = self._open_run()
-        if run is None or self._call:  # a callback may train a probe
+        """Stands in for `Trainer.train`."""
+        run = self._run
+        if self._call:  # a callback may train a probe
             return train(trainer, *args, **kwargs)
         bound = inspect.signature(train).bind(trainer, *args, **kwargs)
         if obstacle := self._obstacle(trainer, run, bound.arguments.get("trial")):
@@ -74,18 +66,19 @@ class _TrainerAdapter:
             self._call = None
 
     def _take_over(self, run: AdoptedRun, trainer: Any) -> StoredCalls:
-        self._run = run
         run.take_over(_NAME)
         if run.run_dir.key or run.settings.checkpoint.backup:
             run.note(f"hpctrain does not encrypt or back up the Trainer's own files in {trainer.args.output_dir}")
-        return StoredCalls(run)
+        stored = StoredCalls(run)
+        library = self._library
+        patches.wrap_method(patches.TRAINER_HELPERS, library.CallbackHandler, "on_log", self._on_log)
+        patches.wrap_method(patches.TRAINER_HELPERS, library.Accelerator, "prepare_data_loader", _prepare_loader)
+        return stored
 
     def _obstacle(self, trainer: Any, run: AdoptedRun, trial: Any) -> str:
         """Return why the run cannot hold the state of this call; empty if it can."""
-        needed = (*WRAPPED_METHODS, "_inner_training_loop", "_load_from_checkpoint", "get_total_train_batch_size")
-        if missing := [name for name in needed if not hasattr(trainer, name)]:
-            return f"with transformers {sys.modules[_NAME].__version__}, which lacks {listed(missing)}"
         loop = type(trainer)._inner_training_loop
+        is_base_loop = loop is self._library.Trainer._inner_training_loop
         calls_base_loop = "_inner_training_loop" in inspect.unwrap(loop).__code__.co_names
         obstacles = {
             "with FSDP": trainer.is_fsdp_enabled or trainer.is_fsdp_xla_enabled,
@@ -93,20 +86,20 @@ class _TrainerAdapter:
             "with sharded weights": any(hasattr(array, "device_mesh") for array in trainer.model.parameters()),
             "with auto_find_batch_size": trainer.args.auto_find_batch_size,
             "in a hyperparameter search": trial is not None,
-            "with its own _inner_training_loop": loop is not self._base._inner_training_loop and not calls_base_loop,
+            "with its own _inner_training_loop": not (is_base_loop or calls_base_loop),
             f"that uses {trainer.args.world_size} of {run.world.size} ranks (on CPUs, set use_cpu=True)": (
                 trainer.args.world_size != run.world.size
             ),
         }
         return next((text for text, applies in obstacles.items() if applies), "")
 
-    def on_log(self, on_log: Any, handler: Any, args: Any, state: Any, control: Any, logs: Any, **kwargs: Any) -> Any:
+    def _on_log(self, on_log: Any, handler: Any, args: Any, state: Any, control: Any, logs: Any, **kwargs: Any) -> Any:
         control = on_log(handler, args, state, control, logs, **kwargs)
         self._report(logs)
         return control
 
     def _report(self, logs: Mapping[str, Any]) -> None:
-        if not (self._run and self._stored) or self._num_calls < len(self._stored.common):
+        if self._stored is None or self._num_calls < len(self._stored.common):
             return  # an earlier start has reported what precedes the call of the checkpoint
         values = {
             name: float(value)
@@ -118,11 +111,9 @@ class _TrainerAdapter:
         elif values:
             self._run.log(**{_RENAMED.get(name, name): value for name, value in values.items()})
 
-    def prepare_loader(self, prepare: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """A stop request may also arrive in an evaluation."""
-        from hpctrain.adopt.torch_prepared_loader import shelter_workers
 
-        loader = prepare(*args, **kwargs)
-        if self._run:
-            shelter_workers(loader)
-        return loader
+def _prepare_loader(prepare: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """A stop request may also arrive in an evaluation."""
+    loader = prepare(*args, **kwargs)
+    shelter_workers(loader)
+    return loader

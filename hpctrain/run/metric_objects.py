@@ -28,6 +28,7 @@ import numpy as np
 
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.run.run_state import RunState
+from hpctrain.torch_support import patches
 
 MetricState = dict[str, Any]
 
@@ -84,9 +85,7 @@ class MetricObjects:
                 thing.update = thing.update  # see `_set_attribute`
 
     def _wrap(self, owner: type, name: str, wrapper: Callable[..., Any]) -> None:
-        original = getattr(owner, name)
-        setattr(owner, name, wraps(original)(lambda *args, **kwargs: wrapper(original, *args, **kwargs)))
-        self._undo.callback(setattr, owner, name, original)
+        self._undo.callback(patches.wrap_method(patches.METRICS, owner, name, wrapper))
 
     def _set_attribute(self, original: Callable[..., None], metric: Any, name: str, value: Any) -> None:
         """Each new or copied metric assigns its own `update`."""

@@ -1,4 +1,4 @@
-"""Every change that the package makes to torch itself: why, who gets it, and how it is undone.
+"""Every change that the package makes to torch and the libraries on it: why, who gets it, and how it is undone.
 
 A feature supplies the new behaviour, and only the functions of this file install it. Hooks and attributes of the user's
 own model and optimizers are not changes to torch: `close` of that model removes them.
@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import Enum
-from functools import partial
+from functools import partial, wraps
 from inspect import getattr_static
 from typing import Any
 
@@ -25,6 +25,7 @@ class Undone(Enum):
     AT_CLOSE = "by `hpctrain.close()` of the last distributed model"
     WITH_PARTS = "by `hpctrain.close()` of the last distributed model, unless the program still has a part of a tensor"
     AT_ONCE = "at the end of the call that needs it"
+    WITH_RUN = "when the run ends"
     NEVER = "when the process ends"
 
 
@@ -36,6 +37,10 @@ class TorchPatch:
     reason: str
     who: str
     undone: Undone
+
+
+def _members(owner: str, *names: str) -> list[str]:
+    return [f"{owner}.{name}" for name in names]
 
 
 _WITH_GRADIENT_PARTS = "loops and tasks with stages, split layers, sharded gradients, fp16 or `read_gradients=False`"
@@ -196,13 +201,59 @@ JOIN = _of_backend(
 FLIGHT_RECORDER = _of_backend(
     (internals.NAMES["attach_flight_recorder"].path,), "torch's flight recorder needs a backend written in C++."
 )
+TRAININGS = TorchPatch(
+    ("lightning.pytorch:Trainer.fit", "transformers:Trainer.train"),
+    "The run takes over a training, if the library passes its probes.",
+    _UNCHANGED,
+    Undone.NEVER,
+)
+LIGHTNING_LOOPS = TorchPatch(
+    (
+        *_members("lightning.pytorch.loops:_FitLoop", "setup_data", "run", "on_run_start", "done"),
+        *_members("lightning.pytorch.loops:_TrainingEpochLoop", "on_run_start", "on_advance_end"),
+        *_members("lightning.pytorch.utilities:CombinedLoader", "__iter__", "__next__", "__getstate__"),
+        "lightning.pytorch.trainer.connectors.checkpoint_connector:_CheckpointConnector.resume_start",
+        "lightning.pytorch.trainer.connectors.signal_connector:_SignalConnector.register_signal_handlers",
+    ),
+    "Callbacks alone cannot resume in mid-epoch, and Lightning's signal handlers would exit without a save.",
+    "unchanged scripts whose `fit` hpctrain saves, under either import name",
+    Undone.NEVER,
+)
+TRAINER_HELPERS = TorchPatch(
+    ("transformers.trainer:CallbackHandler.on_log", "accelerate:Accelerator.prepare_data_loader"),
+    "The run reports logs, and workers outlive a stop request, also in evaluations after the training.",
+    "unchanged scripts whose Trainer hpctrain saves",
+    Undone.NEVER,
+)
+TRAINER_CALL = TorchPatch(
+    (
+        *_members("transformers:Trainer", "get_train_dataloader", "get_resumed_dataloader", "get_batch_samples"),
+        *_members("transformers:Trainer", "set_initial_training_values", "training_step", "log"),
+        *_members("transformers:Trainer", "_load_from_checkpoint", "_load_best_model"),
+        *_members("transformers.trainer:CallbackHandler", "on_train_begin", "on_step_end", "on_epoch_end"),
+        *_members("transformers.trainer:CallbackHandler", "on_save", "on_train_end"),
+        "transformers.trainer:skip_first_batches",
+    ),
+    "No callback is called where a Trainer can be saved or resumed exactly. Methods are wrapped on the instance.",
+    "unchanged scripts whose Trainer hpctrain saves",
+    Undone.AT_ONCE,
+)
+METRICS = TorchPatch(
+    (
+        *_members("torchmetrics:Metric", "__setattr__", "forward", "reset", "sync_context"),
+        *_members("torchmetrics:MetricCollection", "update", "forward"),
+    ),
+    "A metric must count each sample once, and merge the states of all ranks.",
+    "programs with a `Run` that import torchmetrics",
+    Undone.WITH_RUN,
+)
 
 _applied: dict[TorchPatch, list[Callable[[], object]]] = {}  # with the calls that undo each
 _kinds_of_parts: set[type] = set()
 
 
 def applied() -> list[TorchPatch]:
-    """The patches that this process has now. BACKEND, WORKER_INFO and those that end at once are not recorded."""
+    """The present patches of torch itself. BACKEND, WORKER_INFO and those that end at once are not recorded."""
     return [*_applied]
 
 
@@ -249,6 +300,25 @@ def _restore(owner: Any, name: str, original: Any, replacement: Any) -> None:
     """A later patch of another library stays. It may go on calling our replacement, which calls the original."""
     if getattr(owner, name) is replacement:
         setattr(owner, name, original)
+
+
+def set_attribute(patch: TorchPatch, owner: Any, name: str, replacement: Any) -> Callable[[], None]:
+    """Replace a target on `owner`, which may be a subclass or an instance. Returns the call that undoes that."""
+    assert any(target.endswith((f".{name}", f":{name}")) for target in patch.targets), f"add {name} to its patch"
+    restore = partial(setattr, owner, name, vars(owner)[name]) if name in vars(owner) else partial(delattr, owner, name)
+    setattr(owner, name, replacement)
+    return restore
+
+
+def wrap_method(patch: TorchPatch, owner: Any, name: str, wrapper: Callable[..., Any]) -> Callable[[], None]:
+    """Like `set_attribute`, for a `wrapper` that gets the original before the arguments."""
+    original = getattr(owner, name)
+
+    @wraps(original)
+    def method(*args: Any, **kwargs: Any) -> Any:
+        return wrapper(original, *args, **kwargs)
+
+    return set_attribute(patch, owner, name, method)
 
 
 def script_like(replacement: Any, original: Any) -> None:

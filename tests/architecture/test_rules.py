@@ -28,6 +28,7 @@ RULES = [
     rules.components_take_their_own_settings,
     rules.modules_say_what_they_are,
     torch_rules.private_names_of_torch_are_in_one_table,
+    torch_rules.private_names_of_trainers_are_probed,
     torch_rules.torch_is_changed_in_one_file,
 ]
 
@@ -71,7 +72,24 @@ PATCHES = [
     "import torch\ntorch.library.Library('aten', 'IMPL')",
     "from torch.nn.modules.module import register_module_forward_hook\nregister_module_forward_hook(ours)",
 ]
+NAMES_OF_TRAINERS = [
+    "trainer._accelerator_connector",
+    "trainer._tr_loss",  # it is in the table of the other library
+    "getattr(loop, '_restart_stage', None)",
+    "FLAGS = ('fit_loop._resuming',)",
+    "vars(metric).update(_cache=None)",
+    "from lightning.pytorch.loops import _PredictionLoop",
+]
+PATCHES_OF_LIBRARIES = [
+    "import transformers\ntransformers.Trainer.train = ours",
+    "def wrap(owner: type, name):\n    setattr(owner, name, ours)",
+    "loop = type(trainer.fit_loop)\nloop.done = ours",
+    "loader = self._library.utilities.CombinedLoader\nloader.reset = ours",
+]
 BAD = [
+    *((torch_rules.private_names_of_trainers_are_probed, "adopt.lightning_fit", text) for text in NAMES_OF_TRAINERS),
+    *((torch_rules.torch_is_changed_in_one_file, "adopt.lightning_fit", text) for text in PATCHES_OF_LIBRARIES),
+    (torch_rules.torch_is_changed_in_one_file, "run.metric_objects", "library.Metric.reset = ours"),
     *((torch_rules.private_names_of_torch_are_in_one_table, ADAPTER, source) for source in PRIVATE_NAMES),
     *((torch_rules.torch_is_changed_in_one_file, ADAPTER, source) for source in PATCHES),
     (rules.components_take_their_own_settings, "train.trainer", "from hpctrain.job.settings import Job as Settings"),

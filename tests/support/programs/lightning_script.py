@@ -6,6 +6,7 @@ import importlib
 import multiprocessing
 import os
 import pickle
+import runpy
 import signal
 import sys
 from argparse import Namespace
@@ -227,6 +228,9 @@ def digest(model):
 
 
 def main():
+    if has("lost_name"):
+        rename = runpy.run_path(str(Path(__file__).parents[1] / "renamed_names.py"))["rename"]
+        rename([pl.loops._FitLoop], "_should_reload_train_dl")
     pl.seed_everything(1, workers=has("old_name"))
     torch.manual_seed(RANK)
     for fold in range(1 + has("folds")):

@@ -5,6 +5,7 @@ import json
 import multiprocessing
 import os
 import random
+import runpy
 import signal
 import subprocess
 import sys
@@ -134,6 +135,8 @@ defaults = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, 
 defaults |= {"learning_rate": 0.05, "logging_steps": 2, "save_strategy": "no", "label_names": ["labels"]}
 args = TrainingArguments("out", use_cpu=True, report_to=[], disable_tqdm=True, **defaults | arguments)
 Path("out").mkdir(exist_ok=True)
+if "lost_name" in features:
+    runpy.run_path(str(Path(__file__).parents[1] / "renamed_names.py"))["rename"]([Trainer], "_globalstep_last_logged")
 set_seed(1)
 trainer = create_trainer()
 results = [result_of(trainer)]

@@ -187,6 +187,26 @@ def test_what_cannot_be_honoured_is_said(adopted, tmp_path):
     assert "not encrypted or backed up" in adopted(settings=f"checkpoint.backup={tmp_path}/backup")
 
 
+@pytest.mark.parametrize("features", ["lost_name", "lost_name old_name"])
+def test_without_a_private_name_the_script_is_a_plain_loop(adopted, undisturbed, tmp_path, features):
+    output = adopted(features)
+    assert output.count("has no trainer.fit_loop._should_reload_train_dl") == 1
+    assert "the script resumes only from its own files" in output
+    assert (summary(tmp_path)["trainer"], summary(tmp_path)["steps"]) == ("torch", 8)
+    assert results(tmp_path) == undisturbed(features)
+
+
+def test_without_a_private_name_a_saved_run_is_refused_and_kept(adopted, tmp_path):
+    adopted(code=75, FAULT="SIGTERM train 3")
+    before = summary(tmp_path)
+    output = adopted("lost_name", 2)
+    assert output.count("cannot be resumed") == 1
+    assert "_should_reload_train_dl" in output
+    assert BATCH not in output
+    assert summary(tmp_path) == before
+    assert adopted().count(BATCH) == 5
+
+
 def test_format_1_resumes(adopted, undisturbed, tmp_path):
     shutil.copytree(Path(__file__).with_name("lightning_format_1"), tmp_path / "stored")
     assert adopted(settings="run.resume=stored/step-00000002", ranks=1).count(BATCH) == 14

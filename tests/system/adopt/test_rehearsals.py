@@ -56,6 +56,10 @@ Trainer(model, arguments, train_dataset=[{"inputs": row} for row in data]).train
 EDITS = {
     "correct": {},
     "unseeded": {"manual_seed(0)": "seed()"},
+    "lost name": {
+        "model = Model()": "del lightning.pytorch.loops._FitLoop.__base__.state_dict\nmodel = Model()",
+        "max_epochs=50": "max_epochs=50, enable_checkpointing=False",
+    },
     "idle": {"range(100)": "()"},
     "counter on two devices": {".mean()": ".mean() * len(calls)", 'int(os.environ["WORLD_SIZE"])': "2"},
 }
@@ -87,6 +91,7 @@ def rehearse(repository, tmp_path_factory):
         ("plain", "unseeded", 0, "ran, not compared, not compared, not compared", "has no seed"),
         ("plain", "idle", 2, "", "without a step of a torch optimizer"),
         ("lightning", "correct", 0, "ran, same, same, expected", "step 5 (end of an epoch)"),
+        ("lightning", "lost name", 0, "ran, same, not compared, not compared", "hpctrain saves nothing"),
         ("lightning", "unseeded", 1, "ran, DIFFERENT", "sets no seed"),
         ("lightning", "counter on two devices", 1, "ran, same, DIFFERENT, not compared", "checkpoint lacks"),
         ("transformers", "correct", 0, "ran, same, same, expected", "step 5 (end of an epoch)"),

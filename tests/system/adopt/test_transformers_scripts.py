@@ -191,6 +191,23 @@ def test_what_cannot_be_saved_is_a_plain_script(adopted):
     assert (summary["trainer"], summary["steps"]) == ("torch", 6)
 
 
+def test_without_a_private_name_the_script_is_a_plain_loop(plain, adopted):
+    assert adopted.start(features="lost_name") == plain.start() == 0
+    assert adopted.output.count("has no transformers.trainer.Trainer._globalstep_last_logged") == 1
+    assert "the script resumes only from its own files" in adopted.output
+    summary = adopted.read("run/summary.json")
+    assert (summary["trainer"], summary["steps"]) == ("torch", 6)
+    assert adopted.read() == plain.read()
+
+
+def test_without_a_private_name_a_saved_run_is_refused_and_kept(adopted):
+    assert adopted.start(stops=[1]) == 75
+    before = adopted.seen(), adopted.files("run/checkpoints"), adopted.read("run/summary.json")
+    assert adopted.start(features="lost_name") == 2
+    assert adopted.output.count("cannot be resumed") == 1
+    assert (adopted.seen(), adopted.files("run/checkpoints"), adopted.read("run/summary.json")) == before
+
+
 def test_an_encrypted_run_resumes_from_its_backup(plain, adopted, tmp_path):
     key = tmp_path / "run.key"
     key.write_text(secrets.token_hex(32))
