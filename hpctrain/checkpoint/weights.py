@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 EMA = "ema"
 """The kind of the arrays with the averages of trained weights; buffers and frozen weights have none."""
 
+_LIGHTNING_FORMAT = 1  # of the records whose layout `_of_last_fit` knows
+
 
 class TreeTensor(NamedTuple):
     """A tensor of a model that is saved as a tree (`saving/state_tree.py`). With 16 bits, its array holds bytes."""
@@ -79,7 +81,13 @@ def tree_tensors(checkpoint: Checkpoint, tracked: str = "") -> dict[str, TreeTen
 def _of_last_fit(checkpoint: Checkpoint, name: str) -> dict[str, TreeTensor]:
     """One part of the records that `adopt/lightning_records.py` tracks."""
     with _reading_tree(checkpoint, name) as tree:
-        fits = dict(_items(dict(_items(tree))["fits"]))
+        records = dict(_items(tree))
+        if records["format"] != _LIGHTNING_FORMAT:
+            raise InputError(
+                f"Lightning's state in {checkpoint.path} has format {records['format']!r}, but this version of "
+                f"hpctrain reads format {_LIGHTNING_FORMAT}: install a newer one"
+            )
+        fits = dict(_items(records["fits"]))
         return _tensors(_items(fits[max(fits)]), tree_prefix(checkpoint, name))
 
 
