@@ -44,7 +44,6 @@ class AdoptedRun(Run):
     Attributes:
         trainer: the name of the library whose adapter has taken over; empty for a plain script.
         caught_error: that which has ended the last training, if the script has gone on.
-        epochs_done: by the latest training, with the fraction of an unfinished one. Adapters set it.
     """
 
     is_adopted = True
@@ -58,8 +57,8 @@ class AdoptedRun(Run):
         self.metric_objects.is_wanted = False
         self.meter = StepMeter(self)
         self.caught_error: Exception | None = None
-        self.epochs_done = 0.0
-        self._epoch = 0
+        self._epoch = 0  # of the latest step
+        self._epochs_done = 0.0
 
     @property
     def supervised(self) -> SupervisedRun | None:
@@ -72,7 +71,7 @@ class AdoptedRun(Run):
         self.num_steps = self.checkpoint.step if self.checkpoint else 0
         if self.checkpoint:  # a validation may come before the first step
             self._epoch = self.checkpoint.state.get("trainer_epoch", 0)
-            self.epochs_done = self.checkpoint.state.get("epochs_done", self._epoch)
+            self._epochs_done = self.checkpoint.state.get("epochs_done", self._epoch)
         self.step_end.follow(self)
         self.step_end.mark_loaded()
         self.epoch_of_step = lambda _: self._epoch
@@ -125,13 +124,12 @@ class AdoptedRun(Run):
         unused = listed(names or ["checkpoint.encryption"])
         return (f"no effect of {unused}: hpctrain does not write, back up or encrypt the script's own files",)
 
-    def count_step(self, values: Mapping[str, float], *, samples: int = 0, epoch: int = 0) -> None:
+    def count_step(self, values: Mapping[str, float], *, samples: int = 0) -> None:
         """Record a step with so many `samples` on all ranks. Any rank."""
         self.num_steps += 1
-        self._epoch = epoch
         record = self.step_end.record_step(
             {"learning_rate": nan, **values},
-            epoch=epoch,
+            epoch=self._epoch,
             samples=samples,
             local_samples=sum(self.meter.passes) or (0 if self.world.rank else samples),
             seconds=self.meter.end_step(samples),
@@ -163,14 +161,18 @@ class AdoptedRun(Run):
                 self.caught_error = RuntimeError(f"the last training has ended with {type(error).__name__}: {error}")
             raise
 
-    def agree_on_step(self, values: Mapping[str, float], *, local_samples: int, epoch: int) -> None:
-        """End a step, and find out what is due. "loss" is averaged over the ranks; other values are those of rank 0."""
+    def agree_on_step(self, values: Mapping[str, float], *, local_samples: int, epoch: int, epochs_done: float) -> None:
+        """End a step, and find out what is due. "loss" is averaged over the ranks; other values are those of rank 0.
+
+        `epoch` is that of the step. `epochs_done` includes the fraction of it that is done, if that is known.
+        """
+        self._epoch, self._epochs_done = epoch, epochs_done
         weight = local_samples or 1
         loss, weights, samples = self.vote(values.get("loss", 0.0) * weight, weight, local_samples)
         if "loss" in values:
             values = {**values, "loss": loss / weights}
             self.final["train_loss"] = values["loss"]
-        self.count_step(values, samples=int(samples), epoch=epoch)
+        self.count_step(values, samples=int(samples))
 
     def vote(self, *numbers: float) -> list[float]:
         """Agree on stops and saves. Returns the sums of the numbers, which travel in the same message."""
@@ -215,7 +217,7 @@ class AdoptedRun(Run):
 
     def checkpoint_state(self) -> dict[str, Any]:
         """See `SavedLoop`."""
-        epochs = {"trainer_epoch": self._epoch, "epochs_done": self.epochs_done}
+        epochs = {"trainer_epoch": self._epoch, "epochs_done": self._epochs_done}
         return {"trainer": self.trainer, "world_size": self.world.size, **epochs}
 
     def snapshots(self) -> Snapshots:
@@ -239,7 +241,12 @@ class AdoptedRun(Run):
         if not all(self.world.comm.gather_objects(self._transaction.is_pending)):
             self._transaction.commit(self)  # on ranks that have made no step
         self.begin_training()
-        facts = {"epochs": self.epochs_done, "strategy": "", "trainer": self.trainer or "torch", **self.meter.summary()}
+        facts = {
+            "epochs": self._epochs_done,
+            "strategy": "",
+            "trainer": self.trainer or "torch",
+            **self.meter.summary(),
+        }
         self.reports.end("preempted" if is_stopped else "completed", facts)
 
     def stop_if_unheard(self) -> None:

@@ -18,11 +18,11 @@ from types import ModuleType
 from typing import Any
 
 from hpctrain.adopt.adopted_run import AdoptedRun
-from hpctrain.adopt.connections import BackendConnections
 from hpctrain.adopt.first_failure import DeathNotice, end_after_failure
 from hpctrain.adopt.optimizer_steps import OptimizerSteps
 from hpctrain.adopt.own_resume import OwnResume
 from hpctrain.adopt.rendezvous import torchrun_variables
+from hpctrain.adopt.signals import BackendConnections
 from hpctrain.adopt.trainer_gate import LIBRARIES, TrainerGate
 from hpctrain.base.import_hooks import after_import, hide_until_imported
 from hpctrain.errors import HpctrainError, Preempted
@@ -43,6 +43,7 @@ class Adoption:
         self._folder = Path.cwd()
         self._pid = os.getpid()
         self._run: AdoptedRun | None = None
+        self._script_imports_hpctrain = False
         self._connections = BackendConnections()
         self._own_resume = OwnResume()
         self._gates = [TrainerGate(library, self.open_run) for library in LIBRARIES]
@@ -102,7 +103,11 @@ class Adoption:
         """The run of the script; None if it is to be left alone. The first call needs all ranks."""
         if self._is_left_alone or threading.current_thread() is not threading.main_thread():
             return None
-        if self._run is None and not _has_imported_hpctrain():
+        if self._run is None:
+            # Each optimizer step asks, and the search reads all modules.
+            self._script_imports_hpctrain = self._script_imports_hpctrain or _has_imported_hpctrain()
+            if self._script_imports_hpctrain:
+                return None
             self._run = AdoptedRun(self._script.name)
             arguments, sys.argv = sys.argv, self._command
             try:

@@ -254,8 +254,10 @@ class LightningFit:
             is_step = not self._epoch_loop._should_accumulate()
             if is_step:
                 epoch = self._trainer.current_epoch
-                run.epochs_done = epoch + self._fraction_of_epoch()
-                run.agree_on_step(self._step_values(), local_samples=self._num_samples, epoch=epoch)
+                epochs_done = epoch + self._fraction_of_epoch()
+                run.agree_on_step(
+                    self._step_values(), local_samples=self._num_samples, epoch=epoch, epochs_done=epochs_done
+                )
                 self._losses.clear()
                 self._num_samples = 0
             self._may_stop_validation = run.num_steps > 0 and self._is_long_validation_next(fetcher)

@@ -175,8 +175,8 @@ class TrainCall:
 
     def _end_step(self) -> None:
         values = {name: float(value) for name, value in self.step_values.items()}
-        self._run.epochs_done = self._trainer.state.epoch
-        self._run.agree_on_step(values, local_samples=self._num_samples, epoch=self._position["epoch"])
+        epoch, epochs_done = self._position["epoch"], self._trainer.state.epoch
+        self._run.agree_on_step(values, local_samples=self._num_samples, epoch=epoch, epochs_done=epochs_done)
         self.step_values = {}
         self._num_samples = 0
 
