@@ -14,8 +14,6 @@ from contextlib import contextmanager
 from math import nan
 from typing import Any, NoReturn
 
-import numpy as np
-
 from hpctrain.adopt.signals import SharedStopRequest
 from hpctrain.adopt.stack_watch import StackWatch
 from hpctrain.adopt.step_meter import StepMeter
@@ -25,13 +23,15 @@ from hpctrain.checkpoint.publish import not_finite_error
 from hpctrain.errors import CommunicationError, HpctrainError, Preempted, SettingsError
 from hpctrain.job.record import script_record
 from hpctrain.launch.supervision import tell_failure
+from hpctrain.parallel.data.execution_mode import Synchronous
+from hpctrain.parallel.step import MetricSums
 from hpctrain.resilience.peers import has_reported
 from hpctrain.run.not_finite import nan_parameters
 from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run.run import Run
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.summary import facts_of_world
-from hpctrain.run.votes import Votes
+from hpctrain.run.votes import agree
 from hpctrain.services.supervised import SupervisedRun
 
 _OF_CHECKPOINTS = ("every_steps", "every_minutes", "backup", "key_file", "key_command", "keep_best")
@@ -168,19 +168,20 @@ class AdoptedRun(Run):
         """
         self._epoch, self._epochs_done = epoch, epochs_done
         weight = local_samples or 1
-        loss, weights, samples = self.vote(values.get("loss", 0.0) * weight, weight, local_samples)
+        sums = self._agree(MetricSums({"loss": values.get("loss", 0.0) * weight, "weight": weight}, local_samples))
         if "loss" in values:
-            values = {**values, "loss": loss / weights}
+            values = {**values, "loss": sums.metrics["loss"] / sums.metrics["weight"]}
             self.final["train_loss"] = values["loss"]
-        self.count_step(values, samples=int(samples))
+        self.count_step(values, samples=sums.samples)
 
-    def vote(self, *numbers: float) -> list[float]:
-        """Agree on stops and saves. Returns the sums of the numbers, which travel in the same message."""
-        votes = self.step_end.votes()
-        message = np.array([votes.stop, votes.save, *numbers], np.float64)
-        stop, save, *sums = map(float, self.world.all_reduce(message))
-        self.step_end.accept(Votes(stop=stop > 0, save=save > 0))
-        return sums
+    def vote(self) -> None:
+        """Agree on stops and saves between steps."""
+        self._agree(MetricSums.zero(()))
+
+    def _agree(self, sums: MetricSums) -> MetricSums:
+        agreed = agree(Synchronous(self.world, self.world), sums, self.step_end.votes())
+        self.step_end.accept(agreed.votes)
+        return agreed.sums
 
     @property
     def is_ending(self) -> bool:
