@@ -369,7 +369,8 @@ def test_a_snapshot_of_the_last_step_gets_to_the_disk(launch, group, folder):
 @pytest.mark.most_ranks(2)
 def test_the_interval_of_the_disk_goes_on_over_restarts(launch, group, folder, monkeypatch):
     count_until_killed(launch, group, folder, 2, "checkpoint.every_minutes=60")
-    monkeypatch.setattr(checkpoint_saver, "time", SimpleNamespace(time=lambda: time.time() + 3600))
+    an_hour_later = SimpleNamespace(time=lambda: time.time() + 3600, monotonic=time.monotonic)
+    monkeypatch.setattr(checkpoint_saver, "time", an_hour_later)
     count(folder, "checkpoint.every_minutes=60")
     assert saved_steps(folder) == [3, 6]
 

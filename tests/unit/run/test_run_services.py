@@ -72,6 +72,7 @@ def test_a_service_is_called_in_order_and_adds_its_entries(tmp_path: Path) -> No
     assert json.loads(state.read_text())["traced"] == 1
 
 
+@pytest.mark.outside_core
 def test_services_find_the_root_of_the_package() -> None:
     from hpctrain.services.private import torch_private_start
 
