@@ -240,7 +240,14 @@ FEATURES = {
         "unit/test_docs* system/examples/* system/package/*",
         ("package/test_readme.py::test_the_commands_work_as_printed",),
     ),
-    "benchmarks": Feature("*benchmarks*", ("test_benchmarks.py::test_it_runs_at_a_tiny_size[manifest]",)),
+    "benchmarks": Feature(
+        "*benchmarks*",
+        (
+            "test_benchmarks.py::test_it_runs_at_a_tiny_size[all_reduce]",
+            "test_benchmarks.py::test_it_runs_at_a_tiny_size[manifest]",
+            "test_benchmarks.py::test_it_runs_at_a_tiny_size[run_overhead]",
+        ),
+    ),
     "testing": Feature(
         "unit/test_support_* unit/test_tiers.py system/test_system_habits.py",
         ("test_system_habits.py::test_a_failure_on_one_rank_ends_the_world",),

@@ -9,7 +9,7 @@ import pytest
 
 TINY = {
     "all_reduce": "--ranks 2 --sizes 4 --programs openmpi,hpctrain",
-    "choice": "--links memory --ranks 2 --jobs cnn --engine numpy",
+    "choice": "--links memory --ranks 2 --jobs deep-mlp --engine numpy",
     "drop_ins": "--ranks 2 --batches 8 --steps 1 --contenders ddp_gloo,ddp_hpctrain",
     "finetune": "--model {tmp_path}/gpt2 --batch 1 --median 8 --steps 1 --others trainer",
     "goodput": "--minutes 1 --kills 1 --contenders hpctrain",
