@@ -24,7 +24,7 @@ from hpctrain.errors import CommunicationError, HpctrainError, Preempted, Settin
 from hpctrain.job.record import script_record
 from hpctrain.launch.supervision import tell_failure
 from hpctrain.parallel.data.execution_mode import Synchronous
-from hpctrain.parallel.step import MetricSums
+from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.resilience.peers import has_reported
 from hpctrain.run.not_finite import nan_parameters
 from hpctrain.run.reporters.reporter import RunInfo

@@ -118,7 +118,7 @@ class Executor:
             self._lengths = [min(length, 1) for length in self._lengths]
         self._last = plan.placement.num_chunks - 1
         self._scale = scale
-        self._messages = plan.messages
+        self._plan = plan
         self._gathered = plan.weight_sync.gathered
         self._passes_left = plan.num_passes
         self._must_pass = plan.passes_are_collective
@@ -145,8 +145,10 @@ class Executor:
             Exchange: self._exchange,
         }
         self._left = iter(schedule)
+        messages = self._plan.stage_messages
         with self._gathered():
-            self._messages.start(self._model.empty)
+            if messages:
+                messages.start(self._model.empty)
             for instruction in self._left:
                 try:
                     methods[type(instruction)](instruction)
@@ -154,18 +156,19 @@ class Executor:
                     if not isinstance(instruction, Reduce):  # which raises on all ranks that average
                         self._left = chain([instruction], self._left)
                     raise
-            self._messages.finish()  # the last stage may still ask for weights
+            if messages:
+                messages.finish()  # the last stage may still ask for weights
 
     def cancel(self) -> None:
         """After `run` has raised an exception on this rank: end the waits of other stages and replicas for it.
 
         Those stages get CommunicationError, and must call this too.
         """
-        if self._messages.on_device:
-            self._messages.on_device.cancel()
+        if self._plan.messages.on_device:
+            self._plan.messages.on_device.cancel()
         for instruction in self._left:
             if isinstance(instruction, Send) and self._lengths[instruction.data.micro_batch]:
-                self._messages.cancel(instruction.data, instruction.peer)
+                self._plan.messages.cancel(instruction.data, instruction.peer)
             elif isinstance(instruction, Reduce):
                 with suppress(HpctrainError):  # another rank has raised one as well
                     self._reduce(instruction.chunk)
@@ -235,16 +238,18 @@ class Executor:
         )
         if sent or received:
             array, num_samples = (self._arrays.pop(sent), self._lengths[sent.micro_batch]) if sent else (None, 0)
-            arrival = self._messages.exchange(instruction, array, num_samples, self._model.empty)
+            arrival = self._plan.messages.exchange(instruction, array, num_samples, self._model.empty)
             if received:
                 self._arrivals[received] = arrival
 
     def _send(self, instruction: Send) -> None:
         if num_samples := self._lengths[instruction.data.micro_batch]:
-            self._messages.send(instruction.data, self._arrays.pop(instruction.data), num_samples, instruction.peer)
+            self._plan.messages.send(
+                instruction.data, self._arrays.pop(instruction.data), num_samples, instruction.peer
+            )
 
     def _receive(self, instruction: Receive) -> None:
         if num_samples := self._lengths[instruction.data.micro_batch]:
-            self._arrivals[instruction.data] = self._messages.receive(
+            self._arrivals[instruction.data] = self._plan.messages.receive(
                 instruction.data, num_samples, instruction.peer, self._model.empty
             )

@@ -14,8 +14,8 @@ from hpctrain.arrays.host_transfers import read_scalars
 from hpctrain.assembly.executor import Chunks, Executor
 from hpctrain.data.batch import Batch
 from hpctrain.layout.schedules.instructions import Instruction
+from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 
 Timed = Callable[[Iterable[Instruction]], Iterable[Instruction]]
@@ -42,8 +42,10 @@ class StepPasses:
         # Gradients are averaged over ranks: with this factor, the mean over ranks is the mean over samples.
         scale = plan.precision.loss_scale * plan.accumulation.loss_scale / (divisor or max(batch.global_size, 1))
         self._executor = Executor(model, plan, self.micro_batches, scale)
-        if plan.placement.num_stages > 1:
-            plan.messages.connect(model.empty, plan.placement, plan.accumulation.num_micro_batches, plan.schedule)
+        self._on_device = None  # the messages between stages, if they stay on their GPUs
+        if messages := plan.stage_messages:
+            messages.connect(model.empty, plan.placement, plan.accumulation.num_micro_batches, plan.schedule)
+            self._on_device = messages.on_device
 
     def compute_gradients(self, synchronizer: Synchronizer, timed: Timed = iter) -> None:
         """Compute the metrics, and add the gradients of the mean loss of the global batch to those of the model."""
@@ -54,8 +56,8 @@ class StepPasses:
         if self._batch.is_cut_by_tokens:
             synchronizer.expect_schedule(self._plan)
         schedule = self._plan.schedule
-        if on_device := self._plan.messages.on_device:
-            schedule = on_device.training(len(self.micro_batches), self._plan.schedule_for)
+        if self._on_device:
+            schedule = self._on_device.training(len(self.micro_batches), self._plan.schedule_for)
         self._executor.run(timed(schedule), synchronizer.reduce)
         num_empty = sum(not len(batch) for batch in self.micro_batches)
         synchronizer.skip_passes(0 if self._plan.passes_are_collective else num_empty)
@@ -69,7 +71,7 @@ class StepPasses:
         """Make only the forward passes. See `Executor` for the arguments."""
         self._executor.on_outputs = on_outputs
         self._executor.computes_loss = computes_loss
-        on_device, number = self._plan.messages.on_device, len(self.micro_batches)
+        on_device, number = self._on_device, len(self.micro_batches)
         self._executor.run(on_device.evaluation(number) if on_device else self._plan.forward_only(number))
 
     def cancel(self) -> None:

@@ -14,11 +14,11 @@ from typing import Any
 
 from hpctrain.arrays.library import package_of
 from hpctrain.arrays.parts import new_array
+from hpctrain.assembly.lockstep import require_in_step
 from hpctrain.collectives.device import operations
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
-from hpctrain.model_parallel.checks.lockstep import require_in_step
 from hpctrain.nn.tensor_axis import Start
 from hpctrain.torch_support import internals
 

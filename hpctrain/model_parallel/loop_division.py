@@ -7,8 +7,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
+from hpctrain.assembly.lockstep import left_behind, note_failure, require_in_step
 from hpctrain.collectives.agreement import DifferentCallsError
-from hpctrain.model_parallel.checks.lockstep import left_behind, note_failure, require_in_step
 from hpctrain.model_parallel.model_division import ModelDivision
 from hpctrain.parallel.division import Division, WholeCopy
 from hpctrain.parallel.meetings import Meetings

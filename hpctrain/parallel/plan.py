@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache, partial
 from math import gcd
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 import numpy as np
@@ -26,7 +26,6 @@ from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import Parts, num_holders
 from hpctrain.layout.schedules.gpipe_1f1b import accumulate
 from hpctrain.layout.schedules.instructions import Backward, BackwardWeight, Instruction
-from hpctrain.layout.schedules.kinds import SCHEDULES
 from hpctrain.layout.schedules.lower import lower
 from hpctrain.layout.schedules.placement import Placement
 from hpctrain.layout.schedules.schedule import Schedule, forward_only
@@ -37,10 +36,12 @@ from hpctrain.parallel.data.strategies import SIZE_CHECKS, STRATEGIES, shard_gro
 from hpctrain.parallel.data.weight_partition import NodeSlices, ReplicatedPartition, WeightPartition
 from hpctrain.parallel.data.weight_sync.weight_sync import ReplicatedWeights, WeightSync
 from hpctrain.parallel.memory import StateMemory, is_on_gpu, is_torch, like_weights
-from hpctrain.parallel.messages.stage_messages import StageMessages
 from hpctrain.parallel.model_channels import ModelChannel
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.state import StateArrays
+
+if TYPE_CHECKING:
+    from hpctrain.parallel.messages.stage_messages import StageMessages
 
 SLICE_BYTES = 256 * 1024
 """Of a bucket, for each rank of a node: a rank needs a page table for each slice that it reads, however short."""
@@ -72,7 +73,7 @@ class Plan:
         accumulation: how the gradients of micro-batches are summed on a rank.
         gradient_sync: how the gradients of ranks are combined.
         weight_sync: where weights are stored, and how ranks get the updated ones.
-        messages: between stages.
+        stage_messages: between stages; None without a pipeline.
         execution_mode: whether ranks make each step together.
         precision: which parts are computed in 16 bits.
         bucket_bytes: approximate size of a message.
@@ -100,7 +101,7 @@ class Plan:
     gradient_sync: GradientSync
     weight_sync: WeightSync
     execution_mode: ExecutionMode
-    messages: StageMessages
+    stage_messages: StageMessages | None
     precision: Precision = field(default_factory=Precision)
     bucket_bytes: int = DEFAULT_BUCKET_BYTES
     verify_every: int = 0
@@ -176,6 +177,12 @@ class Plan:
         for group in axes.values():
             if group is not world:
                 group.close()
+
+    @property
+    def messages(self) -> StageMessages:
+        """The `stage_messages` of a plan that has a pipeline."""
+        assert self.stage_messages
+        return self.stage_messages
 
     @property
     def num_replicas(self) -> int:
@@ -312,7 +319,7 @@ class Plan:
             gradient_sync=components.gradient_sync,
             weight_sync=components.weight_sync,
             execution_mode=execution_mode,
-            messages=StageMessages(axes["pipeline"]),
+            stage_messages=_connect_stages(axes["pipeline"]) if stages > 1 else None,
             precision=kinds,
             # The buckets would depend on the cut, and with them the positions of numbers and the order of sums.
             bucket_bytes=0 if micro_batches else bucket_bytes,
@@ -424,12 +431,19 @@ class Plan:
     def close_unused(self) -> None:
         """`close` for a plan that has no weights, because the model was refused. All ranks."""
         self.execution_mode.close()
-        self.messages.close()
+        if self.stage_messages:
+            self.stage_messages.close()
         if self.channel:
             self.channel.release()
         if self.hybrid:
             self.hybrid.release()
         self.close_axes(self.axes, self.world)
+
+
+def _connect_stages(pipeline: Group) -> StageMessages:
+    from hpctrain.parallel.messages.stage_messages import StageMessages
+
+    return StageMessages(pipeline)
 
 
 def _agree_on_devices(world: Group, axes: Mapping[str, Group], like: Any, *, has_gpu: bool) -> tuple[bool, Any]:
@@ -484,6 +498,8 @@ def micro_batches_of(settings: Parallel, stages: int) -> int:
 
 def check_schedule(settings: Parallel, stages: int, micro_batches: int) -> None:
     """Raise SettingsError if the schedule of a pipeline would be longer than the limit."""
+    from hpctrain.layout.schedules.kinds import SCHEDULES
+
     usual_chunks = SCHEDULES[settings.schedule](1, 1, 0).placement.num_chunks
     check_pipeline(stages, settings.chunks or usual_chunks, micro_batches)
 
@@ -495,5 +511,7 @@ def schedule_of(settings: Parallel, stages: int, micro_batches: int) -> Schedule
     """
     if stages == 1:
         return accumulate(micro_batches)
+    from hpctrain.layout.schedules.kinds import SCHEDULES
+
     check_schedule(settings, stages, micro_batches)
     return lower(SCHEDULES[settings.schedule](stages, micro_batches, settings.chunks), window=stages // 2 + 1)

@@ -7,7 +7,7 @@ from math import ceil, isfinite
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from hpctrain.errors import Preempted, SettingsError
-from hpctrain.parallel.step import MetricSums
+from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.run.arrival import LoopArrival
 from hpctrain.run.draws.script_draws import ScriptDraws
 from hpctrain.run.following.loader_passes import LoaderPasses

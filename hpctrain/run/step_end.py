@@ -20,7 +20,7 @@ from hpctrain.checkpoint.storage import Location
 from hpctrain.comm.rank_ranges import named as named_ranks
 from hpctrain.comm.rank_ranges import ranks_by_text
 from hpctrain.errors import NonFiniteLossError
-from hpctrain.parallel.step import MetricSums
+from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.run.reporters.reporter import EvaluationRecord, StepRecord
 from hpctrain.run.reports import RunReports
 from hpctrain.run.run_state import RunState

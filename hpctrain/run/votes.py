@@ -15,7 +15,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.parallel.data.execution_mode import ExecutionMode, Synchronous
-from hpctrain.parallel.step import MetricSums
+from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.run.loading.batch_source import other_batches_error
 
 MOST_VALUES = 60

@@ -14,8 +14,8 @@ from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.data.loader import Loader
 from hpctrain.errors import NonFiniteLossError
+from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.votes import AgreedVotes, Votes, agree, are_losses_finite

@@ -23,11 +23,11 @@ from hpctrain.errors import InputError
 from hpctrain.job.metrics import OpenNames
 from hpctrain.job.settings import Parallel, Schedule, Training
 from hpctrain.parallel.checks.counted_samples import CountedSamples
+from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.parallel.moving_average import MovingAverage
 from hpctrain.parallel.optimizers.modes import OptimizerModes
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import shards
-from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.reporters.reporter import StepRecord
 from hpctrain.run.run import Run

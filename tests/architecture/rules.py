@@ -12,84 +12,67 @@ from graphlib import CycleError, TopologicalSorter
 from typing import get_args
 
 from codebase import Codebase, Module
+from core_rules import features_chosen_by
 from hpctrain.job.settings import Parallel
 
 Rule = Callable[[Codebase], Iterator[str]]
 
 # All may import BASE. MAY_IMPORT lists what else each subpackage may import. Imports for type checkers do not count.
+# core_rules.py says which files of costs/, data/ and optim/ the core may use, and where it chooses a feature.
 BASE = {"errors", "deprecated", "version", "base", "security"}
+COMMUNICATION = {"layout", "arrays", "comm", "collectives"}
+REPLICAS = {*COMMUNICATION, "job", "torch_support", "parallel"}
+RUNS = {*REPLICAS, "data", "launch", "resilience", "checkpoint", "run_dir", "run"}
+JOBS = {*RUNS, "costs", "nn", "optim", "models", "assembly", "model_parallel", "sharding", "services", "train"}
 MAY_IMPORT = {
+    # The core
     "base": set(),
     "security": set(),
     "layout": set(),
     "job": set(),
     "arrays": {"layout"},
     "comm": {"layout", "arrays"},
-    "costs": {"layout", "job", "compress"},
-    "collectives": {"layout", "arrays", "comm", "costs", "torch_support"},
-    "nn": {"layout", "arrays", "torch_support"},
     "torch_support": {"layout", "arrays"},
-    "optim": {"layout", "arrays", "torch_support"},
-    "compress": {"layout", "arrays"},
-    "data": {"layout", "arrays"},
-    "models": {"layout", "arrays", "nn", "torch_support", "parallel"},
+    "collectives": {"layout", "arrays", "comm", "costs", "torch_support"},
     "checkpoint": {"layout", "comm"},
     "resilience": {"layout", "comm"},
     "run_dir": {"job", "checkpoint"},
-    "launch": {"layout", "arrays", "job", "comm", "collectives", "resilience", "run_dir"},
-    "privacy": {"layout", "arrays", "job", "comm", "collectives", "nn", "data", "torch_support"},
+    "launch": {*COMMUNICATION, "job", "resilience", "run_dir"},
+    "parallel": {*REPLICAS, "optim", "launch"},
+    "run": RUNS,
+    # Features that never communicate
+    "costs": {"layout", "job", "compress"},
+    "nn": {"layout", "arrays", "torch_support"},
+    "optim": {"layout", "arrays", "torch_support"},
+    "compress": {"layout", "arrays"},
+    "data": {"layout", "arrays"},
+    "models": {"layout", "arrays", "nn", "torch_support", "assembly", "model_parallel"},
+    # Features of `distribute`
+    "nn_adapter": {"layout", "arrays", "nn", "optim", "parallel"},
+    "sharding": {*REPLICAS, "nn_adapter"},
+    "strategies": {*REPLICAS, "nn_adapter", "sharding", "compress", "optim"},
+    "assembly": {*REPLICAS, "data", "nn"},
+    "model_parallel": {*REPLICAS, "data", "nn", "assembly", "sharding"},
+    # Features of a run
+    "privacy": {*COMMUNICATION, "job", "nn", "data", "torch_support"},
+    "services": {*RUNS, "privacy"},
+    "adopt": {*RUNS, "services"},
+    "train": JOBS,
+    "pretrained": JOBS,
+    "inference": {*JOBS, "pretrained"},
+    "compat": {*COMMUNICATION, "torch_support", "optim", "checkpoint", "resilience", "launch"},
+    # Commands
+    "slurm": {"layout", "job", "run_dir", "launch"},
+    "supervise": {"job", "comm", "resilience", "run_dir", "launch"},
     "doctor": {"arrays", "comm", "collectives", "launch"},
-    "bench": {"layout", "arrays", "job", "comm", "costs", "collectives", "resilience", "launch"},
-    "parallel": {
-        "layout",
-        "arrays",
-        "job",
-        "comm",
-        "costs",
-        "collectives",
-        "compress",
-        "nn",
-        "torch_support",
-        "optim",
-        "data",
-        "launch",
-    },
+    "bench": {*COMMUNICATION, "job", "costs", "resilience", "launch"},
+    "study": {*RUNS, "costs", "strategies", "slurm"},
+    "sweep": {"job", "resilience", "run_dir", "launch", "slurm", "run", "train", "study"},
+    "rehearsal": {"launch"},
+    "preview": {"arrays", "job", "data", "launch", "run", "train"},
+    "watch": {"job", "comm", "run_dir", "run"},
 }
-MAY_IMPORT["nn_adapter"] = {"layout", "arrays", "nn", "optim", "parallel"}
-MAY_IMPORT["sharding"] = {*MAY_IMPORT["parallel"], "parallel", "nn_adapter"}
-MAY_IMPORT["strategies"] = {*MAY_IMPORT["sharding"], "sharding"}
-MAY_IMPORT["model_parallel"] = {*MAY_IMPORT["parallel"], "parallel", "sharding"}
-MAY_IMPORT["assembly"] = {*MAY_IMPORT["parallel"], "parallel"}
-MAY_IMPORT["model_parallel"] |= {"assembly"}
-MAY_IMPORT["parallel"] |= {"nn_adapter", "sharding", "strategies", "model_parallel"}
-MAY_IMPORT["models"] |= {"assembly", "model_parallel"}
-MAY_IMPORT["slurm"] = {"layout", "job", "run_dir", "launch"}
-MAY_IMPORT["run"] = {*MAY_IMPORT, "services"} - {"doctor", "bench", "models", "slurm"}
-MAY_IMPORT["services"] = {*MAY_IMPORT["run"], "run"}
-MAY_IMPORT["train"] = set(MAY_IMPORT)
-MAY_IMPORT["study"] = set(MAY_IMPORT) - {"train"}
-MAY_IMPORT["pretrained"] = set(MAY_IMPORT) - {"study"}
-MAY_IMPORT["inference"] = set(MAY_IMPORT) - {"study"}
-MAY_IMPORT["adopt"] = {*MAY_IMPORT["run"], "run"}
-MAY_IMPORT["supervise"] = {"job", "comm", "resilience", "run_dir", "launch"}
-MAY_IMPORT["sweep"] = {"job", "resilience", "run_dir", "launch", "slurm", "run", "train", "study"}
-MAY_IMPORT["rehearsal"] = {"launch"}
-MAY_IMPORT["preview"] = {"arrays", "job", "data", "launch", "run", "train"}
-MAY_IMPORT["watch"] = {"job", "comm", "run_dir", "run"}
-MAY_IMPORT["compat"] = {
-    "layout",
-    "torch_support",
-    "arrays",
-    "comm",
-    "collectives",
-    "optim",
-    "checkpoint",
-    "resilience",
-    "launch",
-}
-COMMAND_MAY_IMPORT = {
-    "hpctrain.checkpoint.__main__": {"pretrained", "inference", "job", "services", "launch", "run_dir"}
-}
+COMMAND_MAY_IMPORT = {"hpctrain.checkpoint.__main__": {"job", "launch", "run_dir"}}
 
 # Slow to import, or not always installed. A module-level import stands only in a file named after the library
 # (torch_engine.py), and such a file is itself imported inside functions.
@@ -158,7 +141,7 @@ def subpackages_import_only_lower_ones(codebase: Codebase) -> Iterator[str]:
     for module in codebase.modules:
         if module.subpackage in {*MAY_IMPORT} - {"base"}:
             allowed = BASE | MAY_IMPORT[module.subpackage] | {module.subpackage}
-            allowed |= COMMAND_MAY_IMPORT.get(module.name, set())
+            allowed |= COMMAND_MAY_IMPORT.get(module.name, set()) | features_chosen_by(module)
         elif module.subpackage in BASE:
             allowed = {module.subpackage, "errors", "base"}
         elif module.name.count(".") > 1 or (module.is_package and module.subpackage):
@@ -290,7 +273,7 @@ def class_names_are_unique(codebase: Codebase) -> Iterator[str]:
 def a_world_of_one_is_no_special_case(codebase: Codebase) -> Iterator[str]:
     """In `parallel/` an axis of size 1 is a group of one; only a user's module is left unchanged by it."""
     for module in codebase.modules:
-        if module.subpackage not in OF_PARALLELISM or module.stem in ("distribute", "torch_user_module"):
+        if module.subpackage not in OF_PARALLELISM or module.stem in ("divide", "torch_user_module"):
             continue
         for node in module.nodes:
             if isinstance(node, ast.Compare):

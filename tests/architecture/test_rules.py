@@ -6,11 +6,13 @@ from pathlib import Path
 
 import pytest
 
+import core_rules
 import rules
 import torch_rules
 from codebase import Codebase, Module
 
 RULES = [
+    core_rules.the_core_imports_no_feature,
     rules.subpackages_import_only_lower_ones,
     rules.imports_make_no_circle,
     rules.folders_make_no_circle,
@@ -44,6 +46,10 @@ def test_the_package_keeps_the_rule(rule: rules.Rule, codebase: Codebase) -> Non
     assert not broken, "\n" + "\n".join(broken)
 
 
+def test_each_exception_of_the_core_is_needed(codebase: Codebase) -> None:
+    assert list(core_rules.unused_exceptions(codebase)) == []
+
+
 def test_the_rules_see_the_package(codebase: Codebase) -> None:
     """A walk that found nothing would keep every rule."""
     assert {"hpctrain", "hpctrain.errors", rules.MPI_FILE, rules.ENVIRONMENT_FILE} <= {m.name for m in codebase.modules}
@@ -72,6 +78,7 @@ PATCHES = [
     "import torch\ntorch.library.Library('aten', 'IMPL')",
     "from torch.nn.modules.module import register_module_forward_hook\nregister_module_forward_hook(ours)",
 ]
+GOSSIP = "from hpctrain.strategies.gossip import Gossip"
 NAMES_OF_TRAINERS = [
     "trainer._accelerator_connector",
     "trainer._tr_loss",  # it is in the table of the other library
@@ -90,6 +97,13 @@ BAD = [
     *((torch_rules.private_names_of_trainers_are_probed, "adopt.lightning_fit", text) for text in NAMES_OF_TRAINERS),
     *((torch_rules.torch_is_changed_in_one_file, "adopt.lightning_fit", text) for text in PATCHES_OF_LIBRARIES),
     (torch_rules.torch_is_changed_in_one_file, "run.metric_objects", "library.Metric.reset = ours"),
+    (core_rules.the_core_imports_no_feature, "parallel.plan", GOSSIP),
+    (core_rules.the_core_imports_no_feature, "parallel.plan", f"def f():\n    {GOSSIP}"),
+    (core_rules.the_core_imports_no_feature, "parallel.plan", f"if TYPE_CHECKING:\n    {GOSSIP}"),
+    (core_rules.the_core_imports_no_feature, "parallel.plan", "import_module('hpctrain.strategies.gossip')"),
+    (core_rules.the_core_imports_no_feature, "data.order", GOSSIP),
+    (core_rules.the_core_imports_no_feature, "parallel.data.strategies", GOSSIP),
+    (core_rules.the_core_imports_no_feature, "parallel.distribute", f"def f():\n    {GOSSIP}"),
     *((torch_rules.private_names_of_torch_are_in_one_table, ADAPTER, source) for source in PRIVATE_NAMES),
     *((torch_rules.torch_is_changed_in_one_file, ADAPTER, source) for source in PATCHES),
     (rules.components_take_their_own_settings, "train.trainer", "from hpctrain.job.settings import Job as Settings"),
@@ -164,6 +178,7 @@ def test_folders_may_not_import_each_other(use: str, circles: int) -> None:
 
 
 GOOD = [
+    ("parallel.data.strategies", f"def f():\n    {GOSSIP}"),
     ("layout.blocks", "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    from hpctrain.comm import mpi"),
     ("layout.blocks", "from hpctrain.errors import MeshError"),
     ("comm.solo", "def f():\n    from hpctrain.comm.mpi import world"),
@@ -193,6 +208,7 @@ def codebase_with(name: str, source: str) -> Codebase:
         "parallel.plan": '"""Plan."""\ndef f():\n    from hpctrain.comm.mpi import world',
         "parallel.data.weight_partition": '"""Parts."""\nclass WeightPartition(Protocol): ...\nclass NodeShards: ...',
         "parallel.data.gradient_sync.ring": '"""A ring."""\nclass Ring: ...',
+        "strategies.gossip": '"""A feature."""\nclass Gossip: ...',
         name: source,
     }
     return Codebase(

@@ -16,10 +16,10 @@ from typing import Any, NoReturn
 import numpy as np
 import torch
 
+from hpctrain.assembly.lockstep import require_in_step
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
-from hpctrain.model_parallel.checks.lockstep import require_in_step
 from hpctrain.model_parallel.domain.torch_rows import Rows, rows_of
 from hpctrain.model_parallel.domain.torch_slabs import RowsMode
 from hpctrain.model_parallel.parts.torch_kept_activations import KeptActivations

@@ -132,7 +132,8 @@ def _compute(
     user_loss = chunks.loss_fn
     assert isinstance(user_loss, UserLoss)
     step = StepPasses(chunks, plan, batch, None if is_loss or in_stages else 1, divisor=divisor)
-    plan.messages.begin(kind)
+    if in_stages:
+        plan.messages.begin(kind)
     failure: Exception | None = None
     try:
         with user_loss.calling(loss_fn, checks=is_loss), stage.batch(model, plan, loss_fn) if stage else nullcontext():

@@ -12,9 +12,9 @@ from functools import partial
 import torch
 
 from hpctrain.arrays.parts import among_zeros, take_part
+from hpctrain.assembly.lockstep import require_in_step
 from hpctrain.collectives.group import Group
 from hpctrain.layout.parts import Part, Parts
-from hpctrain.model_parallel.checks.lockstep import require_in_step
 from hpctrain.nn.tensor_axis import Operator
 from hpctrain.nn.torch_operator import apply_operator
 

@@ -17,10 +17,10 @@ import torch
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.arrays.parts import take_part
+from hpctrain.assembly.lockstep import require_in_step
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
-from hpctrain.model_parallel.checks.lockstep import require_in_step
 from hpctrain.model_parallel.checks.torch_recorded_pass import is_stand_in
 from hpctrain.model_parallel.checks.torch_same_samples import SampleCheck
 from hpctrain.model_parallel.parts.torch_user_hooks import ShownTensors, refuse_pickle

@@ -27,12 +27,12 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpctrain.assembly.lockstep import left_behind, note_failure, require_in_step
 from hpctrain.collectives.agreement import DifferentCallsError
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
 from hpctrain.layout.parts import Part, Parts, held_shape
-from hpctrain.model_parallel.checks.lockstep import left_behind, note_failure, require_in_step
 from hpctrain.model_parallel.parts.torch_kept_activations import KeptActivations
 from hpctrain.model_parallel.parts.torch_user_hooks import (
     Conversion,

@@ -356,9 +356,8 @@ class TorchTrainable:
             for parameter in group["params"]:
                 if id(parameter) not in self._place_of and parameter.grad is not None:
                     raise ModelError(_untracked(self._model, parameter))
-        while (
-            self._passes.graphs
-        ):  # they keep their graphs for optimizers such as AdaHessian, but may have been clipped
+        # They keep their graphs for optimizers such as AdaHessian, but may have been clipped.
+        while self._passes.graphs:
             parameter, gradient = self._passes.graphs.popitem()
             place = self._place_of[id(parameter)]
             gradient.data.copy_(place.view(self.buckets[place.bucket].gradient_buffer))

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from hpctrain.assembly.executor import Chunks
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
-from hpctrain.parallel.step import MetricSums
+from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.train.outputs import SampleOutputs
 
 

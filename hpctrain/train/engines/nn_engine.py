@@ -17,7 +17,7 @@ from hpctrain.nn.dropout import Dropout
 from hpctrain.nn.experts import Experts
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.module import Module
-from hpctrain.parallel.step import MetricSums
+from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.train.engines.build_loss import reported
 from hpctrain.train.outputs import SampleOutputs, join_outputs
 

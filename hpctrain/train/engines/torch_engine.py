@@ -18,7 +18,7 @@ from hpctrain.data.batch import Batch
 from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.torch_experts import Experts
-from hpctrain.parallel.step import MetricSums
+from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.run.device import describe_device
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot

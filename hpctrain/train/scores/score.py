@@ -21,7 +21,7 @@ from hpctrain.errors import DataError, SettingsError
 from hpctrain.job.metrics import metrics_of
 from hpctrain.job.settings import Job
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.parallel.step import MetricSums
+from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.outputs import SampleOutputs, host_copy
 from hpctrain.train.scores.class_report import MOST_IN_MATRIX, ClassReport

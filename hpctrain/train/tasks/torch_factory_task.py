@@ -18,7 +18,7 @@ from hpctrain.job.settings import Model, Training
 from hpctrain.models.factory import call_factory
 from hpctrain.models.torch_outputs import check_outputs
 from hpctrain.nn.torch_loss import LOSSES
-from hpctrain.parallel.step import MetricSums
+from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.train.build_model import first_samples
 from hpctrain.train.engines.build_loss import build_loss, choose_loss, reported
 from hpctrain.train.outputs import SampleOutputs, host_copy

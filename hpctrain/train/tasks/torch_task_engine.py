@@ -27,7 +27,7 @@ from hpctrain.model_parallel.pipeline.torch_keyed_draws import KeyedDraws
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.torch_dropout import KeyedDropout
 from hpctrain.parallel.checks.counted_samples import CountedSamples
-from hpctrain.parallel.step import MetricSums
+from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.device import describe_device
 from hpctrain.run.metric_objects import MetricByRank

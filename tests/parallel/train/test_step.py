@@ -20,7 +20,7 @@ from hpctrain.model_parallel.model_division import ModelDivision
 from hpctrain.models.build import build_nn
 from hpctrain.nn.loss import Loss
 from hpctrain.optim.build import build_optimizer
-from hpctrain.parallel.step import MetricSums
+from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.votes import Votes
