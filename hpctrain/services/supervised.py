@@ -21,7 +21,7 @@ from hpctrain.run_dir.restarts import Restart, RestartHistory
 _IMPORTED_AHEAD = re.compile(
     r"numpy|numpy\.ma|threadpoolctl|torch|torch\._dynamo"
     r"|hpctrain\.(train|run|services|parallel|assembly|model_parallel|sharding|strategies|compress|models|data|job"
-    r"|launch|slurm|resilience|comm\.local)\.(?!.*__main__).*"
+    r"|nn_adapter|launch|slurm|resilience|comm\.local)\.(?!.*__main__).*"
 )
 _OF_UNCHANGED_SCRIPTS = ("hpctrain.adopt.adoption", "lightning.pytorch", "pytorch_lightning")
 
