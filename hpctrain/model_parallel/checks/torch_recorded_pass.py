@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from math import floor, log2, sqrt
@@ -11,16 +11,12 @@ from typing import Any
 
 import torch
 
-from hpctrain.arrays.library import library_of
 from hpctrain.errors import ModelError, is_out_of_memory
+from hpctrain.model_parallel.checks.torch_trial_precision import FLOAT64, keeping_precision
 from hpctrain.torch_support import internals
-from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_deferred_init import is_stand_in
+from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged
-
-WIDE_ROUNDING = 1e-10
-"""Maximum relative difference between two passes in float64, through consecutive layers."""
-
-_ROUNDING = {torch.float32: 1e-3, torch.complex64: 1e-3, torch.float16: 2e-2, torch.bfloat16: 1e-1}
 
 
 @dataclass
@@ -58,7 +54,7 @@ class RecordedPass:
     drawing: set[str] = field(default_factory=set)
     has_forward_mode: bool = False
     error: Exception | None = None
-    rounding: float = WIDE_ROUNDING
+    rounding: float = FLOAT64.typical
 
 
 Directions = Callable[[int, torch.Tensor], torch.Tensor]
@@ -74,13 +70,13 @@ def record_pass(
     directions: Directions = lambda _, output: torch.randn_like(output, memory_format=torch.contiguous_format),
     keep: Keep = lambda _, gradient: gradient,
     leaves: Sequence[torch.Tensor] = (),
-    rounding: float = WIDE_ROUNDING,
+    rounding: float = FLOAT64.typical,
     unrecorded: Collection[str] = (),
 ) -> RecordedPass:
     """Make a pass in training mode, always with the same random numbers. Changes nothing.
 
     `forward` runs the model, and returns its outputs. `leaves`: inputs of it whose gradients are recorded too.
-    `rounding`: from `in_training_precision`; the default is for `in_64_bits`. `unrecorded`: names of layers.
+    `rounding`: that of the trial; the default is for `in_64_bits`. `unrecorded`: names of layers.
     """
     seen, handles = RecordedPass(rounding=rounding), []  # the hooks of layers are removed by `unchanged`
     running: list[int] = []
@@ -150,115 +146,6 @@ def record_pass(
     return seen
 
 
-_WIDE = {
-    torch.float16: torch.float64,
-    torch.bfloat16: torch.float64,
-    torch.float32: torch.float64,
-    torch.complex32: torch.complex128,
-    torch.complex64: torch.complex128,
-}
-
-
-def widened(value: Any) -> Any:
-    """Tensors converted to 64 bits, also in tuples, lists and mappings."""
-    return each_tensor(value, lambda its: its.to(_WIDE.get(its.dtype, its.dtype)))
-
-
-@contextmanager
-def in_64_bits(model: torch.nn.Module) -> Iterator[None]:
-    """Inside this context, a model uses float64; otherwise rounding could hide errors."""
-    default = torch.get_default_dtype()
-    torch.set_default_dtype(torch.float64)
-    try:
-        with _converted({x: _WIDE[x.dtype] for x in (*model.parameters(), *model.buffers()) if x.dtype in _WIDE}):
-            yield
-    finally:
-        torch.set_default_dtype(default)
-
-
-def in_32_bits(model: torch.nn.Module) -> AbstractContextManager[None]:
-    """Inside this context, the 16-bit tensors of a model are float32."""
-    tensors = (*model.parameters(), *model.buffers())
-    return _converted({x: torch.float32 for x in tensors if x.dtype in (torch.float16, torch.bfloat16)})
-
-
-def may_widen(model: torch.nn.Module) -> bool:
-    """Whether to try `in_64_bits`: not on a device, and not for a model that trains in 16 bits."""
-    is_narrow = torch.is_autocast_enabled("cpu") or any(weights.itemsize == 2 for weights in model.parameters())
-    return not is_narrow and all(weights.is_cpu for weights in model.parameters())
-
-
-def present_autocast(device: torch.device) -> torch.autocast:
-    """The autocast of this thread, as a context for any thread. It caches no weights, because trials change them."""
-    kind = device.type
-    return torch.autocast(kind, torch.get_autocast_dtype(kind), torch.is_autocast_enabled(kind), cache_enabled=False)
-
-
-@contextmanager
-def in_training_precision(model: torch.nn.Module) -> Iterator[float]:
-    """Context for trials in the dtypes of the weights and of the present autocast. It gives their `rounding`."""
-    device = next(model.parameters()).device
-    dtypes = {torch.float32, *(weights.dtype for weights in model.parameters())}
-    if device.type == "cuda":
-        dtypes.add(torch.float16)  # TF32 has as many digits
-    stand_ins: dict[torch.Tensor, torch.dtype] = {}
-    if torch.is_autocast_enabled(device.type):
-        narrow = torch.get_autocast_dtype(device.type)
-        dtypes.add(narrow)
-        # autocast would make copies of their full size, and keep them for the backward pass
-        stand_ins = {
-            x: narrow for x in model.parameters() if x.dim() > 1 and x.dtype == torch.float32 and is_stand_in(x)
-        }
-        torch.clear_autocast_cache()
-    with present_autocast(device), _converted(stand_ins):
-        yield max(_ROUNDING.get(dtype, 0.0) for dtype in dtypes)
-
-
-def keeping_precision(rounding: float) -> AbstractContextManager[Any]:
-    """Context for the passes of a trial with this `rounding`. In float64, layers cannot ask for fewer bits."""
-    return _StayWide() if rounding == WIDE_ROUNDING else nullcontext()  # type: ignore[no-untyped-call]
-
-
-@contextmanager
-def _converted(dtypes: Mapping[torch.Tensor, torch.dtype]) -> Iterator[None]:
-    before = {tensor: tensor.data for tensor in dtypes}
-    try:
-        for tensor, dtype in dtypes.items():
-            tensor.data = _converted_stand_in(tensor.data, dtype) if is_stand_in(tensor) else tensor.data.to(dtype)
-        yield
-    finally:
-        for tensor, data in before.items():
-            tensor.data = data
-
-
-def is_stand_in(tensor: torch.Tensor) -> bool:
-    """Whether it is one of `torch_deferred_init.stand_in`, or a part of it: its elements share a few numbers."""
-    return library_of(tensor).is_overlapping(tensor)
-
-
-def _converted_stand_in(tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-    """It still takes little memory."""
-    row = tensor.new_empty(0).set_(tensor.untyped_storage())
-    return torch.as_strided(row.to(dtype), tensor.shape, tensor.stride(), tensor.storage_offset())
-
-
-class _StayWide(internals.TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """Context in which functions that request fewer bits are ignored, and constants with fewer bits are accepted."""
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        """Marking this class for torch's compiler in the usual way would load the compiler, which takes seconds."""
-        return False
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Called by torch instead of `func`."""
-        kwargs = {name: _WIDE.get(its, its) if name == "dtype" else its for name, its in (kwargs or {}).items()}
-        dtypes = {its.dtype for its in tensors_in((args, kwargs))}
-        if not dtypes.isdisjoint(_WIDE) and not dtypes.isdisjoint(_WIDE.values()) and not func._schema.is_mutable:
-            args, kwargs = widened(args), widened(kwargs)
-        return func(*args, **kwargs)
-
-
 @contextmanager
 def in_general_position(model: torch.nn.Module) -> Iterator[None]:
     """Inside this context, parameters with equal values get random ones, and matrices keep the scale of their results.
@@ -315,7 +202,9 @@ def condensed(tensor: torch.Tensor) -> torch.Tensor:
     return tensor
 
 
-def is_same(own: torch.Tensor, expected: torch.Tensor, smallest: float = 0.0, rounding: float = WIDE_ROUNDING) -> bool:
+def is_same(
+    own: torch.Tensor, expected: torch.Tensor, smallest: float = 0.0, rounding: float = FLOAT64.typical
+) -> bool:
     """Whether two tensors agree up to `rounding`, relative to a typical element, or to `smallest`."""
     own = _at_least_32_bits(own)
     expected = _at_least_32_bits(expected)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from operator import itemgetter
@@ -22,17 +22,20 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.model_parallel.checks.same_samples import check_same_samples
 from hpctrain.model_parallel.checks.torch_recorded_pass import (
-    WIDE_ROUNDING,
     RecordedPass,
     condensed,
-    in_64_bits,
     in_general_position,
-    in_training_precision,
     is_same,
-    may_widen,
     record_pass,
     typical,
-    widened,
+)
+from hpctrain.model_parallel.checks.torch_trial_precision import (
+    Trial,
+    WholeModelError,
+    in_64_bits,
+    in_training_precision,
+    may_widen,
+    with_more_bits,
 )
 from hpctrain.model_parallel.domain.torch_rows import Rows, rows_of
 from hpctrain.model_parallel.domain.torch_slabs import RowsMode
@@ -88,44 +91,33 @@ def checked_split(
         copy = ranks.each(layers.placed_copy) if layers else None
         tried = copy.model if copy else model
 
-        def find_layout(*, wide: bool) -> RowLayout:
-            with _in_precision(tried, inputs, wide=wide) as (example, rounding):
-                return ranks.each(lambda: _find_layout(tried, example, copy, rounding))
+        def find_layout(example: Any, rounding: float) -> RowLayout:
+            return ranks.each(lambda: _find_layout(tried, example, copy, rounding))
 
         layout = None
         if compare and may_widen(tried):
             with suppress(ModelError):  # some kernels take no float64, such as those for experts
-                layout = find_layout(wide=True)
-        wide = layout is not None
-        layout = layout or find_layout(wide=False)
+                layout = in_64_bits(tried, inputs, find_layout)
+        is_wide = layout is not None
+        layout = layout or in_training_precision(tried, inputs, find_layout)
         if compare and ranks.size >= axis.size:
-            check = partial(_check, SplitSamples(tried, layout, axis, copy), inputs, ranks)
-            try:
-                check(wide=wide)
-            except ModelError:
-                # With fewer bits, rounding alone can choose another expert or maximum.
-                if wide or not _passes(partial(check, wide=True)):
-                    raise
+            trial = partial(_check, SplitSamples(tried, layout, axis, copy), ranks)
+            if is_wide:
+                in_64_bits(tried, inputs, trial)
+            else:
+                _check_as_in_training(tried, inputs, trial)
     return SplitSamples(model, layout, axis, layers, groups)
 
 
-def _passes(check: Callable[[], None]) -> bool:
+def _check_as_in_training(model: torch.nn.Module, inputs: Any, trial: Trial[None]) -> None:
+    """With few bits, rounding alone can choose another expert or maximum: so more bits may overrule a refusal."""
     try:
-        check()
+        in_training_precision(model, inputs, trial)
     except ModelError:
-        return False
-    return True
-
-
-@contextmanager
-def _in_precision(model: torch.nn.Module, inputs: Any, *, wide: bool) -> Iterator[tuple[Any, float]]:
-    """Context that gives the inputs, and the rounding of passes. With `wide`, they have 64 bits."""
-    if wide:
-        with in_64_bits(model):
-            yield widened(inputs), WIDE_ROUNDING
-    else:
-        with in_training_precision(model) as rounding:
-            yield inputs, rounding
+        with suppress(ModelError):
+            with_more_bits(model, inputs, trial)
+            return
+        raise
 
 
 def _alone(axis: DomainAxis) -> DomainAxis:
@@ -194,12 +186,12 @@ def _layer_dims(model: torch.nn.Module, seen: RecordedPass) -> dict[str, set[int
     return {name: dims[layer] for name, layer in model.named_modules(remove_duplicate=False)}
 
 
-def _check(split: SplitSamples, inputs: Any, ranks: RankGroup, *, wide: bool) -> None:
+def _check(split: SplitSamples, ranks: RankGroup, inputs: Any, rounding: float) -> None:
     """Raise ModelError, on all of `ranks`, if rows give other results than whole samples."""
     model, axis, number = split.model, split.axis, len(next(tensors_in(inputs)))
     own = split.part.samples(number)
     rows = split.layout.rows(inputs, axis.size)
-    with _in_precision(model, inputs, wide=wide) as (inputs, rounding), in_general_position(model):
+    with in_general_position(model):
 
         def keep(_: str, gradient: torch.Tensor) -> torch.Tensor:
             return condensed(gradient)
@@ -215,7 +207,7 @@ def _check(split: SplitSamples, inputs: Any, ranks: RankGroup, *, wide: bool) ->
 
         def refuse() -> None:
             if whole.error:
-                raise ModelError(f"example_inputs: the model cannot compute them: {whole.error}") from whole.error
+                raise WholeModelError(f"example_inputs: the model cannot compute them: {whole.error}") from whole.error
             _check_error(model, alone)
 
         ranks.each(refuse)

@@ -16,6 +16,7 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from hpctrain.errors import ModelError, is_out_of_memory
+from hpctrain.model_parallel.checks.torch_trial_precision import BFLOAT16, FLOAT32, TF32
 from hpctrain.model_parallel.pipeline.torch_hooks import hooks_called_by
 from hpctrain.model_parallel.pipeline.torch_module_chunk import ModuleChunk, trial_passes
 from hpctrain.nn.torch_dropout import key_dropout
@@ -23,9 +24,6 @@ from hpctrain.torch_support.torch_layer_kinds import BatchNormBase, NormBase
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged
-
-_ROUNDING_OF_16_BITS = 0.05
-_ROUNDING_OF_TF32 = _ROUNDING_OF_16_BITS / 8  # it has three bits more than bfloat16
 
 
 def refuse_changing(
@@ -149,7 +147,7 @@ def set_mode(module: torch.nn.Module, *, training: bool) -> None:
             layer.training = False
 
 
-def rounding_in(module: torch.nn.Module, least: float = 1e-5) -> float:
+def rounding_in(module: torch.nn.Module, least: float = FLOAT32.largest) -> float:
     """Return how much the module's results may differ between batch sizes, for which a GPU takes other kernels.
 
     The dtype of the results does not tell: they may be float32 sums of products in 16 bits, or in TF32.
@@ -158,8 +156,8 @@ def rounding_in(module: torch.nn.Module, least: float = 1e-5) -> float:
         weights = [weight for weight in module.parameters() if weight.is_floating_point()]
         is_on_gpu = any(weight.is_cuda for weight in weights)
         if torch.is_autocast_enabled("cuda" if is_on_gpu else "cpu") or any(weight.itemsize == 2 for weight in weights):
-            return _ROUNDING_OF_16_BITS
-    return _ROUNDING_OF_TF32 if is_on_gpu else least  # cuDNN uses TF32 by default
+            return BFLOAT16.largest
+    return TF32.largest if is_on_gpu else least  # cuDNN uses TF32 by default
 
 
 def check_alone(module: torch.nn.Module, together: Any, alone: Any) -> None:
@@ -175,7 +173,7 @@ def check_alone(module: torch.nn.Module, together: Any, alone: Any) -> None:
             )
 
 
-def are_alike(own: Any, expected: Any, rounding: float = 1e-5, among: Any = None) -> bool:
+def are_alike(own: Any, expected: Any, rounding: float = FLOAT32.largest, among: Any = None) -> bool:
     """Whether two results consist of the same tensors, up to rounding relative to the largest element of each.
 
     `among`: the result for more samples, if its elements count too.
@@ -189,7 +187,7 @@ def _is_alike(rounding: float, own: torch.Tensor, expected: torch.Tensor, among:
         return False
     if torch.equal(own, expected) or not (own.is_floating_point() or own.is_complex()):
         return torch.equal(own, expected)
-    rounding = max(rounding, _ROUNDING_OF_16_BITS) if own.itemsize == 2 else rounding
+    rounding = max(rounding, BFLOAT16.largest) if own.itemsize == 2 else rounding
     largest = float(among.abs().nan_to_num(posinf=0.0).max())
     return torch.allclose(own, expected, rtol=rounding, atol=rounding * largest, equal_nan=True)
 

@@ -21,7 +21,6 @@ from hpctrain.assembly.lockstep import require_in_step
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
-from hpctrain.model_parallel.checks.torch_recorded_pass import is_stand_in
 from hpctrain.model_parallel.checks.torch_same_samples import SampleCheck
 from hpctrain.model_parallel.parts.torch_user_hooks import ShownTensors, refuse_pickle
 from hpctrain.model_parallel.placements import (
@@ -57,7 +56,7 @@ from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager, forget_graphs
 from hpctrain.torch_support.torch_model_blocks import blocks_of
 from hpctrain.torch_support.torch_part import plain
-from hpctrain.torch_support.tracing.torch_deferred_init import materialize
+from hpctrain.torch_support.tracing.torch_deferred_init import is_stand_in, materialize
 from hpctrain.torch_support.tracing.torch_kept_tensors import kept_in, variables_of
 
 

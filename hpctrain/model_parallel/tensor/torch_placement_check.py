@@ -31,20 +31,22 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.blocks import block
 from hpctrain.layout.parts import Part
 from hpctrain.model_parallel.checks.torch_recorded_pass import (
-    WIDE_ROUNDING,
     LayerCall,
     RecordedPass,
     condensed,
-    in_32_bits,
-    in_64_bits,
     in_general_position,
-    in_training_precision,
     is_same,
-    keeping_precision,
-    may_widen,
     record_pass,
     typical,
-    widened,
+)
+from hpctrain.model_parallel.checks.torch_trial_precision import (
+    FLOAT64,
+    WholeModelError,
+    in_64_bits,
+    in_training_precision,
+    keeping_precision,
+    may_widen,
+    with_more_bits,
 )
 from hpctrain.model_parallel.parts.torch_user_hooks import has_hooks, without_hooks
 from hpctrain.model_parallel.placements import (
@@ -92,42 +94,27 @@ def check(
     return _check_in_some_precision(model, placements, example_inputs, num_ranks, compare)
 
 
-class _WholeModelError(ModelError):
-    """The model fails before any layer is divided."""
-
-
 @returning_freed_memory()
 def _check_in_some_precision(
     model: torch.nn.Module, placements: Mapping[str, LayerPlacement], example_inputs: Any, num_ranks: int, compare: bool
 ) -> PlacementFindings:
-    def in_float64() -> PlacementFindings | None:
-        with suppress(_WholeModelError), in_64_bits(model):  # a kernel may lack float64
-            return _check(model, placements, widened(example_inputs), num_ranks, compare, WIDE_ROUNDING)[0]
-        return None
-
-    as_in_training = partial(_check_as_in_training, model, placements, example_inputs, num_ranks, compare)
+    trial = partial(_check_in_dtype_of_weights, model, placements, num_ranks, compare)
     if may_widen(model):
-        return in_float64() or as_in_training()[0]
-
-    def in_float32() -> PlacementFindings | None:
-        if any(weights.itemsize == 2 for weights in model.parameters()):
-            with suppress(_WholeModelError), in_32_bits(model):
-                return as_in_training()[0]
-        return None
+        with suppress(WholeModelError):  # a kernel may lack float64
+            return in_64_bits(model, example_inputs, trial)[0]
+        return in_training_precision(model, example_inputs, trial)[0]
 
     try:
-        findings, is_doubtful = as_in_training()
+        findings, is_doubtful = in_training_precision(model, example_inputs, trial)
     except ModelError as refusal:
-        exact = in_float64() or in_float32()  # rounding alone can dominate a gradient whose terms cancel
-        if exact is not None:
-            return exact
-        if isinstance(refusal, _WholeModelError) or not compare:
+        with suppress(WholeModelError):  # rounding alone can dominate a gradient whose terms cancel
+            return with_more_bits(model, example_inputs, trial)[0]
+        if isinstance(refusal, WholeModelError) or not compare:
             raise
         raise ModelError(f"{refusal}. If this is only rounding, set parallel.check=false, or check=False") from refusal
     if is_doubtful and compare:
-        exact = in_float64() or in_float32()
-        if exact is not None:
-            return exact
+        with suppress(WholeModelError):
+            return with_more_bits(model, example_inputs, trial)[0]
         warnings.warn(
             "placements: the outputs of a divided layer differ a little from those of one process, and the model "
             "cannot use more bits to show that this is only rounding. Look for a norm or a softmax over divided "
@@ -137,16 +124,22 @@ def _check_in_some_precision(
     return findings
 
 
-def _check_as_in_training(
-    model: torch.nn.Module, placements: Mapping[str, LayerPlacement], example_inputs: Any, num_ranks: int, compare: bool
+def _check_in_dtype_of_weights(
+    model: torch.nn.Module,
+    placements: Mapping[str, LayerPlacement],
+    num_ranks: int,
+    compare: bool,
+    inputs: Any,
+    rounding: float,
 ) -> tuple[PlacementFindings, bool]:
-    with in_training_precision(model) as rounding:
-        dtype = next(model.parameters()).dtype
-        if any(x.is_floating_point() and x.dtype != dtype for x in tensors_in(example_inputs)):
-            with suppress(_WholeModelError):  # the loop may convert its batches, but not the example
-                return _check(model, placements, example_inputs, num_ranks, compare, rounding)
-            example_inputs = each_tensor(example_inputs, lambda x: x.to(dtype) if x.is_floating_point() else x)
-        return _check(model, placements, example_inputs, num_ranks, compare, rounding)
+    """Converts the inputs if the model fails for them: the loop may convert its batches, but not the example."""
+    dtype = next(model.parameters()).dtype
+    has_other_dtype = any(x.is_floating_point() and x.dtype != dtype for x in tensors_in(inputs))
+    if has_other_dtype and rounding > FLOAT64.typical:
+        with suppress(WholeModelError):
+            return _check(model, placements, inputs, num_ranks, compare, rounding)
+        inputs = each_tensor(inputs, lambda x: x.to(dtype) if x.is_floating_point() else x)
+    return _check(model, placements, inputs, num_ranks, compare, rounding)
 
 
 def _check(
@@ -187,9 +180,7 @@ def _check(
             if whole.error and derived:  # the model need not be differentiable with respect to its inputs
                 derived, whole = [], record([])
         if whole.error:
-            raise _WholeModelError(
-                f"example_inputs: the model raises an error for them: {whole.error}"
-            ) from whole.error
+            raise WholeModelError(f"example_inputs: the model raises an error for them: {whole.error}") from whole.error
         smallest = _SMALLEST * max(map(typical, whole.gradients.values()), default=0.0)
         if compare:
             # Experts sum all their gradients themselves, and a router may have none for some samples.
@@ -281,7 +272,7 @@ def _compute(
         its.place()
     summed: dict[str, list[torch.Tensor]] = {}
     for call in whole.calls:
-        if whole.rounding > WIDE_ROUNDING and placed[0].has_whole_outputs(call.name) and call.outputs is not None:
+        if whole.rounding > FLOAT64.typical and placed[0].has_whole_outputs(call.name) and call.outputs is not None:
             summed.setdefault(call.name, []).append(call.outputs)
 
     def directions(rank: int, number: int, output: torch.Tensor) -> torch.Tensor:
@@ -359,7 +350,7 @@ def _gradients(
         made = [rank.own.gradients[name] for rank in ranks if name in rank.own.gradients]
         if not ranks[0].has_part(name):
             are_alike = all(is_same(other, made[0], _SMALLEST * smallest, whole.rounding) for other in made[1:])
-            if not are_alike and whole.rounding > WIDE_ROUNDING:
+            if not are_alike and whole.rounding > FLOAT64.typical:
                 differing.add(name)
             total = sum(made, torch.zeros_like(expected))
             is_nearer = all(typical((total - expected).abs()) < typical((term - expected).abs()) for term in made)
@@ -404,7 +395,7 @@ class _Explanation:
             running = max(set(range(len(own.calls))) - {*own.ended}, default=0)
             raise ModelError(self._of_layer(running)) from own.error
         are_right = len(own.outputs) == len(whole.outputs) and all(map(self._is_right, own.outputs, whole.outputs))
-        if are_right and (whole.rounding == WIDE_ROUNDING or self._has_right_sums()):
+        if are_right and (whole.rounding == FLOAT64.typical or self._has_right_sums()):
             self._buffers()
             return
         for number in own.ended:

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 import torch
 
-from hpctrain.model_parallel.checks.torch_recorded_pass import present_autocast
+from hpctrain.model_parallel.checks.torch_trial_precision import present_autocast
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.torch_support import internals
 

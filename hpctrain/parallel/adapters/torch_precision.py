@@ -13,7 +13,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.parallel.adapters.torch_parameters import take_over_changes
 from hpctrain.parallel.precision import Precision
 from hpctrain.torch_support.torch_layer_kinds import NormBase
-from hpctrain.torch_support.tracing.torch_deferred_init import is_deferred, standing_in
+from hpctrain.torch_support.tracing.torch_deferred_init import in_dtypes, is_deferred, standing_in
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor
 
 _SIXTEEN_BITS = torch.bfloat16, torch.float16
@@ -146,16 +146,7 @@ def in_precision(model: torch.nn.Module, precision: str) -> Iterator[None]:
         tensors, hooks = _narrowed_tensors(model, narrow)
         for hook in (*hooks, *_convert_at_weights(model)):
             undo.enter_context(hook)
-        rows: dict[int, torch.Tensor] = {}  # the few numbers that stand-ins repeat, and that layers may share
-        for tensor in tensors:
-            values = tensor.data
-            undo.callback(setattr, tensor, "data", values)
-            if is_deferred(tensor):
-                if values.data_ptr() not in rows:
-                    rows[values.data_ptr()] = values.new_empty(0).set_(values.untyped_storage()).to(narrow)
-                tensor.data = rows[values.data_ptr()].as_strided(values.shape, values.stride())
-            else:
-                tensor.data = values.to(narrow)
+        undo.enter_context(in_dtypes(dict.fromkeys(tensors, narrow), is_deferred))
         yield
 
 

@@ -7,7 +7,7 @@ needs, it repeats their operations, which gives bitwise identical values.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -205,6 +205,37 @@ def _overlapping(
     return row.to(device).as_strided(shape, tuple(strides))
 
 
+def is_stand_in(tensor: torch.Tensor) -> bool:
+    """Whether it is a weight of `stand_in`, a copy or a part of one: its elements share a few numbers."""
+    return library_of(tensor).is_overlapping(tensor)
+
+
+@contextmanager
+def in_dtypes(
+    dtypes: Mapping[torch.Tensor, torch.dtype], is_compact: Callable[[torch.Tensor], bool] = is_stand_in
+) -> Iterator[None]:
+    """Context in which each of these tensors has the given dtype. Afterwards they have their former values.
+
+    `is_compact` selects the stand-ins. They still take little memory, and those that shared it still do.
+    """
+    before = {tensor: tensor.data for tensor in dtypes}
+    rows: dict[tuple[int, torch.dtype], torch.Tensor] = {}  # the few numbers that stand-ins repeat
+    try:
+        for tensor, dtype in dtypes.items():
+            values = before[tensor]
+            if is_compact(tensor):
+                key = values.data_ptr(), dtype
+                if key not in rows:
+                    rows[key] = values.new_empty(0).set_(values.untyped_storage()).to(dtype)
+                tensor.data = rows[key].as_strided(values.shape, values.stride(), values.storage_offset())
+            else:
+                tensor.data = values.to(dtype)
+        yield
+    finally:
+        for tensor, values in before.items():
+            tensor.data = values
+
+
 class DenseStandIns(TorchFunctionMode):
     """Context in which a function that refuses the strides of a stand-in, as `view` may, gets a temporary copy."""
 
@@ -212,7 +243,7 @@ class DenseStandIns(TorchFunctionMode):
         try:
             return function(*args, **kwargs or {})
         except RuntimeError:
-            if not any(library_of(tensor).is_overlapping(tensor) for tensor in tensors_in(args)):
+            if not any(map(is_stand_in, tensors_in(args))):
                 raise
         return function(*each_tensor(args, torch.Tensor.contiguous), **kwargs or {})
 
