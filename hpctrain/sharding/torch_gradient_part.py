@@ -25,23 +25,17 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Parts, held_shape
 from hpctrain.parallel.adapters.torch_parameters import take_over_changes
 from hpctrain.torch_support import internals
+from hpctrain.torch_support.operations import ARITHMETIC, COMPARISONS, CONVERSIONS, unroll_foreach
 from hpctrain.torch_support.torch_part import TensorPart, name_of
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 Function = Callable[..., Any]
 
-_OF_EACH_ELEMENT = frozenset(
-    {
-        *("abs", "absolute", "add", "addcdiv", "addcmul", "and", "clamp", "clamp_max", "clamp_min", "clip", "copy"),
-        *("div", "divide", "eq", "exp", "fill", "ge", "gt", "invert", "isfinite", "isinf", "isnan", "le", "lerp"),
-        *("log", "logical_and", "logical_not", "logical_or", "lt", "masked_fill", "maximum", "minimum", "mul"),
-        *("multiply", "nan_to_num", "ne", "neg", "or", "pow", "rdiv", "reciprocal", "rsub", "sign", "sqrt", "square"),
-        *("sub", "tanh", "true_divide", "zero"),
-    }
+_OF_EACH_ELEMENT = ARITHMETIC.union(
+    COMPARISONS, {"absolute", "and", "divide", "invert", "multiply", "or", "rdiv", "reciprocal", "true_divide"}
 )
 _ASSIGNING = frozenset({"__idiv__", "__ipow__", "__itruediv__", "__setitem__"})
 _RESHAPING = frozenset({"flatten", "ravel", "reshape", "squeeze", "unsqueeze", "view"})
-_CONVERTING = frozenset({"bfloat16", "cpu", "cuda", "double", "float", "half", "to"})
 _NORMS = frozenset({"norm", "linalg_norm", "linalg_vector_norm", "_foreach_norm"})
 # the result for no elements, and how the results of ranks are combined
 _REDUCTIONS: Mapping[str, tuple[float, Function]] = {
@@ -248,18 +242,19 @@ class GradientPart(TensorPart):
                 if pieces := [piece for part in parts if len(piece := part.source.piece)]:
                     func(pieces, *args[1:])
                 return args[0]
-            is_elementwise = name.strip("_") in _OF_EACH_ELEMENT or name in _CONVERTING
+            is_elementwise = name.strip("_") in _OF_EACH_ELEMENT or name in CONVERSIONS
             if is_elementwise and self._are_aligned(name, func, args, kwargs, operands):
                 return self._of_each_element(name, func, args, kwargs)
         is_listed = name.startswith("_foreach_") and isinstance(args[0], list | tuple)
         if is_listed and (len(args[0]) > 1 or _method_of(name, args)):
-            return _one_by_one(name, func, args, kwargs)
+            # Only one gradient at a time is whole, and none for functions of each element.
+            return unroll_foreach(func, args, kwargs, _method_of(name, args))
         return _with_wholes(name, func, args, kwargs, parts)
 
     def _without_values(self, name: str, func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """The result of an operation for which gradients need not be averaged, such as zero_grad(); else None."""
         source = self.source
-        if name in ("detach_", "contiguous") or (name in _CONVERTING and self._converted(func, args, kwargs) is None):
+        if name in ("detach_", "contiguous") or (name in CONVERSIONS and self._converted(func, args, kwargs) is None):
             return self
         if name == "data=":  # as `model.to(device)` does
             return self if getattr(args[1], "source", None) is source else self.copy_(args[1].detach())
@@ -284,7 +279,7 @@ class GradientPart(TensorPart):
         self, name: str, func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any], operands: list[torch.Tensor]
     ) -> bool:
         """Whether each element of the result needs only the same element of this gradient, and of whole tensors."""
-        if name in _CONVERTING:
+        if name in CONVERSIONS:
             like = self._converted(func, args, kwargs) if len(operands) == 1 else None
             return like is not None and like.device == self.device
         if _is_in_place(name) and not isinstance(operands[0], GradientPart):
@@ -311,7 +306,7 @@ class GradientPart(TensorPart):
         if _is_in_place(name):
             return args[0]
         piece = self.source.piece
-        dtype = self._dtype if result.dtype == piece.dtype and name not in _CONVERTING else result.dtype
+        dtype = self._dtype if result.dtype == piece.dtype and name not in CONVERSIONS else result.dtype
         is_same = result.untyped_storage().data_ptr() == piece.untyped_storage().data_ptr()  # 16 bits as float32
         return self.of(
             GradientValues(layout, self.source.ranks, result.clone() if is_same else result), self._shape, dtype
@@ -409,20 +404,6 @@ def _method_of(name: str, args: tuple[Any, ...]) -> Function | None:
     if operation.strip("_") not in _OF_EACH_ELEMENT or operation.startswith("addc"):
         return None
     return None if any(getattr(given, "ndim", 0) for given in args) else getattr(torch.Tensor, operation, None)
-
-
-def _one_by_one(name: str, func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
-    """A function of lists of tensors: only one gradient at a time is whole, and none for functions of each element."""
-    method, results = _method_of(name, args), []
-    for number in range(len(args[0])):
-        if method:
-            results.append(method(*(x[number] if isinstance(x, list | tuple) else x for x in args), **kwargs))
-        else:
-            given = (
-                x[number : number + 1] if isinstance(x, list | tuple) or getattr(x, "ndim", False) else x for x in args
-            )
-            results.append((func(*given, **kwargs) or [None])[0])
-    return args[0] if _is_in_place(name) else tuple(results)
 
 
 def _with_wholes(

@@ -11,6 +11,7 @@ import torch
 from hpctrain.model_parallel.domain.torch_rows import NeedsAllRows, Rows, is_slice, rows_of
 from hpctrain.model_parallel.domain.torch_slabs import Handler, RowsMode, spellings, takes_any_rows
 from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.torch_support.operations import ARITHMETIC, COMPARISONS
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
 
 _WITHOUT_VALUES = """
@@ -21,19 +22,18 @@ _WITHOUT_VALUES = """
     _backward_hooks __repr__ __format__ __dir__ __hash__ new_ones new_zeros new_full new_empty new_empty_strided
 """
 _OPERATORS = "add sub mul div truediv floordiv mod pow and or xor lshift rshift eq ne lt le gt ge neg pos abs invert"
-_OF_ELEMENTS = """
-    add sub subtract rsub mul multiply div divide true_divide floor_divide remainder fmod pow float_power neg negative
-    positive abs absolute sign sgn signbit copysign reciprocal square sqrt rsqrt exp exp2 expm1 log log2 log10 log1p
-    logit logaddexp xlogy sin cos tan sinh cosh tanh asin acos atan atan2 asinh acosh atanh arcsin arccos arctan arctan2
-    sinc hypot deg2rad rad2deg erf erfc erfinv lgamma gammaln digamma expit ndtr i0 floor ceil round trunc frac
-    heaviside clamp clamp_min clamp_max clip maximum minimum fmax fmin lerp addcmul addcdiv masked_fill nan_to_num
-    eq ne lt le gt ge greater greater_equal less less_equal not_equal isclose isnan isinf isfinite isposinf isneginf
-    logical_and logical_or logical_xor logical_not bitwise_and bitwise_or bitwise_xor bitwise_not
-    relu relu6 leaky_relu elu selu celu gelu silu mish sigmoid logsigmoid hardsigmoid hardswish hardtanh softplus
-    softsign softshrink hardshrink tanhshrink threshold complex polar real imag angle conj resolve_conj resolve_neg
-    float double half bfloat16 cfloat cdouble long int short char byte bool type cpu cuda clone detach
-    copy fill zero zeros_like ones_like full_like empty_like broadcast_tensors _make_dual _unpack_dual
+_MORE_OF_ELEMENTS = """
+    subtract multiply divide true_divide floor_divide remainder fmod float_power negative positive absolute sgn signbit
+    copysign reciprocal rsqrt exp2 expm1 log2 log10 log1p logit logaddexp xlogy sin cos tan sinh cosh asin acos atan
+    atan2 asinh acosh atanh arcsin arccos arctan arctan2 sinc hypot deg2rad rad2deg erf erfc erfinv lgamma gammaln
+    digamma expit ndtr i0 floor ceil round trunc frac heaviside fmax fmin greater greater_equal less less_equal
+    not_equal isclose isposinf isneginf logical_xor bitwise_and bitwise_or bitwise_xor bitwise_not relu relu6 leaky_relu
+    elu selu celu gelu silu mish sigmoid logsigmoid hardsigmoid hardswish hardtanh softplus softsign softshrink
+    hardshrink tanhshrink threshold complex polar real imag angle conj resolve_conj resolve_neg float double half
+    bfloat16 cfloat cdouble long int short char byte bool type cpu cuda clone detach zeros_like ones_like full_like
+    empty_like broadcast_tensors _make_dual _unpack_dual
 """
+_OF_ELEMENTS = " ".join([*sorted(ARITHMETIC | COMPARISONS), _MORE_OF_ELEMENTS])
 _ALONG_DIM = """
     softmax log_softmax softmin glu cumprod cummax cummin logcumsumexp select narrow index_select count_nonzero
     all any amax amin argmax argmin aminmax prod nansum nanmean logsumexp var std var_mean std_mean median

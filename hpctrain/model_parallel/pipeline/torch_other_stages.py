@@ -20,6 +20,7 @@ from weakref import ref
 import torch
 
 from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
+from hpctrain.torch_support.operations import CONVERSIONS, PRODUCTS, unroll_foreach
 from hpctrain.torch_support.torch_grad_dtype import assign_gradient
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain
 from hpctrain.torch_support.tracing.torch_deferred_init import leave_without_memory
@@ -35,7 +36,7 @@ Compute = Callable[[Function, tuple[Any, ...], Mapping[str, Any]], Any]
 
 _IN_PASS: ContextVar[Compute | None] = ContextVar("computes with weights of other stages", default=None)
 _WRITING = {"__setitem__", "data=", *(f"__i{name}__" for name in ("add", "sub", "mul", "truediv", "pow", "and", "or"))}
-_CONVERTING = {"to", "type_as", "cpu", "cuda", "float", "double", "half", "bfloat16"}
+_CONVERTING = CONVERSIONS | {"type_as"}
 _RANDOM = {
     *("bernoulli", "bernoulli_", "cauchy_", "dropout", "exponential_", "geometric_", "kaiming_uniform_", "log_normal_"),
     *("normal_", "rand_like", "randint_like", "randn_like", "random_", "uniform_"),
@@ -43,7 +44,7 @@ _RANDOM = {
 _SUMS = {"add", "radd", "sub", "rsub"}
 _JOINING = {"cat", "concat", "stack"}
 _LINEAR = {"clone", "div", "mean", "mul", "neg", "reshape", "squeeze", "sum", "truediv", "view"}
-_OF_EACH_ELEMENT = {"abs", "div", "mul", "neg", "pow", "square", "truediv"}
+_OF_EACH_ELEMENT = PRODUCTS | {"truediv"}
 
 
 class OfOtherStage(TensorPart):
@@ -107,7 +108,7 @@ class OfOtherStage(TensorPart):
         if name == "backward":
             return self._backward(func, args, kwargs)
         if name.startswith("_foreach_") and len(args[0]) > 1:
-            return _one_by_one(func, args, kwargs)
+            return unroll_foreach(func, args, kwargs)
         if name in _RANDOM:  # later random numbers are those of one process
             _call(func, args, kwargs, lambda x: torch.zeros(x.shape, dtype=x.dtype, device=x.device))
         if "out" in kwargs or name in _WRITING or (name.endswith("_") and not name.endswith("__")):
@@ -277,15 +278,6 @@ def _call(func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any], inst
     """Call with other tensors for those of other stages."""
     args, kwargs = each_tensor((args, kwargs), lambda x: instead(x) if isinstance(x, OfOtherStage) else x)
     return func(*args, **kwargs)
-
-
-def _one_by_one(func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
-    """A function of lists of tensors, as optimizers and `AveragedModel` call them."""
-    results = [
-        func(*([given[number]] if isinstance(given, list | tuple) else given for given in args), **kwargs)
-        for number in range(len(args[0]))
-    ]
-    return args[0] if name_of(func).endswith("_") else [result[0] for result in results]
 
 
 @contextmanager

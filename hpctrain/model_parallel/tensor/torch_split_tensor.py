@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from copy import deepcopy
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -22,25 +23,18 @@ from hpctrain.errors import LOCAL_PARTS_ADVICE
 from hpctrain.layout.parts import Part
 from hpctrain.model_parallel.parts.torch_user_hooks import shares_memory
 from hpctrain.model_parallel.tensor.torch_cut import Cut
+from hpctrain.torch_support.operations import ARITHMETIC, CONVERSIONS, unroll_foreach
 from hpctrain.torch_support.torch_autograd import eager, is_transformed
 from hpctrain.torch_support.torch_hook_owners import is_users
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain, typed, unmarked
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
 
 _SHAPES = frozenset({"__len__", "nbytes", "nelement", "numel", "shape", "size", "stride"})
-_CONVERSIONS = frozenset(
-    {"bfloat16", "contiguous", "cpu", "cuda", "data", "detach", "double", "float", "half", "to", "type", "type_as"}
-)
+_CONVERSIONS = CONVERSIONS | {"contiguous", "data", "detach", "type", "type_as"}
 _WITHOUT_VALUES = frozenset(
     {"detach_", "new", "new_empty", "new_full", "new_ones", "new_tensor", "new_zeros", "share_memory_"}
 )
-_OF_ELEMENTS = frozenset(
-    {
-        *("abs", "add", "addcdiv", "addcmul", "clamp", "clamp_max", "clamp_min", "clip", "copy", "div", "exp", "fill"),
-        *("lerp", "log", "log1p", "masked_fill", "mul", "nan_to_num", "neg", "pow", "relu", "sign", "sqrt", "square"),
-        *("sub", "tanh", "zero", "idiv", "ipow", "rdiv", "rsub"),
-    }
-)
+_OF_ELEMENTS = ARITHMETIC | {"idiv", "ipow", "log1p", "rdiv", "relu"}
 _NORMS = frozenset({"norm", "linalg_vector_norm"})
 
 
@@ -117,7 +111,7 @@ class SplitTensor(TensorPart):
         if func in (torch.autograd.grad, torch.autograd.backward):
             return _differentiate(func, args, kwargs)
         if name.startswith("_foreach_") and name.endswith("_") and hasattr(torch.Tensor, name[len("_foreach_") :]):
-            return _change_each(name[len("_foreach_") :], args, kwargs)
+            return unroll_foreach(func, args, kwargs, partial(_change_one, name[len("_foreach_") :]))
         if is_first and name == "data=":
             return self._assign(args[1])
         if is_first and name == "__deepcopy__":
@@ -324,14 +318,12 @@ def _keep_changes(
             split.data.copy_(own.detach())
 
 
-def _change_each(method: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
-    """A function of lists, one tensor at a time."""
-    for number, tensor in enumerate(args[0]):
-        others = [other[number] if isinstance(other, list | tuple) else other for other in args[1:]]
-        if method in ("addcdiv_", "addcmul_") and len(others) == 3:
-            kwargs = {"value": others.pop()}
-        getattr(tensor, method)(*others, **kwargs)
-    return args[0]
+def _change_one(method: str, tensor: torch.Tensor, *others: Any, **kwargs: Any) -> None:
+    """The method for a `_foreach_` function. Two of them take their factor only by name."""
+    if method in ("addcdiv_", "addcmul_") and len(others) == 3:
+        kwargs = {"value": others[2]}
+        others = others[:2]
+    getattr(tensor, method)(*others, **kwargs)
 
 
 def _differentiate(func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
