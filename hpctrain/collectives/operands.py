@@ -12,6 +12,7 @@ import numpy as np
 
 from hpctrain.arrays.library import ArrayLibrary, library_of
 from hpctrain.collectives.calls import PayloadInfo
+from hpctrain.comm.call_site import is_in_package
 from hpctrain.errors import CommunicationError
 
 _MOST_COLOR = 2**31 - 1  # of MPI, as the largest key
@@ -43,8 +44,7 @@ def warn_of_lost_gradient(call: str, *arrays: Any) -> None:
     """Warn the user who has called a method of a group, if autograd follows an array but cannot follow the result."""
     if not any(getattr(array, "requires_grad", False) for array in arrays):
         return
-    caller = sys._getframe(2).f_globals.get("__name__", "")
-    if caller.startswith("hpctrain.") or not sys.modules["torch"].is_grad_enabled():  # ours have their backward passes
+    if is_in_package(sys._getframe(2)) or not sys.modules["torch"].is_grad_enabled():  # ours have backward passes
         return
     remedy = "call it in a torch.autograd.Function whose backward() sends the gradients back"
     if call.startswith("all_gather"):

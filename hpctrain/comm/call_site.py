@@ -35,7 +35,12 @@ def common_frame(frame: FrameType) -> FrameType:
     no samples, in step().
     """
     caller = _innermost(frame, _is_outside) or frame
-    return caller if caller.f_code.co_filename.startswith(_PACKAGE) else user_frame(frame)
+    return caller if is_in_package(caller) else user_frame(frame)
+
+
+def is_in_package(frame: FrameType) -> bool:
+    """Whether it runs code of hpctrain."""
+    return frame.f_code.co_filename.startswith(_PACKAGE)
 
 
 def stack(frame: FrameType, depth: int = 12) -> list[str]:

@@ -396,12 +396,19 @@ def tagging_nodes(**tags: Any) -> Iterator[None]:
 
 
 @contextmanager
-def seeing_calls(apply: Callable[..., Any], call: Callable[..., Any], begin: Callable[..., Any]) -> Iterator[None]:
-    """A context with UNSEEN_CALLS. Each function gets the class or script, if any, the original, and the arguments."""
+def seeing_calls(
+    apply: Callable[..., Any], call: Callable[..., Any], begin: Callable[..., Any], created: Callable[[Any, Any], None]
+) -> Iterator[None]:
+    """A context with UNSEEN_CALLS, and with FUNCTION_ALIASES if this torch needs it.
+
+    The first three functions get the class or script, if any, the original, and the arguments. `created` gets a
+    Function's class and its new `ctx`.
+    """
     from torch.autograd import Function
 
     places = [*map(internals.owner_of, UNSEEN_CALLS.targets)]
-    if _is_apply_native():
+    is_native = _is_apply_native()
+    if is_native:
         places[0] = Function, "apply"
     module, name = places[-1]
     if hasattr(module, f"{name}_impl"):  # from torch 2.14 on, checkpoints call this function directly
@@ -414,21 +421,11 @@ def seeing_calls(apply: Callable[..., Any], call: Callable[..., Any], begin: Cal
         partial(begin, originals[3]),
     )
     with ExitStack() as undoing:
-        for (owner, name), replacement in zip(places, replacements, strict=True):
-            undoing.enter_context(replacing(owner, name, replacement))
-        yield
-
-
-@contextmanager
-def seeing_contexts(created: Callable[[Any, Any], None]) -> Iterator[None]:
-    """A context with FUNCTION_ALIASES, if this torch needs it. `created` gets a Function's class and its new `ctx`.
-
-    Enter it before `seeing_calls`.
-    """
-    with ExitStack() as undoing:
-        if _is_apply_native():
+        if is_native:
             owner, name = internals.owner_of(FUNCTION_ALIASES.targets[0])
             undoing.enter_context(replacing(owner, name, lambda context: created(context._forward_cls, context)))
+        for (owner, name), replacement in zip(places, replacements, strict=True):
+            undoing.enter_context(replacing(owner, name, replacement))
         yield
 
 

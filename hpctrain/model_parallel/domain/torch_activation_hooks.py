@@ -1,7 +1,6 @@
 """Gives a hook from `register_hook` the gradient that its activation has in one process.
 
-The loss of a rank is scaled by the number of ranks. So rows have that multiple of their gradient, and a whole tensor
-has a term, whose mean over the ranks is its gradient. A hook may log, clip or change in place what it gets.
+A hook may log, clip or change in place what it gets. `torch_slabs` explains the scale of gradients on a rank.
 """
 
 from __future__ import annotations
@@ -47,11 +46,12 @@ def _call_hook(mode: RowsMode, rows: Rows | None, hook: Hook, own: torch.Tensor 
         return None
     if own is None:
         return hook(None)
-    gradient = (mode.whole(own, rows) if rows else mode.add_up(own)) / mode.axis.size
+    # Second derivatives pass through this gradient, and autograd cannot follow the sum in `mean_of`.
+    gradient = mode.unscaled(mode.whole(own, rows) if rows else mode.add_up(own))
     with mode:
         result = hook(gradient)
     result = mode.aligned(rows, gradient if result is None else result)
-    return result * mode.axis.size if rows else result
+    return mode.scaled(result) if rows else result
 
 
 def _call_hook_of_shown(mode: RowsMode, hook: Hook, own: torch.Tensor | None) -> Any:

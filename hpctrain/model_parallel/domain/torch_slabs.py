@@ -15,6 +15,10 @@ rank has.
 So the code of the module sees whole images. Tensors that it makes itself, such as a mask or numbers of positions, are
 whole on each rank, which takes its rows of them where they meet those of images.
 
+The loss of a rank is scaled by the number of ranks, so that the mean of all gradients of a weight is that of one
+process. Thus in a backward pass rows have that multiple of their gradient, and a whole tensor has a term, whose mean
+over the ranks is its gradient. `RowsMode.scaled` and `unscaled` convert between the two scales.
+
 All ranks know the rows of all others, so they raise the same errors, and only send what is needed.
 
 Replacing layers would miss the functions that `forward` calls, and DTensor has halos only for some convolutions.
@@ -185,11 +189,7 @@ class RowsMode(TorchFunctionMode):
     def _differentiate(
         self, outputs: Sequence[torch.Tensor], inputs: Sequence[torch.Tensor], grad_outputs: Any = None, **options: Any
     ) -> tuple[torch.Tensor | None, ...]:
-        """`torch.autograd.grad` inside the module, as for forces.
-
-        As in the backward pass of training, the mean over the ranks is the gradient of one process.
-        """
-        size = self.axis.size
+        """`torch.autograd.grad` inside the module, as for forces. It scales gradients as training does."""
         given = grad_outputs if isinstance(grad_outputs, Sequence) else [grad_outputs] * len(outputs)
         begun = []
         for output, gradient in zip(outputs, given, strict=True):
@@ -197,13 +197,17 @@ class RowsMode(TorchFunctionMode):
             if gradient is None and output.numel() == 1:
                 gradient = torch.ones_like(output)
             if gradient is not None:
-                gradient = self.aligned(rows, gradient) * size if rows else self.complete(gradient)
+                gradient = self.scaled(self.aligned(rows, gradient)) if rows else self.complete(gradient)
             begun.append(gradient)
-        found = torch.autograd.grad(outputs, inputs, begun, **options)
-        return tuple(
-            None if gradient is None else self.mark(gradient / size, rows) if rows else self.add_up(gradient / size)
-            for gradient, rows in zip(found, map(rows_of, inputs), strict=True)
-        )
+        results: list[torch.Tensor | None] = []
+        for x, own in zip(inputs, torch.autograd.grad(outputs, inputs, begun, **options), strict=True):
+            if own is None:
+                results.append(None)
+            elif rows := rows_of(x):
+                results.append(self.mark(self.unscaled(own), rows))
+            else:
+                results.append(self.add_up(self.unscaled(own)))
+        return tuple(results)
 
     def own_part(self, rows: Rows, other: torch.Tensor) -> torch.Tensor:
         """This rank's part of a tensor as high as complete images, such as vectors of positions."""
@@ -267,9 +271,17 @@ class RowsMode(TorchFunctionMode):
         add_up = partial(_sum_of_copy, self.axis)
         return apply_operator(Operator(add_up, add_up, takes_stacks=True), x)
 
+    def scaled(self, gradient: torch.Tensor) -> torch.Tensor:
+        """Return a gradient of one process in the scale of this rank's backward pass."""
+        return gradient * self.axis.size
+
+    def unscaled(self, gradient: torch.Tensor) -> torch.Tensor:
+        """Return a gradient of this rank's backward pass in the scale of one process."""
+        return gradient / self.axis.size
+
     def mean_of(self, gradient: torch.Tensor) -> torch.Tensor:
         """Return the gradient that a whole tensor has in one process: the mean of those on all ranks."""
-        return _sum_of_copy(self.axis, gradient) / self.axis.size
+        return self.unscaled(_sum_of_copy(self.axis, gradient))
 
     def whole(self, x: torch.Tensor, rows: Rows) -> torch.Tensor:
         """All rows, on each rank."""

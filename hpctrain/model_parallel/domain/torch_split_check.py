@@ -214,7 +214,7 @@ def _check(split: SplitSamples, ranks: RankGroup, inputs: Any, rounding: float) 
 
         def directions(_: int, output: torch.Tensor) -> torch.Tensor:
             """Scaled like the loss in training, which matters to a backward pass that is not linear."""
-            return torch.randn_like(output.new_empty((number, *output.shape[1:])))[own] * axis.size
+            return split.mode().scaled(torch.randn_like(output.new_empty((number, *output.shape[1:])))[own])
 
         def compute_rows() -> Any:
             """A logger may be on one rank. Only in training does it get whole activations, without the others."""
@@ -237,7 +237,7 @@ def _check(split: SplitSamples, ranks: RankGroup, inputs: Any, rounding: float) 
         if (first := min(ranks.collect(look))) < len(found.ended):
             raise ModelError(_message(model, found, f"its result {_DIFFERS}", found.ended[first]))
         ranks.each(lambda: _check_buffers(model, found, whole, axis.size))
-        ranks.each(lambda: _check_gradients(found, whole, axis))
+        ranks.each(lambda: _check_gradients(found, whole, split.mode()))
 
 
 _SMALLEST = 0.01  # fraction of the norm of all gradients below which one may be only rounding
@@ -262,14 +262,14 @@ def _check_buffers(model: torch.nn.Module, found: RecordedPass, whole: RecordedP
             raise ModelError(f'domain={size}: the buffer "{name}" {_DIFFERS}')
 
 
-def _check_gradients(found: RecordedPass, whole: RecordedPass, axis: DomainAxis) -> None:
+def _check_gradients(found: RecordedPass, whole: RecordedPass, mode: RowsMode) -> None:
     """All ranks of the axis."""
     smallest = _SMALLEST * max(map(typical, whole.gradients.values()), default=0.0)
     for name, expected in whole.gradients.items():
         gradient = found.gradients.get(name)
-        mean = axis.sum(torch.zeros_like(expected) if gradient is None else gradient / axis.size)
+        mean = mode.axis.sum(torch.zeros_like(expected) if gradient is None else mode.unscaled(gradient))
         if not is_same(mean, expected, smallest, rounding=whole.rounding):
-            raise ModelError(f'domain={axis.size}: the gradient of "{name}" {_DIFFERS}')
+            raise ModelError(f'domain={mode.axis.size}: the gradient of "{name}" {_DIFFERS}')
 
 
 def _num_same(found: RecordedPass, whole: RecordedPass, mode: RowsMode) -> int:

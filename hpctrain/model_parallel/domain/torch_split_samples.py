@@ -270,7 +270,7 @@ class SplitSamples:
                 "with domain=..., loss_fn gets the outputs of only some samples, so it cannot differentiate them by "
                 "the inputs: call torch.autograd.grad in the forward() of the model, and return the derivative"
             )
-        return self.axis.sum(gradient.clone(memory_format=torch.contiguous_format)) / self.axis.size  # type: ignore[no-any-return]
+        return self.mode().mean_of(gradient)
 
     def _own_samples(self, mode: RowsMode, outputs: Any, num_samples: int) -> Any:
         """Exchange the rows of outputs for samples."""

@@ -37,8 +37,7 @@ def computing_rows(mode: RowsMode) -> Iterator[None]:
     """Context of a forward pass in this mode."""
     with ExitStack() as stack:
         if CURRENT_MODE.get() is None:
-            stack.enter_context(patches.seeing_contexts(_begin_function))
-            stack.enter_context(patches.seeing_calls(_apply_function, _call_script, _begin_checkpoint))
+            stack.enter_context(patches.seeing_calls(_apply_function, _call_script, _begin_checkpoint, _begin_function))
         if torch.is_inference_mode_enabled():  # its tensors do not count their changes, which a `CopyLink` needs
             stack.enter_context(torch.inference_mode(False))
             stack.enter_context(torch.no_grad())
