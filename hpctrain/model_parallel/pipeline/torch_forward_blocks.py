@@ -27,12 +27,7 @@ from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.errors import ModelError
 from hpctrain.model_parallel.pipeline.torch_blocks import ModuleBlocks
 from hpctrain.model_parallel.pipeline.torch_forward_chunk import ForwardChunk, LayerList
-from hpctrain.model_parallel.pipeline.torch_input_hooks import (
-    changing_hooks_after,
-    hooked_inputs,
-    nonlinear_hooks_before,
-    without_layer,
-)
+from hpctrain.model_parallel.pipeline.torch_input_hooks import HookCheck
 from hpctrain.model_parallel.pipeline.torch_other_stages import can_be_nan, filled
 from hpctrain.model_parallel.pipeline.torch_stage_checks import (
     are_alike,
@@ -42,6 +37,7 @@ from hpctrain.model_parallel.pipeline.torch_stage_checks import (
     refuse_random,
     set_mode,
     tolerating_errors,
+    used_for,
 )
 from hpctrain.nn.torch_dropout import key_dropout
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
@@ -293,60 +289,9 @@ class _SingleLayers:
                         raise _Unlike(
                             f'layer {number} of "{self._path}" needs more than one tensor from those before it{mode}'
                         )
-        self._check_hooks(layers, needed, passes[1])
-        self._check_late_hooks(layers, passes[1])
+        chunk = partial(self._chunk, like=passes[1])
+        HookCheck(self._module, self._path, passes[1].given[self._path], chunk, self._restore).check(layers, needed)
         return needed
-
-    @torch.enable_grad()
-    def _check_hooks(self, layers: list[torch.nn.Module], needed: list[set[torch.Tensor]], like: _WholePass) -> None:
-        """Only layers that need the same trained parameters can compute the same tensor with a gradient."""
-        for number, layer in enumerate(layers):
-            others = (*needed[:number], *needed[number + 1 :])
-            if any(parameter.requires_grad for other in others for parameter in other & needed[number]):
-                self._check_hooks_of_layer(number, layer, like)
-                if number:
-                    self._check_hooks_of_module(number, layer, like)
-
-    @torch.enable_grad()
-    def _check_late_hooks(self, layers: list[torch.nn.Module], like: _WholePass) -> None:
-        """Raise ModelError if the end of `forward` hooks a tensor that earlier layers have used."""
-        given = like.given[self._path]
-        inputs, x = each_tensor((given[0], given[-2]), lambda tensor: tensor.detach().clone())
-        with tolerating_errors():
-            _, hooked = changing_hooks_after(layers[-1], partial(self._chunk(len(layers) - 1, like).compute, x))
-            if hooked and _used_for(*changing_hooks_after(layers[-1], partial(call_with, self._module, inputs))):
-                raise ModelError(
-                    f'{type(self._module).__name__}.forward calls register_hook() after its "{self._path}", for a '
-                    "tensor that they have used, but earlier stages never reach that line: call it before the layers"
-                )
-        self._restore()
-
-    def _check_hooks_of_module(self, number: int, layer: torch.nn.Module, like: _WholePass) -> None:
-        """Raise ModelError if this later layer needs an early tensor whose hook must get the whole gradient."""
-        x = each_tensor(like.given[self._path][number], lambda tensor: tensor.detach().clone())
-        with tolerating_errors():
-            result, hooked = nonlinear_hooks_before(layer, partial(self._chunk(number, like).compute, x))
-            if hooked and _used_for(result, hooked):
-                raise ModelError(
-                    f"{type(self._module).__name__}.forward clamps or normalizes, with register_hook(), the gradient "
-                    f'of a tensor that skips to layer {number} of "{self._path}", but each stage would give the hook '
-                    "only its share of that gradient: use shard=... or tensor=... instead of pipeline=..."
-                )
-        self._restore()
-
-    def _check_hooks_of_layer(self, number: int, layer: torch.nn.Module, like: _WholePass) -> None:
-        """Raise ModelError if the layer hooks an input that others use too; only then the whole module is computed."""
-        given = like.given[self._path]
-        inputs, x = each_tensor((given[0], given[number]), torch.clone)
-        with tolerating_errors():
-            hooked = hooked_inputs(layer, partial(self._chunk(number, like).compute, x))
-            if hooked and _used_for(*without_layer(layer, hooked, partial(call_with, self._module, inputs))):
-                raise ModelError(
-                    f'layer {number} of "{self._path}" changes the gradient of an input with register_hook(), but '
-                    "other stages would use that input without the hook. If it is meant for this layer alone, write "
-                    "x = x.clone() before it; otherwise use shard=... or tensor=... instead of pipeline=..."
-                )
-        self._restore()
 
     def _check_alone(self, passes: Sequence[_WholePass]) -> None:
         """Raise ModelError if the outputs for the first sample are others without the other samples."""
@@ -400,7 +345,7 @@ class _SingleLayers:
                     "so it would miss the activations of the previous stage: pass each layer itself, as in "
                     "checkpoint(layer, x, use_reentrant=False), or call checkpoint inside the layer"
                 )
-            if not _used_for(chunk.compute(x), [x]) and not chunk.may_detach:
+            if not used_for(chunk.compute(x), [x]) and not chunk.may_detach:
                 raise ModelError(
                     f'layer 1 of "{self._path}" returns no gradient to the previous one, which would not be trained: '
                     "use torch.utils.checkpoint with use_reentrant=False"
@@ -419,7 +364,7 @@ class _SingleLayers:
             for its in frozen:
                 its.requires_grad_()
             with tolerating_errors():
-                return _used_for(self._chunk(number, like).compute(x), others)
+                return used_for(self._chunk(number, like).compute(x), others)
             return set()
         finally:
             for its in frozen:
@@ -442,18 +387,6 @@ def _recomputes_placeholder(chunk: ForwardChunk, x: torch.Tensor) -> bool:
             except CheckpointError:
                 return True
     return False
-
-
-def _used_for(results: Any, tensors: Sequence[torch.Tensor]) -> set[torch.Tensor]:
-    """Those from which these results are computed; none if reentrant checkpoints do not show it."""
-    sums = [its.abs().sum() for its in tensors_in(results) if its.requires_grad]
-    try:
-        gradients = torch.autograd.grad(sums, tensors, allow_unused=True) if sums else []
-    except RuntimeError as error:
-        if "use_reentrant" not in str(error):
-            raise
-        return set()
-    return {its for its, gradient in zip(tensors, gradients, strict=False) if gradient is not None}
 
 
 def _without_numbers(parameter: torch.nn.Parameter) -> torch.nn.Parameter:

@@ -192,6 +192,18 @@ def _is_alike(rounding: float, own: torch.Tensor, expected: torch.Tensor, among:
     return torch.allclose(own, expected, rtol=rounding, atol=rounding * largest, equal_nan=True)
 
 
+def used_for(results: Any, tensors: Sequence[torch.Tensor]) -> set[torch.Tensor]:
+    """Those from which these results are computed; none if reentrant checkpoints do not show it."""
+    sums = [its.abs().sum() for its in tensors_in(results) if its.requires_grad]
+    try:
+        gradients = torch.autograd.grad(sums, tensors, allow_unused=True) if sums else []
+    except RuntimeError as error:
+        if "use_reentrant" not in str(error):
+            raise
+        return set()
+    return {its for its, gradient in zip(tensors, gradients, strict=False) if gradient is not None}
+
+
 @contextmanager
 def tolerating_errors() -> Iterator[None]:
     """Context for layers that may get what they do not support: only ModelError leaves it, and a lack of memory."""

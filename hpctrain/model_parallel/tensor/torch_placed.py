@@ -37,16 +37,16 @@ from hpctrain.model_parallel.tensor.torch_computed_weights import Convert, as_or
 from hpctrain.model_parallel.tensor.torch_cut import gather_parts
 from hpctrain.model_parallel.tensor.torch_layouts import Layouts
 from hpctrain.model_parallel.tensor.torch_placed_names import outermost, placed_layers
-from hpctrain.model_parallel.tensor.torch_split_attention import attention_parts, is_attention, split_heads
+from hpctrain.model_parallel.tensor.torch_placed_parts import names_of_tied, parts_of, place_tied_embeddings
+from hpctrain.model_parallel.tensor.torch_split_attention import is_attention, split_heads
 from hpctrain.model_parallel.tensor.torch_split_classes import SplitEmbedding, SplitLogits
 from hpctrain.model_parallel.tensor.torch_split_conv import share_channels
 from hpctrain.model_parallel.tensor.torch_split_dropout import Cuts, DropoutCalls, split_dropout
-from hpctrain.model_parallel.tensor.torch_split_experts import expert_parts, share_experts
+from hpctrain.model_parallel.tensor.torch_split_experts import share_experts
 from hpctrain.model_parallel.tensor.torch_split_linear import Matrix, SplitLinear, split_linear
-from hpctrain.model_parallel.tensor.torch_split_norm import num_features, share_features
+from hpctrain.model_parallel.tensor.torch_split_norm import share_features
 from hpctrain.model_parallel.tensor.torch_used_in_parts import PartialGradients, refuse_input_gradients
 from hpctrain.model_parallel.tensor.torch_whole_module import WholeModule
-from hpctrain.nn.features import parameter_parts
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_encoder_padding import encoders_among, zero_padding
@@ -107,7 +107,7 @@ class PlacedLayers:
         self._layers: dict[str, torch.nn.Module] = dict(model.named_modules())
         self.placements = placed_layers(placements, self._layers)
         self._blocks = blocks_of(model)
-        self._place_embeddings()
+        place_tied_embeddings(self.placements, self._layers)
         self.parts: dict[str, Parts] = {}
         self._matrices: dict[str, Matrix] = {}  # matrices of the linear layers with a placement
         self._undo: list[Callable[[], object]] = []
@@ -117,75 +117,14 @@ class PlacedLayers:
         self._dropouts: dict[str, Cuts] = {}
         self._partial: list[torch.nn.Parameter] = []  # parameters of which each rank computes a part of the gradient
         for name, placement in self.placements.items():
-            self._check(name, placement)
+            parts, matrix = parts_of(name, as_ordinary(self._layers[name]), placement, self.axis)
+            self.parts |= parts
+            if matrix is not None:
+                self._matrices[name] = matrix
         self._computed = {name: self.parts.pop(name) for name in [*self.parts] if is_computed(model, name)}
-        self._tied = {name: self.parts.pop(name) for name in self._names_of_tied()}
+        self._tied = {name: self.parts.pop(name) for name in names_of_tied(self._layers, self.parts)}
         named = {**dict(model.named_parameters()), **dict(model.named_buffers())}
         self._tensors = {name: named[name] for name in self.parts}
-
-    def _place_embeddings(self) -> None:
-        """An embedding that shares its weights with a divided last layer is divided in the same way, by tokens."""
-        heads = {
-            self._layers[name]._parameters.get("weight")
-            for name, placed in self.placements.items()
-            if type(placed) is Column
-        }
-        for name, layer in self._layers.items():
-            if type(layer) is torch.nn.Embedding and layer.weight in heads:
-                self.placements.setdefault(name, Row())
-
-    def _check(self, name: str, placement: LayerPlacement) -> None:
-        layer, size = as_ordinary(self._layers[name]), self.axis.size
-        if isinstance(placement, Divided):
-            for attribute in placement.attributes:
-                number = getattr(layer, attribute, None)
-                if isinstance(number, torch.nn.Parameter) and number.dim():
-                    heads = Part.of(len(number), size, self.axis.rank)
-                    self.parts[f"{name}.{attribute}"] = (heads, *map(Part.whole, number.shape[1:]))
-                    number = len(number)
-                if not isinstance(number, int):
-                    numbers = [key for key, value in vars(layer).items() if type(value) is int]
-                    raise ModelError(
-                        f'placements: "{name}" has no number "{attribute}" to divide; it has '
-                        f"{', '.join(numbers) or 'none'}"
-                    )
-                if number % size:
-                    raise ModelError(
-                        f'placements: "{name}" has {attribute}={number}, which is not a multiple of tensor={size}: '
-                        f"use for example {number // size * size or size}"
-                    )
-            if is_attention(layer):
-                self.parts |= {f"{name}.{own}": parts for own, parts in attention_parts(layer, self.axis).items()}
-        elif isinstance(placement, StackedExperts):
-            self.parts |= expert_parts(name, layer, self.axis)
-        elif isinstance(placement, Split):
-            length = num_features(layer)
-            groups = getattr(layer, "num_groups", 1)
-            if length < size or (groups > 1 and groups % size):
-                raise ModelError(
-                    f'placements: split() does not support "{name}", {layer}: it is for LayerNorm and RMSNorm of one '
-                    "dim, GroupNorm, BatchNorm, InstanceNorm, and convolutions with a group for each channel; each of "
-                    f"the {size} ranks needs at least one feature, and the same number of groups, if there are several"
-                )
-            features = Part.of(length, size, self.axis.rank)
-            for own, tensor in (*layer._parameters.items(), *layer._buffers.items()):
-                if tensor is not None and tensor.dim():
-                    self.parts[f"{name}.{own}"] = (features, *map(Part.whole, tensor.shape[1:]))
-        elif not isinstance(placement, Replicated):
-            matrix = Matrix.of(layer)
-            if matrix is None:
-                raise ModelError(
-                    f'placements: {placement} does not support "{name}", a {type(layer).__qualname__}: it is for '
-                    "torch.nn.Linear and other layers that consist of a product and a bias, convolutions without "
-                    "groups, and embeddings without max_norm and scale_grad_by_freq"
-                )
-            self._matrices[name] = matrix
-            own_parts = parts_of_linear(name, placement, matrix.inputs, matrix.outputs, size, self.axis.rank)
-            gathers = getattr(placement, "gather", False)
-            for own, parts in parameter_parts(*own_parts, gathers).items():
-                if getattr(layer, own, None) is not None:
-                    self.parts[f"{name}.{own}"] = parts[::-1] if matrix.is_transposed else parts
-            self.parts[f"{name}.weight"] += tuple(map(Part.whole, matrix.kernel_size))
 
     @property
     def _group(self) -> Group:
@@ -214,31 +153,6 @@ class PlacedLayers:
         placement, matrix = self.placements[name], self._matrices[name]
         assert isinstance(placement, (Column, Row))
         return parts_of_linear(name, placement, matrix.inputs, matrix.outputs, self.axis.size, self.axis.rank)
-
-    def _names_of_tied(self) -> Sequence[str]:
-        """Further names of parameters that several layers share, and of which each uses the same part.
-
-        An example are the vectors of some tokens, in an embedding with `row()` and a head with `classes()`.
-        """
-        first: dict[torch.nn.Parameter, str] = {}
-        further = []
-        named = (  # of each layer, which may have several names itself
-            (f"{name}.{own}" if name else own, parameter)
-            for name, layer in self._layers.items()
-            for own, parameter in layer._parameters.items()
-            if parameter is not None
-        )
-        for name, parameter in named:
-            other = first.setdefault(parameter, name)
-            if self.parts.get(name) != self.parts.get(other):
-                placed, apart = (name, other) if name in self.parts else (other, name)
-                raise ModelError(
-                    f'placements: the weights of "{placed.rpartition(".")[0]}" are also "{apart}", which needs other '
-                    "parts of them: omit both, or place the embedding with row() and the output layer with classes()"
-                )
-            if other != name and name in self.parts:
-                further.append(name)
-        return further
 
     @returning_freed_memory()
     def place(self, optimizers: Sequence[torch.optim.Optimizer] = ()) -> None:
