@@ -27,8 +27,8 @@ from torch.utils.checkpoint import CheckpointPolicy
 
 from hpctrain.errors import ModelError
 from hpctrain.torch_support import internals, patches
-from hpctrain.torch_support.torch_assignments import watch_assignments
 from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.torch_bypasses import watch_assignments
 from hpctrain.torch_support.torch_part import TensorPart, plain
 
 _SHAPE_ONLY = frozenset(

@@ -37,7 +37,7 @@ from hpctrain.sharding.torch_gradient_part import (
     GradientValues,
 )
 from hpctrain.torch_support import internals, patches
-from hpctrain.torch_support.torch_constructors import watch_constructors
+from hpctrain.torch_support.torch_bypasses import watch_constructors
 from hpctrain.torch_support.torch_grad_dtype import assign_gradient
 from hpctrain.torch_support.torch_grad_scaler import create_scales_on_demand
 from hpctrain.torch_support.torch_lost_hooks import guard_prehooks

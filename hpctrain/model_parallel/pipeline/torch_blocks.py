@@ -31,7 +31,7 @@ from hpctrain.model_parallel.pipeline.torch_stage_checks import (
     tolerating_errors,
 )
 from hpctrain.nn.torch_dropout import key_dropout
-from hpctrain.torch_support.torch_assignments import watch_assignments
+from hpctrain.torch_support.torch_bypasses import watch_assignments
 from hpctrain.torch_support.torch_layer_kinds import ConvBase
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged

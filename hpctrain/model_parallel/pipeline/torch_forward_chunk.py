@@ -13,7 +13,7 @@ import torch
 
 from hpctrain.errors import ModelError
 from hpctrain.model_parallel.checks.late_reads import LateReads
-from hpctrain.model_parallel.pipeline.torch_hooks import hooks_called_by
+from hpctrain.model_parallel.parts.torch_user_hooks import hooks_called_by
 from hpctrain.model_parallel.pipeline.torch_module_chunk import ChunkEnded, ModuleChunk
 from hpctrain.model_parallel.pipeline.torch_other_stages import (
     OfOtherStage,

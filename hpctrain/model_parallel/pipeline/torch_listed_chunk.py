@@ -19,8 +19,7 @@ import torch
 from torch.utils import checkpoint
 
 from hpctrain.errors import ModelError
-from hpctrain.model_parallel.parts.torch_user_hooks import HookedCall
-from hpctrain.model_parallel.pipeline.torch_hooks import hooks_called_by
+from hpctrain.model_parallel.parts.torch_user_hooks import HookedCall, hooks_called_by
 from hpctrain.model_parallel.pipeline.torch_module_chunk import ChunkEnded, ModuleChunk, uncompiled
 from hpctrain.model_parallel.pipeline.torch_other_stages import OfOtherStage, computing_with
 from hpctrain.model_parallel.pipeline.torch_stage_checks import forked_random, tolerating_errors

@@ -11,10 +11,10 @@ depend on the others, so `backward()` of the sum is that of the terms of this st
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from math import nan
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 from weakref import ref
 
 import torch
@@ -28,7 +28,6 @@ from hpctrain.torch_support.tracing.torch_init_recorder import exchange
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 if TYPE_CHECKING:
-    from hpctrain.model_parallel.pipeline.own_stage import OwnStage
     from hpctrain.model_parallel.pipeline.torch_finite_weights import FiniteWeights
 
 Function = Callable[..., Any]
@@ -45,6 +44,18 @@ _SUMS = {"add", "radd", "sub", "rsub"}
 _JOINING = {"cat", "concat", "stack"}
 _LINEAR = {"clone", "div", "mean", "mul", "neg", "reshape", "squeeze", "sum", "truediv", "view"}
 _OF_EACH_ELEMENT = PRODUCTS | {"truediv"}
+
+
+class OwnStage(Protocol):
+    """What the weights of other stages, and copies of the model, ask of this rank's `LoopStage`."""
+
+    finite: FiniteWeights | None
+
+    def refuse(self, message: str) -> ModelError: ...
+
+    def is_copy(self, module: Any) -> bool: ...
+
+    def whole_copy(self, copy: Any, action: str, *, rank0_only: bool | None) -> AbstractContextManager[None]: ...
 
 
 class OfOtherStage(TensorPart):

@@ -17,7 +17,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hpctrain.errors import ModelError, is_out_of_memory
 from hpctrain.model_parallel.checks.torch_trial_precision import BFLOAT16, FLOAT32, TF32
-from hpctrain.model_parallel.pipeline.torch_hooks import hooks_called_by
+from hpctrain.model_parallel.parts.torch_user_hooks import hooks_called_by
 from hpctrain.model_parallel.pipeline.torch_module_chunk import ModuleChunk, trial_passes
 from hpctrain.nn.torch_dropout import key_dropout
 from hpctrain.torch_support.torch_layer_kinds import BatchNormBase, NormBase

@@ -23,8 +23,10 @@ from hpctrain.errors import LOCAL_PARTS_ADVICE
 from hpctrain.layout.parts import Part
 from hpctrain.model_parallel.parts.torch_user_hooks import shares_memory
 from hpctrain.model_parallel.tensor.torch_cut import Cut
+from hpctrain.torch_support import internals, patches
 from hpctrain.torch_support.operations import ARITHMETIC, CONVERSIONS, unroll_foreach
 from hpctrain.torch_support.torch_autograd import eager, is_transformed
+from hpctrain.torch_support.torch_bypasses import watch_assignments, watch_constructors
 from hpctrain.torch_support.torch_hook_owners import is_users
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain, typed, unmarked
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
@@ -238,6 +240,21 @@ class SplitView(TensorPart):
     def __repr__(self, **_: Any) -> str:  # type: ignore[override]
         """With the values of its last use."""
         return repr(unmarked(self))
+
+
+def close_bypasses() -> None:
+    """Replace the functions of torch that would take the memory of a `SplitTensor` without asking its class."""
+    watch_assignments(SplitTensor, lambda tensor: tensor._label)
+    watch_constructors()
+    patches.replace(patches.FUNC_ARGUMENTS, lambda original: partial(_wrap_whole_for_grad, original))
+
+
+def _wrap_whole_for_grad(original: Any, value: Any, level: int) -> Any:
+    """An argument of `torch.func.grad`, `vjp` or `jacrev`."""
+    if isinstance(value, SplitTensor):
+        with internals.current_interpreter().lower():
+            value = value.gathered("torch.func")
+    return original(value, level)
 
 
 def own_part(value: torch.Tensor, cut: Cut, label: str) -> torch.Tensor:

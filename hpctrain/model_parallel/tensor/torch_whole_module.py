@@ -44,11 +44,10 @@ from hpctrain.model_parallel.parts.torch_user_hooks import (
     has_backward_hooks,
     has_hooks,
 )
-from hpctrain.model_parallel.tensor.torch_bypasses import close_bypasses
 from hpctrain.model_parallel.tensor.torch_cut import Cut
 from hpctrain.model_parallel.tensor.torch_layouts import UNKNOWN, USED_IN_PARTS, WHOLE, Layout, Layouts
 from hpctrain.model_parallel.tensor.torch_split_classes import SplitLogits
-from hpctrain.model_parallel.tensor.torch_split_tensor import SplitTensor, own_part, whole_value
+from hpctrain.model_parallel.tensor.torch_split_tensor import SplitTensor, close_bypasses, own_part, whole_value
 from hpctrain.model_parallel.tensor.torch_used_in_parts import suspend_partial_gradients
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_operator import apply_operator

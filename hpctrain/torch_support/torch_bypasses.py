@@ -1,4 +1,8 @@
-"""Makes `torch.tensor(p)` and its relatives ask a `TensorPart`: torch would copy the memory of one rank."""
+"""Places where torch takes the memory of a tensor without asking its class, and would get the part of one rank.
+
+`torch.tensor(p)` and its relatives are made to ask a `TensorPart`. `other.data = p.data` is refused: torch only asks
+one operator about it, which reaches neither `__torch_function__` nor `__torch_dispatch__`.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +14,11 @@ from typing import Any
 import torch
 from torch.overrides import handle_torch_function
 
+from hpctrain.errors import ModelError
 from hpctrain.torch_support import internals, patches
-from hpctrain.torch_support.torch_part import TensorPart
+from hpctrain.torch_support.torch_part import TensorPart, plain
+
+_LABELS: dict[type, Callable[[Any], str]] = {}
 
 
 def watch_constructors() -> None:
@@ -42,3 +49,21 @@ def _asking(name: str, original: Callable[..., torch.Tensor]) -> Callable[..., t
     internals.skip_code(constructor.__code__)  # type: ignore[attr-defined]
     patches.script_like(constructor, original)
     return constructor
+
+
+def watch_assignments(kind: type[torch.Tensor], label: Callable[[Any], str]) -> None:
+    """From now on only tensors of this class can get the memory of one. `label` names such a tensor in the message."""
+    _LABELS[kind] = label
+    patches.keep_for(kind)
+    patches.check_assignments(_check_assignment)
+
+
+def _check_assignment(target: torch.Tensor, values: torch.Tensor) -> Any:
+    for kind, label in _LABELS.items():
+        if isinstance(values, kind) and not isinstance(target, kind):
+            raise ModelError(
+                f"another tensor cannot share the memory of {label(values)}, of which each rank has a part: write "
+                "`other.data = p.data.clone()`, or `other.data.copy_(p)`, on all ranks"
+            )
+    with plain():
+        return internals.shallow_copy_check.decompose(target, values)
