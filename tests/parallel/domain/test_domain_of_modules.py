@@ -327,6 +327,24 @@ def test_the_check_has_the_16_bits_of_training(group: Group, way: str) -> None:
 
 
 @pytest.mark.mpi(min_size=2)
+def test_float32_decides_a_difference_in_16_bits_if_a_kernel_lacks_float64(group: Group) -> None:
+    def distribute(differing: set[torch.dtype]) -> None:
+        def kernel(x: torch.Tensor) -> torch.Tensor:
+            assert x.dtype != torch.float64
+            return unseen_flip(x) if x.dtype in differing else x
+
+        torch.manual_seed(3)
+        model = Wrapped(kernel)
+        settings = {"domain": group.size, "precision": "bf16_mixed", "example_inputs": (images(2).float(),)}
+        hpctrain.distribute(model, torch.optim.SGD(model.parameters()), group=group, **settings)
+        hpctrain.close(model)
+
+    distribute({torch.bfloat16})
+    with pytest.raises(hpctrain.ModelError, match="differs from that of one process"):
+        distribute({torch.bfloat16, torch.float32})
+
+
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
     ("inner", "message"),
     [

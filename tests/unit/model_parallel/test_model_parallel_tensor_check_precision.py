@@ -11,7 +11,9 @@ from torch.utils._python_dispatch import is_in_torch_dispatch_mode
 
 from hpctrain import column, replicated, row
 from hpctrain.errors import ModelError
+from hpctrain.model_parallel.pipeline.torch_stage_checks import are_alike
 from hpctrain.model_parallel.tensor.torch_placement_check import check
+from hpctrain.torch_support.tracing.torch_deferred_init import deferred_init, in_dtypes, is_stand_in, standing_in
 
 PLAN = {"*.up": column(2), "*.down": row(), "*.shared": replicated()}
 
@@ -70,3 +72,48 @@ def test_wrong_plans_are_refused_unless_values_are_not_compared(checked, plan):
     with pytest.raises(ModelError, match="placements: "):
         checked(plan)
     assert checked(plan, compare=False).layouts
+
+
+class Noisy(nn.Module):
+    """A kernel for bfloat16 alone, whose result is off by some percent for the features of one rank."""
+
+    def __init__(self, error):
+        super().__init__()
+        self.error = error
+
+    def forward(self, x):
+        assert x.dtype == torch.bfloat16
+        return x if x.shape[-1] == 32 else x * (1 + self.error)
+
+
+def test_more_bits_cannot_make_one_tolerance_of_the_two_for_bfloat16():
+    def check_with(error):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(16, 32), Noisy(error), nn.Linear(32, 16, bias=False)).bfloat16()
+        check(model, {"0": column(), "2": row()}, (torch.randn(6, 16).bfloat16(),), 2)
+
+    with pytest.warns(UserWarning, match="cannot use more bits"):
+        check_with(0.07)
+    with pytest.raises(ModelError, match="If this is only rounding"):
+        check_with(0.13)
+    expected = torch.tensor([1.0, 0.0], dtype=torch.bfloat16)
+    assert are_alike(expected + 0.04, expected)
+    assert not are_alike(expected + 0.07, expected)
+
+
+class Experts(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.randn(8, 256, 256))
+
+
+def test_stand_ins_that_share_memory_also_do_in_another_dtype():
+    model = deferred_init(lambda: nn.Sequential(Experts(), Experts()))
+    first, second = model.parameters()
+    with standing_in(model):
+        expected = first.double()
+        with in_dtypes({first: torch.float64, second: torch.float64}):
+            assert is_stand_in(first)
+            assert first.data_ptr() == second.data_ptr()
+            assert torch.equal(second, expected)
+        assert first.dtype == second.dtype == torch.float32
