@@ -223,13 +223,12 @@ class LoopModule:
         from hpctrain.model_parallel.pipeline.torch_block_trials import check_listed_blocks, check_samples_apart
         from hpctrain.model_parallel.pipeline.torch_blocks import lists_blocks
 
-        if not self._settings.check:
-            return
+        compare = self._settings.check
         if lists_blocks(self._module):
-            blocks = self._blocks
-            with self._as_in_training():
-                check_listed_blocks(self._module, blocks, self._inputs, same_bits=same_bits)
-        if self._precision != "full" and len(self._inputs):
+            check_listed_blocks(
+                self._module, self._blocks, self._inputs, self._precision, same_bits=same_bits, compare=compare
+            )
+        if compare and self._precision != "full" and len(self._inputs):
             convert_dropout(self._module, self._seed)
             check_samples_apart(self._module, self._inputs, self._precision)
 

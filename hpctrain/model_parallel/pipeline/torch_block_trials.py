@@ -41,12 +41,21 @@ def find_blocks(module: torch.nn.Module, inputs: Any, *, compare: bool) -> Modul
         return in_trial(lambda: ForwardBlocks(module, inputs, compare=compare))
 
 
-def check_listed_blocks(module: torch.nn.Module, blocks: ModuleBlocks, inputs: Any, *, same_bits: bool) -> None:
-    """Raise ModelError unless the blocks compute what the module does. Only a single input can show that."""
+def check_listed_blocks(
+    module: torch.nn.Module, blocks: ModuleBlocks, inputs: Any, precision: str, *, same_bits: bool, compare: bool
+) -> None:
+    """Raise ModelError unless the blocks compute what the module does. Only a single input can show that.
+
+    Without `compare` it makes no pass, but still refuses shared weights that `same_bits` rules out.
+    """
     given = [*tensors_in(inputs)]
-    if len(given) == 1:
-        with standing_in(module), trial_passes():
+    if len(given) != 1:
+        return
+    if compare:
+        with in_precision(module, precision), standing_in(module), trial_passes():
             in_trial(lambda: blocks.check(given[0], same_bits=same_bits))
+    elif same_bits:
+        blocks.check_shared_weights()
 
 
 @torch.no_grad()

@@ -132,7 +132,7 @@ class ModuleBlocks:
     def check(self, inputs: torch.Tensor, *, same_bits: bool) -> None:
         """Checks both modes. A module that does not run on the device of `inputs` is not checked."""
         if same_bits:
-            self._check_uses()
+            self.check_shared_weights()
         with unchanged(self._module), forked_random(inputs):
             for training in (True, False):
                 set_mode(self._module, training=training)
@@ -205,8 +205,8 @@ class ModuleBlocks:
             return are_alike(self._compute([self._blocks[number][1]], x)[-1], expected)
         return False
 
-    def _check_uses(self) -> None:
-        """The sum of two gradients does not depend on their order, that of more does."""
+    def check_shared_weights(self) -> None:
+        """For a reproducible job: the sum of two gradients does not depend on their order, that of more does."""
         uses = Counter(chain.from_iterable(set(block.parameters()) for _, block in self._blocks))
         for name, parameter in self._module.named_parameters():
             if uses[parameter] > 2:

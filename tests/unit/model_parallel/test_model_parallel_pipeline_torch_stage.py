@@ -451,3 +451,16 @@ def test_layers_in_checkpoints_have_the_gradients_of_one_process(how, has_time, 
 def test_a_checkpoint_that_looks_its_layer_up_is_refused(has_time):
     with pytest.raises(ModelError, match="pass each layer itself"):
         stage_of(Recomputed("numbers", has_time), [2], 0, (torch.randn(2, 3),))
+
+
+@pytest.mark.parametrize("check", [True, False])
+def test_a_reproducible_job_refuses_weights_of_three_blocks_also_without_the_check(check: bool) -> None:
+    def check_blocks(num_uses: int, *, same_bits: bool) -> None:
+        module = torch.nn.Sequential(*[torch.nn.Linear(4, 4)] * num_uses)
+        model = LoopModule(module, (torch.randn(2, 4),), {}, (), Parallel(pipeline=2, check=check), seed=0)
+        split_model(model, ModelAxes(num_stages=2)).check_blocks(same_bits=same_bits)
+
+    check_blocks(2, same_bits=True)
+    check_blocks(3, same_bits=False)
+    with pytest.raises(ModelError, match=r'3 blocks share "0\.weight"'):
+        check_blocks(3, same_bits=True)
