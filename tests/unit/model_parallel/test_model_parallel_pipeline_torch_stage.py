@@ -14,6 +14,7 @@ from hpctrain.assembly.axes import ModelAxes
 from hpctrain.assembly.parallelize import split_model
 from hpctrain.errors import ModelError
 from hpctrain.job.settings import Parallel
+from hpctrain.model_parallel.pipeline.torch_other_stages import give_away
 from hpctrain.model_parallel.torch_user_module import LoopModule
 
 
@@ -464,3 +465,11 @@ def test_a_reproducible_job_refuses_weights_of_three_blocks_also_without_the_che
     check_blocks(3, same_bits=False)
     with pytest.raises(ModelError, match=r'3 blocks share "0\.weight"'):
         check_blocks(3, same_bits=True)
+
+
+def test_a_function_of_lists_takes_a_tensor_of_factors_beside_weights_of_other_stages() -> None:
+    absent, own = torch.zeros(3), torch.zeros(3)
+    give_away(absent, "absent")
+    ones = [torch.ones(3)] * 2
+    torch._foreach_addcmul_([absent, own], ones, ones, torch.tensor([2.0, 5.0]))
+    assert own.tolist() == [5.0] * 3
