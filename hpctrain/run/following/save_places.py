@@ -58,12 +58,21 @@ class SavePlaces:
         self._repeated: tuple[int, SourceLoop] | None = None  # a loop outside of all epochs, and its phase
         self._num_rounds: Counter[SourceLoop] = Counter()  # of each loop over a loader, if they had a step
         self._with_several_steps: set[SourceLoop] = set()  # the loops that have made two steps with a batch
+        self._num_with_new_batch = 0  # steps of this section in a loop that calls `next` itself
+        self._repeating_steps: set[ScriptCall] = set()  # the calls of its other steps
         self._allowed: tuple[Place, int] | None = None  # the last save, with its step
 
     def after_step(self, seconds: float, used: Mapping[LoaderPass, UsedBatches], *, is_first_of_section: bool) -> None:
         """Learn from a step, before the run counts it."""
         self._step_seconds = 0.0 if is_first_of_section else seconds  # the first includes starting workers
-        self._count_rounds(used)
+        if is_first_of_section:
+            self._num_with_new_batch = 0
+        if self._loops_over_loaders():
+            self._count_rounds(used)
+        elif any(batches.num_batches for batches in used.values()):
+            self._num_with_new_batch += 1
+        elif used:
+            self._repeating_steps.add(self._stack.call())
         if is_first_of_section and not (self._position.is_inside or self._position.steps_loop or self._repeated):
             around = self._stack.call().around
             if around and around[-1].begins_again and not self._driven() & {*around}:
@@ -183,11 +192,14 @@ class SavePlaces:
             yield _Obstacle("the epoch would begin again", self._end_of_epoch, is_doubt=True)
         elif not position.steps_loop and innermost.begins_again:
             yield _Obstacle(_begins_again(innermost), self._end_of_epoch)
+        elif self._passes.stepped:
+            yield from self._of_loop_with_next(innermost, call)
 
     def _of_loop_over_loader(
         self, loop: SourceLoop, call: ScriptCall, place: Place, *, has_inner_loop: bool
     ) -> Iterator[_Obstacle]:
-        if loop.counts_its_items:
+        stepped = [loader_pass for loader_pass in self._passes.stepped if loop in loader_pass.feed.headers]
+        if loop.counts_its_items({loader_pass.call.innermost.callee for loader_pass in stepped}):
             yield _Obstacle(
                 f"the loop at {loop} would count its batches from 0 again: use loader.index or run.num_steps",
                 self._end_of_epoch,
@@ -197,6 +209,14 @@ class SavePlaces:
             yield _Obstacle(several_steps, "its next batch")
         elif place == "step" and self._num_rounds[loop] < 2 and call.goes_on_in([loop]):
             yield _Obstacle(several_steps, "its next batch", is_doubt=True)  # no round has been counted to its end
+
+    def _of_loop_with_next(self, loop: SourceLoop, call: ScriptCall) -> Iterator[_Obstacle]:
+        """A resumed script begins a round with a new batch, so the steps with the last one must all be made."""
+        several_steps = f"the loop at {loop} may make several steps with a batch"
+        if any(loop in step.around and step.comes_after(call) for step in self._repeating_steps):
+            yield _Obstacle(several_steps, "the last of them")
+        elif self._num_with_new_batch < 2 and call.goes_on_in([loop]):
+            yield _Obstacle(several_steps, "the next step", is_doubt=True)  # no round has been counted to its end
 
     def _of_iterators(self, place: Place) -> Iterator[_Obstacle]:
         position, active = self._position, self._passes.active

@@ -10,7 +10,7 @@ import ast
 import linecache
 import sys
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
 from contextlib import suppress
 from functools import cache, cached_property
 from operator import attrgetter
@@ -42,6 +42,7 @@ class SourceLoop:
         self._header = node.iter if isinstance(node, ast.For) else node.test
         self.end_of_calls = max(map(end_of_calls, node.body))
         self._header_calls = {call: _real_name_of(call, value_of) for call in _calls_in(self._header)}
+        self._kinds_in_header = {type(value_of(name)).__name__ for name in _names_in(self._header)}
         tests = [self._header, *self._tests_for(ast.Break, ast.Continue, ast.Return)]
         self._asks_for_steps = any(_reads_num_steps(test, value_of, run) for test in tests)
 
@@ -70,19 +71,30 @@ class SourceLoop:
             return False
         return not any(_skips_first_rounds(test, self._node.target) for test in self._tests_for(ast.Continue))
 
-    @cached_property
-    def counts_its_items(self) -> bool:
-        """Whether it depends on the number of items so far, which a resumed script counts from 0."""
+    def counts_its_items(self, makers: Set[str]) -> bool:
+        """Whether it depends on the number of items so far, which a resumed script counts from 0.
+
+        `makers`: the names of the functions that began the passes over its loaders, wherever the script called them.
+        """
         if self._asks_for_steps or isinstance(self._node, ast.While):
             return False
-        if self.calls("islice"):
+        wrappers = makers | self._kinds_in_header
+        if self.calls("islice") or "islice" in wrappers:
             return True
         if ranges := self.calls("range", "trange"):
             return bool(self.calls("zip")) and not any(map(_has_computed_start, ranges))
         for call in self.calls("enumerate"):
             starts = [*call.args[1:], *(keyword.value for keyword in call.keywords)]
             if self.counter and all(isinstance(start, ast.Constant) for start in starts):
-                return any(_computes_with(statement, self.counter[0]) for statement in self._node.body)
+                return self._computes_with_index
+        # Its start is not known, if `enumerate` was called before the loop.
+        return "enumerate" in wrappers and not self.calls("enumerate") and self._computes_with_index
+
+    @cached_property
+    def _computes_with_index(self) -> bool:
+        match self._node:
+            case ast.For(target=ast.Tuple(elts=[ast.Name(id=index), *_])):
+                return any(_computes_with(statement, index) for statement in self._node.body)
         return False
 
     @cached_property

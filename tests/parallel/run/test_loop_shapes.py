@@ -426,6 +426,49 @@ def test_a_stop_waits_for_the_second_step_with_a_batch(folder, as_function, line
     assert stop_and_resume(folder, as_function(epoch_of(*lines)), [1, 3, 7]) == [2, 4, 8]
 
 
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ["s.train(batch)", "s.train(-batch)"],
+        ["s.train_twice(batch)"],
+        ["s.train(batch)", "s.train(-batch)", "len(batch)"],
+    ],
+    ids=["lines", "method", "a call after both"],
+)
+def test_a_loop_that_calls_next_waits_for_the_second_step_too(folder, as_function, lines, capfd):
+    loop = "batches = forever(s.loaders()[0])\nwhile run.num_steps < 16:\n    batch = next(batches)\n"
+    exits = stop_and_resume(folder, as_function(loop + indent("\n".join(lines), " " * 4)), [1, 5, 11])
+    assert [step % 2 for step in exits] == [0, 0, 0]
+    assert exits[-1] == 12
+    assert "cannot be resumed exactly" not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "wrapped",
+    ["enumerate(a)", "prefetch(enumerate(a), 0)", "enumerate(batch for batch in a)", "(lambda: enumerate(a))()"],
+)
+def test_an_index_from_before_the_loop_waits_for_the_end_of_the_epoch(folder, as_function, wrapped):
+    body = f"""
+a, _ = s.loaders()
+for epoch in run.epochs(2):
+    batches = {wrapped}
+    for number, batch in batches:
+        s.train(batch * (number + 1))
+"""
+    assert len(stop_and_resume(folder, as_function(body), [2])) == 1
+
+
+def test_a_slice_from_before_the_loop_waits_for_the_end_of_the_epoch(folder, as_function):
+    body = """
+a, _ = s.loaders()
+for epoch in run.epochs(2):
+    first = islice(a, 3)
+    for batch in first:
+        s.train(batch)
+"""
+    assert stop_and_resume(folder, as_function(body), [2]) == [3]
+
+
 RARE_STEP = ["s.train(batch)", "if run.num_steps == 3:", "    s.update(-batch)", "    s.step()"]
 
 
