@@ -70,8 +70,11 @@ test-features: $(ALL_READY)  ## the quick tests and a story of every feature; or
 test-all: $(ALL_READY)  ## the parts that have not passed on these files yet, in some hours; or one part: PART=slurm
 	$(IN_VENV) python -m scripts.tiers all $(PART)
 
+# Other names, which releases had.
 test-all-%: $(ALL_READY)
 	$(IN_VENV) python -m scripts.tiers all $*
+test-unit test-parallel test-emulated test-system: test-%: test-all-quick-%
+test-versions: check-pins test-oldest test-newest test-system-mpi
 
 test-gpu: .venv-gpu/.ready-$(GPU_EXTRAS)  ## the tests that need an NVIDIA GPU: GPU_PYTHON=python3 GPU_EXTRAS=mpi,torch,cupy-cuda13x
 	$(call IN,.venv-gpu) python -m pytest -rs -m gpu tests/gpu
