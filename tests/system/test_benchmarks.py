@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import gzip
 from collections.abc import Callable
+from math import isfinite
 from pathlib import Path
 
 import pytest
+
+from benchmarks.reproduce.runs import logged
 
 TINY = {
     "all_reduce": "--ranks 2 --sizes 4 --programs openmpi,hpctrain",
@@ -48,7 +52,7 @@ ELSEWHERE = {
     "gpu_collectives": "commands/test_on_emulated_gpus.py",
     "gpu_step_time": "commands/test_on_emulated_gpus.py",
     "peers": "measures nothing: it installs other MPIs",
-    "reproduce": "accepts only the published data and sizes; unit tests give it fake parts",
+    "reproduce": "accepts only the published data; see below for its scripts, and unit tests for the command",
 }
 
 
@@ -82,3 +86,46 @@ def test_compositions_tries_the_meshes_of_two_ranks(launch: Callable, tmp_path: 
     done = launch("python", "-m", "benchmarks.compositions", "--ranks", "2", "--out", str(page), timeout=900)
     assert done.returncode == 0
     assert "| --- |" in page.read_text()
+
+
+def made_up_images(folder: Path) -> list[str]:
+    for split, number in ("train", 4200), ("t10k", 20):  # DP-SGD has batches of 2,048
+        (folder / f"{split}-images-idx3-ubyte.gz").write_bytes(
+            gzip.compress(bytes(16) + bytes(range(196)) * 4 * number)
+        )
+        (folder / f"{split}-labels-idx1-ubyte.gz").write_bytes(gzip.compress(bytes(8) + bytes([3, 7]) * (number // 2)))
+    return [str(folder)]
+
+
+def made_up_text(folder: Path) -> list[str]:
+    (folder / "text.txt").write_text("To be, or not to be.\n\n" * 200)
+    return [str(folder / "text.txt")]
+
+
+def tiny_gpt2_and_text(folder: Path) -> list[str]:
+    from support.tiny_pretrained import save_model
+    from transformers import GPT2LMHeadModel
+
+    config = GPT2LMHeadModel.from_pretrained(save_model(folder / "gpt2", "gpt2")).config
+    config.n_positions = 64
+    GPT2LMHeadModel(config).save_pretrained(folder / "gpt2")
+    return [str(folder / "gpt2"), *made_up_text(folder)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("part", "write_data", "figure"),
+    [
+        ("fashion_mnist", made_up_images, "test_loss"),
+        ("dp_sgd", made_up_images, "test_accuracy"),
+        ("nanogpt", made_up_text, "validation_loss"),
+        ("llm_c", tiny_gpt2_and_text, "loss"),
+    ],
+)
+def test_the_scripts_of_reproduce_make_two_steps(
+    launch: Callable, tmp_path: Path, part: str, write_data: Callable, figure: str
+) -> None:
+    command = ["python", "-m", f"benchmarks.reproduce.{part}_rank", str(tmp_path / "run"), *write_data(tmp_path)]
+    done = launch(*command, ranks=2, env={"HPCTRAIN_SETTINGS": "training.max_steps=2"}, timeout=300)
+    assert done.returncode == 0
+    assert isfinite(logged(tmp_path / "run", figure)[-1])
