@@ -145,7 +145,7 @@ class Executor:
             Exchange: self._exchange,
         }
         self._left = iter(schedule)
-        messages = self._plan.stage_messages
+        messages = self._plan.messages
         with self._gathered():
             if messages:
                 messages.start(self._model.empty)
@@ -164,11 +164,11 @@ class Executor:
 
         Those stages get CommunicationError, and must call this too.
         """
-        if self._plan.messages.on_device:
-            self._plan.messages.on_device.cancel()
+        if self._plan.stage_messages.on_device:
+            self._plan.stage_messages.on_device.cancel()
         for instruction in self._left:
             if isinstance(instruction, Send) and self._lengths[instruction.data.micro_batch]:
-                self._plan.messages.cancel(instruction.data, instruction.peer)
+                self._plan.stage_messages.cancel(instruction.data, instruction.peer)
             elif isinstance(instruction, Reduce):
                 with suppress(HpctrainError):  # another rank has raised one as well
                     self._reduce(instruction.chunk)
@@ -238,18 +238,18 @@ class Executor:
         )
         if sent or received:
             array, num_samples = (self._arrays.pop(sent), self._lengths[sent.micro_batch]) if sent else (None, 0)
-            arrival = self._plan.messages.exchange(instruction, array, num_samples, self._model.empty)
+            arrival = self._plan.stage_messages.exchange(instruction, array, num_samples, self._model.empty)
             if received:
                 self._arrivals[received] = arrival
 
     def _send(self, instruction: Send) -> None:
         if num_samples := self._lengths[instruction.data.micro_batch]:
-            self._plan.messages.send(
+            self._plan.stage_messages.send(
                 instruction.data, self._arrays.pop(instruction.data), num_samples, instruction.peer
             )
 
     def _receive(self, instruction: Receive) -> None:
         if num_samples := self._lengths[instruction.data.micro_batch]:
-            self._arrivals[instruction.data] = self._plan.messages.receive(
+            self._arrivals[instruction.data] = self._plan.stage_messages.receive(
                 instruction.data, num_samples, instruction.peer, self._model.empty
             )

@@ -43,7 +43,7 @@ class StepPasses:
         scale = plan.precision.loss_scale * plan.accumulation.loss_scale / (divisor or max(batch.global_size, 1))
         self._executor = Executor(model, plan, self.micro_batches, scale)
         self._on_device = None  # the messages between stages, if they stay on their GPUs
-        if messages := plan.stage_messages:
+        if messages := plan.messages:
             messages.connect(model.empty, plan.placement, plan.accumulation.num_micro_batches, plan.schedule)
             self._on_device = messages.on_device
 

@@ -73,7 +73,7 @@ class Plan:
         accumulation: how the gradients of micro-batches are summed on a rank.
         gradient_sync: how the gradients of ranks are combined.
         weight_sync: where weights are stored, and how ranks get the updated ones.
-        stage_messages: between stages; None without a pipeline.
+        messages: between stages; None without a pipeline.
         execution_mode: whether ranks make each step together.
         precision: which parts are computed in 16 bits.
         bucket_bytes: approximate size of a message.
@@ -101,7 +101,7 @@ class Plan:
     gradient_sync: GradientSync
     weight_sync: WeightSync
     execution_mode: ExecutionMode
-    stage_messages: StageMessages | None
+    messages: StageMessages | None
     precision: Precision = field(default_factory=Precision)
     bucket_bytes: int = DEFAULT_BUCKET_BYTES
     verify_every: int = 0
@@ -179,10 +179,10 @@ class Plan:
                 group.close()
 
     @property
-    def messages(self) -> StageMessages:
-        """The `stage_messages` of a plan that has a pipeline."""
-        assert self.stage_messages
-        return self.stage_messages
+    def stage_messages(self) -> StageMessages:
+        """The `messages` of a plan that has a pipeline."""
+        assert self.messages
+        return self.messages
 
     @property
     def num_replicas(self) -> int:
@@ -319,7 +319,7 @@ class Plan:
             gradient_sync=components.gradient_sync,
             weight_sync=components.weight_sync,
             execution_mode=execution_mode,
-            stage_messages=_connect_stages(axes["pipeline"]) if stages > 1 else None,
+            messages=_connect_stages(axes["pipeline"]) if stages > 1 else None,
             precision=kinds,
             # The buckets would depend on the cut, and with them the positions of numbers and the order of sums.
             bucket_bytes=0 if micro_batches else bucket_bytes,
@@ -431,8 +431,8 @@ class Plan:
     def close_unused(self) -> None:
         """`close` for a plan that has no weights, because the model was refused. All ranks."""
         self.execution_mode.close()
-        if self.stage_messages:
-            self.stage_messages.close()
+        if self.messages:
+            self.messages.close()
         if self.channel:
             self.channel.release()
         if self.hybrid:

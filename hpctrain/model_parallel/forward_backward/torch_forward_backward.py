@@ -133,7 +133,7 @@ def _compute(
     assert isinstance(user_loss, UserLoss)
     step = StepPasses(chunks, plan, batch, None if is_loss or in_stages else 1, divisor=divisor)
     if in_stages:
-        plan.messages.begin(kind)
+        plan.stage_messages.begin(kind)
     failure: Exception | None = None
     try:
         with user_loss.calling(loss_fn, checks=is_loss), stage.batch(model, plan, loss_fn) if stage else nullcontext():
@@ -177,7 +177,7 @@ def _check_call(synchronizer: Synchronizer, model: torch.nn.Module) -> None:
     if stage := loop_stage(synchronizer.division):
         stage.check_modes()
     in_stages = plan.placement.num_stages > 1
-    if in_stages and plan.messages.is_under_way:  # on all stages: none returns before the others
+    if in_stages and plan.stage_messages.is_under_way:  # on all stages: none returns before the others
         raise ModelError(
             "the last forward_backward() raised an exception between its messages, and stages may have got only some "
             "of them: create the model again, load the state_dict() of every stage, and call distribute()"
@@ -231,7 +231,7 @@ def _sum_of_stages(synchronizer: Synchronizer, mine: np.ndarray, failure: Except
         *sums, num_failures = summed.wait()
         if not num_failures:
             return np.array(sums)
-    plan.messages.is_under_way = True  # also on ranks that have finished
+    plan.stage_messages.is_under_way = True  # also on ranks that have finished
     synchronizer.drop_pass()
     message = f"rank {world.world_rank}, stage {stage}: {type(failure).__name__}: {failure}"
     gathered = world.all_gather_async(np.array([message.encode()] if failure else [], _MESSAGE))

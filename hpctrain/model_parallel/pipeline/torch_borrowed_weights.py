@@ -81,10 +81,10 @@ class Loans:
     def step(self) -> Iterator[None]:
         """Context in which a stage runs its schedule. All ranks."""
         self._asked = self._asked_for[torch.is_grad_enabled()]
-        self._plan.messages.at_start = partial(self._prefetch, {**self._asked})
+        self._plan.stage_messages.at_start = partial(self._prefetch, {**self._asked})
         if self._comm.rank != self._last:
             lender = _Lender(self._comm, self._last, self._values)
-            self._plan.messages.at_finish = lender.finish
+            self._plan.stage_messages.at_finish = lender.finish
             try:
                 yield
             except BaseException:
@@ -105,7 +105,7 @@ class Loans:
             self._prefetched.clear()
 
     def _prefetch(self, asked: Mapping[str, int], empty: Empty) -> None:
-        if not (on_device := self._plan.messages.on_device):
+        if not (on_device := self._plan.stage_messages.on_device):
             return
         for name, peer in asked.items():
             with self._plan.axes["pipeline"].calls.piece(f'exchange of "{name}" with stage {peer}'), plain():
@@ -178,7 +178,7 @@ class Loans:
     def repay(self) -> None:
         """Add the `gradients` to those of the stages that have the weights, by a backward pass. All ranks."""
         plan, roots, gradients = self._plan, [], []
-        device = self._own(self._own_names[0]).device if plan.messages.on_device else "cpu"
+        device = self._own(self._own_names[0]).device if plan.stage_messages.on_device else "cpu"
         names = plan.world.comm.gather_objects([*self.gradients])
         for name in dict.fromkeys(name for some in names for name in some):
             stages = [stage for stage, held in enumerate(self._of_stages) if name in held]
@@ -197,7 +197,7 @@ class Loans:
                 _WithGradients.apply(gradients, *roots).backward()  # type: ignore[no-untyped-call]
 
     def _transfer(self, sends: Sequence[Message], receives: Sequence[Message]) -> None:
-        if on_device := self._plan.messages.on_device:
+        if on_device := self._plan.stage_messages.on_device:
             on_device.transport.exchange(sends, receives).wait()
             return
         for tensor, stage in sends:

@@ -145,7 +145,7 @@ class TaskEngine(LoopChunks):
         if stage:
             stage.check_modes()
             kinds = {_kind(part.inputs) for part in self._prepared.values()}
-            plan.messages.begin(None if len(kinds) > 1 or self.joins_samples else max(kinds, default=0))
+            plan.stage_messages.begin(None if len(kinds) > 1 or self.joins_samples else max(kinds, default=0))
         with (
             synchronizer.batch() if trains else nullcontext(),
             stage.batch(self.module, plan, self._task.loss) if stage else nullcontext(),

@@ -115,7 +115,7 @@ def assert_equals_one_process(group: Group, device: torch.device, kind: str, **s
         assert float(hpctrain.gradient_norm(loop.model)) == pytest.approx(float(alone.norm), rel=1e-10)
     x, _ = loop.batch(3)
     torch.testing.assert_close(hpctrain.predict(loop.model.eval(), x).cpu(), alone.model.eval()(x.cpu()))
-    messages = synchronizer_of(loop.model, "").plan.stage_messages
+    messages = synchronizer_of(loop.model, "").plan.messages
     assert bool(messages and messages.on_device) == ("pipeline" in settings and group.may_transport(x))
     hpctrain.close(loop.model)
     torch.testing.assert_close(loop.model.state_dict(), alone.model.state_dict(), check_device=False)
