@@ -46,7 +46,7 @@ CORE = Feature(
     "train",
 )
 
-EVERY_COMMAND = "package/test_installed.py::test_the_main_job_and_every_command"
+EVERY_COMMAND = "package/test_installed.py::test_the_main_job_and_every_command[wheel]"
 EVERY_STRATEGY = "parallel/test_composition.py::test_a_run_in_two_parts_is_the_whole_run"
 THREE_AXES = "parallel/test_three_axes.py::test_domain_and_tensor_with_stages_and_with_replicas"
 
@@ -112,7 +112,6 @@ FEATURES = {
             THREE_AXES,
             "parallel/test_habit_survey.py::test_faults_of_one_rank_do_not_end_the_survey",
             "resilience/test_divided_failures.py::test_all_ranks_end_and_the_message_names_the_rank[tensor-forward-raise]",
-            "parallel/test_model_larger_than_a_rank.py::test_results_are_those_of_one_process_without_a_limit",
         ),
     ),
     "pipeline": Feature(
@@ -262,6 +261,7 @@ NOT_IN_CI = {
     "compat/test_horovod_suite.py": "needs a clone of Horovod, or Horovod itself",
     "compat/test_tensorflow.py": "needs TensorFlow",
     "launch/test_over_2_gib.py": "needs about 18 GB of memory",
+    "parallel/test_model_larger_than_a_rank.py": "its only test launches 7 ranks for many minutes",
     "train/test_tuning_jobs.py": "downloads three models",
 }
 
