@@ -97,10 +97,12 @@ class LoopStage:
         module: Any = uncompiled(self.module)
         own = {*self.model.buffers()}
         beside = frozenset(name for name, buffer in module.named_buffers() if buffer not in own)
+        others = _OthersNotMissing(beside)
         self._hooks = [
             module.register_forward_pre_hook(refuse_call, prepend=True),
             module._register_state_dict_hook(_only_own),
-            module.register_load_state_dict_post_hook(partial(_others_not_missing, beside)),
+            module.register_load_state_dict_pre_hook(others.before_load),
+            module.register_load_state_dict_post_hook(others.after_load),
             module.register_load_state_dict_post_hook(_forget_finite),
         ]
 
@@ -319,12 +321,21 @@ def _only_own(module: torch.nn.Module, state: dict[str, Any], prefix: str, _: An
     return own
 
 
-def _others_not_missing(beside: frozenset[str], module: torch.nn.Module, keys: Any) -> None:
-    """A stage may load what it has saved. `beside`: buffers that other stages save."""
-    named = chain(module.named_parameters(remove_duplicate=False), module.named_buffers(remove_duplicate=False))
-    others = {name for name, tensor in named if isinstance(tensor, OfOtherStage) or name in beside}
-    others |= {f"_orig_mod.{name}" for name in others}  # as a wrapper of torch.compile calls them
-    keys.missing_keys[:] = [key for key in keys.missing_keys if key not in others]
+class _OthersNotMissing:
+    """A stage may load what it has saved, also inside another module, such as an `AveragedModel`."""
+
+    def __init__(self, beside: frozenset[str]) -> None:
+        """`beside`: buffers that other stages save."""
+        self._beside, self._prefix = beside, ""
+
+    def before_load(self, module: torch.nn.Module, state: Any, prefix: str, *_: Any) -> None:
+        self._prefix = prefix  # torch passes it to no later hook
+
+    def after_load(self, module: torch.nn.Module, keys: Any) -> None:
+        named = chain(module.named_parameters(remove_duplicate=False), module.named_buffers(remove_duplicate=False))
+        names = {name for name, tensor in named if isinstance(tensor, OfOtherStage) or name in self._beside}
+        others = {self._prefix + name for name in names}
+        keys.missing_keys[:] = [key for key in keys.missing_keys if key not in others]
 
 
 def _forget_finite(module: torch.nn.Module, _: Any) -> None:

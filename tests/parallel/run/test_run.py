@@ -288,6 +288,31 @@ def test_several_models_an_average_and_an_optimizer_with_numbers_are_continued(g
     torch.testing.assert_close(gan("stopped", 0), gan("whole", 0), rtol=0, atol=0)
 
 
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.most_ranks(2)
+def test_a_tracked_average_of_a_model_in_stages_is_resumed(group, folder):
+    def train(name, limit, **mesh):
+        with hpctrain.Run("test", *QUIET, f"training.max_steps={limit}", dir=folder / name) as run:
+            model, optimizer = hpctrain.distribute(*parts(), group=group, **mesh)
+            average = torch.optim.swa_utils.AveragedModel(model)
+            run.track(model=model, optimizer=optimizer, average=average)
+            for _ in run.epochs(2):
+                for inputs, targets in run.loader(DATA, BATCH):
+                    optimizer.zero_grad()
+                    hpctrain.forward_backward(model, errors, inputs, targets)
+                    optimizer.step()
+                    average.update_parameters(model)
+                    run.step()
+        state = hpctrain.state_dict(average)["model"]
+        hpctrain.close(model)
+        return state
+
+    train("stopped", 2, pipeline=2)
+    resumed = train("stopped", 0, pipeline=2)
+    assert resumed["n_averaged"] == 6
+    torch.testing.assert_close(resumed, train("replicas", 0), rtol=0, atol=1e-12)
+
+
 class Broken(Dataset):
     def __len__(self):
         return 4
