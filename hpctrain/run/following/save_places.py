@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Literal, NamedTuple
 
@@ -57,7 +57,8 @@ class SavePlaces:
         self._warned: set[str] = set()
         self._repeated: tuple[int, SourceLoop] | None = None  # a loop outside of all epochs, and its phase
         self._num_rounds: Counter[SourceLoop] = Counter()  # of each loop over a loader, if they had a step
-        self._with_several_steps: set[SourceLoop] = set()  # the loops that have made two steps with a batch
+        self._steps_in_round: Counter[SourceLoop] = Counter()  # so far, with the current batch
+        self._round_sizes: defaultdict[SourceLoop, set[int]] = defaultdict(set)  # the steps of earlier rounds
         self._num_with_new_batch = 0  # steps of this section in a loop that calls `next` itself
         self._repeating_steps: set[ScriptCall] = set()  # the calls of its other steps
         self._allowed: tuple[Place, int] | None = None  # the last save, with its step
@@ -83,11 +84,14 @@ class SavePlaces:
         for loader_pass, batches in used.items():
             if batches.num_batches:
                 with_new_batch |= loader_pass.feed.headers
-        for loop in self._loops_over_loaders() - self._with_several_steps:
+        for loop in self._loops_over_loaders():
             if loop in with_new_batch:
                 self._num_rounds[loop] += 1
+                if loop in self._steps_in_round:
+                    self._round_sizes[loop].add(self._steps_in_round[loop])
+                self._steps_in_round[loop] = 1
                 continue
-            self._with_several_steps.add(loop)
+            self._steps_in_round[loop] = max(self._steps_in_round[loop], 1) + 1
             if self._allowed == ("step", self._run.num_steps):
                 self._run.wants_checkpoint = True  # the last one lies between two steps with one batch
 
@@ -199,13 +203,16 @@ class SavePlaces:
         self, loop: SourceLoop, call: ScriptCall, place: Place, *, has_inner_loop: bool
     ) -> Iterator[_Obstacle]:
         stepped = [loader_pass for loader_pass in self._passes.stepped if loop in loader_pass.feed.headers]
-        if loop.counts_its_items({loader_pass.call.innermost.callee for loader_pass in stepped}):
+        makers = {loader_pass.call.innermost.callee for loader_pass in stepped}
+        sizes = self._round_sizes[loop]
+        most_steps = max([self._steps_in_round[loop], *sizes])
+        if loop.counts_its_items(makers, has_uneven_rounds=any(size < most_steps for size in sizes)):
             yield _Obstacle(
                 f"the loop at {loop} would count its batches from 0 again: use loader.index or run.num_steps",
                 self._end_of_epoch,
             )
         several_steps = f"the loop at {loop} may make several steps with a batch"
-        if has_inner_loop or (place == "step" and loop in self._with_several_steps):
+        if has_inner_loop or (place == "step" and most_steps > 1):
             yield _Obstacle(several_steps, "its next batch")
         elif place == "step" and self._num_rounds[loop] < 2 and call.goes_on_in([loop]):
             yield _Obstacle(several_steps, "its next batch", is_doubt=True)  # no round has been counted to its end

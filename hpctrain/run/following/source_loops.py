@@ -71,10 +71,11 @@ class SourceLoop:
             return False
         return not any(_skips_first_rounds(test, self._node.target) for test in self._tests_for(ast.Continue))
 
-    def counts_its_items(self, makers: Set[str]) -> bool:
+    def counts_its_items(self, makers: Set[str], *, has_uneven_rounds: bool) -> bool:
         """Whether it depends on the number of items so far, which a resumed script counts from 0.
 
         `makers`: the names of the functions that began the passes over its loaders, wherever the script called them.
+        `has_uneven_rounds`: whether they differ in their number of steps, which a remainder of the index may decide.
         """
         if self._asks_for_steps or isinstance(self._node, ast.While):
             return False
@@ -86,15 +87,17 @@ class SourceLoop:
         for call in self.calls("enumerate"):
             starts = [*call.args[1:], *(keyword.value for keyword in call.keywords)]
             if self.counter and all(isinstance(start, ast.Constant) for start in starts):
-                return self._computes_with_index
+                return self._uses_index(in_any_way=has_uneven_rounds)
         # Its start is not known, if `enumerate` was called before the loop.
-        return "enumerate" in wrappers and not self.calls("enumerate") and self._computes_with_index
+        is_numbered = "enumerate" in wrappers and not self.calls("enumerate")
+        return is_numbered and self._uses_index(in_any_way=has_uneven_rounds)
 
-    @cached_property
-    def _computes_with_index(self) -> bool:
+    def _uses_index(self, *, in_any_way: bool) -> bool:
         match self._node:
-            case ast.For(target=ast.Tuple(elts=[ast.Name(id=index), *_])):
-                return any(_computes_with(statement, index) for statement in self._node.body)
+            case ast.For(target=ast.Tuple(elts=[ast.Name(id=index), *_]), body=body):
+                if in_any_way:
+                    return any(index in _names_in(statement) for statement in body)
+                return any(_computes_with(statement, index) for statement in body)
         return False
 
     @cached_property

@@ -458,6 +458,19 @@ for epoch in run.epochs(2):
     assert len(stop_and_resume(folder, as_function(body), [2])) == 1
 
 
+@pytest.mark.parametrize("stop", [3, 4])
+def test_a_remainder_of_the_index_that_adds_steps_waits_for_the_end_of_the_epoch(folder, as_function, stop):
+    body = """
+a, _ = s.loaders()
+for epoch in run.epochs(2):
+    for number, batch in enumerate(a):
+        s.train(batch)
+        if number % 2:
+            s.train(-batch)
+"""
+    assert stop_and_resume(folder, as_function(body), [stop]) == [6]
+
+
 def test_a_slice_from_before_the_loop_waits_for_the_end_of_the_epoch(folder, as_function):
     body = """
 a, _ = s.loaders()
@@ -490,11 +503,16 @@ def test_one_step_with_each_batch_stops_at_the_step_of_the_request(folder, as_fu
     assert "several steps" not in "".join(capfd.readouterr())
 
 
+# Each seed stands for one script, so this list does not grow with LOOPS. Other draws may meet the limit that
+# docs/own_loop.md states: a checkpoint at the last step of a loop, before a new iterator over the same data.
+COMPOSED = [name for name in LOOPS if name not in ("two steps", "break")]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(150))
 def test_composed_scripts_resume_exactly(folder, as_function, seed):
     draw = random.Random(seed)
-    body = compose(draw, draw.choices([*LOOPS], k=draw.choice([1, 2])))
+    body = compose(draw, draw.choices(COMPOSED, k=draw.choice([1, 2])))
     stops = draw.choice([range(99), range(2, 99, 3), range(3, 99, 4)])
     shuffle = draw.random() < 0.5
     if seed % 2:
