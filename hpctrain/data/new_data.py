@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hpctrain.data.dataset import Preparation
+from hpctrain.data.grid_record import GridRecord
 from hpctrain.data.open import source_options
 from hpctrain.data.preparation_file import from_arrays, stored_layout
 from hpctrain.data.sources.as_trained import AsTrained
@@ -59,6 +60,8 @@ def open_new(settings: Data, saved: Mapping[str, np.ndarray], ranks: RankGroup, 
         targets="read" if has_targets else "ignored",
         are_values=not len(saved["classes"]),
         trained_shape=shape,
+        trained_grids=GridRecord.from_arrays(saved),
+        other_grid=settings.changed if "grids" in saved else "as stored",
         is_streamed=not has_targets,
     )
     # A short file may have no fraction that shows its decimal mark, and its "1.686" must not pass for less than 2.

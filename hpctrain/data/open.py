@@ -175,6 +175,9 @@ def open_data(
     is_turned = isinstance(source, ChannelsFirst)
     arrays = to_arrays(prepare, source.feature_names, stored, target_shape, channels_last=is_turned)
     arrays |= name_arrays(source)
+    if source.grids and not (saved and saved.other_grid(settings.changed) == "as stored"):
+        accepted = [difference for opened in sources if opened.grids for difference in opened.grids.accepted]
+        arrays |= replace(source.grids, accepted=tuple(accepted)).to_arrays()
     summary, report = _summary(main, train_set, test_set, uses_targets), (*report_on(parts), *notes)
     test_fingerprint = held_out_digest(parts[-1].share, test_rows, targets, ranks)
     return OpenedData(
@@ -235,6 +238,7 @@ def source_options(settings: Data, predicts: str) -> SourceOptions:
         encoding=settings.encoding,
         skip_lines=settings.skip_lines,
         are_values=predicts == "values",
+        other_grid=settings.changed,
     )
 
 
@@ -243,6 +247,8 @@ def _open(
 ) -> list[Source]:
     """The source of all samples, or those of the training and test samples."""
     options = source_options(settings, predicts)
+    if saved:
+        options = replace(options, trained_grids=saved.grids, other_grid=saved.other_grid(settings.changed))
     sources = [open_together(settings.source, options, ranks)]
     if saved and (columns := ranks.once(partial(saved.columns, sources[0], settings.target))):
         options = replace(options, features=columns[0], categories=columns[1])
@@ -253,6 +259,7 @@ def _open(
         target = target or options.target
         test_options = replace(options, path=path, role="test", features=features, target=target, categories=categories)
         test_options = replace(test_options, number_format=sources[0].number_format)
+        test_options = _on_grids_of(sources[0], test_options, settings)
         sources.append(open_together(settings.source, test_options, ranks))
     for source in sources:
         _check_same(source, ranks)
@@ -264,6 +271,14 @@ def _open(
             words = saved.categories(sources[0], words)
         sources = [Categories(source, {name: np.array(words[name]) for name in words}) for source in sources]
     return [with_channels_first(source, settings.shape, settings.channels, for_images) for source in sources]
+
+
+def _on_grids_of(source: Source, options: SourceOptions, settings: Data) -> SourceOptions:
+    """The options with which test data are read on the grids of the training data."""
+    if source.grids is None or options.other_grid == "as stored":
+        return options
+    accepted = options.trained_grids.accepted if options.trained_grids else ()
+    return replace(options, trained_grids=replace(source.grids, accepted=accepted), other_grid=settings.changed)
 
 
 def _own_test_path(settings: Data, source: Source, ranks: RankGroup) -> str:

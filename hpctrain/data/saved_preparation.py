@@ -10,9 +10,10 @@ import numpy as np
 
 from hpctrain.data.dataset import Preparation
 from hpctrain.data.fingerprint import columns_checksum
+from hpctrain.data.grid_record import GridRecord
 from hpctrain.data.preparation_file import from_arrays
 from hpctrain.data.sources.names import not_among, shown
-from hpctrain.data.sources.source import Source
+from hpctrain.data.sources.source import OtherGrid, Source
 from hpctrain.data.targets import Targets
 from hpctrain.errors import DataError
 
@@ -40,6 +41,17 @@ class SavedPreparation:
     def is_regression(self) -> bool:
         """Whether the targets must be values, even if all of them are now whole numbers."""
         return self.is_resumed and not len(self.arrays["classes"])
+
+    @property
+    def grids(self) -> GridRecord | None:
+        """None for other data than arrays, and for older runs."""
+        return GridRecord.from_arrays(self.arrays)
+
+    def other_grid(self, changed: OtherGrid) -> OtherGrid:
+        """See `SourceOptions`. `changed`: the setting."""
+        if not self.is_resumed:
+            return "new run"
+        return changed if "grids" in self.arrays else "as stored"
 
     def columns(self, table: Source, target: str) -> tuple[tuple[str, ...], tuple[str, ...]] | None:
         """The numeric columns and the text columns of a table in the saved order; None if it needs no other order.

@@ -12,7 +12,9 @@ from typing import Any, Literal, Protocol
 import numpy as np
 
 from hpctrain.data.clean import TARGET
+from hpctrain.data.grid_record import GridRecord
 from hpctrain.data.order import Indices
+from hpctrain.data.sources.aligned import Aligner, grid_of
 from hpctrain.data.sources.files import Place, mapped, reading, release_pages
 from hpctrain.data.sources.names import Names, Selection, choose_columns, choose_target, shown, usual_target
 from hpctrain.data.sources.remote import RemotePath
@@ -123,6 +125,8 @@ class ArraySource(Source):
         self._target: RowArray | None = target[1] if target else None
         self._are_values = are_values
         self._check()
+        grids = {name: grid_of(rows) for name, rows in features.items()}
+        self.grids: GridRecord = GridRecord(grids, grid_of(target[1]) if target else None)
         shapes = [rows.shape[1:] for rows in self._features.values()]
         self._widths = [int(np.prod(shape)) for shape in shapes]
         self.input_shape = shapes[0] if len(shapes) == 1 and shapes[0] else (sum(self._widths),)
@@ -185,10 +189,16 @@ class ArraySource(Source):
             if array.shape != (len(self),):
                 raise DataError(f'{self.name}: "{name}" has the shape {[*array.shape]}, not one value for each sample')
             with reading(f'{self.name}: array "{name}"'):
-                values = _take(array, rows)
+                values = array.masked(rows) if hasattr(array, "masked") else _take(array, rows)
                 native = values.astype(values.dtype.newbyteorder("="))
+                if native.dtype.kind == "M" and np.datetime_data(native.dtype)[0] in ("Y", "M", "W", "h", "m"):
+                    native = native.astype("datetime64[s]")  # Arrow has no such units
                 columns[name] = import_for("npy", "pyarrow", "pyarrow").array(native)
         return columns
+
+    def column_metadata(self, name: str) -> dict[str, str]:
+        """See `Source`."""
+        return getattr(self.load(name), "metadata", {})
 
     def read_column(self, rows: Indices, name: str) -> np.ndarray:
         """See `Source`."""
@@ -295,11 +305,15 @@ def array_source(
     target = (chosen.target, load(chosen.target)) if chosen.target else None
     used = [*features, chosen.target] if chosen.target else features
     has_test = options.role == "train" and all(name_for("test", name, names.places) != name for name in used)
-    all_notes = tuple(f"{names.where}: {note}" for note in (*notes, *chosen.notes))
+    aligner = Aligner(options.trained_grids, options.other_grid)
+    features, target = aligner.arrays(features, target)
+    aligner.check(names.where)
+    all_notes = tuple(f"{names.where}: {note}" for note in (*notes, *aligner.notes, *chosen.notes))
     source = ArraySource(
         names.where, features, target, all_notes, has_test_data=has_test, are_values=options.are_values
     )
-    source.arrays = chosen.features, chosen.target
+    source.arrays = tuple(features), chosen.target
+    source.grids = replace(source.grids, accepted=tuple(aligner.differences))
     source.names = [*names.places]
     source.load = cache(load)
     source.column_use = chosen.use_of(names)

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import gc
+import math
 import os
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from hpctrain.data.grid import Grid
 from hpctrain.data.order import Indices
-from hpctrain.data.sources.arrays import ArraySource, array_source, choose_arrays
+from hpctrain.data.sources.arrays import ArraySource, RowArray, array_source, choose_arrays
 from hpctrain.data.sources.files import Place, existing_file, opened, reading
+from hpctrain.data.sources.joined import JoinedPart, JoinedRows, merge_parts
 from hpctrain.data.sources.names import TARGET_NAMES, Names, shown
-from hpctrain.data.sources.netcdf import Coding, Variables
+from hpctrain.data.sources.netcdf import Coding, Variables, units_and_calendar
 from hpctrain.data.sources.source import SourceOptions, by_piece, import_for
 from hpctrain.errors import DataError
 
@@ -48,18 +52,33 @@ class HdfRows:
 
     Attributes:
         has_gaps: attributes mark some numbers as missing. Such inputs become NaN, and such labels an empty word.
+        metadata: see `Source.column_metadata`.
+        grid: None unless the conventions of netCDF apply.
     """
 
+    grid: Grid | None = None
+
     def __init__(
-        self, dataset: Any, path: Place, is_text: bool, conventions: str = "all", is_target: bool = False
+        self,
+        dataset: Any,
+        path: Place,
+        is_text: bool,
+        conventions: str = "all",
+        is_target: bool = False,
+        sample_axis: int = 0,
     ) -> None:
-        self._path, self._dataset = path, dataset
+        """`sample_axis`: the axis of the dataset that is read as the first."""
+        self._path, self._dataset, self._sample_axis = path, dataset, sample_axis
+        self.metadata = units_and_calendar(dataset)
         if dataset.is_virtual:
             check_files(dataset, path)
-        self._virtual = VirtualRows(dataset) if dataset.is_virtual and has_many_files(dataset) else None
+        has_blocks = dataset.is_virtual and has_many_files(dataset) and not sample_axis
+        self._virtual = VirtualRows(dataset) if has_blocks else None
         # The classic data model of netCDF has no strings.
         self._are_letters = conventions == "all" and dataset.dtype == "S1" and len(dataset.shape or ()) == 2
         self.shape: tuple[int, ...] = dataset.shape[:1] if self._are_letters else dataset.shape
+        if sample_axis:
+            self.shape = (self.shape[sample_axis], *self.shape[:sample_axis], *self.shape[sample_axis + 1 :])
         self.dtype: np.dtype = np.dtype(np.str_) if is_text else dataset.dtype
         self._coding = Coding.of(dataset, conventions) if self.dtype.kind in "iuf" else None
         self.has_gaps = bool(self._coding and self._coding.has_gaps)
@@ -86,21 +105,35 @@ class HdfRows:
             return np.where(is_missing, self.dtype.type(np.nan), values)
         return np.where(is_missing, "", values.astype(np.str_))
 
+    def masked(self, rows: Indices) -> np.ndarray:
+        """The same, but integers with gaps are masked: as real numbers, large ones would be rounded."""
+        if not self._coding or self._coding.is_packed or self._coding.dtype.kind == "f":
+            return self[rows]
+        values, is_missing = self._coding.decoded(self._read(rows) if len(rows) else np.empty(0))
+        return np.ma.array(values, mask=is_missing)
+
     def _read(self, rows: Indices) -> np.ndarray:
         wanted, places = np.unique(rows, return_inverse=True)
         first, stop = int(wanted[0]), int(wanted[-1]) + 1
         with reading(f"{self._path}: rows {first} to {stop - 1}"), _nothing_collected():
             blocks = self._virtual.blocks(wanted) if self._virtual else [(self._dataset, wanted)]
-            parts = [_rows_of(dataset.asstr("utf-8") if self._is_text else dataset, some) for dataset, some in blocks]
+            parts = [
+                _rows_of(dataset.asstr("utf-8") if self._is_text else dataset, some, self._sample_axis)
+                for dataset, some in blocks
+            ]
         return (parts[0] if len(parts) == 1 else np.concatenate(parts))[places]
 
 
-def _rows_of(dataset: Any, rows: Indices) -> np.ndarray:
-    """Distinct ascending rows."""
+def _rows_of(dataset: Any, rows: Indices, axis: int) -> np.ndarray:
+    """Distinct ascending rows along an axis, which becomes the first."""
+
+    def read(selection: slice | Indices) -> np.ndarray:
+        return np.moveaxis(np.asarray(dataset[(*[slice(None)] * axis, selection)]), axis, 0)
+
     first, stop = int(rows[0]), int(rows[-1]) + 1
     if stop - first == len(rows):
-        return np.asarray(dataset[first:stop])
-    return np.asarray(dataset[first:stop][rows - first] if stop - first <= _DENSE * len(rows) else dataset[rows])
+        return read(slice(first, stop))
+    return read(slice(first, stop))[rows - first] if stop - first <= _DENSE * len(rows) else read(rows)
 
 
 def open_source(options: SourceOptions) -> ArraySource:
@@ -115,7 +148,7 @@ def open_source(options: SourceOptions) -> ArraySource:
 
 def _source(h5py: Any, file: Any, path: Place, options: SourceOptions) -> ArraySource:
     datasets = _datasets(h5py, file, options)
-    variables = Variables(datasets, str(path)) if options.netcdf == "all" else None
+    variables = Variables(datasets, str(path), options.trained_grids) if options.netcdf == "all" else None
     datasets = variables.datasets if variables else datasets
     names = Names(datasets, "array", path)
     reasons: dict[str, str] = {}
@@ -134,20 +167,63 @@ def _source(h5py: Any, file: Any, path: Place, options: SourceOptions) -> ArrayS
             raise DataError(f'{path}: "{name}" is a link to {place}, which {problem}')
         return datasets[name]
 
-    def load(name: str) -> HdfRows:
+    read_whole = cache(partial(_read_whole, h5py, path))
+
+    def load(name: str) -> RowArray:
         dataset = existing(name)
         is_text = h5py.check_string_dtype(dataset.dtype) is not None
         with reading(f'{path}: the description of "{name}"'):
-            return HdfRows(dataset, path, is_text, options.netcdf, is_target=name == chosen.target)
+            sample_axis = variables.axis_of(name, samples) if variables else 0
+            rows = HdfRows(dataset, path, is_text, options.netcdf, name == chosen.target, sample_axis)
+            if not (variables and rows.shape):
+                return rows
+            rows.grid = variables.grid(name, sample_axis, rows.shape[1:], read_whole)
+            is_used = name == chosen.target or name in chosen.features
+            if not (dataset.is_virtual and is_used) or sample_axis or options.other_grid == "as stored":
+                return rows
+            parts = options.catalog.get(f"grids of {name}", lambda: merge_parts(_joined_parts(h5py, dataset, path)))
+            return JoinedRows(name, rows, rows.grid, parts) if parts else rows
 
     coordinates = variables.coordinates if variables else ()
     chosen = choose_arrays(options, names, lambda name: existing(name).ndim, no_features, coordinates)
-    if variables:
-        variables.check_order(chosen.target, chosen.features)
+    samples = variables.sample_dimension(chosen.target, chosen.features) if variables else ""
+    if variables and not options.trained_grids:
+        variables.check_order(samples, chosen.features)
     groups = {why: [f'"{name}"' for name in reasons if reasons[name] == why] for why in dict.fromkeys(reasons.values())}
     unused = "; ".join(f"{shown(group)} ({why})" for why, group in groups.items())
     notes = [f"no features, unless data.features names them: {unused}"] if unused else []
+    if variables and any(variables.axis_of(name, samples) for name in (*chosen.features, chosen.target)):
+        notes.append(f'the samples are read along the axis "{samples}", as in training')
     return array_source(options, names, chosen, load, notes)
+
+
+def _read_whole(h5py: Any, path: Place, dataset: Any) -> np.ndarray:
+    rows = HdfRows(dataset, path, h5py.check_string_dtype(dataset.dtype) is not None)
+    return rows[np.arange(rows.shape[0])]
+
+
+def _joined_parts(h5py: Any, dataset: Any, path: Place) -> Iterator[JoinedPart]:
+    """The files that give whole samples to a virtual dataset, in the order of these samples."""
+    sample_shape = dataset.shape[1:]
+    sources = [
+        source for source in dataset.virtual_sources() if source.file_name != "." and "%" not in source.file_name
+    ]
+    for source in sorted(sources, key=lambda source: source.vspace.get_select_bounds() or ()):
+        first, last = source.vspace.get_select_bounds() or ((0,), (-1,))
+        rows = range(first[0], last[0] + 1)
+        if not rows or source.vspace.get_select_npoints() != len(rows) * math.prod(sample_shape):
+            continue
+        name = source.dset_name.lstrip("/")
+        with h5py.File(_find_file(dataset, path, source.file_name), "r", locking=False) as file:
+            variables = Variables(_datasets(h5py, file, SourceOptions("", target=name)), source.file_name)
+            if variables.datasets.get(name) is None:
+                continue
+            shape = variables.datasets[name].shape
+            sample_axis = 0 if len(shape) > len(sample_shape) else None  # a file may be one sample
+            shape = shape if sample_axis is None else shape[1:]
+            if math.prod(shape) == math.prod(sample_shape):
+                grid = variables.grid(name, sample_axis, shape, partial(_read_whole, h5py, path))
+                yield JoinedPart(rows, source.file_name, grid)
 
 
 def _datasets(h5py: Any, file: Any, options: SourceOptions) -> dict[str, Any]:
@@ -181,16 +257,24 @@ def check_files(dataset: Any, path: Place) -> None:
 
     HDF5 returns fill values for a file that it cannot open, without an error.
     """
-    prefixes = os.fsdecode(dataset.id.get_access_plist().get_virtual_prefix()).split(":")
     for name in dict.fromkeys(source.file_name for source in dataset.virtual_sources()):
-        if name == "." or "%" in name:  # the same file; a pattern for as many files as there are
-            continue
-        if not isinstance(path, Path):
-            raise DataError(f'{path}: "{dataset.name}" is a virtual dataset: copy its files to a local folder')
-        folders = (*map(Path, prefixes), Path(), path.parent, path.resolve().parent)
-        relative = Path(name).name if Path(name).is_absolute() else name
-        if not any(os.access(file, os.R_OK) for file in (name, *(Path(folder, relative) for folder in folders))):
-            raise DataError(f'{path}: "{dataset.name}" has values in {name}, which does not exist or cannot be read')
+        if name != "." and "%" not in name:  # the same file; a pattern for as many files as there are
+            _find_file(dataset, path, name)
+
+
+def _find_file(dataset: Any, path: Place, name: str) -> Path:
+    """A file of a virtual dataset, looked for in the order of HDF5. Raises DataError."""
+    if not isinstance(path, Path):
+        raise DataError(f'{path}: "{dataset.name}" is a virtual dataset: copy its files to a local folder')
+    prefixes = os.fsdecode(dataset.id.get_access_plist().get_virtual_prefix()).split(":")
+    folders = (*map(Path, filter(None, prefixes)), path.parent, Path(), path.resolve().parent)
+    candidates = [folder / name for folder in folders]
+    if Path(name).is_absolute():
+        candidates = [Path(name), *(folder / Path(name).name for folder in folders)]
+    for file in candidates:
+        if os.access(file, os.R_OK):
+            return file
+    raise DataError(f'{path}: "{dataset.name}" has values in {name}, which does not exist or cannot be read')
 
 
 class VirtualRows:

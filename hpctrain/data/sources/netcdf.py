@@ -11,12 +11,15 @@ from __future__ import annotations
 
 import math
 import posixpath
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
+from hpctrain.data.grid import Axis, Grid, short_name
+from hpctrain.data.grid_record import GridRecord
 from hpctrain.data.targets import is_number
 from hpctrain.errors import DataError
 
@@ -30,6 +33,7 @@ _DEFAULT_FILLS = {
     "i2": -32767, "u2": 65535, "i4": -2147483647, "u4": 4294967295, "i8": -9223372036854775806,
     "u8": 18446744073709551614, "f4": 9.969209968386869e36, "f8": 9.969209968386869e36,
 }  # fmt: skip
+_Read = Callable[[Any], np.ndarray]  # returns all values of a dataset
 
 
 @dataclass(frozen=True)
@@ -110,8 +114,9 @@ class Variables:
         coordinates: variables that say where and when a value was taken.
     """
 
-    def __init__(self, datasets: Mapping[str, Any], where: str) -> None:
+    def __init__(self, datasets: Mapping[str, Any], where: str, trained: GridRecord | None = None) -> None:
         self._where = where
+        self._trained = [*trained.features.values(), *filter(None, [trained.target])] if trained else []
         self._dimensions = {
             dataset: name for name, dataset in datasets.items() if dataset is not None and dataset.is_scale
         }
@@ -132,7 +137,7 @@ class Variables:
 
     def no_features(self, target: str, names: Sequence[str]) -> dict[str, str]:
         """Those of these variables that do not describe samples, each with the reason."""
-        samples = self._sample_dimension(target, names)
+        samples = self.sample_dimension(target, names)
         found = {}
         for name in names:
             dimensions = self._dimensions_of(name)
@@ -145,9 +150,8 @@ class Variables:
         found.pop(target, None)
         return found
 
-    def check_order(self, target: str, features: Sequence[str]) -> None:
+    def check_order(self, samples: str, features: Sequence[str]) -> None:
         """Raise DataError if the samples of a variable are not along its first axis: lengths may agree by chance."""
-        samples = self._sample_dimension(target, features)
         for name in features:
             dimensions = self._dimensions_of(name)
             if samples and samples in dimensions and dimensions[0] != samples:
@@ -156,11 +160,71 @@ class Variables:
                     f'"{samples}", must be the first: transpose it, or select others with data.features'
                 )
 
-    def _sample_dimension(self, target: str, names: Sequence[str]) -> str:
-        """The first dimension of the target, or of the largest variable; empty if it has no name."""
+    def sample_dimension(self, target: str, names: Sequence[str]) -> str:
+        """The first dimension of the target, or of the largest variable; empty if it has no name.
+
+        For a trained model it is the dimension of its samples, or else the first that a sample did not have.
+        """
         data = [name for name in names if name not in self.coordinates and self.datasets[name] is not None]
         name = target or max(data, key=lambda name: math.prod(self.datasets[name].shape or ()), default="")
-        return next(iter(self._dimensions_of(name)), "")
+        dimensions = self._dimensions_of(name)
+        of_samples = {short_name(grid.sample_axis) for grid in self._trained} - {""}
+        of_grids = {short_name(axis) for grid in self._trained for axis in grid.names} - {""}
+        same = [dimension for dimension in dimensions if short_name(dimension) in of_samples - of_grids]
+        new = [dimension for dimension in dimensions if short_name(dimension) not in of_grids]
+        return [*same, *new, *dimensions, ""][0]
+
+    def axis_of(self, name: str, dimension: str) -> int:
+        """The axis of a variable that has this dimension; 0 if there is none."""
+        dimensions = self._dimensions_of(name)
+        return dimensions.index(dimension) if dimension and dimension in dimensions else 0
+
+    def grid(self, name: str, sample_axis: int | None, shape: Sequence[int], read: _Read) -> Grid:
+        """The grid of a variable whose samples have this shape. `sample_axis` is None if it is one sample."""
+        dataset = self.datasets[name]
+        dimensions = self._dimensions_of(name)
+        if len(dimensions) != dataset.ndim:
+            dimensions = [""] * dataset.ndim
+        labels = [*map(_text, dataset.attrs.get("DIMENSION_LABELS", dimensions))]  # HDF5's own names of axes
+        names = [dimension or label for dimension, label in zip(dimensions, labels, strict=False)]
+        samples = "" if sample_axis is None else names.pop(sample_axis)
+        axes = []
+        for dimension, length in zip(names, shape, strict=False):  # letters of words are no axis
+            axis = Axis(length, dimension)
+            with suppress(DataError, ValueError):  # a model does not need the coordinates that cannot be read
+                axis = self._with_coordinates(axis, name, samples, read)
+            axes.append(axis)
+        return Grid(tuple(axes), units_and_calendar(dataset).get("units", ""), samples)
+
+    def _with_coordinates(self, axis: Axis, name: str, samples: str, read: _Read) -> Axis:
+        """The coordinates are those of the dimension, or else auxiliary ones, such as the names of stations.
+
+        Of a curvilinear grid, they are the means of the auxiliary coordinate that varies most along the axis.
+        """
+        candidates = [axis.name]
+        if self.datasets.get(axis.name) not in self._dimensions:
+            words = _text(self.datasets[name].attrs.get("coordinates", "")).split()
+            candidates = sorted(posixpath.join(posixpath.dirname(name), word) for word in words)
+        spreads = {}
+        for candidate in candidates:
+            dimensions = self._dimensions_of(candidate)
+            if not axis.name or axis.name not in dimensions or (samples and samples in dimensions):
+                continue
+            values = read(self.datasets[candidate])
+            units = units_and_calendar(self.datasets[candidate]).get("units", "")
+            if values.dtype.kind in "US" and values.shape == (axis.length,):
+                words = [*map(_text, values.tolist())]
+                return Axis(axis.length, axis.name, np.array(words))
+            if values.dtype.kind not in "iuf" or not values.size or not np.isfinite(values).all():
+                continue
+            values = values.astype(np.float64 if values.dtype.kind == "f" else np.int64)
+            if values.ndim > 1:
+                values = np.moveaxis(values, dimensions.index(axis.name), 0).reshape(axis.length, -1).mean(axis=1)
+            if " since " in units:  # a window of other days is the same grid
+                values, units = values - values.min(), units.partition(" since ")[0]
+            if len(values) == axis.length:
+                spreads[Axis(axis.length, axis.name, values, units)] = np.ptp(values)
+        return max(spreads, key=spreads.__getitem__, default=axis)
 
     def _dimensions_of(self, name: str) -> list[str]:
         """The name of the dimension of each axis, or an empty one; no names if the dataset has no dimensions."""
@@ -171,6 +235,11 @@ class Variables:
             return []
         file, scales = dataset.file, dataset.attrs["DIMENSION_LIST"]
         return [self._dimensions.get(file[axis[0]], "") if len(axis) else "" for axis in scales]
+
+
+def units_and_calendar(dataset: Any) -> dict[str, str]:
+    """Those of these two attributes that a dataset has."""
+    return {key: text for key in ("units", "calendar") if (text := _text(dataset.attrs.get(key, "")).strip())}
 
 
 def _as_stored(attribute: Any, in_file: np.dtype, dtype: np.dtype) -> list[np.generic]:

@@ -11,6 +11,7 @@ from typing import Any, Literal
 import numpy as np
 
 from hpctrain.data.clean import TARGET
+from hpctrain.data.grid_record import GridRecord
 from hpctrain.data.order import Indices, SampleOrder, hold_out
 from hpctrain.data.rows import Rows, RowsAt
 from hpctrain.data.sources.catalog import Catalog
@@ -18,6 +19,7 @@ from hpctrain.data.sources.csv_numbers import NumberFormat
 from hpctrain.errors import DataError, EnvironmentProblem
 
 Role = Literal["train", "test"]
+OtherGrid = Literal["refuse", "accept", "new run", "as stored"]
 
 
 @dataclass(frozen=True)
@@ -47,6 +49,9 @@ class SourceOptions:
         is_streamed: ranges of rows are read once, in ascending order, and memory must not grow with the files.
         ignore: columns or arrays that are no inputs. Test data need not have them.
         split_column: the same, unless it is among the features or categories.
+        trained_grids: those by which arrays are read; None: as they are stored.
+        other_grid: `data.changed`, for what cannot be aligned. A "new run" from initial weights takes other grids
+            and shapes. A run that has no record of its grids reads all files "as stored".
         catalog: of these files; `kinds.open_source` sets it.
     """
 
@@ -71,6 +76,8 @@ class SourceOptions:
     is_streamed: bool = False
     ignore: tuple[str, ...] = ()
     split_column: str = ""
+    trained_grids: GridRecord | None = None
+    other_grid: OtherGrid = "refuse"
     catalog: Catalog = field(default_factory=Catalog, compare=False, repr=False)
 
 
@@ -102,6 +109,7 @@ class Source(ABC):
         words: text columns used as inputs: `SourceOptions.categories` as the file spells them, and others.
         columns: the selected features and target, if the same must be found in test data; None: unnamed.
         arrays: the same for the arrays of an archive or a folder.
+        grids: of these arrays, as they are read; None for other data.
         names: of all columns or arrays, used or not.
         column_use: None if the data have no names.
         number_format: how numbers are written, if they are text.
@@ -121,6 +129,7 @@ class Source(ABC):
     words: tuple[str, ...] = ()
     columns: tuple[tuple[str, ...], str] | None = None
     arrays: tuple[tuple[str, ...], str] = ((), "")
+    grids: GridRecord | None = None
     names: Sequence[str] = ()
     column_use: ColumnUse | None = None
     number_format: NumberFormat | None = None
@@ -160,6 +169,10 @@ class Source(ABC):
     def read_columns(self, rows: Indices, names: Sequence[str]) -> dict[str, Any]:
         """Some of `self.names` at consecutive rows, unchanged, as arrays of Arrow."""
         raise DataError(f"{self.name} has no columns")
+
+    def column_metadata(self, name: str) -> dict[str, str]:
+        """The "units" and the "calendar" of one of `self.names`, if the file states them."""
+        return {}
 
     def read_targets(self, rows: Indices) -> np.ndarray:
         """Only the targets, as returned by `read`, for sources where that is faster."""
