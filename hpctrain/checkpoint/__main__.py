@@ -171,8 +171,8 @@ def _restore(given: Namespace) -> int:
 
 
 def _export(given: Namespace) -> int:
-    from hpctrain.checkpoint.export import export
-    from hpctrain.checkpoint.weights import EMA
+    from hpctrain.checkpoint.export import complex128_arrays, export
+    from hpctrain.checkpoint.weights import EMA, describe_choice
     from hpctrain.run_dir.exported import exporting
 
     if given.file.exists():
@@ -186,7 +186,11 @@ def _export(given: Namespace) -> int:
             num_arrays = export(checkpoint, draft, ema=given.ema, tracked=given.name)
             which = ", the moving average (EMA) of its weights" * bool(given.ema and checkpoint.names(EMA))
             what = f"{num_arrays} arrays of the model after step {checkpoint.step}{which}"
+            if complex128_arrays(checkpoint, given.name):
+                what += "; complex128 is rounded to complex64, because safetensors lacks it"
     say(f"{given.file}: {what}{'; signed' * bool(given.sign)}")
+    if choice := describe_choice(checkpoint, given.name):
+        say(f"note: {choice}")
     return 0
 
 
@@ -199,6 +203,8 @@ def _check_export_options(given: Namespace) -> None:
         raise InputError("--adapter needs --format pretrained")
     if (of_weights or given.settings) and given.format != "pretrained":
         raise InputError("--dtype, --max-shard-size and settings need --format pretrained")
+    if given.name not in ("", "model") and given.format == "pretrained":
+        raise InputError("--format pretrained writes the model of a task: omit it, or --name")
     if of_weights and given.adapter:
         raise InputError("an adapter is written to one file, as it was trained: omit --dtype and --max-shard-size")
     if not re.fullmatch(r"([1-9]\d{0,8}(\.\d+)?[KMGT]B)?", given.max_shard_size.upper()):

@@ -36,6 +36,15 @@ def _widened(checkpoint: Checkpoint, tensor: TreeTensor) -> np.ndarray:
     return stored.view(np.float16).astype(np.float32).reshape(tensor.shape)
 
 
+def complex128_arrays(checkpoint: Checkpoint, tracked: str = "") -> dict[str, tuple[int, ...]]:
+    """The shapes of the model's arrays that an export rounds to complex64, because safetensors has no complex128."""
+    kinds: dict[str, Any] = {
+        name: checkpoint.arrays[array] for name, array in weight_arrays(checkpoint, tracked=tracked).items()
+    }
+    kinds |= tree_tensors(checkpoint, tracked)
+    return {name: tuple(kind.shape) for name, kind in kinds.items() if kind.dtype == "complex128"}
+
+
 def export(checkpoint: Checkpoint, path: Path, *, ema: bool = True, tracked: str = "") -> int:
     """Write the model's arrays to a new file at `path`, with the names of its state_dict(); returns their number.
 
@@ -46,6 +55,8 @@ def export(checkpoint: Checkpoint, path: Path, *, ema: bool = True, tracked: str
     for name, tensor in tree_tensors(checkpoint, tracked).items():
         if tensor.dtype in ("bfloat16", "float16") and tensor.array == stored[name]:
             arrays[name] = _widened(checkpoint, tensor)
+    for name, shape in complex128_arrays(checkpoint, tracked).items():
+        arrays[name] = checkpoint.read(stored[name]).view(np.complex128).reshape(shape).astype(np.complex64)
     try:
         with whole_file(path) as file:
             file.writelines(encode_tensors(arrays))

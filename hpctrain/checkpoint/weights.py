@@ -48,11 +48,30 @@ def describe_weights(checkpoint: Checkpoint, *, ema: bool = True) -> str:
     return f"{which} after step {checkpoint.step}"
 
 
+def tracked_models(checkpoint: Checkpoint) -> list[str]:
+    """The names of the tracked objects that are torch modules or distributed models."""
+    return [name for name, entry in _entries(checkpoint).items() if "is_model" in entry or _pairs(checkpoint, name)]
+
+
+def describe_choice(checkpoint: Checkpoint, asked: str = "") -> str:
+    """Says which of several tracked models `weight_arrays` reads; empty if there is no choice."""
+    models = [] if "trainer" in checkpoint.state else tracked_models(checkpoint)
+    if len(models) < 2:
+        return ""
+    taken = tracked_name(checkpoint, asked)
+    others = [name for name in models if name != taken]
+    quoted = " and ".join(f'"{name}"' for name in others)
+    return (
+        f'these are the weights of the tracked model "{taken}". The checkpoint also has {quoted}, which '
+        f"`hpctrain checkpoint export --name {others[0] if len(others) == 1 else 'NAME'}` writes"
+    )
+
+
 def tracked_name(checkpoint: Checkpoint, asked: str = "") -> str:
     """That of the model of a script or a task: `asked`, "model", or the only one. Empty for other jobs."""
     if not asked and not _entries(checkpoint) and checkpoint.names("model"):
         return ""
-    models = [name for name, entry in _entries(checkpoint).items() if "is_model" in entry or _pairs(checkpoint, name)]
+    models = tracked_models(checkpoint)
     name = asked or ("model" if len(models) != 1 else models[0])
     if name in models or (not asked and not models and checkpoint.names("model")):
         return name

@@ -67,6 +67,7 @@ class StepEnd:
         self.epoch_sums: dict[str, list[float]] = {}
         self.result_steps: dict[str, int] = {}
         self._saved_step: int | None = None  # its checkpoint may still be written in the background
+        self._best_only_step: int | None = None  # it is saved only because it is the best so far
         self._has_save_vote = False
         self._is_due_by_steps = False
 
@@ -179,6 +180,8 @@ class StepEnd:
         """Save if this value of the watched metric, the same on all ranks, is the best. `is_extra`: see `Best`."""
         run = self._run
         if run.best and run.num_steps and run.best.is_better(value):
+            if not (self.is_saved or self._is_due_by_steps or run.saver.is_due or self.is_stopping):
+                self._best_only_step = run.num_steps
             self.save()
             run.best.mark(run.num_steps, value, is_extra=is_extra)
 
@@ -268,7 +271,10 @@ class StepEnd:
         """The saver calls this for each complete checkpoint."""
         if self._transaction.starter:
             self._transaction.starter.saved(step)
-        self._reports.report(lambda reporter: reporter.on_checkpoint(step, location))
+        if step == self._best_only_step:
+            self._reports.report(lambda reporter: reporter.on_best_checkpoint(step, location))
+        else:
+            self._reports.report(lambda reporter: reporter.on_checkpoint(step, location))
 
     def _collect(self, state: Mapping[str, Any], more: Sequence[Snapshots]) -> tuple[Mapping[str, Any], Snapshots]:
         run = self._run

@@ -16,7 +16,7 @@ from hpctrain.base.printable import shell_line
 from hpctrain.checkpoint import manifest, reader
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.tensor_file import WeightFile
-from hpctrain.checkpoint.weights import describe_weights, weight_arrays
+from hpctrain.checkpoint.weights import describe_choice, describe_weights, weight_arrays
 from hpctrain.comm.communicator import Communicator
 from hpctrain.data.preparation_file import from_state
 from hpctrain.data.sources.names import not_among, shown
@@ -199,7 +199,8 @@ def _open(path: Path, comm: Communicator, ranks: RankGroup) -> tuple[dict[str, _
         )
     arrays = weight_arrays(found)
     given = {name: _Given(found.arrays[array].shape, partial(found.read, array)) for name, array in arrays.items()}
-    return given, "; ".join([f"{describe_weights(found)} of {path}", *problems]), found
+    description = [f"{describe_weights(found)} of {path}", describe_choice(found), *problems]
+    return given, "; ".join(filter(None, description)), found
 
 
 def _kind_of(path: Path) -> str:

@@ -61,6 +61,9 @@ class Console(Reporter):
         """Show where the checkpoint is."""
         self.say(f"step {step}: checkpoint {path}", "dim")
 
+    def on_best_checkpoint(self, step: int, path: Location) -> None:
+        """Show nothing: most evaluations may be the best so far, and the closing table names the last of them."""
+
     def on_note(self, message: str) -> None:
         """Show the message."""
         for line in heading_and_rows(f"note: {message}"):

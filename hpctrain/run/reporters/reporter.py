@@ -113,6 +113,10 @@ class Reporter:
     def on_checkpoint(self, step: int, path: Location) -> None:
         """Called after a checkpoint is complete on disk."""
 
+    def on_best_checkpoint(self, step: int, path: Location) -> None:
+        """A checkpoint is complete that only `checkpoint.keep_best` has asked for."""
+        self.on_checkpoint(step, path)
+
     def on_note(self, message: str) -> None:
         """Called with a message for the user, e.g. about a skipped step."""
 
