@@ -21,7 +21,7 @@ from hpctrain.comm.communicator import Communicator
 from hpctrain.layout.shards import Shard, share_out
 
 Held = tuple[Shard, Values]
-"""A part of an array with its values, which are bools, integers, floats or complex64."""
+"""A part of an array with its values, which are bools, integers, floats or complex numbers."""
 
 SHARE_BYTES = 16 * 2**20
 """Minimum size of the parts into which an array on several ranks is divided: an additional small file costs more than

@@ -26,7 +26,7 @@ PIECE_BYTES = 2**20
 _METADATA = "__metadata__"
 _MOST_HEADER_BYTES = 100_000_000  # as in the safetensors library
 _CODES = ("BOOL", "U8", "I8", "U16", "I16", "F16", "U32", "I32", "F32", "U64", "I64", "F64", "C64")
-_DTYPES = frozenset(np.dtype(letter).name for letter in "?BbHheIifQqdF")
+_DTYPES = frozenset(np.dtype(letter).name for letter in "?BbHheIifQqdFD")
 
 
 class Values(Protocol):
@@ -63,8 +63,8 @@ def encode_tensors(
     for name in names:
         array = tensors[name]
         end = offset + num_bytes(array)
-        code = (codes or {}).get(name) or code_of(array.dtype)
-        header[name] = {"dtype": code, "shape": array.shape, "data_offsets": [offset, end]}
+        code, shape = _as_stored(array.dtype, array.shape)
+        header[name] = {"dtype": (codes or {}).get(name, code), "shape": shape, "data_offsets": [offset, end]}
         offset = end
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
@@ -89,7 +89,7 @@ def find_tensors(file: BinaryIO, expected: Mapping[str, Mapping[str, Any]]) -> d
         spans = {key: range(*tensor["data_offsets"]) for key, tensor in header.items()}
     except (AttributeError, LookupError, RecursionError, TypeError, ValueError):
         raise ValueError("is damaged: it has no valid header") from None
-    listed = {key: (code_of(tensor["dtype"]), tensor["shape"]) for key, tensor in expected.items()}
+    listed = {key: _as_stored(tensor["dtype"], tensor["shape"]) for key, tensor in expected.items()}
     if found != listed:
         raise ValueError(f"contains tensors {found}, but the manifest lists {listed}")
     end = file.seek(0, os.SEEK_END) - 8 - length
@@ -174,12 +174,19 @@ def check_array(dtype: str, shape: Sequence[int]) -> None:
     """Raise TypeError or ValueError unless an array can have this dtype and shape, which come from a file."""
     if dtype not in _DTYPES or not isinstance(shape, list | tuple) or min(shape, default=0) < 0:
         raise ValueError("no array has this dtype and shape")
-    np.ndarray(shape, dtype, bytes(8), strides=[0] * len(shape))  # NumPy's own limits, without any memory
+    np.ndarray(shape, dtype, bytes(16), strides=[0] * len(shape))  # NumPy's own limits, without any memory
 
 
 def num_bytes(array: Values) -> int:
     """The size of the complete array."""
     return prod(array.shape) * array.dtype.itemsize
+
+
+def _as_stored(dtype: Any, shape: Sequence[int]) -> tuple[str, list[int]]:
+    """The code and the shape in a header. safetensors has no complex128, so such numbers are pairs of float64."""
+    if np.dtype(dtype).name == "complex128":
+        return "F64", [*shape, 2]
+    return code_of(dtype), [*shape]
 
 
 def code_of(dtype: Any) -> str:

@@ -103,6 +103,7 @@ def build_torch(settings: job.Model, *, seed: int, dtype: str, **sizes: Any) -> 
 
     from hpctrain.models.factory import call_factory
     from hpctrain.nn.torch_dropout import replace_dropout
+    from hpctrain.torch_support.torch_dtypes import cast_module
 
     if not settings.factory:
         model: torch.nn.Module = built_in_model(settings, seed=seed, dtype=dtype, **sizes).build().chunks[0]
@@ -111,7 +112,7 @@ def build_torch(settings: job.Model, *, seed: int, dtype: str, **sizes: Any) -> 
         torch.default_generator.manual_seed(seed)
         model = call_factory(settings, **sizes)
     replace_dropout(model, seed)
-    return model.to(getattr(torch, dtype))
+    return cast_module(model, getattr(torch, dtype))
 
 
 def build_nn(settings: job.Model, xp: ArrayModule, **sizes: Any) -> Module:

@@ -132,6 +132,11 @@ def like_weights(model: Any) -> Any:
     return library_of(arrays[0]).empty(arrays[0], 0)
 
 
+def has_complex_weights(model: Any) -> bool:
+    """Whether it is a torch module that trains complex numbers."""
+    return is_torch(model) and any(p.requires_grad and p.is_complex() for p in model.parameters())
+
+
 def why_not_shared(model: Any, optimizer: Any) -> str:
     """The reason why the ranks of a node cannot share weights and gradients; empty if they can."""
     if not is_torch(model):
@@ -139,6 +144,8 @@ def why_not_shared(model: Any, optimizer: Any) -> str:
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     if devices := {p.device.type for p in trained} - {"cpu"}:
         return f"they lie on {', '.join(sorted(devices))}"
+    if has_complex_weights(model):
+        return "some weights are complex"
     if types := {str(p.dtype) for p in trained} - {"torch.float32", "torch.float64"}:
         return f"sums of {', '.join(sorted(types))} need float32"
     return why_not_standard(model, optimizer)

@@ -14,7 +14,7 @@ from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, Gra
 from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.data.weight_partition import NodeSlices, WeightPartition
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightSync
-from hpctrain.parallel.memory import is_on_gpu, why_not_shared
+from hpctrain.parallel.memory import has_complex_weights, is_on_gpu, why_not_shared
 from hpctrain.parallel.precision import Precision
 
 
@@ -92,7 +92,8 @@ class StrategyInputs:
     def choose_memory(self) -> tuple[bool, tuple[str, ...]]:
         """Whether the ranks of a node share the memory of an unsharded model, and a note if they should but cannot."""
         asked = self.settings.gradient_sync
-        if asked == "replicated" or (asked == "auto" and (self.transport or is_on_gpu(self.model))):
+        has_no_remedy = self.transport or is_on_gpu(self.model) or has_complex_weights(self.model)
+        if asked == "replicated" or (asked == "auto" and has_no_remedy):
             return False, ()
         if obstacle := self.why_not_shared():
             return False, (f"ranks do not share the memory of weights and gradients: {obstacle}",)

@@ -110,7 +110,9 @@ def _build(workload: Workload, build: Build) -> TimedEngine:
     """Build blocks in the precision of the plan."""
     engine = workload.engine_alone(build)
     if sixteen_bits := Precision(workload.training.precision).sixteen_bits:
-        engine.model.to(getattr(import_module("torch"), sixteen_bits))
+        from hpctrain.torch_support.torch_dtypes import cast_module
+
+        cast_module(engine.model, getattr(import_module("torch"), sixteen_bits))
     return engine
 
 

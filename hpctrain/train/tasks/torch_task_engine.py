@@ -32,6 +32,7 @@ from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.device import describe_device
 from hpctrain.run.metric_objects import MetricByRank
 from hpctrain.run.torch_mean import sums_over_ranks
+from hpctrain.torch_support.torch_dtypes import dtype_for
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot
@@ -336,8 +337,7 @@ def on_device(batch: Any, device: torch.device, *, in_float64: bool) -> Any:
 
     def prepare(value: Any) -> Any:
         if isinstance(value, torch.Tensor):
-            is_widened = in_float64 and value.is_floating_point()
-            return to_device(value, device).to(torch.float64 if is_widened else value.dtype)
+            return to_device(value, device).to(dtype_for(value, torch.float64) if in_float64 else value.dtype)
         if hasattr(value, "stores") and hasattr(value, "apply"):  # a graph of PyTorch Geometric
             value = value.apply(prepare)
         return value if device.type == "cpu" else value.to(device)

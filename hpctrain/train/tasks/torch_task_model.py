@@ -22,6 +22,7 @@ from hpctrain.parallel.adapters.torch_precision import in_precision
 from hpctrain.parallel.checks.counted_samples import CountedSamples
 from hpctrain.parallel.optimizers.modes import OptimizerModes
 from hpctrain.parallel.trainable import one_or_more
+from hpctrain.torch_support.torch_dtypes import cast_module
 from hpctrain.torch_support.tracing.torch_deferred_init import (
     DenseStandIns,
     allow_moves,
@@ -73,7 +74,7 @@ def create_module(
     floats = {tensor.dtype for tensor in (*module.parameters(), *module.buffers()) if tensor.is_floating_point()}
     if in_float64 or (isinstance(task, FactoryTask) and floats != {torch.float32}):
         stand_in(module, getattr(torch, dtype))
-        module.to(device, getattr(torch, dtype))
+        cast_module(module, getattr(torch, dtype)).to(device)
     elif not can_wait:
         module.to(device)
     return _in_training_mode(module)

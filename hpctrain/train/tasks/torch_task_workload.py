@@ -38,6 +38,7 @@ from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.device import use_torch_device
 from hpctrain.run.saving.stateful import stateful
+from hpctrain.torch_support.torch_dtypes import cast_module
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_deferred_init import standing_in
 from hpctrain.torch_support.tracing.torch_initial_state import allocate_initial_state
@@ -246,7 +247,9 @@ class _LentModule:
             else:
                 parameter.data = values.new_ones((), device=device, dtype=kind).expand(values.shape)
         for part in (module, stage.model):
-            part.to(device, dtype)
+            part.to(device)
+            if dtype:
+                cast_module(part, dtype)
 
 
 @dataclass(frozen=True, kw_only=True)

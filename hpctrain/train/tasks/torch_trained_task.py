@@ -17,6 +17,7 @@ from hpctrain.errors import ModelError
 from hpctrain.job.settings import Job
 from hpctrain.run.saving.model_state import ArraysBelow
 from hpctrain.run.saving.state_tree import decode
+from hpctrain.torch_support.torch_dtypes import cast_module
 from hpctrain.torch_support.tracing.torch_deferred_init import defer, is_deferred
 from hpctrain.torch_support.tracing.torch_pytree import call_with
 from hpctrain.train.task import Task, overrides
@@ -111,7 +112,7 @@ def load_task(
             task.load_state_dict(tree("task"))
         module = seeded(job.run.seed, task.deferred_model if deferred and "layout" in objects["model"] else task.model)
     if in_float64:
-        module.double()
+        cast_module(module, torch.float64)
 
     weights = {} if "layout" in objects["model"] else tree("model")["model"]
     waiting = {name: p for name, p in module.named_parameters(remove_duplicate=False) if is_deferred(p)}

@@ -122,8 +122,8 @@ def test_what_cannot_be_kept_is_refused_before_anything_is_written(tmp_path: Pat
         write(tmp_path, 1, shards(), {"epoch": np.int64(3)})
     with pytest.raises(CheckpointError, match="__metadata__"):
         write(tmp_path, 1, {"s": {"__metadata__": np.zeros(1)}}, {})
-    with pytest.raises(CheckpointError, match="complex128"):
-        write(tmp_path, 1, {"s": {"x": np.zeros(1, complex)}}, {})
+    with pytest.raises(CheckpointError, match="datetime64"):
+        write(tmp_path, 1, {"s": {"x": np.zeros(1, "datetime64[s]")}}, {})
     assert list(tmp_path.iterdir()) == []
 
 
