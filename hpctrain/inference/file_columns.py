@@ -59,6 +59,10 @@ class KeptColumns:
                 kept[name] = self._plain(kept[name]).cast(self._types[column])
         return kept
 
+    def metadata(self, name: str) -> dict[str, str]:
+        """See `Source.column_metadata`."""
+        return self._source.column_metadata(self._known.pick(name))
+
     def _chunks(self, rows: range) -> Iterable[Indices]:
         length = max(_CELLS_AT_ONCE // len(self._source.names), 1)
         return chunks_of(RowRange(rows.start, rows.stop), length) if rows else [np.empty(0, np.int64)]

@@ -13,6 +13,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.data.dataset import Dataset
 from hpctrain.data.decoding import Decoding, probability_columns
+from hpctrain.data.grid_record import GridRecord
 from hpctrain.data.new_data import missing_error, open_new
 from hpctrain.data.open import OpenedData
 from hpctrain.data.order import Indices
@@ -25,6 +26,7 @@ from hpctrain.errors import InputError
 from hpctrain.inference.file_columns import KeptColumns
 from hpctrain.inference.file_data import settings_for
 from hpctrain.inference.file_digest import files_digest
+from hpctrain.inference.grid_metadata import prediction_metadata
 from hpctrain.job.settings import Job
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.rank_group import RankGroup
@@ -63,6 +65,9 @@ class FileInputs:
         self.identity = files_digest(self._settings.path, ranks)
         zeros = self._zeros().to_reconstruct() if job.reconstructs else self._zeros()
         stored = self._new.stored
+        self.prediction_metadata = prediction_metadata(
+            self._decoding, GridRecord.from_arrays(preparation), stored.grids
+        )
         self.data = OpenedData(zeros, None, f"{stored.name}: {len(self):,} samples", stored.notes, preparation)
 
     def __len__(self) -> int:
@@ -98,6 +103,10 @@ class FileInputs:
     def kept(self, rows: range, names: Sequence[str]) -> Mapping[str, Any]:
         """See `PredictionInputs`."""
         return self._columns.read(rows, names)
+
+    def kept_metadata(self, name: str) -> Mapping[str, str]:
+        """See `PredictionInputs`."""
+        return self._columns.metadata(name)
 
     def _read(self, rows: Indices) -> np.ndarray:
         """Raw inputs, in which only values that will be imputed are missing."""

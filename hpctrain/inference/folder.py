@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.base.whole_file import read_json_object, whole_file, why_not_written, write_json, write_whole
+from hpctrain.data.sources.files import reading
 from hpctrain.errors import EnvironmentProblem, HpctrainError, InputError
 from hpctrain.launch.directory_lock import LOCK, hold
 from hpctrain.security.access import Access
@@ -28,7 +29,7 @@ _ADVICE = "name another folder with --out, or remove this one"
 
 
 class PredictionFolder:
-    """Any rank calls `write`; only rank 0 calls the other methods, which raise InputError."""
+    """Any rank reads and writes parts; only rank 0 calls the other methods, which raise InputError."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -49,7 +50,7 @@ class PredictionFolder:
             return {}
         if record.get("format") != FORMAT:
             raise InputError(f"{self.path} has format {record.get('format')!r}, but this version reads {FORMAT}")
-        return record if self._parts() else {}
+        return record if self.parts() else {}
 
     def begun_step(self, checkpoint: str | None) -> int | None:
         """Return the step for which this --checkpoint stood when unfinished predictions began."""
@@ -97,14 +98,15 @@ class PredictionFolder:
         if before.get("missing", "refuse") not in ("refuse", record.get("missing")):  # refused samples are in no part
             raise InputError(f"{made} data.missing={before['missing']}: {_ADVICE}")
 
-    def _parts(self) -> list[range]:
+    def parts(self) -> list[range]:
+        """Return the samples of each part."""
         matches = (_PART.fullmatch(file.name) for file in sorted(self.path.iterdir()))
         return [range(int(match[1]), int(match[2])) for match in matches if match]
 
     def _missing(self, num_samples: int) -> list[range]:
         missing = []
         position = 0
-        for part in [*self._parts(), range(num_samples, num_samples)]:
+        for part in [*self.parts(), range(num_samples, num_samples)]:
             if part.start < position:
                 raise InputError(f"the parts in {self.path} overlap at sample {part.start:,}: {_ADVICE}")
             if part.start > position:
@@ -112,12 +114,29 @@ class PredictionFolder:
             position = part.stop
         return missing
 
+    def _part_path(self, rows: range) -> Path:
+        return self.path / f"part-{rows.start:012d}-{rows.stop:012d}.parquet"
+
+    def read_schema(self, rows: range) -> Any:
+        """Return the schema of the part with these samples. Raises DataError."""
+        from pyarrow.parquet import read_schema
+
+        with reading(str(self._part_path(rows))):
+            return read_schema(self._part_path(rows))
+
+    def read(self, rows: range) -> Any:
+        """Return the table of these samples. Raises DataError."""
+        from pyarrow.parquet import ParquetFile
+
+        with reading(str(self._part_path(rows))), ParquetFile(self._part_path(rows)) as file:
+            return file.read()
+
     def write(self, rows: range, table: Any) -> None:
         """Write the table of these samples. Raises HpctrainError."""
         import pyarrow as pa
         from pyarrow.parquet import write_table
 
-        path = self.path / f"part-{rows.start:012d}-{rows.stop:012d}.parquet"
+        path = self._part_path(rows)
         repeating = [field.name for field in table.schema if pa.types.is_string(field.type)]
         try:
             with whole_file(path) as file:

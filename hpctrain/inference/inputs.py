@@ -28,6 +28,10 @@ class PredictionInputs(Protocol):
     def num_incomplete(self) -> int:
         """How many of the samples that this rank has read had missing values."""
 
+    @property
+    def prediction_metadata(self) -> Mapping[str, str]:
+        """For the column "prediction": its units, dimensions and coordinates, as far as they are known."""
+
     def __len__(self) -> int:
         """The number of samples."""
 
@@ -38,4 +42,7 @@ class PredictionInputs(Protocol):
         """The columns for one batch, "prediction" first: lists, or arrays of NumPy with any number of axes."""
 
     def kept(self, rows: range, names: Sequence[str]) -> Mapping[str, Any]:
-        """These columns of the files as arrays of Arrow, whose types are the same for all rows; `rows` may be empty."""
+        """These columns of the files as arrays of Arrow, and any that are always kept; `rows` may be empty."""
+
+    def kept_metadata(self, name: str) -> Mapping[str, str]:
+        """See `Source.column_metadata`."""

@@ -60,7 +60,7 @@ def write_predictions(given: argparse.Namespace, world: World) -> int:
         stack.enter_context(run.keyring.in_use())
         access = run.job.run.access
         inputs = run.open_unlabelled(kept)
-        ranks.each(lambda: inputs.kept(range(0), kept))
+        ranks.each(lambda: _check_kept(inputs, kept))
         _apply_options(given, run, inputs)
         folder.accepts_changes = run.job.data.changed == "accept"
         record = _record(given, run, inputs, kept)
@@ -80,8 +80,19 @@ def write_predictions(given: argparse.Namespace, world: World) -> int:
         missing = ranks.once(lambda: folder.open(record, access, stack))
         stack.enter_context(access.umask(folder.path))
         predictor = Predictor(part, inputs, missing, run.batch_size(inputs.data), kept, tap)
+        if dimensions := inputs.prediction_metadata.get("dimensions"):
+            run.note(f"each prediction has the dimensions {dimensions}, with coordinates in the order of training")
         tell = partial(tell_supervisor, access, world.group.size // run.mesh.axes["data"])
         return _run_rounds(run, predictor, folder, len(inputs), tell)
+
+
+def _check_kept(inputs: PredictionInputs, kept: Sequence[str]) -> None:
+    """Raise InputError for columns that the data lack, or that Parquet cannot hold."""
+    import pyarrow as pa
+
+    from hpctrain.inference.pyarrow_schema import join_tables
+
+    join_tables([pa.table(inputs.kept(range(0), kept))])
 
 
 def _apply_options(given: argparse.Namespace, run: RestoredRun, inputs: PredictionInputs) -> None:
@@ -124,17 +135,20 @@ def _record(
 def _run_rounds(
     run: RestoredRun, predictor: Predictor, folder: PredictionFolder, total: int, tell: Callable[..., None]
 ) -> int:
+    from hpctrain.inference.pyarrow_part_writer import PartWriter
+
     ranks = run.world.ranks
     began = time.monotonic()
     num_before = predictor.num_done
     if predictor.num_done:
         run.say(f"{folder.path} already has {predictor.num_done:,} of {count(total, 'sample')}")
+    writer = PartWriter(folder, ranks)
     progress = SampleProgress(total, predictor.num_done, is_shown=ranks.rank == 0)
     with StopRequest() as stop, closing(progress):
         while predictor.num_done < total and not any(ranks.gather(bool(stop))):
             if ranks.rank == 0:
                 tell(predictor.num_done)
-            predictor.run_round(folder, progress.show)
+            predictor.run_round(writer, progress.show)
     if num_incomplete := predictor.count_incomplete():
         fate = "their predictions are null" if run.job.data.missing == "drop" else "the training means replace them"
         samples = count(predictor.num_done - num_before, "sample")
@@ -145,7 +159,7 @@ def _run_rounds(
         marker = run.run_dir.checkpoints / f"keep-{name_of(run.checkpoint.step)}"
         run.note(f"if the run trains on, keep its checkpoint with: {shell_line(['touch', str(marker)])}")
         return Preempted.exit_code
-    ranks.once(folder.finish)
+    writer.finish()
     ranks.once(lambda: tell(total, "completed"))
     run.say(f"{folder.path}: predictions for {count(total, 'sample')}, in {duration(time.monotonic() - began)}")
     return 0

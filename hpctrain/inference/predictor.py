@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 from hpctrain.data.batch import Batch
 from hpctrain.errors import InputError
 from hpctrain.inference.columns import as_arrow
-from hpctrain.inference.folder import PredictionFolder
 from hpctrain.inference.inputs import PredictionInputs
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.step import compute_outputs
 
 if TYPE_CHECKING:
+    from hpctrain.inference.pyarrow_part_writer import PartWriter
     from hpctrain.inference.torch_embeddings import LayerTap
 
 # These bound the memory of a part.
@@ -57,7 +57,7 @@ class Predictor:
         of_replica = self._inputs.num_incomplete if self._replica_comm.rank == 0 else 0  # its ranks read the same rows
         return sum(self._plan.world.comm.gather_objects(of_replica))
 
-    def run_round(self, folder: PredictionFolder, show: Callable[[int], None]) -> None:
+    def run_round(self, writer: PartWriter, show: Callable[[int], None]) -> None:
         """`show` gets an estimate of `num_done` after each batch."""
         began = time.monotonic()
         num_before = self.num_done
@@ -71,12 +71,9 @@ class Predictor:
             show(num_before + num_samples * number // num_passes)
         if self._replica_comm.size > 1:  # the outputs are on the last stage, or divided over the domain
             pieces = [piece for of_rank in self._replica_comm.gather_objects(pieces) for piece in of_rank]
-        num_bytes = 0
-        if rows and self._replica_comm.rank == 0:
-            table = self._table(rows, pieces)
-            folder.write(rows, table)
-            num_bytes = table.nbytes
-        self._adapt(len(rows), num_bytes, time.monotonic() - began)
+        table = self._table(rows, pieces, writer.schema) if rows and self._replica_comm.rank == 0 else None
+        writer.write(rows, table)
+        self._adapt(len(rows), 0 if table is None else table.nbytes, time.monotonic() - began)
 
     def _next_ranges(self) -> list[range]:
         """Take the rows of each replica. They are whole batches, so that results do not depend on the timing."""
@@ -113,18 +110,30 @@ class Predictor:
             pieces.append(pa.table({name: as_arrow(name, column) for name, column in columns.items()}))
         return pieces
 
-    def _table(self, rows: range, pieces: Sequence[Any]) -> Any:
+    def _table(self, rows: range, pieces: Sequence[Any], schema: Any) -> Any:
+        """`schema`: that of the parts so far."""
         import pyarrow as pa
 
-        table = pa.concat_tables(pieces, promote_options="permissive")
+        from hpctrain.inference.pyarrow_dates import as_dates
+        from hpctrain.inference.pyarrow_schema import join_tables
+
+        table = join_tables(pieces)
         if self._replica_comm.size > 1:
             table = table.sort_by("index")
         assert len(table) == len(rows), "exactly one rank has each sample"
+        if metadata := self._inputs.prediction_metadata:
+            place = table.schema.get_field_index("prediction")
+            table = table.set_column(place, table.field(place).with_metadata(metadata), table[place])
         for name, column in self._inputs.kept(rows, self._kept).items():
+            metadata = self._inputs.kept_metadata(name)
             while name in table.column_names:
                 name = f"input_{name}"
-            table = table.append_column(name, column)
-        return table
+            # Predictions that an earlier release has begun have their times as numbers.
+            takes_dates = name not in schema.names or pa.types.is_timestamp(schema.field(name).type)
+            if takes_dates and (dates := as_dates(name, column, metadata)) is not None:
+                column, metadata = dates, {}
+            table = table.append_column(pa.field(name, column.type, metadata=metadata or None), column)
+        return join_tables([table])
 
     def _adapt(self, num_rows: int, num_bytes: int, seconds: float) -> None:
         """Agree on the rows of the next parts."""

@@ -37,6 +37,7 @@ class TaskInputs:
         self.num_incomplete = 0  # a task reads its samples itself
         self.calls_model = overrides(data.task, "prediction_step") or overrides(data.task, "step")
         self.classes: np.ndarray | None = None
+        self.prediction_metadata: dict[str, str] = {}
         self._samples = samples
 
     def __len__(self) -> int:
@@ -100,6 +101,10 @@ class TaskInputs:
                 columns[name].append(sample[name])
         return {name: as_arrow(name, _on_host(values))[: len(rows)] for name, values in columns.items()}
 
+    def kept_metadata(self, name: str) -> Mapping[str, str]:
+        """Samples state no units."""
+        return {}
+
 
 class RecordInputs(TaskInputs):
     """The same for the records of `task.kind`."""
@@ -126,5 +131,17 @@ def _on_host(column: Any) -> Any:
     if torch.is_tensor(column):
         return upcast(column.detach()).cpu().numpy()
     if isinstance(column, list | tuple):
-        return [entry.tolist() if hasattr(entry, "tolist") else entry for entry in column]
+        return [*map(_plain, column)]
     return column
+
+
+def _plain(value: Any) -> Any:
+    """An entry of a column without tensors or arrays, also inside its lists and dicts."""
+    if isinstance(value, Mapping):
+        return {key: _plain(entry) for key, entry in value.items()}
+    if isinstance(value, list | tuple):
+        return [*map(_plain, value)]
+    if isinstance(value, np.ndarray | np.generic) and value.dtype.name.endswith("64[ns]"):
+        times = np.asarray(value)  # `tolist` would give bare numbers
+        return [*map(_plain, times)] if times.ndim else times[()]
+    return value.tolist() if hasattr(value, "tolist") else value

@@ -61,6 +61,10 @@ class RecordFiles:
             raise DataError(f"{self.path} has no samples")
         if missing := [name for name in kept if name not in names]:
             raise DataError(f'--keep has "{missing[0]}", but the fields of {self.path} are {shown(sorted(names))}')
+        if reals := [name for name in kept if "double" in str(types[name])]:
+            for record in chain.from_iterable(self.blocks()):
+                fields = record.fields()
+                types |= {name: pa.string() for name in reals if _is_changed(fields.get(name), types[name])}
         return RecordSurvey(length, digest.hexdigest()[:16], types)
 
     def _common_type(self, before: Any, values: list[Any]) -> Any:
@@ -83,6 +87,17 @@ class RecordFiles:
         if kind == pa.string() or self.has_only_texts:
             return pa.array(map(_as_text, values), pa.string()).cast(kind)
         return pa.array(values, kind)
+
+
+def _is_changed(value: Any, kind: Any) -> bool:
+    """Whether this type would turn a truth value, or an integer with too many digits, into a real number."""
+    if kind == "string":
+        return False
+    if isinstance(value, dict):
+        return any(_is_changed(entry, kind.field(key).type) for key, entry in value.items())
+    if isinstance(value, list):
+        return any(_is_changed(entry, kind.value_type) for entry in value)
+    return kind == "double" and isinstance(value, int) and (isinstance(value, bool) or abs(value) > 2**53)
 
 
 def _as_text(value: Any) -> bytes | None:

@@ -69,7 +69,7 @@ class HdfRows:
     ) -> None:
         """`sample_axis`: the axis of the dataset that is read as the first."""
         self._path, self._dataset, self._sample_axis = path, dataset, sample_axis
-        self.metadata = units_and_calendar(dataset)
+        self.metadata = {} if conventions == "none" else units_and_calendar(dataset)
         if dataset.is_virtual:
             check_files(dataset, path)
         has_blocks = dataset.is_virtual and has_many_files(dataset) and not sample_axis

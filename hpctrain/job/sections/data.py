@@ -165,8 +165,8 @@ class Data(Section):
     )
     changed: Literal["refuse", "accept"] = Field(
         "refuse",
-        description="what to do if a continued run (run.resume) finds other data than before; accept: continue, "
-        "if number and shape of the samples are the same",
+        description="what to do if a continued run (run.resume) finds other data than before, or if arrays have other "
+        "coordinates or units than in training; accept: continue, if number and shape of the samples are the same",
     )
     prefetch: int = Field(2, ge=0, description="batches prepared in the background; 0: none")
     workers: int = Field(0, ge=0, le=1024, description="tasks: processes of each rank that read samples; 0: none")
