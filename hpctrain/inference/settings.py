@@ -23,7 +23,7 @@ _RECORDED = {
     "model": "*",
     "task": "*",
     "run": "name seed",
-    "training": "dtype loss label_smoothing class_weights precision channels_last metrics positive_class",
+    "training": "dtype loss label_smoothing class_weights precision channels_last metrics positive_class ignored_label",
 }
 _CHANGEABLE = {
     "data": "source target text missing header delimiter decimal encoding skip_lines max_tokens packing cache_dir "
@@ -31,7 +31,7 @@ _CHANGEABLE = {
     "model": "engine factory pretrained",
     "task": "factory options",
     "run": "device threads",
-    "training": "precision compile metrics positive_class",
+    "training": "precision compile metrics positive_class ignored_label",
     "parallel": "data tensor pipeline domain experts shard shard_group order cut sequence_parallel",
     "comm": "*",
 }
@@ -77,5 +77,7 @@ def restored_job(record: JobRecord, settings: Sequence[str], path: str) -> Job:
         raise settings_error(problems)
     if job.has_task and job.data.missing != "refuse":
         raise SettingsError("data.missing is for tables and arrays, but this run has a task: omit it")
+    if template := recorded.get("data.chat_template"):  # `inherit` drops it for plain text, whose lines may be prompts
+        job = job.model_copy(update={"data": job.data.model_copy(update={"chat_template": template})})
     access = {"private": record.access.private, "group": record.access.group}
     return job.model_copy(update={"run": job.run.model_copy(update=access)})

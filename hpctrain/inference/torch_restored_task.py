@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -81,10 +79,8 @@ class RestoredTask:
             self.load_state()
             files = task.read_records(path)
             survey = self._ranks.once(lambda: files.survey([*files.always_kept, *kept]))
-            if not task.reads_images:  # tokenising is cheap, and a bad record must not end hours of work
-                local_blocks = islice(files.blocks(), self._ranks.rank, None, self._ranks.size)
-                self._ranks.each(lambda: deque(map(task.collate_records, local_blocks), maxlen=0))
-            data = TaskData(task, self._samples([task.example()] * 2, task.collate), None, path)
+            notes = () if task.reads_images else task.check_records(files)
+            data = TaskData(task, self._samples([task.example()] * 2, task.collate), None, path, notes)
             samples = self._samples(RecordCursor(files, survey.length), task.collate_records)
             return RecordInputs(data, samples, files, survey)
         data = self._training_data(mesh)

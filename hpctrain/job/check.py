@@ -78,6 +78,9 @@ def _data(job: Job) -> Iterator[Problem]:
     if data.source == "jsonl" and not job.task.kind:
         text = 'data.source "jsonl" holds texts for a pretrained model: set task.kind, e.g. to "causal_lm"'
         yield Problem(("data.source", "task.kind"), text)
+    if data.source == "conll" and not job.task.kind:
+        text = 'data.source "conll" holds tagged words for a pretrained model: set task.kind to "token_classification"'
+        yield Problem(("data.source", "task.kind"), text)
     for name, path in {"data.path": data.path, "data.test_path": data.test_path}.items():
         if path and data.source in _WITHOUT_FILES:
             source = _SOURCES_BY_ENDING.get(Path(path).suffix.lower(), _WITHOUT_FILES[data.source])

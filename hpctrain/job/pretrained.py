@@ -20,7 +20,8 @@ OF_PRETRAINED = frozenset(
         *(f"data.{key}" for key in ("max_tokens", "packing", "chat_template", "cache_dir", "augment", "encoding")),
         *("data.split", "data.split_column", "data.time_format", "data.mix", "data.legacy_records"),
         *("model.pretrained", "model.revision", "model.pretrained_key", "model.lora", "model.options"),
-        *("model.from_config", "model.added_tokens"),
+        *("model.from_config", "model.added_tokens", "model.freeze_backbone", "model.sync_batch_norm"),
+        "data.image_size",
     }
 )
 ENDINGS: Mapping[str, tuple[str, ...]] = {
@@ -28,6 +29,7 @@ ENDINGS: Mapping[str, tuple[str, ...]] = {
     "parquet": (".parquet",),
     "csv": (".csv", ".tsv"),
     "text": (".txt",),
+    "conll": (".conll", ".conllu", ".iob", ".iob2", ".bio"),
 }
 """Of the files of each source of texts."""
 
@@ -36,7 +38,7 @@ _SOURCES = {
     "text_classification": ("jsonl", "parquet", "csv"),
     "masked_lm": ("jsonl", "parquet", "csv", "text"),
     "seq2seq": ("jsonl", "parquet", "csv"),
-    "token_classification": ("jsonl", "parquet", "csv"),
+    "token_classification": ("jsonl", "parquet", "csv", "conll"),
     "image_classification": ("images",),
 }
 LOSSES_OF_CLASSIFIERS = {
@@ -105,6 +107,16 @@ def check_pretrained(job: Job) -> Iterator[Problem]:
     if job.model.from_config and job.model.lora:
         text = "model.lora would freeze the random weights of model.from_config: omit one of them"
         yield Problem(("model.lora", "model.from_config"), text)
+    for name in ("model.lora", "model.from_config", "model.sync_batch_norm"):
+        if job.model.freeze_backbone and is_set(job, name):
+            text = f"{name} needs a backbone that is trained, but model.freeze_backbone is true: omit one of them"
+            yield Problem((name, "model.freeze_backbone"), text)
+    if job.model.freeze_backbone and job.model.added_tokens:
+        text = "model.freeze_backbone would keep model.added_tokens from being learned: omit one of them"
+        yield Problem(("model.added_tokens", "model.freeze_backbone"), text)
+    if job.model.sync_batch_norm and job.model.lora:
+        text = "model.sync_batch_norm has no effect, because model.lora freezes BatchNorm: omit it"
+        yield Problem(("model.sync_batch_norm", "model.lora"), text)
     if "" in job.model.added_tokens:
         yield Problem(("model.added_tokens",), "model.added_tokens has an empty text: remove it")
     for key, value in job.model.lora.items():

@@ -26,12 +26,12 @@ _SAFE_KEYS = {
     "data": "path test_path test_fraction test_split split_seed features target categories header delimiter "
     "legacy_records decimal encoding skip_lines netcdf shape channels scale normalize_per partition order changed "
     "prefetch workers retries timeout_seconds grid context text max_tokens chat_template cache_dir "
-    "text_pair mask_fraction augment ignore split_column time_format",
+    "text_pair mask_fraction augment image_size ignore split_column time_format",
     "model": "factory pretrained pretrained_key lora options channels kernel_size norm hidden layers width heads "
-    "kv_heads tied dropout noise capacity revision from_config added_tokens",
+    "kv_heads tied dropout noise capacity revision from_config added_tokens freeze_backbone",
     "training": "epochs max_steps batch_size batch_per_rank accumulate dtype loss label_smoothing class_weights "
     "clip_norm checkpoint_activations channels_last levers dropout_masks micro_batches "
-    "evaluate_every evaluate_every_steps "
+    "evaluate_every evaluate_every_steps ignored_label "
     "evaluate_at_start metrics positive_class early_stopping ema initial_weights initial_weights_key new_weights",
     "optimizer": "name lr lr_factors momentum beta1 beta2 alpha eps weight_decay",
     "schedule": "name warmup_steps step_size gamma final_factor decay_steps metric mode patience scale_lr",
@@ -57,7 +57,7 @@ class SafeValues:
     unless: Callable[[Job], bool] = lambda job: False
 
 
-_OF_RECORDS = ("npy", "csv", "parquet", "hdf5", "idx", "cifar", "images", "jsonl")
+_OF_RECORDS = ("npy", "csv", "parquet", "hdf5", "idx", "cifar", "images", "jsonl", "conll")
 INCLUDED_SOURCES = ("digits", "stdlib", "functions", "burgers")
 """These data are public."""
 

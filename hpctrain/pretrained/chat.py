@@ -16,15 +16,26 @@ Spans = list[tuple[int, int]]
 _REASONING = ("reasoning_content", "reasoning", "thinking")
 _KNOWN_KEYS = {"role", "from", "content", "value", "weight", "tool_calls", "tool_call_id", *_REASONING}
 _KNOWN_ROLES = ("system", "developer", "user", "assistant", "tool", "function", "ipython")
+_ANY_ANSWER = {"role": "assistant", "from": "gpt", **dict.fromkeys(("content", "value"), "Answer 73059146082")}
 
 
 class Chat:
     """The messages and tools of a record. All methods raise DataError."""
 
     def __init__(
-        self, tokenizer: Any, record: CorpusRecord, messages: list[Any], fields: dict[str, Any], *, legacy: bool
+        self,
+        tokenizer: Any,
+        record: CorpusRecord,
+        messages: list[Any],
+        fields: dict[str, Any],
+        *,
+        legacy: bool,
+        skips_headers: bool = True,
     ) -> None:
-        """`fields` may have "system" and "tools". `legacy` is data.legacy_records."""
+        """`fields` may have "system" and "tools". `legacy` is data.legacy_records.
+
+        `skips_headers`: false for runs that began without `_after_header`, and must keep their tokens.
+        """
         if not tokenizer.chat_template:
             raise DataError(
                 f"{record.place} is a chat, but the tokenizer has no chat template: use a model for chats, set "
@@ -33,6 +44,7 @@ class Chat:
         self._tokenizer = tokenizer
         self._record = record
         self._legacy = legacy
+        self._skips_headers = skips_headers
         self._first_number = 1  # errors count the messages as the file has them
         self._messages = [as_message(record, message, legacy=legacy) for message in deepcopy(messages)]
         self._tools = fields["tools"] if isinstance(fields.get("tools"), list) else None
@@ -45,31 +57,54 @@ class Chat:
             self._first_number = 0
         self._parse_arguments()
 
-    def prompt(self) -> str:
-        """Return the text before the next answer, or before the one with which the chat ends."""
-        messages = self._messages
-        if messages and messages[-1]["role"] == "assistant":
-            messages = messages[:-1]
-        self.unused_parts(len(messages))
-        return self._render(messages, self._tools, prompt=True)
+    def has_generation_prompt(self) -> bool:
+        """Return whether the template's generation prompt, such as one with <think>, precedes the last answer."""
+        answers = [number for number, message in enumerate(self._messages) if message["role"] == "assistant"]
+        if not answers or not answers[-1]:
+            return True
+        prompt = self._render(self._messages[: answers[-1]], self._tools, prompt=True)
+        return self._render(self._messages[: answers[-1] + 1], self._tools).startswith(prompt)
 
-    def text_and_answers(self, num_last: int = 0) -> tuple[str, Spans]:
-        """Return the text, and the characters of the answers to learn, among all messages or the `num_last` ones."""
+    def prompt(self, *, has_generation_prompt: bool) -> tuple[str, list[int]]:
+        """Return the text before the next answer, or before a final one, and the starts of earlier answers."""
+        if self._messages and self._messages[-1]["role"] == "assistant":
+            del self._messages[-1]
+        self.unused_parts()
+        if has_generation_prompt:
+            text = self._render(self._messages, self._tools, prompt=True)
+            with suppress(DataError):  # earlier answers may be empty, or shown in another form
+                return text, [start for start, _ in self._answers(text).values()]
+            return text, []
+        self._messages.append(_ANY_ANSWER)
+        text, _, starts = self.text_and_answers()
+        return text[: starts[-1]], starts[:-1]
+
+    def text_and_answers(self, num_last: int = 0) -> tuple[str, Spans, list[int]]:
+        """Return the text, the spans to learn among all messages or the `num_last` ones, and each answer's start."""
         if not any(message["role"] == "assistant" for message in self._messages):
             place = self._record.place
             raise DataError(f'{place} has no message with the role "assistant", so there is nothing to learn')
         text = self._render(self._messages, self._tools)
         first = len(self._messages) - num_last if num_last else 0
-        spans = []
+        answers = self._answers(text)
+        spans = [
+            span
+            for number, span in answers.items()
+            if number >= first and (self._legacy or self._messages[number].get("weight", 1))
+        ]
+        return text, spans, [start for start, _ in answers.values()]
+
+    def _answers(self, text: str) -> dict[int, tuple[int, int]]:
+        """Return the characters of each answer, by the number of its message."""
+        spans = {}
         position = 0
         for number, message in enumerate(self._messages):
             if message["role"] != "assistant":
                 _, position = _find_content(text, message, position)
                 continue
             start, position = self._find_answer(text, number, position)
-            if number >= first and (self._legacy or message.get("weight", 1)):
-                spans.append((start, position))
-        return text, spans
+            spans[number] = start, position
+        return spans
 
     def _find_answer(self, text: str, number: int, position: int) -> tuple[int, int]:
         message = self._messages[number]
@@ -85,6 +120,8 @@ class Chat:
                 end = max(filter(after.rstrip().endswith, self._tokenizer.added_tokens_encoder), key=len, default="")
                 if has_calls and end and end in text[position:]:
                     return position, text.index(end, position) + len(end)
+        if self._skips_headers:
+            position = max(position, self._after_header(text, number))
         start, stop = _find_content(text, message, position)
         if start == stop or has_calls:
             number += self._first_number
@@ -92,7 +129,14 @@ class Chat:
         ends = [token for token in self._tokenizer.added_tokens_encoder if text.startswith(token, stop)]
         return start, stop + max(map(len, ends), default=0)
 
-    def unused_parts(self, num_messages: int | None = None) -> set[str]:
+    def _after_header(self, text: str, number: int) -> int:
+        """Return where an answer starts, or 0: a short one, such as "A", also occurs in "Assistant:"."""
+        messages = [*self._messages]
+        messages[number] = {**messages[number], **dict.fromkeys(("content", "value"), "Answer 8206419503")}
+        before, found, _ = self._render(messages, self._tools).partition(messages[number]["content"])
+        return len(before) if found and text.startswith(before) else 0
+
+    def unused_parts(self) -> set[str]:
         """Name what the template leaves out, but refuse the loss of a message or of a tool call.
 
         A copy is rendered with a mark in each part: its own words may be escaped, or also occur elsewhere.
@@ -106,7 +150,7 @@ class Chat:
             parts.append((word, name, is_needed))
             return word
 
-        messages, tools = deepcopy((self._messages[:num_messages], self._tools))
+        messages, tools = deepcopy((self._messages, self._tools))
         unused = set()
         for number, message in enumerate(messages, self._first_number):
             role = message["role"]

@@ -17,7 +17,8 @@ from hpctrain.job.settings import Model
 from hpctrain.layout.rank_group import RankGroup
 
 _WEIGHTS, _INDEX = "model.safetensors", "model.safetensors.index.json"
-_SMALL_FILES = ("*.json", "*.txt", "*.model", "*.jinja")
+_SMALL_FILES = ("*.json", "*.txt", "*.model", "*.model.v*", "*.jinja", "*.spm", "*.codes", "*.tokenizer", "*.tiktoken")
+_NAMED_TEMPLATES = "additional_chat_templates/*.jinja"
 _TOKENIZERS = ("tokenizer.json", "vocab.json", "vocab.txt", "*.model")
 _PROCESSORS = ("preprocessor_config.json", "processor_config.json")
 _SETTINGS = ("config.json", "generation_config.json", _INDEX, *_PROCESSORS)
@@ -154,9 +155,11 @@ def _from_hub(name: str, for_images: bool, with_weights: bool, revision: str | N
             folder = Path(
                 snapshot_download(name, revision=revision, allow_patterns=[*_SMALL_FILES], ignore_patterns="*/*")
             )
-            if not with_weights:
-                return folder
-            snapshot_download(name, revision=folder.name, allow_patterns=[file.name for file in weight_files(folder)])
+            # The weights come last: with them, the cache counts as complete.
+            snapshot_download(name, revision=folder.name, allow_patterns=_NAMED_TEMPLATES)
+            if with_weights:
+                weights = [file.name for file in weight_files(folder)]
+                snapshot_download(name, revision=folder.name, allow_patterns=weights)
     except Exception as error:  # those of the hub, of its HTTP client, and of the disk
         model, download = f'model.pretrained "{without_credentials(name)}"', "hf download NAME"
         if revision:

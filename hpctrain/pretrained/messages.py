@@ -10,6 +10,8 @@ from hpctrain.pretrained.records import CorpusRecord
 
 Message = dict[str, Any]
 
+RESPONSE_HEADING = "### Response:"
+
 _ROLES = {"human": "user", "gpt": "assistant"}  # of ShareGPT
 
 
@@ -81,5 +83,10 @@ def alpaca_prompt(record: CorpusRecord, fields: dict[str, Any], *, as_chat: bool
     )
     if as_chat:
         return [{"role": "user", "content": "\n\n".join(filter(None, (instruction, context)))}]
-    sections = [system, f"### Instruction:\n{instruction}", context and f"### Input:\n{context}", "### Response:\n"]
+    sections = [
+        system,
+        f"### Instruction:\n{instruction}",
+        context and f"### Input:\n{context}",
+        f"{RESPONSE_HEADING}\n",
+    ]
     return "\n\n".join(filter(None, sections))

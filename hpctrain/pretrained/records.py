@@ -1,4 +1,4 @@
-"""Reads the records of a corpus: JSON Lines, Parquet, CSV or plain text, in blocks that ranks can divide."""
+"""Reads the records of a corpus: JSON Lines, Parquet, CSV, CoNLL or plain text, in blocks that ranks can divide."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +23,10 @@ from hpctrain.data.sources.files import Place, left_out_files, parts_below, plac
 from hpctrain.data.sources.stdlib import library_files
 from hpctrain.errors import DataError
 from hpctrain.job.pretrained import ENDINGS
+from hpctrain.pretrained import conll
 
 _BLOCK_RECORDS, _BLOCK_CHARACTERS = 256, 2**18
+_JUDGED_LINES = 500
 _UNPACK: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh91AY": bz2.open, b"\xfd7zXZ": lzma.open}
 _QUOTED = re.compile(r'"[^"]*(""[^"]*)*"')
 
@@ -87,6 +89,16 @@ def source_of(path: str, default: str) -> str:
     return max([default, *ENDINGS], key=lambda source: sum(_has_ending(file, source) for file in files))
 
 
+def is_conll(path: str, source: str, encoding: str) -> bool:
+    """Return whether a file with another ending is a CoNLL file, as train.txt often is. Raises DataError."""
+    file = place_of(path)
+    if source not in ("jsonl", "csv", "text") or file.is_dir():
+        return False
+    with reading(file):
+        lines = islice(_numbered(file, encoding, lambda remark: None, None), _JUDGED_LINES)
+        return conll.looks_like_conll(lines, is_only_choice=source == "jsonl" and not _has_ending(file, source))
+
+
 def _has_ending(file: Place, source: str) -> bool:
     return any(ending in ENDINGS[source] for ending in Path(file.name.lower()).suffixes)
 
@@ -116,6 +128,8 @@ def corpus_files(
         tests = {Path(str(file)).resolve() for file in test_files}
         visible = [file for file in visible if Path(str(file)).resolve() not in tests]
     files = [file for file in visible if source == "text" or _has_ending(file, source)]
+    if not files and source == "conll":
+        files = [file for file in visible if _has_ending(file, "text")]
     if not files:
         raise DataError(f"{path} has no {ENDINGS[source][0]} files: check data.path and data.source")
     if len(files) > 1:
@@ -156,6 +170,9 @@ def blocks_of(
                 records = _csv(file, numbered, is_quoted=is_quoted, legacy=legacy)
             elif source == "jsonl":
                 records = _json(file, numbered)
+            elif source == "conll":
+                sentences = conll.sentences(file, numbered)
+                records = (CorpusRecord(f"{file}, line {number}", fields) for number, fields in sentences)
             else:
                 records = _lines(file, numbered)
             for record in records:

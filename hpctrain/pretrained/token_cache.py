@@ -6,7 +6,7 @@ written under another name, and renamed when it is complete: so it needs no lock
 tokens.int32   the tokens of all records; ~token for one that is not predicted
 ends.int64     where each record ends
 labels.int32   the label of each record, or of each token, if they have one
-index.json     format, classes, the parts of records that are not used, and a checksum of these files
+index.json     format, classes, the parts of records that are not used, counts of tokens, and a checksum of these files
 
 If the data or the run are encrypted, so are these files and all temporary ones, and the name is a keyed hash.
 """
@@ -79,6 +79,7 @@ class Corpus:
             index = dict(json.load(file))
         self.classes: list[str] = index.get("classes", [])
         self.unused: dict[str, int] = index.get("unused", {})
+        self.counts: dict[str, int] = index.get("counts", {})
         self.checksum: int = index.get("checksum", 0)
         try:
             self.is_whole = [(folder / name).stat().st_size for name in _FILES] == index.get("bytes")
@@ -129,11 +130,13 @@ def tokenised(
     cache: Path,
     ranks: RankGroup,
     unused: Counter[str] | None = None,
+    counts: Counter[str] | None = None,
 ) -> Corpus:
     """The entry for these files, which is made if there is none. All ranks.
 
     `key`: all else that the result of `encode` depends on, for JSON. Raises DataError and EnvironmentProblem.
     `unused`: where `encode` counts the records with each part that it leaves out. The entry keeps the sums.
+    `counts`: the same for what `encode` finds out about tokens.
     """
     described = json.dumps([FORMAT, key, _content_hashes(files, ranks)], default=str)
     if secret := ranks.once(Keyring.current().cache_key):
@@ -145,8 +148,11 @@ def tokenised(
             ranks.each(lambda: _check_visible(partial.is_dir(), cache))
             own = islice(blocks, ranks.rank, None, ranks.size)
             parts = ranks.collect(lambda: _write_part(partial / f"part-{ranks.rank}", map(encode, own), secret))
-            counts = ranks.merged(lambda: Counter(unused), add)
-            ranks.each(lambda: None if ranks.rank else _publish(partial, parts, counts, folder, secret))
+            sums = {
+                "unused": ranks.merged(lambda: Counter(unused), add),
+                "counts": ranks.merged(lambda: Counter(counts), add),
+            }
+            ranks.each(lambda: None if ranks.rank else _publish(partial, parts, sums, folder, secret))
         finally:
             if ranks.rank == 0:
                 shutil.rmtree(partial, ignore_errors=True)
@@ -208,7 +214,7 @@ def _write_part(
 
 
 def _publish(
-    partial: Path, parts: Sequence[tuple[int, set[str]]], unused: Counter[str], folder: Path, secret: SecretKey | None
+    partial: Path, parts: Sequence[tuple[int, set[str]]], sums: dict[str, Any], folder: Path, secret: SecretKey | None
 ) -> None:
     """Join the blocks in their order, so that the entry does not depend on the number of ranks."""
     classes = sorted({label for _, labels in parts for label in labels})
@@ -229,7 +235,7 @@ def _publish(
                     checksum = crc32(array.data, checksum)
                 end += len(tokens)
         sizes = [(whole / name).stat().st_size for name in _FILES]
-        index = {"format": FORMAT, "classes": classes, "checksum": checksum, "bytes": sizes, "unused": unused}
+        index = {"format": FORMAT, "classes": classes, "checksum": checksum, "bytes": sizes, **sums}
         with _create(whole / "index.json", secret) as file:
             file.write(json.dumps(index, sort_keys=True).encode())
         if folder.exists() and not Corpus(folder, secret).is_whole:  # as after a purge of old files

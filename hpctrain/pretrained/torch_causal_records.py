@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 from array import array
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from functools import cached_property
 from itertools import chain, groupby
 from typing import Any
 
@@ -18,15 +20,22 @@ from hpctrain.data.rows import RowRange, Rows, RowsExcept, chunks_of
 from hpctrain.data.sample_view import LEARNED, SampleView
 from hpctrain.errors import DataError, ModelError
 from hpctrain.layout.rank_group import RankGroup
+from hpctrain.pretrained.answer_boundary import TextPiece, pieces_of
 from hpctrain.pretrained.chat import Chat, Spans
-from hpctrain.pretrained.messages import alpaca_prompt, as_objects, without_nulls
+from hpctrain.pretrained.layout import RecordLayout
+from hpctrain.pretrained.messages import RESPONSE_HEADING, alpaca_prompt, as_objects, without_nulls
 from hpctrain.pretrained.records import CorpusRecord, slices_of
 from hpctrain.pretrained.token_cache import Corpus
 from hpctrain.pretrained.torch_generate import num_positions
-from hpctrain.pretrained.torch_text_task import TextTask
+from hpctrain.pretrained.torch_text_task import NOTE, TextTask, filled_fields
+from hpctrain.pretrained.unknown_tokens import INPUTS, TARGETS
 
 _EDGES = ("begins", "ends")  # fields of the pieces of a plain text
 _TEXT_FIELDS = ("text", "messages", "prompt", "conversations", "instruction")  # the first that a corpus has is read
+_APART = (
+    f"{NOTE}the tokenizer would join the end of a prompt with the start of its answer, so they are tokenised apart. A "
+    "pretrained model may learn faster if a space between them begins the answer"
+)
 
 
 class TokenRows:
@@ -121,6 +130,9 @@ class CausalRecords(TextTask):
                 f"{self._name} is a {config.model_type}, which sees the tokens that causal_lm is to predict: use a "
                 "model that generates text, or another task.kind"
             )
+        named = self._saved.get("chat_templates") if self._is_resumed else None
+        if named and self.preprocessor.chat_template == named.get("default"):
+            self.preprocessor.chat_template = named
         if self._data.chat_template:
             self.preprocessor.chat_template = self._data.chat_template
         return config
@@ -168,80 +180,148 @@ class CausalRecords(TextTask):
     def _split_keys(self, samples: Any) -> np.ndarray:
         return np.asarray(super()._split_keys(samples)[samples.kept[:]])
 
-    def _fields(self, first: Sequence[str]) -> tuple[str, str]:
+    def describe_model(self) -> dict[str, Any]:
+        """The entry also has named chat templates: they lie in a subfolder, which copies of a frozen base lack."""
+        entry = super().describe_model()
+        if isinstance(self.preprocessor.chat_template, dict):
+            entry["chat_templates"] = self.preprocessor.chat_template
+        return entry
+
+    def _fields(self, first: Collection[str]) -> tuple[str, str]:
         text = self._data.text or next((name for name in _TEXT_FIELDS if name in first), "text")
         if self._is_alpaca(text):
             return text, self._data.target or "output"
         return text, self._data.target or ("completion" if text == "prompt" else "")
 
+    def _input_field(self) -> str:
+        return self._data.text or "prompt"
+
     def _is_alpaca(self, name: str) -> bool:
         return name == "instruction" and not self._data.text
 
-    def _further_inputs(self, first: Sequence[str]) -> tuple[str, ...]:
-        text, _ = self._fields(first)
-        return ("input", "system", "tools") if self._is_alpaca(text) else ("system", "tools")
+    def _further_inputs(self, layout: RecordLayout) -> tuple[str, ...]:
+        return ("input", "system", "tools") if layout.form == "alpaca" else ("system", "tools")
 
-    def _input(self, record: CorpusRecord, fields: dict[str, Any], name: str) -> str | list[Any]:
+    def _learned_layout(self, record: CorpusRecord) -> RecordLayout:
+        layout = self._usual_layout(*self._fields(filled_fields(record)))
+        fields = record.fields()
+        value = self._input(record, fields, layout)
+        if not isinstance(value, list) or not self._has_layouts:
+            return layout
+        chat = self._chat(record, fields, [*value, *_answers(record, fields, layout)])
+        form = "alpaca" if layout.form == "alpaca" else "chat"
+        return replace(layout, form=form, has_generation_prompt=chat.has_generation_prompt())
+
+    def _usual_layout(self, text: str, target: str) -> RecordLayout:
+        if self._is_alpaca(text):
+            return RecordLayout(text, target, "alpaca")
+        return RecordLayout(text, target, "prompt" if target else "text")
+
+    def _new_layout(self, record: CorpusRecord, usual: RecordLayout | None = None) -> RecordLayout:
+        """Without `usual`, for a labelled record."""
+        is_labelled = usual is None
+        usual = usual or self._usual_layout(*self._fields(filled_fields(record)))
+        layout = super()._new_layout(record, usual)
+        if layout.text != usual.text or any(layout.text == learned.text for learned in self._layouts):
+            return layout
+        # The run has not learned this field, so its name tells what it holds.
+        is_text = is_labelled and usual.form == "text" and layout.target not in filled_fields(record)
+        if usual.form == "alpaca" or is_text:
+            return replace(usual, has_generation_prompt=layout.has_generation_prompt)
+        return replace(layout, target=usual.target or layout.target)
+
+    def _input(self, record: CorpusRecord, fields: dict[str, Any], layout: RecordLayout) -> str | list[Any]:
         """The text or the messages of a record, without its target."""
+        name = layout.text
         value = record.field(fields, name, "data.text")
-        if self._is_alpaca(name):
-            return alpaca_prompt(record, fields, as_chat=bool(self.preprocessor.chat_template))
         is_json = isinstance(value, str) and re.match(r"\s*\[\s*\{", value)  # as a table stores a chat
         if is_json and name in ("messages", "conversations") and not self._data.legacy_records:
             return as_objects(record, value, name)
-        return value if isinstance(value, list) else record.text(value, name)
+        if isinstance(value, list):
+            return value
+        text = record.text(value, name)
+        if layout.form not in ("chat", "alpaca") or (name != "instruction" and self._is_formatted(text)):
+            return text
+        if layout.form == "alpaca":
+            return alpaca_prompt(record, {**fields, "instruction": text}, as_chat=self._has_template(layout))
+        return [{"role": "user", "content": text}]
+
+    @cached_property
+    def _prompt_ending(self) -> str:
+        """What the template, or else Alpaca's format, puts between a question and its answer."""
+        if not self.preprocessor.chat_template:
+            return RESPONSE_HEADING
+        question = [{"role": "user", "content": "7305914"}]
+        chat = self._chat(CorpusRecord("a question", {}), {}, question)
+        return chat.prompt(has_generation_prompt=True)[0].partition("7305914")[2].strip()
+
+    def _has_template(self, layout: RecordLayout) -> bool:
+        return layout.form in ("chat", "alpaca") and bool(self.preprocessor.chat_template)
+
+    def _is_formatted(self, text: str) -> bool:
+        """Whether the user has applied the template already."""
+        return len(self._prompt_ending) > 3 and self._prompt_ending in text
 
     def _chat(self, record: CorpusRecord, fields: dict[str, Any], messages: list[Any]) -> Chat:
         legacy = self._data.legacy_records
         if self._data.source == "parquet" and not legacy:
             messages, fields = without_nulls([messages, fields])
-        return Chat(self.preprocessor, record, messages, fields, legacy=legacy)
+        return Chat(self.preprocessor, record, messages, fields, legacy=legacy, skips_headers=self._has_layouts)
 
-    def _has_start(self, text: str) -> bool:
+    def _pieces(self, text: str, answer_starts: Sequence[int], *, begins: bool) -> list[TextPiece]:
+        """`begins`: whether the text needs the start token."""
         start = self.preprocessor.bos_token
-        return bool(start) and text.lstrip().startswith(start) and not self._data.legacy_records
+        has_start = bool(start) and text.lstrip().startswith(start) and not self._data.legacy_records
+        cuts = answer_starts if self._has_layouts else ()
+        return pieces_of(self.preprocessor, text, cuts, begins=begins and not has_start)
 
-    def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
-        text, target = self._fields(first)
-        return [self._tokens(record, text, target) for record in records], []
+    def _encode(self, records: list[CorpusRecord], layout: RecordLayout) -> tuple[list[Any], list[str]]:
+        return [self._tokens(record, layout) for record in records], []
 
-    def _tokens(self, record: CorpusRecord, name: str, target: str) -> np.ndarray:
+    def _tokens(self, record: CorpusRecord, layout: RecordLayout) -> np.ndarray:
         fields = record.fields()
-        value = self._input(record, fields, name)
-        answer = record.field(fields, target, "data.target") if target else None
+        if layout.form == "chat" and not layout.target:  # a text among chats is no question
+            layout = replace(layout, form="text")
+        value = self._input(record, fields, layout)
         if isinstance(value, list):
-            added = [] if answer is None else answer if isinstance(answer, list) else [{"from": "gpt", "value": answer}]
+            added = _answers(record, fields, layout)
             chat = self._chat(record, fields, [*value, *added])
             self._unused.update(chat.unused_parts())
             return self._text_tokens(*chat.text_and_answers(len(added)), begins=False, ends=False)
-        only_for_chats = {"tools"} if self._is_alpaca(name) else {"system", "tools"} - {name, target}
+        only_for_chats = {"tools"} if layout.form == "alpaca" else {"system", "tools"} - {layout.text, layout.target}
         self._unused.update(f'the field "{key}"' for key in only_for_chats if fields.get(key))
-        if answer is not None:
-            text = value + record.text(answer, target)
-            return self._text_tokens(text, [(len(value), len(text))], begins=True, ends=True)
+        if layout.target:
+            text = value + record.text(record.field(fields, layout.target, "data.target"), layout.target)
+            begins = not self._has_template(layout)
+            return self._text_tokens(text, [(len(value), len(text))], [len(value)], begins=begins, ends=True)
         is_piece = self._data.source in ("text", "stdlib")
         begins, ends = (not is_piece or fields.get(key, True) for key in _EDGES)
         texts = [value] if self._data.legacy_records else [*slices_of(value)]
         tokens = [
-            self._text_tokens(text, None, begins=begins and number == 1, ends=ends and number == len(texts))
+            self._text_tokens(text, None, (), begins=begins and number == 1, ends=ends and number == len(texts))
             for number, text in enumerate(texts, 1)
         ]
         return np.concatenate(tokens)
 
-    def _text_tokens(self, text: str, spans: Spans | None, *, begins: bool, ends: bool) -> np.ndarray:
+    def _text_tokens(
+        self, text: str, spans: Spans | None, answer_starts: Sequence[int], *, begins: bool, ends: bool
+    ) -> np.ndarray:
         """`spans` are learned, or else all. `begins`, `ends`: whether the text needs the start and the end token."""
-        tokenizer = self.preprocessor
-        begins = begins and not self._has_start(text)
-        encoded = tokenizer(text, add_special_tokens=begins, return_offsets_mapping=spans is not None, verbose=False)
-        tokens, end = np.array(encoded["input_ids"], np.int32), tokenizer.eos_token_id
-        if len(tokens) and tokens[-1] == end and not text.endswith(tokenizer.eos_token):
-            tokens = tokens[:-1]  # the tokenizer has added it
-        has_end = len(tokens) > 0 and tokens[-1] == end
-        if spans is not None:
-            first, last = np.array(encoded["offset_mapping"], np.int64).reshape(-1, 2)[: len(tokens)].T
-            is_predicted = np.any([(last > start) & (first < stop) for start, stop in spans], axis=0)
-            tokens = np.where(is_predicted, tokens, ~tokens)
-        return np.append(tokens, end) if ends and end is not None and not has_end else tokens
+        pieces = self._pieces(text, answer_starts, begins=begins)
+        if len(pieces) > 1:
+            self._counts[_APART] += 1
+        parts = []
+        for piece in pieces:
+            tokens = np.array(piece.tokens, np.int32)
+            is_predicted = np.ones(len(tokens), bool) if spans is None else piece.overlaps(spans)
+            for role, has_role in ((TARGETS, is_predicted), (INPUTS, ~is_predicted)):
+                positions = piece.positions.start + np.flatnonzero(has_role)
+                self._unknown.count(self._counts, role, [piece.text], piece.encoding, positions)
+            parts.append(np.where(is_predicted, tokens, ~tokens))
+        end = self.preprocessor.eos_token_id
+        if ends and end is not None and pieces[-1].tokens[-1:] != [end]:
+            parts.append(np.array([end], np.int32))
+        return np.concatenate(parts)
 
     def example(self) -> Any:
         """See `PretrainedTask`."""
@@ -252,15 +332,37 @@ class CausalRecords(TextTask):
         return [torch.tensor(self._prompt(record)) for record in records]
 
     def _prompt(self, record: CorpusRecord) -> list[int]:
-        fields, tokenizer = record.fields(), self.preprocessor
+        fields = record.fields()
         name = self._data.text or next(filter(fields.get, ("prompt", "messages", *_TEXT_FIELDS)), "text")
-        value = self._input(record, fields, name)
-        text = self._chat(record, fields, value).prompt() if isinstance(value, list) else value
-        begins = isinstance(value, str) and not self._has_start(text)
-        tokens: list[int] = tokenizer(text, add_special_tokens=begins, verbose=False)["input_ids"]
-        if tokens[-1:] == [tokenizer.eos_token_id] and not text.endswith(tokenizer.eos_token):
-            tokens.pop()  # the tokenizer has added it
+        layout = self._new_layout(record, self._usual_layout(name, ""))
+        value = self._input(record, fields, layout)
+        if isinstance(value, list):
+            chat = self._chat(record, fields, value)
+            pieces = self._pieces(*chat.prompt(has_generation_prompt=layout.has_generation_prompt), begins=False)
+        elif self._layouts and layout.form == "text" and value.strip() and value[-1].isspace():
+            pieces = [self._before_word(value)]
+        else:
+            pieces = self._pieces(value, (), begins=not self._has_template(layout))
+        for piece in pieces:
+            self._unknown.count(self._counts, INPUTS, [piece.text], piece.encoding, piece.positions)
+        tokens = [token for piece in pieces for token in piece.tokens]
         most = num_positions(self.config)
         if not 0 < len(tokens) < most:
-            raise DataError(f'{record.place}: "{name}" has {len(tokens):,} tokens, but must have 1 to {most - 1:,}')
+            raise DataError(
+                f'{record.place}: "{layout.text}" has {len(tokens):,} tokens, but must have 1 to {most - 1:,}'
+            )
         return tokens
+
+    def _before_word(self, text: str) -> TextPiece:
+        """Tokenise a final space or line break as running text has it, where a space belongs to the next word."""
+        (piece,) = self._pieces(f"{text}x", (), begins=True)
+        is_later = piece.overlaps([(len(text.removesuffix(" ")), len(text) + 1)])
+        return replace(piece, positions=range(int(is_later.argmax()) if is_later.any() else len(is_later)))
+
+
+def _answers(record: CorpusRecord, fields: dict[str, Any], layout: RecordLayout) -> list[Any]:
+    """Return the messages in the target of a chat."""
+    if not layout.target:
+        return []
+    answer = record.field(fields, layout.target, "data.target")
+    return answer if isinstance(answer, list) else [{"from": "gpt", "value": answer}]

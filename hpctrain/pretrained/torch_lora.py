@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.torch_support.torch_layer_kinds import BatchNormBase
+from hpctrain.pretrained.torch_backbone import freeze_statistics
 
 _ALL = "all-linear"
 
@@ -35,6 +35,9 @@ def with_lora(model: Any, lora: Mapping[str, Any], trained: Sequence[str], *, by
     heads = [name for name in layers if f"{name}.".startswith(skipped) or layers[name] is model.get_output_embeddings()]
     layers = {name: layer for name, layer in layers.items() if name not in heads}
     targets = lora.get("targets", _ALL)
+    if targets == _ALL and not any(isinstance(layer, torch.nn.Linear | Conv1D) for layer in layers.values()):
+        # As in a ResNet. peft cannot merge adapters into convolutions with groups.
+        targets = [name for name, layer in layers.items() if isinstance(layer, torch.nn.Conv2d) and layer.groups == 1]
     if not by_peft or lora.get("dropout"):  # peft refuses dropout for the stacked weights of experts
         if targets == _ALL:
             targets = [name for name, layer in layers.items() if isinstance(layer, torch.nn.Linear | Conv1D)]
@@ -57,9 +60,7 @@ def with_lora(model: Any, lora: Mapping[str, Any], trained: Sequence[str], *, by
         # peft ignores a misspelt target beside a right one. It has taken those that mean experts out of this set.
         if targets != _ALL:
             _check_targets(sorted({*targets}.intersection(config.target_modules or ())), layers)
-    for layer in model.base_model.modules():
-        if isinstance(layer, BatchNormBase):
-            layer.eval()  # an adapter does not hold their statistics
+    freeze_statistics(model)  # an adapter does not hold them
     return adapted
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection
 from typing import Any
 from zlib import crc32
 
@@ -10,9 +10,11 @@ import torch
 
 from hpctrain.data.sample_view import LEARNED, SampleView
 from hpctrain.errors import DataError, ModelError
+from hpctrain.pretrained.layout import RecordLayout
 from hpctrain.pretrained.records import CorpusRecord
 from hpctrain.pretrained.token_cache import Corpus
 from hpctrain.pretrained.torch_padded_task import IGNORED, CorpusSamples, TokenLabelTask
+from hpctrain.pretrained.unknown_tokens import INPUTS, TARGETS
 
 
 class MaskedTexts(CorpusSamples):
@@ -66,12 +68,11 @@ class MaskedLM(TokenLabelTask):
         hidden = ", ".join(self._quoted(label[None]) for label in labels[labels >= 0])
         return SampleView([("given", self._quoted(tokens)), (LEARNED, hidden or "nothing: this draw has no mask")])
 
-    def _fields(self, first: Sequence[str]) -> tuple[str, str]:
+    def _fields(self, first: Collection[str]) -> tuple[str, str]:
         return self._data.text or "text", ""
 
-    def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
-        field, _ = self._fields(first)
-        return self._tokenise(records, field, text=self._texts(records, field))["input_ids"], []
+    def _encode(self, records: list[CorpusRecord], layout: RecordLayout) -> tuple[list[Any], list[str]]:
+        return self._tokenise(records, layout.text, TARGETS, text=self._texts(records, layout.text))["input_ids"], []
 
     def collate_records(self, records: list[CorpusRecord]) -> Any:
         """The labels mark the masks."""
@@ -79,7 +80,9 @@ class MaskedLM(TokenLabelTask):
         field, _ = self._fields(())
         samples = []
         for record, text in zip(records, self._texts(records, field), strict=True):
-            tokens = torch.tensor(tokenizer(text, verbose=False)["input_ids"])
+            encoded = tokenizer(text, verbose=False)
+            self._unknown.count(self._counts, INPUTS, [text], encoded.encodings[0])
+            tokens = torch.tensor(encoded["input_ids"])
             if tokenizer.mask_token_id not in tokens:
                 raise DataError(f'{record.place}: "{field}" has no {tokenizer.mask_token} to fill: add one')
             self._check_whole(record, len(tokens))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from copy import copy
 from functools import cached_property
 from typing import Any
@@ -17,12 +17,13 @@ from hpctrain.pretrained.records import CorpusRecord
 from hpctrain.pretrained.token_cache import Corpus
 from hpctrain.pretrained.torch_text_task import TextTask
 from hpctrain.pretrained.torch_token_loss import token_losses
+from hpctrain.pretrained.unknown_tokens import INPUTS
 
 IGNORED = -100
 """The label of transformers for a position without a loss."""
 
 
-def first_among(fields: Sequence[str], *usual: str) -> str:
+def first_among(fields: Collection[str], *usual: str) -> str:
     """Return the first of the usual names that is a field, or else the very first."""
     return next((name for name in usual if name in fields), usual[0])
 
@@ -55,12 +56,13 @@ class PaddedTask(TextTask):
     def _texts(self, records: list[CorpusRecord], field: str, setting: str = "data.text") -> list[str]:
         return [record.text(record.field(record.fields(), field, setting), field) for record in records]
 
-    def _tokenise(self, records: list[CorpusRecord], field: str, **texts: Any) -> Any:
+    def _tokenise(self, records: list[CorpusRecord], field: str, role: str = INPUTS, **texts: Sequence[str]) -> Any:
         """Call the tokenizer with the arguments `texts`, which come from this field. Raises DataError."""
         encoded = self.preprocessor(**texts, truncation=True, max_length=self.max_tokens)
-        for record, tokens in zip(records, encoded["input_ids"], strict=True):
-            if not tokens:
+        for record, encoding, *parts in zip(records, encoded.encodings, *texts.values(), strict=True):
+            if not len(encoding):
                 raise DataError(f'{record.place}: "{field}" is empty: remove this record')
+            self._unknown.count(self._counts, role, parts, encoding)
         return encoded
 
     def _quoted(self, tokens: torch.Tensor) -> str:

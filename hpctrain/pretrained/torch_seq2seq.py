@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection
 from typing import Any
 
 import numpy as np
@@ -11,9 +11,11 @@ from torch.nn.functional import pad
 
 from hpctrain.data.sample_view import LEARNED, SampleView
 from hpctrain.errors import ModelError
+from hpctrain.pretrained.layout import RecordLayout
 from hpctrain.pretrained.records import CorpusRecord
 from hpctrain.pretrained.torch_generate import MAX_NEW_TOKENS, end_tokens, generate_with_decoder
 from hpctrain.pretrained.torch_padded_task import CorpusSamples, TokenLabelTask, first_among
+from hpctrain.pretrained.unknown_tokens import TARGETS
 
 _CUT = "cut"  # the label in the cache of a record whose text or answer is cut
 
@@ -51,15 +53,15 @@ class Seq2Seq(TokenLabelTask):
         """Show the decoded text and answer."""
         return SampleView([("given", self._quoted(sample[0])), (LEARNED, self._quoted(sample[1]))])
 
-    def _fields(self, first: Sequence[str]) -> tuple[str, str]:
+    def _fields(self, first: Collection[str]) -> tuple[str, str]:
         text = self._data.text or first_among(first, "text", "prompt", "source")
         target = self._data.target or first_among(first, "target", "completion", "summary")
         return text, target
 
-    def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
-        field, target = self._fields(first)
+    def _encode(self, records: list[CorpusRecord], layout: RecordLayout) -> tuple[list[Any], list[str]]:
+        field, target = layout.text, layout.target
         texts = self._tokenise(records, field, text=self._texts(records, field))
-        answers = self._tokenise(records, target, text_target=self._texts(records, target, "data.target"))
+        answers = self._tokenise(records, target, TARGETS, text_target=self._texts(records, target, "data.target"))
         ends = end_tokens(self.preprocessor, self.folder)
         joined = []
         labels = []
@@ -78,8 +80,10 @@ class Seq2Seq(TokenLabelTask):
 
     def collate_records(self, records: list[CorpusRecord]) -> Any:
         """Return the arguments of the encoder."""
-        field, _ = self._fields([*records[0].fields()])
-        texts = self._tokenise(records, field, text=self._texts(records, field))["input_ids"]
+        texts = []
+        for record in records:
+            field = self._new_layout(record).text
+            texts += self._tokenise([record], field, text=self._texts([record], field))["input_ids"]
         return dict(self._collator.tokenizer.pad({"input_ids": texts}, return_tensors="pt"))
 
     def prediction_step(self, model: torch.nn.Module, batch: Any) -> Any:

@@ -41,6 +41,7 @@ from hpctrain.pretrained.torch_added_tokens import (
     token_outputs,
     trainable_rows,
 )
+from hpctrain.pretrained.torch_backbone import freeze_backbone, resize_config, resize_processor, sync_batch_norm
 from hpctrain.pretrained.torch_generate import end_of_turn
 from hpctrain.pretrained.torch_lora import head_layers, lora_notes, with_lora
 from hpctrain.pretrained.torch_own_loss import loss_difference
@@ -69,6 +70,7 @@ class PretrainedTask(Task):
     reads_images = False
     pads = True
     _is_scoring = False
+    _patches: tuple[int, int] | None = None  # see `resize_config`
     column_use: ColumnUse | None = None
     class_counts: ClassCounts | None = None
 
@@ -141,7 +143,10 @@ class PretrainedTask(Task):
 
         auto = transformers.AutoImageProcessor if self.reads_images else transformers.AutoTokenizer
         with loading(f"the {'image processor' if self.reads_images else 'tokenizer'} of {self._name}"):
-            return auto.from_pretrained(self.folder, trust_remote_code=False)
+            preprocessor = auto.from_pretrained(self.folder, trust_remote_code=False)
+            if self._data.image_size:
+                resize_processor(preprocessor, self._data.image_size)
+        return preprocessor
 
     def _config(self) -> Any:
         import transformers
@@ -175,6 +180,8 @@ class PretrainedTask(Task):
                 value = changes.get(name, value)
             with loading(f"{self._name} with model.options.{name}"):
                 setattr(config, name, value)
+        if self._data.image_size:
+            self._patches = resize_config(config, self._data.image_size)
         if self._settings.from_config:
             if vars(config).get("layer_types"):  # their pattern continues for another number of layers
                 config.layer_types = [*islice(cycle(config.layer_types), config.num_hidden_layers)]
@@ -236,11 +243,15 @@ class PretrainedTask(Task):
 
     def as_records(self, samples: Sequence[Any]) -> list[CorpusRecord]:
         """Return records for the texts or images that a user passes to `load_model(...).predict`."""
-        field = "image" if self.reads_images else self._data.text or "text"
+        field = self._input_field()
         return [
             CorpusRecord(f"sample {number}", dict(sample) if isinstance(sample, Mapping) else {field: sample})
             for number, sample in enumerate(samples)
         ]
+
+    def _input_field(self) -> str:
+        """Return the field for a sample that is no record."""
+        return "image"
 
     def collate_records(self, records: list[CorpusRecord]) -> Any:
         """Return the batch for the predictions of unlabelled records. Raises DataError."""
@@ -261,8 +272,11 @@ class PretrainedTask(Task):
         if self._settings.from_config:
             return deferred_init(self._random_model)
         with loading(self._name):
-            model, unread, new = load_unread(getattr(transformers, self.auto_class), self.config, self.folder)
+            model, unread, new = load_unread(
+                getattr(transformers, self.auto_class), self.config, self.folder, self._patches
+            )
         self._check_new(model, new)
+        self._change_backbone(model.train(), new)
         model.config.get_text_config().use_cache = False
         placements = placements_of(model)
         if self._settings.added_tokens:
@@ -270,7 +284,7 @@ class PretrainedTask(Task):
                 grow_embeddings(model, unread, self.vocab_size)
             if self._settings.lora:  # peft replaces rows in the whole weight
                 placements = {name: how for name, how in placements.items() if name not in token_layers(model)}
-        model = self._with_lora(model.train(), new) if self._settings.lora else model.train()
+        model = self._with_lora(model, new) if self._settings.lora else model
         model.tensor_placements = partial(known_placements, placements, self._name)
         for parameter, read in unread.items():
             defer(parameter, read)
@@ -299,7 +313,14 @@ class PretrainedTask(Task):
         model.config.get_text_config().use_cache = False
         model.tensor_placements = partial(known_placements, placements_of(model), self._name)
         trainable: torch.nn.Module = model.train()
+        self._change_backbone(trainable, set())
         return trainable
+
+    def _change_backbone(self, model: Any, new: set[str]) -> None:
+        if self._settings.sync_batch_norm:
+            sync_batch_norm(model, self._name)
+        if self._settings.freeze_backbone:
+            freeze_backbone(model, new)
 
     def _check_new(self, model: Any, new: set[str]) -> None:
         """Only the head of a classifier may be new: other layers would silently start from random weights."""
@@ -307,9 +328,10 @@ class PretrainedTask(Task):
         if lost := sorted(
             name for name in new if not self.is_classifier or (name.startswith(base) and "pooler" not in name)
         ):
+            settings = "data.image_size" if self._data.image_size else "task.kind and model.options"
             raise ModelError(
                 f"{self._name} has no fitting weights for {lost[0]} and {len(lost) - 1} others of a "
-                f"{type(model).__name__}: check task.kind and model.options"
+                f"{type(model).__name__}: check {settings}"
             )
 
     def _with_lora(self, model: Any, new: set[str]) -> Any:

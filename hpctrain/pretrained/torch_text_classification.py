@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 from zlib import crc32
 
@@ -15,10 +15,12 @@ from hpctrain.data.sample_view import LEARNED, SampleView
 from hpctrain.errors import DataError, SettingsError
 from hpctrain.pretrained import labels
 from hpctrain.pretrained.labels import MULTI_LABEL, ONE_CLASS, REGRESSION
+from hpctrain.pretrained.layout import RecordLayout
 from hpctrain.pretrained.records import CorpusRecord
 from hpctrain.pretrained.token_cache import Corpus
 from hpctrain.pretrained.torch_classifier import Classifier
 from hpctrain.pretrained.torch_padded_task import CorpusSamples, PaddedTask, first_among
+from hpctrain.pretrained.unknown_tokens import INPUTS
 
 
 class TextsWithTargets(CorpusSamples):
@@ -125,14 +127,14 @@ class TextClassification(PaddedTask, Classifier):
             [("given", self._quoted(inputs["input_ids"][0])), (LEARNED, ", ".join(learned) or "no label")]
         )
 
-    def _fields(self, first: Sequence[str]) -> tuple[str, str]:
+    def _fields(self, first: Collection[str]) -> tuple[str, str]:
         return self._data.text or "text", self._data.target or first_among(first, "label", "labels", "target")
 
-    def _further_inputs(self, first: Sequence[str]) -> tuple[str, ...]:
+    def _further_inputs(self, layout: RecordLayout) -> tuple[str, ...]:
         return (self._data.text_pair,) if self._data.text_pair else ()
 
-    def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
-        _, target = self._fields(first)
+    def _encode(self, records: list[CorpusRecord], layout: RecordLayout) -> tuple[list[Any], list[str]]:
+        target = layout.target
         tokens = self._tokens(records)
         words = []
         for record in records:
@@ -144,8 +146,10 @@ class TextClassification(PaddedTask, Classifier):
 
     def _tokens(self, records: list[CorpusRecord]) -> list[list[int]]:
         field, _ = self._fields(())
-        pairs = self._texts(records, self._data.text_pair, "data.text_pair") if self._data.text_pair else None
-        encoded = self._tokenise(records, field, text=self._texts(records, field), text_pair=pairs)
+        texts = {"text": self._texts(records, field)}
+        if self._data.text_pair:
+            texts["text_pair"] = self._texts(records, self._data.text_pair, "data.text_pair")
+        encoded = self._tokenise(records, field, INPUTS, **texts)
         if self._has_types:
             return [ids + types for ids, types in zip(encoded["input_ids"], encoded["token_type_ids"], strict=True)]
         return list(encoded["input_ids"])

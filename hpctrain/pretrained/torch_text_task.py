@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter, deque
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import asdict
 from functools import cached_property, partial
 from itertools import islice
-from operator import or_
+from operator import add, or_
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -23,16 +24,24 @@ from hpctrain.data.sources.files import Place
 from hpctrain.data.sources.names import not_among
 from hpctrain.data.sources.source import ColumnUse
 from hpctrain.errors import DataError, ModelError, SettingsError
+from hpctrain.pretrained.layout import RecordLayout, layout_for, main_layout
 from hpctrain.pretrained.mix import CorpusMix
 from hpctrain.pretrained.record_files import RecordFiles
 from hpctrain.pretrained.records import CorpusRecord, blocks_of, corpus_files, source_of
 from hpctrain.pretrained.token_cache import Corpus, tokenised, writable_cache
 from hpctrain.pretrained.torch_task import PretrainedTask
+from hpctrain.pretrained.unknown_tokens import UnknownTokens, unknown_notes
 from hpctrain.security.access import Access
 
 _DEFAULT_TOKENS = 1024
 _CHECKED_TOKENS = 7
 _NAMED_PARTS = 20
+NOTE = "note:"  # begins a key of `TextTask._counts` whose rest is for the user
+
+
+def filled_fields(record: CorpusRecord) -> list[str]:
+    """Return the names of the fields that are not null."""
+    return [name for name, value in record.fields().items() if value is not None]
 
 
 def _private_cache(cache: Path) -> Path:
@@ -48,8 +57,36 @@ class TextTask(PretrainedTask):
     """Subclasses define `_fields`, `_encode`, and `_corpus_datasets`, or `datasets` if they take no `data.mix`."""
 
     access = Access()  # that of its run
+    has_privacy = False  # whether its run has DP-SGD
     _unused: Counter[str]  # the records with each part that `_encode` has left out of the present corpus
     _test_path_of_mix = ""
+
+    @property
+    def _has_layouts(self) -> bool:
+        """A run whose checkpoints lack "layouts" goes on without them, and so keeps its tokens."""
+        return "layouts" in self._saved or not self._is_resumed
+
+    @cached_property
+    def _layouts(self) -> list[RecordLayout]:
+        """Those of the corpora that the run learns; in a new run, `datasets` fills them."""
+        saved = self._saved.get("layouts", ()) if self._is_resumed else ()
+        return [RecordLayout(**layout) for layout in saved]
+
+    @cached_property
+    def _counts(self) -> Counter[str]:
+        """What was found in the records of the present corpus: see `UnknownTokens`."""
+        return Counter()
+
+    @cached_property
+    def _unknown(self) -> UnknownTokens:
+        return UnknownTokens(self.preprocessor)
+
+    def describe_model(self) -> dict[str, Any]:
+        """The entry also says how records are read."""
+        entry = {**super().describe_model(), "has_privacy": self.has_privacy}
+        if self._has_layouts:
+            entry["layouts"] = [*map(asdict, self._layouts)]
+        return entry
 
     @cached_property
     def max_tokens(self) -> int:
@@ -142,11 +179,53 @@ class TextTask(PretrainedTask):
         blocks = partial(blocks_of, data.source, files, by_line=True, encoding=data.encoding)
         return RecordFiles(path, blocks, has_only_texts=data.source == "csv")
 
-    def _fields(self, first: Sequence[str]) -> tuple[str, str]:
-        """The names of the field with the text and of the target, given the fields of the first record."""
+    def check_records(self, files: RecordFiles) -> tuple[str, ...]:
+        """Tokenise all records once, since a bad one must not end hours of work. Returns notes. All ranks."""
+        ranks = self._ranks
+        self._counts.clear()
+        blocks = islice(files.blocks(), ranks.rank, None, ranks.size)
+        ranks.each(lambda: deque(map(self.collate_records, blocks), maxlen=0))
+        return tuple(self._notes_on(files.path, ranks.merged(lambda: Counter(self._counts), add)))
+
+    def _input_field(self) -> str:
+        return self._data.text or (main_layout(self._layouts).text if self._layouts else "text")
+
+    def _fields(self, first: Collection[str]) -> tuple[str, str]:
+        """The fields with the text and the target that the settings and the names in a record suggest."""
         raise NotImplementedError
 
-    def _further_inputs(self, first: Sequence[str]) -> tuple[str, ...]:
+    def _learned_layout(self, record: CorpusRecord) -> RecordLayout:
+        """Return the layout of a corpus that is trained on, from its first record."""
+        return RecordLayout(*self._fields(filled_fields(record)))
+
+    def _new_layout(self, record: CorpusRecord, usual: RecordLayout | None = None) -> RecordLayout:
+        """Return the layout of a record that is not trained on. `usual`: see `layout_for`."""
+        usual = usual or self._learned_layout(record)
+        fields = filled_fields(record)
+        layout = layout_for(fields, usual, self._layouts, text=self._data.text, target=self._data.target)
+        if not self._layouts or self._data.source == "text":
+            return layout
+        for role in ("text", "target"):
+            name, other = getattr(layout, role), getattr(usual, role)
+            learned = [getattr(known, role) for known in self._layouts]
+            if getattr(self._data, role) or not name or not other or not any(learned):
+                continue
+            if name != other and other in fields:
+                self._counts[f'{NOTE}the field "{name}" is read as in training, not "{other}"; see data.{role}'] += 1
+            elif name not in learned:
+                self._counts[f'{NOTE}the field "{name}" is read, for lack of "{max(learned, key=bool)}"'] += 1
+        return layout
+
+    def _notes_on(self, path: str, counts: Mapping[str, int]) -> Iterator[str]:
+        """Runs without layouts may be private too."""
+        if self.has_privacy or not self._has_layouts:
+            return
+        yield from unknown_notes(path, counts)
+        for key in sorted(counts):
+            if key.startswith(NOTE):
+                yield f"{path}: {key.removeprefix(NOTE)}"
+
+    def _further_inputs(self, layout: RecordLayout) -> tuple[str, ...]:
         """The names of the fields besides `_fields` that the model gets if a record has them."""
         return ()
 
@@ -172,8 +251,8 @@ class TextTask(PretrainedTask):
         words = ranks.merged(lambda: {number: np.array([*map(word, block)]) for number, block in local_blocks}, or_)
         return np.concatenate([words[number] for number in sorted(words)])
 
-    def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
-        """See `Encode`. `first`: the fields of the first record of the corpus."""
+    def _encode(self, records: list[CorpusRecord], layout: RecordLayout) -> tuple[list[Any], list[str]]:
+        """See `Encode`."""
         raise NotImplementedError
 
     def _corpora(self, *settings: Any, by_line: bool = True) -> tuple[Corpus, Corpus]:
@@ -196,41 +275,48 @@ class TextTask(PretrainedTask):
         cache = self._cache
         share_data_keys((data.path, data.test_path), ranks)
 
-        def corpus(path: str, held_out: str = "") -> Corpus:
+        def corpus(path: str, held_out: str = "", *, is_learned: bool = False) -> Corpus:
             files, notes = ranks.once(lambda: listed(path, held_out))
             self.report += notes
-            first = ranks.collect(lambda: [] if ranks.rank else first_fields(files, path))[0]
+            self._counts.clear()
+            first, layout = ranks.once(lambda: first_record(files, path, is_learned))
+            if is_learned and self._has_layouts and layout not in self._layouts:
+                self._layouts.append(layout)
+            self.report += ranks.once(lambda: [*self._notes_on(path, self._counts)])
+            self._counts.clear()
             if path == data.path and has_fields:
-                text, target = self._fields(first)
-                inputs = (text, *(name for name in self._further_inputs(first) if name in first))
-                self.column_use = ColumnUse(inputs, target, tuple(not_among(first, (*inputs, target))))
+                inputs = (layout.text, *(name for name in self._further_inputs(layout) if name in first))
+                self.column_use = ColumnUse(inputs, layout.target, tuple(not_among(first, (*inputs, layout.target))))
             blocks = self._blocks(files, by_line=by_line, note=inferred.append)
             self._unused = Counter()
             entry = tokenised(
                 files,
                 blocks,
-                partial(encode, first=first),
-                key=[*key, *settings],
+                partial(encode, layout=layout),
+                key=[*key, *settings, asdict(layout)] if self._has_layouts else [*key, *settings],
                 cache=cache,
                 ranks=ranks,
                 unused=self._unused,
+                counts=self._counts,
             )
             self._note_unused(path, entry)
+            self.report += self._notes_on(path, entry.counts)
             return entry
 
         def listed(path: str, held_out: str) -> tuple[list[Place], list[str]]:
             notes: list[str] = []
             return corpus_files(data.source, path, held_out, legacy=data.legacy_records, note=notes.append), notes
 
-        def first_fields(files: Sequence[Place], path: str) -> list[str]:
+        def first_record(files: Sequence[Place], path: str, is_learned: bool) -> tuple[list[str], RecordLayout]:
             if not (block := next(self._blocks(files, by_line=by_line), None)):
                 raise DataError(f"{path} is empty")
-            return [name for name, value in block[0].fields().items() if value is not None]
+            layout_of = self._learned_layout if is_learned else self._new_layout
+            return filled_fields(block[0]), layout_of(block[0])
 
-        def encode(block: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
-            records, labels = self._encode(block, first)
+        def encode(block: list[CorpusRecord], layout: RecordLayout) -> tuple[list[Any], list[str]]:
+            records, labels = self._encode(block, layout)
             if has_fields:
-                used = {*self._fields(first), *self._further_inputs(first)}
+                used = {layout.text, layout.target, *self._further_inputs(layout)}
                 for record in block:
                     filled = {name for name, value in record.fields().items() if value not in (None, "", [])}
                     self._unused.update(f'the field "{name:.40}"' for name in filled - used)
@@ -240,7 +326,8 @@ class TextTask(PretrainedTask):
                     raise DataError(f"{record.place} has a token that is not among the {known:,} of {self._name}")
             return records, labels
 
-        train = corpus(data.path, data.test_path or self._test_path_of_mix)
+        is_learned = not self._is_scoring and (not data.mix or data.path in data.mix)
+        train = corpus(data.path, data.test_path or self._test_path_of_mix, is_learned=is_learned)
         self.fingerprint["tokens"] = train.checksum
         test = train if data.test_path in ("", data.path) else corpus(data.test_path)
         self.report += inferred[:5]  # a corpus may have thousands of files

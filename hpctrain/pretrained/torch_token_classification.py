@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import numpy as np
 import torch
 
 from hpctrain.data.sample_view import LEARNED, SampleView
+from hpctrain.data.sources.encrypted import share_data_keys
 from hpctrain.errors import DataError
 from hpctrain.pretrained.labels import label_word, list_in
-from hpctrain.pretrained.records import CorpusRecord
+from hpctrain.pretrained.layout import RecordLayout
+from hpctrain.pretrained.record_files import RecordFiles
+from hpctrain.pretrained.records import CorpusRecord, is_conll
 from hpctrain.pretrained.token_cache import Corpus
 from hpctrain.pretrained.torch_classifier import Classifier
 from hpctrain.pretrained.torch_padded_task import IGNORED, CorpusSamples, TokenLabelTask, first_among
+from hpctrain.pretrained.unknown_tokens import INPUTS
 
 _NO_TAG = str(IGNORED)
 
@@ -45,10 +49,22 @@ class TokenClassification(TokenLabelTask, Classifier):
 
     def datasets(self) -> tuple[Any, Any]:
         """All ranks."""
+        self._detect_conll(self._data.path)
         train, test = self._corpora(self.max_tokens)
         numbers = self._number_classes(sorted({*train.classes} - {_NO_TAG}), sorted({*test.classes} - {_NO_TAG}))
         self._report_full(train, self.max_tokens)
         return self._split(TaggedTexts(train, numbers), TaggedTexts(test, numbers), test.checksum)
+
+    def read_records(self, path: str) -> RecordFiles:
+        """See `TextTask`."""
+        self._detect_conll(path)
+        return super().read_records(path)
+
+    def _detect_conll(self, path: str) -> None:
+        data = self._data
+        share_data_keys((path,), self._ranks)
+        if self._ranks.once(lambda: is_conll(path, data.source, data.encoding)):
+            self._data = data.model_copy(update={"source": "conll"})
 
     def classes_of(self, sample: Any) -> list[int]:
         """See `Classifier`."""
@@ -61,13 +77,13 @@ class TokenClassification(TokenLabelTask, Classifier):
         tagged = [f"{self._quoted(token)} {self.config.id2label[tag]}" for token, tag in pairs if tag >= 0]
         return SampleView([("given", self._quoted(tokens)), (LEARNED, ", ".join(tagged))])
 
-    def _fields(self, first: Sequence[str]) -> tuple[str, str]:
+    def _fields(self, first: Collection[str]) -> tuple[str, str]:
         text = self._data.text or first_among(first, "words", "tokens", "text")
         target = self._data.target or first_among(first, "tags", "ner_tags", "labels")
         return text, target
 
-    def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
-        field, target = self._fields(first)
+    def _encode(self, records: list[CorpusRecord], layout: RecordLayout) -> tuple[list[Any], list[str]]:
+        field, target = layout.text, layout.target
         texts = []
         labels = []
         for record in records:
@@ -85,7 +101,7 @@ class TokenClassification(TokenLabelTask, Classifier):
     def _words(self, record: CorpusRecord, field: str) -> tuple[list[str], list[int], list[Any]]:
         """Return the words of a record, and the results of `_align`. Raises DataError."""
         words = [record.text(word, field) for word in _list_of(record, field, "data.text")]
-        tokens, positions = self._align(words)
+        tokens, positions = self._align(words, counts=True)
         if None in positions:  # the tokenizer drops invisible characters
             unknown = self.preprocessor.unk_token or "?"
             words = [unknown if position is None else word for word, position in zip(words, positions, strict=True)]
@@ -94,9 +110,11 @@ class TokenClassification(TokenLabelTask, Classifier):
             raise DataError(f"{record.place} has words without a token of their own: join or remove them")
         return words, tokens, positions
 
-    def _align(self, words: list[str], **options: Any) -> tuple[list[int], list[Any]]:
+    def _align(self, words: list[str], *, counts: bool = False, **options: Any) -> tuple[list[int], list[Any]]:
         """Return the tokens, and for each word the position of its first token, or None."""
         encoded = self.preprocessor(" ".join(words), verbose=False, **options)
+        if counts:
+            self._unknown.count(self._counts, INPUTS, [" ".join(words)], encoded.encodings[0])
         positions = []
         start = 0
         for word in words:
@@ -109,7 +127,7 @@ class TokenClassification(TokenLabelTask, Classifier):
         """The labels mark the first token of each word."""
         samples = []
         for record in records:
-            field, _ = self._fields([*record.fields()])
+            field = self._new_layout(record).text
             _, tokens, positions = self._words(record, field)
             self._check_whole(record, len(tokens))
             labels = torch.full((len(tokens),), IGNORED)

@@ -17,6 +17,7 @@ import torch
 from hpctrain.checkpoint.tensor_file import WeightFile
 from hpctrain.errors import CheckpointError, ModelError
 from hpctrain.pretrained.hub import has_transformers_4, weight_files
+from hpctrain.pretrained.torch_backbone import resized_positions
 from hpctrain.pretrained.torch_lazy_tensor import ChangedInPlace, LazyTensor, values_of
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.tracing.torch_deferred_init import deferred_function
@@ -27,10 +28,12 @@ Unread = dict[torch.Tensor, Callable[[], torch.Tensor]]
 """For each parameter that lacks its values, the function that reads them."""
 
 
-def load_unread(auto: Any, config: Any, folder: Path) -> tuple[Any, Unread, set[str]]:
+def load_unread(
+    auto: Any, config: Any, folder: Path, patches: tuple[int, int] | None = None
+) -> tuple[Any, Unread, set[str]]:
     """The model in float32; its parameters that still lack their values; and the names of those that are new.
 
-    `auto`: a class such as AutoModelForCausalLM.
+    `auto`: a class such as AutoModelForCausalLM. `patches`: the result of `resize_config`.
     """
     internals.require(internals.PRETRAINED)
     options: dict[str, Any] = {
@@ -46,7 +49,8 @@ def load_unread(auto: Any, config: Any, folder: Path) -> tuple[Any, Unread, set[
         options["config"] = config.get_text_config()
     generator = torch.get_rng_state()
     try:
-        model, report = kind.from_pretrained(None, state_dict=dict(_stored(weight_files(folder))), **options)
+        stored = {name: resized_positions(name, tensor, patches) for name, tensor in _stored(weight_files(folder))}
+        model, report = kind.from_pretrained(None, state_dict=stored, **options)
     except CheckpointError as error:
         raise ModelError(f"model.pretrained cannot be loaded: {error}") from None
     except ChangedInPlace:

@@ -56,11 +56,12 @@ class Data(Section):
         "functions",
         "burgers",
         "jsonl",
+        "conll",
     ] = Field(
         "digits",
         description="type of the data. Included are digits, stdlib (source code of Python's own library), "
         "functions (its syntax trees) and burgers (flows computed from a formula); all others are read from "
-        "data.path; jsonl (JSON Lines) needs task.kind",
+        "data.path; jsonl (JSON Lines) and conll (tagged words) need task.kind",
     )
     path: DataPath = Field(
         "", description="training data: a file, a folder if the source supports it, or a URL (s3://...)"
@@ -214,4 +215,7 @@ class Data(Section):
     mask_fraction: float = Field(0.15, gt=0.0, le=1.0, description="masked_lm: the fraction of tokens to predict")
     augment: Literal["crop_flip", "crop", "flip", "none"] = Field(
         "crop_flip", description="image_classification: random changes of training images; flip: left and right"
+    )
+    image_size: int = Field(
+        0, ge=0, le=2**14, description="image_classification: side of the model's input in pixels; 0: as pretrained"
     )

@@ -47,6 +47,12 @@ class Model(Section):
     lora: dict[str, Any] = Field(
         {}, description='task.kind: train only adapters, {r = 8, targets = ["q_proj"], alpha = 8, dropout = 0.0}'
     )
+    freeze_backbone: bool = Field(
+        False, description="task.kind with classes: train only the head; BatchNorm keeps its statistics"
+    )
+    sync_batch_norm: bool = Field(
+        False, description="image_classification: BatchNorm uses the samples of all ranks, as one process would"
+    )
     options: dict[str, Any] = Field(
         {}, description="keyword arguments for model.factory, or changes to the config of model.pretrained"
     )

@@ -126,6 +126,13 @@ class Training(Section):
         description="further metrics of each evaluation: of the positive one of two classes, else macro averages",
     )
     positive_class: str = Field("", description="the name of the positive one of two classes; default: the second")
+    ignored_label: int = Field(
+        -1,
+        ge=-1,
+        le=2**31,
+        description="a target that training.metrics leave out, such as that of unlabelled pixels; negative ones always "
+        "are, and so is 255 if there is no such class",
+    )
     early_stopping: Annotated[dict[str, Any], Words('a table, e.g. {metric = "loss", patience = 5}')] = Field(
         {},
         description="end the run when a metric has not improved by more than min_delta (0) in patience (5) "

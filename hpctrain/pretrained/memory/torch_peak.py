@@ -36,7 +36,7 @@ class PeakForecast:
     def __init__(self, job: Job) -> None:
         task = task_of_config(job)
         self.model = task.meta_model().to(getattr(torch, job.training.dtype))
-        self.length: int = task.max_tokens if not task.reads_images else _image_side(task.config)
+        self.length: int = job.data.image_size or (_image_side(task.config) if task.reads_images else task.max_tokens)
         self._part = cache(partial(part_of_rank, self.model))
         self._trace = cache(partial(trace_pass, task, self.model))
 

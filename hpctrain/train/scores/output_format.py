@@ -11,6 +11,9 @@ import numpy as np
 from hpctrain.data.open import OpenedData
 from hpctrain.errors import SettingsError
 
+VOID = 255
+"""The usual target of an unlabelled pixel. With fewer classes it can mean nothing else."""
+
 
 @dataclass(frozen=True)
 class OutputFormat:
@@ -23,6 +26,7 @@ class OutputFormat:
         is_channels_first: whether the classes or labels come before the pixels or tokens.
         names: of the classes or labels, if they have any.
         scale: converts differences of values to the units of the data.
+        ignored: a target that is left out, like negative ones.
     """
 
     kind: Literal["classes", "labels", "values"]
@@ -31,6 +35,7 @@ class OutputFormat:
     is_channels_first: bool = False
     names: tuple[str, ...] = ()
     scale: np.ndarray | float = 1.0
+    ignored: int = -1
 
     @property
     def is_multi_label(self) -> bool:
@@ -53,15 +58,19 @@ class OutputFormat:
         if self.kind == "classes":
             outputs = np.moveaxis(outputs, 1, -1) if self.is_channels_first else outputs
             outputs = outputs.reshape(targets.size, outputs.shape[-1])[:, : self.width]  # a model may have spare ones
-            if targets.max(initial=0) >= self.width:
-                raise ValueError(f"a target is {targets.max()}, but there are only {self.width} classes")
-            return outputs[targets.ravel() >= 0], targets[targets >= 0].astype(np.int64)
+            classes = targets.ravel().astype(np.int64)
+            is_counted = (classes >= 0) & (classes != self.ignored)
+            classes = classes[is_counted]
+            if (largest := classes[classes != VOID].max(initial=0)) >= self.width:
+                raise ValueError(f"a target is {largest}, but there are only {self.width} classes{_advice(largest)}")
+            return outputs[is_counted], classes
         targets = self._columns(targets.reshape(outputs.shape))
         outputs = self._columns(outputs)
         if self.kind == "values":
             return outputs, targets
+        targets = np.where(targets == self.ignored, np.int8(-1), targets)
         if not (targets <= 1).all():
-            raise ValueError(f"a target is {targets.max():g}, but labels are 0 or 1")
+            raise ValueError(f"a target is {targets.max():g}, but labels are 0 or 1{_advice(targets.max())}")
         labels = np.where(targets < 0, -1, targets > 0.5).astype(np.int8)
         if self.is_multi_label:
             return outputs, labels
@@ -74,6 +83,10 @@ class OutputFormat:
         elif self.width > 1 and array.size != len(array) * self.width:
             raise ValueError(f"outputs have shape {array.shape}, but earlier ones had {self.width} columns")
         return array.reshape(-1, self.width)
+
+
+def _advice(target: float) -> str:
+    return f"; if it means that there is no label, set training.ignored_label={target:g}"
 
 
 def format_of_data(data: OpenedData, loss: str, *, reads_text: bool) -> OutputFormat:

@@ -25,7 +25,8 @@ from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.outputs import SampleOutputs, host_copy
 from hpctrain.train.scores.class_report import MOST_IN_MATRIX, ClassReport
-from hpctrain.train.scores.output_format import OutputFormat, format_of_data
+from hpctrain.train.scores.entities import ENTITY_METRICS, EntityTally, are_entity_tags, entity_figures
+from hpctrain.train.scores.output_format import VOID, OutputFormat, format_of_data
 from hpctrain.train.scores.standard import OF_VALUES, StandardMetrics, check_scikit_learn
 from hpctrain.train.scores.tally import ClassTally
 from hpctrain.train.step import evaluate
@@ -88,6 +89,10 @@ class Scorer:
         if self._task is not None:
             self.metric_objects = self._ranks.each(self._engine.metric_objects)
         self.names = [*dict.fromkeys(job.training.metrics), *self.metric_objects]
+        self._entities: EntityTally | None = None
+        if job.task.kind == "token_classification" and are_entity_tags(self._engine.task.class_names):
+            self._entities = EntityTally(self._engine.task.class_names)
+            self.names += ENTITY_METRICS
         if self.names:
             self._check_names(part)
         if job.training.metrics or job.training.positive_class or adds_others:
@@ -143,17 +148,23 @@ class Scorer:
         self._tally = self._standard.new_tally() if self._standard else None
         for metric in self.metric_objects.values():
             metric.reset()
-        observer = self._observe if self._standard or self.metric_objects else None
+        if self._entities:
+            self._entities.counts[:] = 0
+        observer = self._observe if self._standard or self.metric_objects or self._entities else None
         sums = evaluate(self._engine, self._plan, group, loader, batch_size, is_given_up, observer)
         if sums is None:
             return None
         means = self.means(sums)
         figures, report = self._merge() if observer else ({}, None)
+        if self._entities:
+            figures |= entity_figures(self._ranks.gather(self._entities.counts))
         self._tally = None
         return Scores(means | {name: x for name, x in figures.items() if name not in means}, sums.samples, report)
 
     def _observe(self, batch: SampleOutputs) -> None:
         inputs = batch.outputs, batch.targets
+        if self._entities:
+            self._entities.add(*host_copy((batch.outputs["logits"].argmax(2), batch.targets[1])))
         if self._task is not None:
             with self._tolerating(_STANDARD, *self.metric_objects):
                 inputs = self._task.metric_inputs(*inputs)
@@ -200,11 +211,14 @@ class Scorer:
         for other in others:
             tally.merge(other)
         if not tally.num_rows:
-            raise ValueError("all targets are negative, and so ignored")
+            raise ValueError("all targets are negative or void, and so ignored")
         for name in standard.names:
             if name not in self.metric_objects:
                 with self._tolerating(name):
                     figures[name] = tally.figure(name)
+        if isinstance(tally, ClassTally) and tally.num_void and "void" not in self._noted:
+            self._noted.add("void")
+            self._note(f"the metrics leave out {tally.num_void:,} targets that are {VOID}, which is no class")
         may_have_sigmoid = self._task is not None and standard.form.kind == "labels" and not tally.has_logits
         if may_have_sigmoid and "logits" not in self._noted:
             self._noted.add("logits")

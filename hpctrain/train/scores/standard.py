@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
 
 from hpctrain.data.sources.names import shown
@@ -58,6 +58,8 @@ class StandardMetrics:
             names += [name for name in fitting if name != "iou" or form.rows_per_sample > 1]
             if not most_scores and num_scores <= _MOST_UNASKED_SCORES:
                 most_scores = _MOST_UNASKED_SCORES
+        if training.ignored_label >= 0:
+            form = replace(form, ignored=_ignored_target(form, training.ignored_label))
         positive = _positive_class(form, training.positive_class)
         return cls(form, (*dict.fromkeys(names),), positive, most_scores, adds_others and form.kind != "values")
 
@@ -72,6 +74,15 @@ class StandardMetrics:
             return ValueTally(self.form)
         counts_pairs = self.has_report and self.form.width <= MOST_IN_MATRIX
         return ClassTally(self.form, self.positive, self.most_scores, counts_pairs=counts_pairs)
+
+
+def _ignored_target(form: OutputFormat, label: int) -> int:
+    """Labels of the data that are numbers need not be the numbers of their classes."""
+    if form.kind == "values":
+        raise SettingsError("training.ignored_label needs classes or labels, but it predicts values")
+    if form.kind == "classes" and str(label) in form.names:
+        return form.names.index(str(label))
+    return label
 
 
 def _positive_class(form: OutputFormat, name: str) -> int:

@@ -7,7 +7,7 @@ from collections import Counter
 import numpy as np
 
 from hpctrain.data.statistics import Moments
-from hpctrain.train.scores.output_format import OutputFormat
+from hpctrain.train.scores.output_format import VOID, OutputFormat
 
 
 class ValueTally:
@@ -52,6 +52,7 @@ class ClassTally:
         pairs: the number of rows for each true class * classes + predicted class; None if they are not wanted.
         scores: the scores and targets of each batch; None if there are more than `most_scores`.
         has_logits: whether some output cannot be a probability.
+        num_void: the rows that are left out because their target is `VOID`.
     """
 
     def __init__(self, form: OutputFormat, positive: int, most_scores: int, *, counts_pairs: bool) -> None:
@@ -61,7 +62,7 @@ class ClassTally:
         self.counts = np.zeros((3, len(form.class_names)), np.int64)
         self.pairs: Counter[int] | None = Counter() if counts_pairs and not form.is_multi_label else None
         self.scores: list[tuple[np.ndarray, np.ndarray]] | None = [] if most_scores else None
-        self.num_rows = self.num_scores = 0
+        self.num_rows = self.num_scores = self.num_void = 0
         self.has_logits = form.kind == "classes"
 
     def add(self, logits: np.ndarray, targets: np.ndarray) -> None:
@@ -71,6 +72,9 @@ class ClassTally:
             cases = is_predicted & (targets == 1), ~is_predicted & (targets == 1), is_predicted & (targets == 0)
             self.counts += np.sum(cases, axis=1)
         else:
+            if self._form.width <= VOID and (is_void := targets == VOID).any():
+                self.num_void += int(is_void.sum())
+                logits, targets = logits[~is_void], targets[~is_void]
             predicted = logits.argmax(1)
             is_right = predicted == targets
             num_classes = self.counts.shape[1]
@@ -104,6 +108,7 @@ class ClassTally:
         """Add the rows of another rank. Both have had `limit_scores` with the number of all ranks."""
         self.counts += other.counts
         self.num_rows += other.num_rows
+        self.num_void += other.num_void
         self.has_logits |= other.has_logits
         if self.pairs is not None:
             self.pairs.update(other.pairs)
@@ -134,7 +139,8 @@ class ClassTally:
             return float(values[self._positive])
         if self._form.is_multi_label:
             return float(values.mean())
-        return float(values[self.counts.any(0)].mean())  # scikit-learn only knows classes that are true or predicted
+        occurs = self.counts.any(0)  # scikit-learn only knows classes that are true or predicted
+        return float(values[occurs & (np.arange(len(values)) != self._form.ignored)].mean())
 
     def _ranking_figure(self, name: str) -> float:
         from sklearn.metrics import average_precision_score, roc_auc_score

@@ -57,6 +57,7 @@ def create_task(
             whole.data, whole.model, ranks, saved, is_resumed
         )
         pretrained.access = whole.run.access
+        pretrained.has_privacy = whole.privacy.is_on or (is_resumed and saved.get("has_privacy", False))
         if settings.kind in LOSSES_OF_CLASSIFIERS:
             pretrained.choose_loss(whole.training.loss, whole.training.class_weights)
         return cast(Task, pretrained)

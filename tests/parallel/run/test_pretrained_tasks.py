@@ -14,13 +14,15 @@ from support.tiny_pretrained import VOCABULARY, save_model, texts, write_jsonl
 
 import hpctrain
 from hpctrain.checkpoint.__main__ import main as checkpoint_command
-from hpctrain.errors import DataError, ModelError
+from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.model_parallel.tensor import torch_placement_check
 from hpctrain.pretrained.hub import model_folder
 from hpctrain.run.start.load import load_continued
 from hpctrain.torch_support.tracing.torch_deferred_init import _DeferredValues
 from hpctrain.train import fit
 from hpctrain.train.run import run_job, run_of
+from hpctrain.train.tasks.find_task import create_task
+from hpctrain.train.tasks.torch_task_model import seeded
 
 pytestmark = pytest.mark.slow
 
@@ -144,7 +146,7 @@ def test_text_classification_is_the_same_on_every_mesh(group, folder, kind, lora
         assert found == pytest.approx(dict(zip(["few", "many", "some"], wanted, strict=True)), abs=1e-4)
 
 
-@pytest.mark.parametrize(("kind", "lora"), [("vit", "{r=2}"), ("resnet", "{}")])
+@pytest.mark.parametrize(("kind", "lora"), [("vit", "{r=2}"), ("resnet", "{}"), ("resnet", "{r=2}")])
 def test_image_classification_learns_and_is_exported(group, folder, kind, lora):
     from PIL import Image
     from transformers import pipeline
@@ -170,6 +172,84 @@ def test_image_classification_learns_and_is_exported(group, folder, kind, lora):
     if group.rank == 0:
         classify = pipeline("image-classification", str(export(folder, "run")))
         assert classify(str(folder / "images" / "light" / "1.png"))[0]["label"] == "light"
+
+
+def images(group, folder, kind):
+    from PIL import Image
+
+    def write():
+        save_model(folder / "model", kind)
+        for number in range(14):
+            path = folder / "images" / "ab"[number % 2] / f"{number}.png"
+            path.parent.mkdir(parents=True, exist_ok=True)
+            Image.fromarray(np.random.default_rng(number).integers(0, 256, (30, 40, 3), np.uint8)).save(path)
+
+    on_first(group, write)
+    return (
+        "task.kind=image_classification",
+        f"data.path={folder / 'images'}",
+        "data.augment=none",
+        "data.test_fraction=0",
+    )
+
+
+def test_synchronised_batch_norm_gives_the_steps_of_one_process(group, folder):
+    settings = (*images(group, folder, "resnet"), "data.shuffle=false", "training.dtype=float64")
+    settings += ("optimizer.name=sgd", "optimizer.lr=0.1", "training.batch_size=7", "training.max_steps=2")
+    train(folder, "run", *settings, "model.sync_batch_norm=true")
+    job = hpctrain.load_job(None, [*settings, f"model.pretrained={folder / 'model'}"])
+    task = create_task(job)
+    samples = task.datasets()[0]
+    model = seeded(job.run.seed, task.model).double()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for rows in (range(7), range(7, 14)):
+        inputs, labels = task.collate([samples[row] for row in rows])
+        optimizer.zero_grad()
+        model(inputs["pixel_values"].double(), labels=labels).loss.backward()
+        optimizer.step()
+    found = hpctrain.load_model(folder / "run").module.state_dict()
+    torch.testing.assert_close(found, model.state_dict(), atol=1e-10, rtol=0)
+
+
+@pytest.mark.parametrize(
+    ("kind", "setting"),
+    [("resnet", "freeze_backbone=true"), ("vit", "freeze_backbone=true"), ("vit", "lora.r=2"), ("resnet", "lora.r=2")],
+)
+def test_a_frozen_backbone_takes_images_of_another_size(group, folder, kind, setting):
+    from PIL import Image
+    from transformers import AutoImageProcessor, AutoModelForImageClassification
+
+    settings = (*images(group, folder, kind), *ADAMW, "data.image_size=32", f"model.{setting}")
+    train(folder, "run", *settings, "training.max_steps=1")
+    train(folder, "run", *settings, "training.max_steps=2")
+    if group.rank:
+        return
+    out = export(folder, "run")
+    pixels = AutoImageProcessor.from_pretrained(out)(Image.open(folder / "images/a/0.png"), return_tensors="pt")
+    assert pixels["pixel_values"].shape == (1, 3, 32, 32)
+    tuned, base = (AutoModelForImageClassification.from_pretrained(path) for path in (out, folder / "model"))
+    torch.testing.assert_close(tuned(**pixels).logits, hpctrain.load_model(folder / "run").outputs({**pixels}).logits)
+    options = {"interpolate_pos_encoding": True} if kind == "vit" else {}
+    features = tuned.base_model(**pixels)[0], base.base_model(**pixels, **options)[0]
+    assert torch.allclose(*features, atol=1e-6) == ("freeze" in setting)
+
+
+@pytest.mark.parametrize(
+    ("setting", "message"),
+    [("model.sync_batch_norm=true", "has no BatchNorm"), ("data.image_size=20", "multiple of .* 8")],
+)
+def test_image_settings_that_do_not_fit_the_model_are_refused(group, folder, setting, message):
+    with pytest.raises(SettingsError, match=message):
+        train(folder, "run", *images(group, folder, "vit"), setting)
+
+
+def test_a_tagger_is_scored_by_entities(group, folder):
+    lines = "".join(f"w{number % 5} O\nw7 B-X\nw8 I-X\nw9 O\n\n" for number in range(9))
+    on_first(group, lambda: (save_model(folder / "model", "bert"), (folder / "a.txt").write_text(lines)))
+    settings = ("task.kind=token_classification", *(f"data.{key}={folder / 'a.txt'}" for key in ("path", "test_path")))
+    train(folder, "run", *settings, *ADAMW, "training.epochs=6", "checkpoint.keep_best=entity_f1")
+    final = json.loads((folder / "run" / "summary.json").read_text())["final"]
+    assert final["test_entity_f1"] == final["test_entity_recall"] == final["test_accuracy"] == 1
 
 
 def test_all_ranks_refuse_bad_input_together(group, folder):

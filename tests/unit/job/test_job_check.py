@@ -33,7 +33,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("data.path=x.npz", 'set data.source, e.g. to "npy"'),
         (
             "data.target=y",
-            "data.target only works with data.source=csv or parquet or npy or hdf5 or cifar or jsonl, but",
+            "data.target only works with data.source=csv or parquet or npy or hdf5 or cifar or jsonl or conll, but",
         ),
         ("data.features=['a']", "data.features only works with data.source=csv or parquet or npy or hdf5, but"),
         (

@@ -9,6 +9,7 @@ from hpctrain.errors import EnvironmentProblem, SettingsError
 from hpctrain.job.settings import Training
 from hpctrain.run.reporters.picture import write_picture
 from hpctrain.train.scores.class_report import ClassReport
+from hpctrain.train.scores.entities import EntityTally, entity_figures
 from hpctrain.train.scores.output_format import OutputFormat
 from hpctrain.train.scores.standard import StandardMetrics, check_scikit_learn
 
@@ -94,3 +95,46 @@ def test_reports_stay_short_and_names_stay_text(tmp_path, random, number):
     assert all(map(str.isprintable, report.lines()))
     assert sum(row["support"] for row in json.loads(json.dumps(report.as_json()))["classes"]) == 5000
     write_picture(tmp_path / "classes.png", report.draw, pytest.fail)
+
+
+@pytest.mark.parametrize(("void", "settings"), [(255, {}), (9, {"ignored_label": 9}), (0, {"ignored_label": 0})])
+def test_unlabelled_pixels_are_left_out(metrics, random, void, settings):
+    form = OutputFormat("classes", 4, 25, is_channels_first=True)
+    logits = random.normal(size=(6, 4, 5, 5))
+    targets = random.choice(np.array([void, 1, 2, 3], np.uint8), (6, 5, 5))
+    standard = StandardMetrics.choose(form, Training(**settings), 6, adds_others=True)
+    tally = standard.new_tally()
+    tally.add(*standard.form.rows(logits, targets))
+    true, predicted = targets[targets != void], logits.argmax(1)[targets != void]
+    classes = [number for number in range(4) if number != void]
+    assert tally.figure("iou") == pytest.approx(metrics.jaccard_score(true, predicted, labels=classes, average="macro"))
+    assert tally.num_void == (targets == 255).sum()
+
+
+def test_a_target_that_is_no_class_or_label_names_the_setting():
+    with pytest.raises(ValueError, match=r"set training\.ignored_label=9"):
+        OutputFormat("classes", 3).rows(np.zeros((2, 3)), np.array([255, 9]))
+    masks = np.zeros((3, 1)), np.array([0, 255, 1], np.uint8)
+    with pytest.raises(ValueError, match=r"set training\.ignored_label=255"):
+        OutputFormat("labels", 1).rows(*masks)
+    assert OutputFormat("labels", 1, ignored=255).rows(*masks)[1].tolist() == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("true", "predicted", "counts"),
+    [
+        ("B-A I-A O", "O O O", [0, 0, 1]),
+        ("B-A I-A O B-B", "B-A O O B-B", [1, 2, 2]),
+        ("B-A I-A B-A", "I-A I-A B-A", [2, 2, 2]),
+        ("B-A I-A", "B-A I-B", [0, 2, 1]),
+        ("B-A E-A S-A", "B-A E-A I-A", [2, 2, 2]),
+        ("B-A - I-A", "B-A O I-A", [1, 1, 1]),
+    ],
+)
+def test_entities_are_counted_as_in_conll(true, predicted, counts):
+    names = ["O", "B-A", "I-A", "E-A", "S-A", "B-B", "I-B"]
+    tally = EntityTally(names)
+    rows = ([[names.index(tag) if tag in names else -100 for tag in tags.split()]] * 2 for tags in (predicted, true))
+    tally.add(*map(np.array, rows))
+    assert tally.counts.tolist() == [2 * count for count in counts]
+    assert entity_figures([tally.counts] * 2)["entity_f1"] == 2 * counts[0] / (counts[1] + counts[2])
