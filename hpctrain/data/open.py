@@ -63,6 +63,7 @@ class OpenedData:
         test_fingerprint: a digest of the test samples; empty if there are none.
         has_test_source: whether the test samples are stored apart, and not held out.
         column_use, class_counts: None for data without names, or without classes.
+        test_reader: reads any test sample from the files. None unless it was requested, since it keeps them open.
     """
 
     train: Dataset
@@ -75,6 +76,7 @@ class OpenedData:
     has_test_source: bool = False
     column_use: ColumnUse | None = None
     class_counts: ClassCounts | None = None
+    test_reader: OnDemandReader | None = None
 
     def part(self, domain: DomainPart) -> OpenedData:
         """The same samples, of which a rank reads only that part."""
@@ -103,6 +105,7 @@ def open_data(
     reduce: ReduceObjects | None = None,
     world: RankGroup | None = None,
     saved: SavedPreparation | None = None,
+    keeps_test_reader: bool = False,
 ) -> OpenedData:
     """Open, clean and measure the data, and prepare reading. All `size` ranks must call.
 
@@ -191,6 +194,7 @@ def open_data(
         bool(tests),
         source.column_use,
         counts,
+        OnDemandReader(replace(parts[-1].share, loaded=None), test_rows, prepare) if keeps_test_reader else None,
     )
 
 

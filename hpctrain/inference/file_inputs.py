@@ -104,6 +104,10 @@ class FileInputs:
         """See `PredictionInputs`."""
         return self._columns.read(rows, names)
 
+    def origin(self, rows: range) -> Mapping[str, Any]:
+        """See `PredictionInputs`."""
+        return {}
+
     def kept_metadata(self, name: str) -> Mapping[str, str]:
         """See `PredictionInputs`."""
         return self._columns.metadata(name)

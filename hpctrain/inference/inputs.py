@@ -41,6 +41,9 @@ class PredictionInputs(Protocol):
     def predictions(self, computed: SampleOutputs) -> Mapping[str, Any]:
         """The columns for one batch, "prediction" first: lists, or arrays of NumPy with any number of axes."""
 
+    def origin(self, rows: range) -> Mapping[str, Any]:
+        """For validation samples, arrays of Arrow such as their "row" in the files; nothing for new data."""
+
     def kept(self, rows: range, names: Sequence[str]) -> Mapping[str, Any]:
         """These columns of the files as arrays of Arrow, and any that are always kept; `rows` may be empty."""
 

@@ -1,4 +1,4 @@
-"""`python -m hpctrain predict RUN --data PATH --out FOLDER`: write the predictions of a trained run as Parquet."""
+"""`python -m hpctrain predict RUN [--data PATH] --out FOLDER`: write the predictions of a trained run as Parquet."""
 
 from __future__ import annotations
 
@@ -28,7 +28,9 @@ command computes the rest, on any number of ranks.
 def main(arguments: Sequence[str] | None = None) -> int:
     """Predict; return the exit code."""
     parser = common_parser("predict", _DESCRIPTION)
-    parser.add_argument("--data", required=True, metavar="PATH", help="like the training data; labels are not needed")
+    parser.add_argument(
+        "--data", default="", metavar="PATH", help="labels are not needed; default: the validation data"
+    )
     parser.add_argument("--out", required=True, type=Path, metavar="FOLDER", help="a new one, or that of this command")
     parser.add_argument("--keep", action="append", default=[], metavar="COLUMN,...", help="copy these from the data")
     parser.add_argument("--embeddings", nargs="?", const="auto", metavar="LAYER", help='add the column "embedding"')

@@ -49,8 +49,7 @@ def write_predictions(given: argparse.Namespace, world: World) -> int:
     if find_spec("pyarrow") is None:
         raise EnvironmentProblem('predict writes Parquet, which needs pyarrow: pip install "hpctrain[data]"')
     folder = PredictionFolder(given.out.expanduser())
-    if Path(given.data).is_dir() and folder.path.resolve().is_relative_to(Path(given.data).resolve()):
-        raise InputError(f"--out {given.out} is inside --data {given.data}, and would be read as data: name another")
+    _check_outside(folder.path, "--data", given.data)
     kept = [*dict.fromkeys(name.strip() for names in given.keep for name in names.split(",") if name.strip())]
     if given.embeddings:
         given.settings.append("model.engine=torch")  # only its layers have hooks, and it reads any checkpoint
@@ -59,6 +58,9 @@ def write_predictions(given: argparse.Namespace, world: World) -> int:
         run = RestoredRun(given, world, ranks.once(lambda: folder.begun_step(given.checkpoint)))
         stack.enter_context(run.keyring.in_use())
         access = run.job.run.access
+        if not given.data:
+            _check_outside(folder.path, "data.path", run.job.data.path)
+            _check_outside(folder.path, "data.test_path", run.job.data.test_path)
         inputs = run.open_unlabelled(kept)
         ranks.each(lambda: _check_kept(inputs, kept))
         _apply_options(given, run, inputs)
@@ -84,6 +86,11 @@ def write_predictions(given: argparse.Namespace, world: World) -> int:
             run.note(f"each prediction has the dimensions {dimensions}, with coordinates in the order of training")
         tell = partial(tell_supervisor, access, world.group.size // run.mesh.axes["data"])
         return _run_rounds(run, predictor, folder, len(inputs), tell)
+
+
+def _check_outside(out: Path, name: str, data: str) -> None:
+    if data and Path(data).is_dir() and out.resolve().is_relative_to(Path(data).resolve()):
+        raise InputError(f"--out {out} is inside {name} {data}, and would be read as data: name another")
 
 
 def _check_kept(inputs: PredictionInputs, kept: Sequence[str]) -> None:
@@ -124,7 +131,7 @@ def _record(
         "checkpoint": given.checkpoint,
         "step": run.checkpoint.step,
         "weights": run.checkpoint.weights_digest,
-        "data": without_credentials(given.data),
+        "data": without_credentials(given.data) or "the validation data",
         "content": inputs.identity,
         "missing": run.job.data.missing,
         "samples": len(inputs),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.data.batch import Batch
@@ -124,8 +124,12 @@ class Predictor:
         if metadata := self._inputs.prediction_metadata:
             place = table.schema.get_field_index("prediction")
             table = table.set_column(place, table.field(place).with_metadata(metadata), table[place])
+        copies: list[tuple[str, Any, Mapping[str, str]]] = [
+            (name, column, {}) for name, column in self._inputs.origin(rows).items()
+        ]
         for name, column in self._inputs.kept(rows, self._kept).items():
-            metadata = self._inputs.kept_metadata(name)
+            copies.append((name, column, self._inputs.kept_metadata(name)))
+        for name, column, metadata in copies:
             while name in table.column_names:
                 name = f"input_{name}"
             # Predictions that an earlier release has begun have their times as numbers.

@@ -16,11 +16,13 @@ from hpctrain.checkpoint.best import read_best
 from hpctrain.checkpoint.manifest import step_of
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.weights import describe_weights, tree_tensors, weight_arrays
+from hpctrain.data.decoding import Decoding
 from hpctrain.errors import CheckpointError, InputError, ModelError
 from hpctrain.inference.file_data import open_labelled
 from hpctrain.inference.file_inputs import open_unlabelled
 from hpctrain.inference.inputs import PredictionInputs
 from hpctrain.inference.settings import restored_job
+from hpctrain.inference.validation_inputs import ValidationInputs
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.job.settings import Optimizer
 from hpctrain.launch.user_key import checkpoint_key, source_for
@@ -117,10 +119,19 @@ class RestoredRun:
         return data
 
     def open_unlabelled(self, kept: Sequence[str]) -> PredictionInputs:
-        """Open --data for predictions, beside which these columns are kept."""
+        """Open --data, or the validation data, for predictions, beside which these columns are kept."""
+        if not (self._given.data or self.job.draws):  # a gan is refused below
+            return self._open_validation(kept)
         if self.job.has_task:
             return self.task.open_unlabelled(self._given.data, self.mesh, kept)
         return open_unlabelled(self.job, self._preparation, self._given.data, self.world.group, self.mesh, kept)
+
+    def _open_validation(self, kept: Sequence[str]) -> PredictionInputs:
+        job, data = self.job, self.open_labelled()
+        if job.has_task:
+            return self.task.validation_inputs(data, kept)
+        decoding = Decoding.of(self._preparation, job.loss, job.reconstructs)
+        return ValidationInputs(data, decoding, job.data.test_path or job.data.path, kept, self.world.ranks)
 
     def batch_size(self, data: Any) -> int:
         """Return the samples that a replica computes at once: by default as many as a rank had room for in training."""

@@ -16,6 +16,7 @@ from hpctrain.checkpoint.weights import EMA
 from hpctrain.errors import DataError
 from hpctrain.inference.file_digest import files_digest
 from hpctrain.inference.torch_task_inputs import RecordInputs, TaskInputs, collate_inputs
+from hpctrain.inference.torch_validation_inputs import RecordValidationInputs, TaskValidationInputs
 from hpctrain.job.settings import Job
 from hpctrain.layout.mesh import Mesh
 from hpctrain.pretrained.record_files import RecordCursor
@@ -71,6 +72,12 @@ class RestoredTask:
             return replace(self._training_data(mesh), test=self._read(path, self.task.collate))
         samples = self._read(path, self.task.collate)
         return TaskData(self.task, samples, samples, path, (*self.task.report,))
+
+    def validation_inputs(self, data: TaskData, kept: Sequence[str]) -> TaskInputs:
+        """Return the `PredictionInputs` for the test samples of `open_labelled`."""
+        if self._job.task.kind:
+            return RecordValidationInputs(data, self._samples, kept, self._ranks)
+        return TaskValidationInputs(data, self._ranks)
 
     def open_unlabelled(self, path: str, mesh: Mesh, kept: Sequence[str]) -> TaskInputs:
         """Return the `PredictionInputs` at this path."""

@@ -67,7 +67,7 @@ class TaskInputs:
         task = self.data.task
         columns = computed.outputs
         if self.classes is not None and getattr(columns, "shape", ())[1:] == self.classes.shape:
-            scores = _on_host(columns)
+            scores = on_host(columns)
             return {"prediction": self.classes[scores.argmax(1)], **probability_columns(scores, self.classes)}
         if not self.calls_model:
             with torch.no_grad():
@@ -76,7 +76,7 @@ class TaskInputs:
             columns = {f"prediction_{number}": column for number, column in enumerate(columns)}
         if not isinstance(columns, Mapping):
             columns = {"prediction": columns}
-        columns = {str(name): _on_host(column) for name, column in columns.items() if column is not None}
+        columns = {str(name): on_host(column) for name, column in columns.items() if column is not None}
         for name, column in columns.items():
             is_list = isinstance(column, list) or hasattr(column, "to_pylist")  # an array of Arrow
             shape = (len(column),) if is_list else getattr(column, "shape", ())
@@ -99,7 +99,11 @@ class TaskInputs:
                         "return it from prediction_columns(self, outputs, batch)"
                     )
                 columns[name].append(sample[name])
-        return {name: as_arrow(name, _on_host(values))[: len(rows)] for name, values in columns.items()}
+        return {name: as_arrow(name, on_host(values))[: len(rows)] for name, values in columns.items()}
+
+    def origin(self, rows: range) -> Mapping[str, Any]:
+        """See `PredictionInputs`."""
+        return {}
 
     def kept_metadata(self, name: str) -> Mapping[str, str]:
         """Samples state no units."""
@@ -127,7 +131,8 @@ def collate_inputs(task: Task, samples: list[Any]) -> Any:
     return [batch] if torch.is_tensor(batch) and not overrides(task, "inputs") else batch
 
 
-def _on_host(column: Any) -> Any:
+def on_host(column: Any) -> Any:
+    """Convert a column for `as_arrow`."""
     if torch.is_tensor(column):
         return upcast(column.detach()).cpu().numpy()
     if isinstance(column, list | tuple):

@@ -49,7 +49,7 @@ class TokenRows:
 
     def __init__(self, corpus: Corpus, max_tokens: int, ranks: RankGroup, *, packed: bool) -> None:
         """All ranks, each of which checks a part of the corpus."""
-        self._corpus, self._max_tokens, self._is_packed = corpus, max_tokens, packed
+        self._corpus, self._max_tokens, self.is_packed = corpus, max_tokens, packed
         tokens, ends, _ = corpus.arrays
         length = -(-len(tokens) // max_tokens) if packed else len(ends)
         found = ranks.collect(lambda: self._check(by_range(length, ranks.size, ranks.rank)))
@@ -70,8 +70,8 @@ class TokenRows:
 
     def _spans(self, rows: Indices) -> tuple[Indices, Indices]:
         tokens, ends, _ = self._corpus.arrays
-        starts = rows * self._max_tokens if self._is_packed else np.where(rows > 0, ends[rows - 1], 0)
-        return starts, np.minimum(starts + self._max_tokens, len(tokens) if self._is_packed else ends[rows])
+        starts = rows * self._max_tokens if self.is_packed else np.where(rows > 0, ends[rows - 1], 0)
+        return starts, np.minimum(starts + self._max_tokens, len(tokens) if self.is_packed else ends[rows])
 
     def _check(self, own: Rows) -> tuple[Indices, int]:
         """Those of some rows that have no token to predict, and the number of those that are cut."""
@@ -84,7 +84,7 @@ class TokenRows:
             for row in np.flatnonzero(is_useful)[tokens[stops[is_useful] - 1] < 0]:
                 is_useful[row] = tokens[starts[row] + 1 : stops[row]].max() >= 0
             dropped.append(rows[~is_useful])
-            num_cut += 0 if self._is_packed else int((stops < ends[rows]).sum())
+            num_cut += 0 if self.is_packed else int((stops < ends[rows]).sum())
         return np.concatenate(dropped), num_cut
 
 
@@ -93,7 +93,7 @@ class RecordPacks:
 
     def __init__(self, records: Any, max_tokens: int) -> None:
         """`records`: `TokenRows`, or a `Subset` of them."""
-        self._records = records
+        self.records = records
         rows: Any = RowRange(0, len(records))
         if isinstance(records, Subset):
             rows = records.indices
@@ -112,7 +112,7 @@ class RecordPacks:
         return len(self._starts) - 1
 
     def __getitem__(self, index: int) -> tuple[torch.Tensor, ...]:
-        return tuple(self._records[number] for number in range(self._starts[index], self._starts[index + 1]))
+        return tuple(self.records[number] for number in range(self._starts[index], self._starts[index + 1]))
 
 
 class CausalRecords(TextTask):

@@ -189,6 +189,11 @@ class PretrainedTask(Task):
                 type(config).from_dict(config.to_dict())  # otherwise only the export would be refused
         return config
 
+    @property
+    def data_settings(self) -> Data:
+        """The section `data`; after `datasets`, with the paths that were read."""
+        return self._data
+
     def describe_data(self) -> tuple[str, tuple[str, ...], Mapping[str, int], str]:
         """Their name, and report and fingerprints of `TrainingData`. After `datasets`."""
         name = self._data.path or " + ".join(self._data.mix) or self._data.source

@@ -30,6 +30,7 @@ class JobData:
         settings, training: the sections of the settings.
         predicts, sees_images, draws: see the properties of `Job`.
         saved: the preparation of the weights that the job starts from.
+        keeps_test_reader: see `OpenedData`.
     """
 
     settings: Data
@@ -38,6 +39,7 @@ class JobData:
     sees_images: bool
     draws: bool
     saved: SavedPreparation | None = None
+    keeps_test_reader: bool = False
 
     def open(self, world: Group, mesh: Mesh, staged: StagedCopies | None, retries: Retries) -> OpenedData:
         """All ranks. Those of a replica get the same samples. Reads from copies if there are some."""
@@ -87,6 +89,7 @@ class JobData:
             free_bytes=room.rank_bytes,
             world=world,
             saved=self.saved,
+            keeps_test_reader=self.keeps_test_reader,
         )
         if not self.training.reproducible:
             return open_as(settings, rank=ranks.rank, size=ranks.size, gather=ranks.gather, reduce=ranks.reduce)

@@ -69,6 +69,10 @@ class Categories(Source):
         ones = [column[:, None] == words for column, words in zip(columns, self._words.values(), strict=True)]
         return np.concatenate([inputs, *ones], axis=1, dtype=inputs.dtype), targets
 
+    def as_stored(self) -> Source:
+        """See `Source`."""
+        return self._table
+
     def where(self, row: int, position: int | None = None) -> str:
         """The description given by the table."""
         return self._table.where(row, position)

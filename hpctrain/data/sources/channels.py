@@ -52,6 +52,10 @@ class ChannelsFirst(Source):
         """Targets at these rows."""
         return self._turned(self._source.read_targets(rows))
 
+    def as_stored(self) -> Source:
+        """See `Source`."""
+        return self._source.as_stored()
+
     def where(self, row: int, position: int | None = None) -> str:
         """The description given by the source."""
         return self._source.where(row, None if position is None else self._position(position))

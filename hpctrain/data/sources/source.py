@@ -170,6 +170,10 @@ class Source(ABC):
         """Some of `self.names` at consecutive rows, unchanged, as arrays of Arrow."""
         raise DataError(f"{self.name} has no columns")
 
+    def as_stored(self) -> Source:
+        """The source that reads the files, if this one only converts its samples."""
+        return self
+
     def column_metadata(self, name: str) -> dict[str, str]:
         """The "units" and the "calendar" of one of `self.names`, if the file states them."""
         return {}

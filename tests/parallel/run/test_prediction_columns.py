@@ -7,9 +7,12 @@ import h5py
 import numpy as np
 import pandas as pd
 import pyarrow as pa
+import pytest
 import torch
 from pyarrow.parquet import read_table, write_table
-from support.result_tasks import Centred, command, points
+from support import tiny_pretrained as tiny
+from support.result_tasks import Centred, Named, command, points
+from torch.utils.data import Subset
 
 import hpctrain
 from hpctrain.inference import predictor
@@ -22,7 +25,9 @@ IDS = 2**60 + np.arange(12)
 
 
 def train(world, folder, *settings):
-    settings += ("model.kind=mlp", "model.engine=numpy", "run.curves=false", "training.max_steps=1")
+    settings += ("run.curves=false", "training.max_steps=1")
+    if not any(setting.startswith(("task.kind", "model.kind")) for setting in settings):
+        settings += ("model.kind=mlp", "model.engine=numpy")
     loaded = world.ranks.once(lambda: load_continued(None, [*settings, f"run.dir={folder / 'run'}"]))
     run_job(run_of(loaded.job, world), loaded)
     return folder / "run"
@@ -113,3 +118,100 @@ def test_columns_of_parquet_are_kept_with_their_types(world, folder):
     command(world, "predict", run, "--data", folder / "a.parquet", "--out", folder / "out", "--keep=site,month")
     written = pd.read_parquet(folder / "out")
     assert (written.site.tolist(), written.month.tolist()) == (frame.site.tolist(), frame.month.tolist())
+
+
+def predict_validation(world, folder, *options):
+    command(world, "predict", folder / "run", "--out", folder / "held", "--batch-size=2", *options)
+    return pd.read_parquet(folder / "held")
+
+
+@pytest.mark.parametrize("source", ["csv", "parquet"])
+def test_without_data_the_held_out_rows_are_predicted(world, folder, source):
+    frame = pd.DataFrame({"x": np.arange(40.0), "site": [*"ab"] * 20, "id": np.arange(40) * 7, "y": [*"pqrs"] * 10})
+    frame.loc[1, "x"] = np.nan
+    path = folder / f"a.{source}"
+    world.ranks.once(lambda: getattr(frame, f"to_{source}")(path, index=False))
+    settings = 'data.ignore=["id"]', 'data.categories=["site"]', "data.missing=drop", "data.test_fraction=0.25"
+    run = train(world, folder, f"data.source={source}", f"data.path={path}", *settings)
+    table = predict_validation(world, folder, "--keep=id")
+    held_out = frame.iloc[table.row]
+    assert (table.id.tolist(), table.target.tolist()) == (held_out.id.tolist(), held_out.y.tolist())
+    assert table.prediction.tolist() == hpctrain.load_model(run).predict(held_out).tolist()
+    loss = -np.log([row[f"probability_{row.target}"] for _, row in table.iterrows()]).mean()
+    assert loss == pytest.approx(json.loads((run / "summary.json").read_text())["final"]["test_loss"], rel=1e-5)
+    with pytest.raises(hpctrain.InputError, match=r"other data \(the validation data"):
+        predict_validation(world, folder, "--keep=id", "--data", path)
+
+
+def test_fields_of_the_test_path_are_predicted_with_their_targets(world, folder):
+    world.ranks.once(lambda: [write_fields(folder / "a.nc"), write_fields(folder / "b.nc", slice(None, None, -1))])
+    paths = f"data.path={folder / 'a.nc'}", f"data.test_path={folder / 'b.nc'}"
+    train(world, folder, "data.source=hdf5", *paths, 'data.features=["x"]', "data.normalize_targets=standard")
+    predict_validation(world, folder, "--keep=time")
+    table = read_table(folder / "held").to_pydict()
+    assert (table["row"], table["target"]) == ([*range(12)], (FIELDS + 1).tolist())
+    assert table["time"][1] == pd.Timestamp("2019-03-01 01:00")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "mesh"), [("autoencoder", ""), ("cnn", "domain=2"), ("cnn", "pipeline=2")])
+def test_validation_samples_of_other_models(world, folder, kind, mesh):
+    run = train(world, folder, "data.source=digits", f"model.kind={kind}", "data.test_fraction=0.01")
+    options = [f"parallel.{mesh}"] if mesh and world.group.size % 2 == 0 else []
+    table = predict_validation(world, folder, *options)
+    assert ("target" in table, table.row.is_monotonic_increasing) == (kind == "cnn", True)
+    if kind == "cnn":
+        final = json.loads((run / "summary.json").read_text())["final"]
+        assert (table.prediction == table.target).mean() == pytest.approx(final["test_accuracy"])
+
+
+class HeldOut(Named):
+    def datasets(self):
+        samples, _ = super().datasets()
+        return samples[:40], Subset(samples, [63, 41, 50])
+
+
+def test_the_validation_samples_of_a_task(world, folder):
+    hpctrain.fit(HeldOut(), f"run.dir={folder / 'run'}", "run.curves=false", "training.max_steps=1")
+    table = predict_validation(world, folder, "--keep=id")
+    assert (table.row.tolist(), table.id.tolist()) == ([63, 41, 50], ["063", "041", "050"])
+    assert table.target.tolist() == ["abc"[number] for number in points(64, 0)[1][[63, 41, 50]]]
+
+
+def tune(world, folder, kind, model, path, *settings):
+    world.ranks.once(lambda: tiny.save_model(folder / "model", model))
+    settings += (f"task.kind={kind}", f"model.pretrained={folder / 'model'}", f"data.path={path}")
+    if kind != "image_classification":
+        settings += (f"data.cache_dir={folder / 'cache'}",)
+    return train(world, folder, *settings, "data.test_fraction=0.3")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["text_classification", "causal_lm"])
+def test_the_held_out_records_of_a_pretrained_model(world, folder, kind):
+    text, target = ("prompt", "completion") if kind == "causal_lm" else ("text", "label")
+    records = [{text: words, target: f" w{n % 2 + 3}", "id": n, "meta": {}} for n, words in enumerate(tiny.texts(20))]
+    path = world.ranks.once(lambda: tiny.write_jsonl(folder / "data.jsonl", records))
+    run = tune(world, folder, kind, "gpt2" if kind == "causal_lm" else "bert", path)
+    table = predict_validation(world, folder, "--keep=id,meta")
+    assert (len(table), table.id.tolist()) == (6, table.row.tolist())
+    assert table.target.tolist() == [records[row][target] for row in table.row]
+    assert table.prediction.tolist() == hpctrain.load_model(run).predict([records[row][text] for row in table.row])
+    if kind == "text_classification":
+        loss = -np.log([row[f"probability_{row.target.strip()}"] for _, row in table.iterrows()]).mean()
+        assert loss == pytest.approx(json.loads((run / "summary.json").read_text())["final"]["test_loss"], rel=1e-5)
+
+
+@pytest.mark.slow
+def test_the_held_out_images_of_a_pretrained_model(world, folder):
+    from PIL import Image
+
+    names = ["a.png", *(f"{name}/{number}.png" for name in ("cat", "dog") for number in range(5))]
+    for number, name in enumerate(names if world.group.rank == 0 else ()):
+        (folder / "images" / name).parent.mkdir(parents=True, exist_ok=True)
+        Image.new("RGB", (20, 30), (20 * number, 0, 99)).save(folder / "images" / name)
+    run = tune(world, folder, "image_classification", "vit", folder / "images")
+    table = predict_validation(world, folder)
+    assert table.file.tolist() == [names[row + 1] for row in table.row]
+    loss = -np.log([row[f"probability_{row.target}"] for _, row in table.iterrows()]).mean()
+    assert loss == pytest.approx(json.loads((run / "summary.json").read_text())["final"]["test_loss"], rel=1e-5)
