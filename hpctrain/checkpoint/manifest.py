@@ -143,6 +143,11 @@ def load(storage: Storage, name: str) -> dict[str, Any]:
     return manifest
 
 
+def digest(manifest: Mapping[str, Any]) -> str:
+    """A text that differs between checkpoints with other content. It needs no key, and outlasts a move or a restore."""
+    return _checksum({field: manifest.get(field) for field in ("step", "files", "save")})[:16]
+
+
 def authenticate(storage: Storage, name: str, manifest: Mapping[str, Any]) -> None:
     """Raise AuthenticationError unless it was written with the key of the storage, or neither has a key."""
     location, fields = storage.location(name), dict(manifest)

@@ -38,6 +38,7 @@ class Checkpoint:
         state: plain numbers and strings, through JSON (a tuple becomes a list).
         arrays: by name: "model/0.weight", "optimizer/0.weight/exp_avg", "rank-0003/...".
         written: time of writing, UTC.
+        digest: see `manifest.digest`.
         num_bytes: on disk.
         base: has those of `arrays` that stay in the files of a pretrained model; None if there are none.
     """
@@ -58,6 +59,7 @@ class Checkpoint:
         self._format: int = content["format"]
         self.step: int = content["step"]
         self.written: str = content["written"][:19]
+        self.digest = manifest.digest(content)
         self._files: Mapping[str, Mapping[str, Any]] = content["files"]
         self.num_bytes = sum(entry["bytes"] for entry in self._files.values())
         self._positions: dict[str, dict[str, int]] = {}  # of the tensors in each file that has been read

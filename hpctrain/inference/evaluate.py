@@ -30,6 +30,7 @@ Score a run on labelled data, with all ranks. The run is only read, and may stil
 
 For a classifier, scores.png beside that file has the confusion matrix.
 """
+_OF_RANKS = ("run.", "comm.", "parallel.")  # settings that change no score
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -92,7 +93,15 @@ def _write(run: RestoredRun, scores: Scores, given: argparse.Namespace) -> None:
     from hpctrain.run.reporters.picture import write_picture
 
     content: dict[str, object] = {**scores.figures, "samples": scores.samples, "step": run.checkpoint.step}
-    content["origin"] = {"format": 1, "run": str(run.run_dir.path), "data": without_credentials(given.data)}
+    content["origin"] = {
+        "format": 1,
+        "run": str(run.run_dir.path),
+        "data": without_credentials(given.data),
+        "checkpoint": given.checkpoint,
+        "digest": run.checkpoint.digest,
+        "ema": given.ema,
+        "settings": [without_credentials(setting) for setting in given.settings if not setting.startswith(_OF_RANKS)],
+    }
     if scores.classes:
         content.update(scores.classes.as_json())
     write_json(given.out, content)
