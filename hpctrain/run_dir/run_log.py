@@ -40,6 +40,7 @@ class RunStart:
         world_size: number of ranks.
         started, heard: times of its first and its newest line.
         has_begun, has_ended, has_failed: whether training has begun; has ended with a summary; the rank has failed.
+        has_training_ended: whether the last start that has begun training, this one or an earlier one, has ended.
         notes: the newest ones, oldest first.
         stall: time and text of the newest stall that this rank has reported.
     """
@@ -51,6 +52,7 @@ class RunStart:
     has_begun: bool = False
     has_ended: bool = False
     has_failed: bool = False
+    has_training_ended: bool = False
     notes: deque[str] = field(default_factory=lambda: deque(maxlen=_MOST_NOTES))
     stall: tuple[float, str] = (0.0, "")
 
@@ -79,7 +81,8 @@ class RunLog:
         with suppress(ValueError, OverflowError):
             moment = datetime.fromisoformat(time).timestamp()
         if found := _START.match(message):
-            self._start = RunStart(self._start.number + 1, int(found[1]), moment)
+            has_ended = self._start.has_training_ended
+            self._start = RunStart(self._start.number + 1, int(found[1]), moment, has_training_ended=has_ended)
         start = self._start
         start.heard = moment
         if level == "ERROR" and message.startswith("rank ") and " has waited for " in message:
@@ -90,5 +93,7 @@ class RunLog:
             start.notes.append(message.removeprefix(NOTE))
         elif message.startswith("RunInfo("):
             start.has_begun = True
+            start.has_training_ended = False
         elif _END.match(message):
             start.has_ended = True
+            start.has_training_ended |= start.has_begun

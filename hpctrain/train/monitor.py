@@ -6,10 +6,15 @@ from collections.abc import Collection, Mapping, Sequence
 from math import isfinite, isnan, nan
 from typing import Any
 
+from hpctrain.base.formatting import listed
 from hpctrain.job.settings import Schedule, Training
 from hpctrain.run.run import Run
 from hpctrain.run.saving.keep_best import BestCheckpoint
+from hpctrain.run.start.decision import StartKind
+from hpctrain.run_dir.status import read_status
 from hpctrain.train.patience import Plateaus
+
+_OF_LOSS = ("loss", "label_smoothing", "class_weights")  # settings of [training] that change what a loss measures
 
 
 class MetricMonitor:
@@ -30,8 +35,11 @@ class MetricMonitor:
     ) -> None:
         """Raises SettingsError for a watched metric that is not among the `names`. `terms`: those of the loss."""
         self._run, checkpoint = run, run.settings.checkpoint
+        self.changes = MetricChanges(run, training, test_fingerprint)
         self.best: BestCheckpoint | None = None
         if checkpoint.keep_best:
+            if checkpoint.keep_best.removeprefix("test_") == "loss":
+                test_fingerprint += self.changes.of_loss
             if checkpoint.keep_best.removeprefix("test_") in training.metrics:
                 test_fingerprint += training.positive_class  # the F1 of the other class cannot be compared
             self.best = BestCheckpoint(checkpoint, run.run_dir, run.world.comm, names, terms, test_fingerprint)
@@ -74,12 +82,72 @@ class MetricMonitor:
 
     def state(self) -> dict[str, Any]:
         """Its entries in a checkpoint."""
-        return {**self.plateaus.state(), **self.logged.state()}
+        return {**self.plateaus.state(), **self.logged.state(), **self.changes.state()}
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Restore them."""
         self.plateaus.load(state)
         self.logged.load(state)
+
+        metrics = sorted({name for name in self.plateaus.watched if not self.changes.is_comparable(name)})
+        if not metrics:
+            return
+        if self._is_only_scored():
+            self.plateaus.stay_stopped(self._run.num_steps)
+        else:
+            self.plateaus.forget(metrics)
+            self._run.note(f"the patience for {listed(metrics)} begins again: earlier values measured something else")
+
+    def _is_only_scored(self) -> bool:
+        """Whether the run has stopped early, and only gets other validation data. Then it stays finished."""
+        run = self._run
+        if run.loaded.start.kind is not StartKind.FINISHED:
+            return False
+        if any(name.startswith("training.") for name in run.loaded.changes):
+            return False
+        return "early_stopping" in run.session.world.ranks.once(lambda: read_status(run.run_dir).summary or {})
+
+
+class MetricChanges:
+    """Which metrics measure something else than they did before the run was resumed.
+
+    Attributes:
+        comparable_after: the last step before the validation data or the loss were changed; 0 if they never were.
+        of_loss: a text that grows with each change of the loss.
+    """
+
+    def __init__(self, run: Run, training: Training, test_fingerprint: str) -> None:
+        state = run.checkpoint.state if run.checkpoint else {}
+        step = run.checkpoint.step if run.checkpoint else 0
+        recorded = state.get("run", {}).get("record", {}).get("training", {})
+        changed = {name for name, value in training.model_dump().items() if recorded.get(name, value) != value}
+
+        if state.get("test_data"):
+            self._has_other_data = state["test_data"] != test_fingerprint
+        else:  # a private run and early releases have no fingerprint
+            self._has_other_data = bool(state) and "data.test_path" in run.loaded.changes
+        self.comparable_after: int = step if self._has_other_data else state.get("comparable_after", 0)
+        self.of_loss: str = state.get("loss_changes", "")
+
+        self._redefined: set[str] = set()
+        if not changed.isdisjoint(_OF_LOSS):
+            self._redefined.add("loss")
+            self.comparable_after = step
+            self.of_loss += f"@{step}"
+        if "positive_class" in changed:
+            self._redefined.update(training.metrics)
+
+    def is_comparable(self, metric: str) -> bool:
+        """Whether its values can be compared with those before the loaded checkpoint."""
+        if self._has_other_data and not metric.startswith("train_"):
+            return False
+        return metric.partition("_")[2] not in self._redefined
+
+    def state(self) -> dict[str, Any]:
+        """The entries for a checkpoint."""
+        if not self.comparable_after:
+            return {}
+        return {"comparable_after": self.comparable_after, "loss_changes": self.of_loss}
 
 
 class LoggedFigures:

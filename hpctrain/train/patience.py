@@ -108,6 +108,18 @@ class Plateaus:
         states = {name: count.state() for name, count in self._counts.items()}
         return {**states, **({"lr_factor": self.factor} if "plateau" in states else {})}
 
+    def forget(self, metrics: Collection[str]) -> None:
+        """The counts of these metrics begin again. The learning rate stays as it is."""
+        for name, count in self._counts.items():
+            if count.metric.name in metrics:
+                self._counts[name] = Patience(count.metric, count.absolute, count.relative)
+
+    def stay_stopped(self, step: int) -> None:
+        """The run has stopped early at this step, whose evaluation its checkpoint may not have counted yet."""
+        if count := self._counts.get("early_stopping"):
+            count.step = step
+            count.num_worse = max(count.num_worse, self._stopping.patience)
+
     def load(self, state: Mapping[str, Any]) -> None:
         """From the state of a checkpoint."""
         for name, count in self._counts.items():

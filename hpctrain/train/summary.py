@@ -39,6 +39,7 @@ def run_info(trainer: Trainer, notes: tuple[str, ...]) -> RunInfo:
 def job_summary(trainer: Trainer, first_step: int, bubble: Bubble | None) -> dict[str, Any]:
     """The entries of summary.json that `RunReports.end` does not know. All ranks."""
     totals = trainer.run.statistics.totals(trainer.run.world) if trainer.expected else {}
+    comparable_after = trainer.monitor.changes.comparable_after
     return {
         **summary_of_model(trainer.synchronizer),
         "epochs": trainer.step / trainer.train_loader.batches_per_epoch,
@@ -48,6 +49,7 @@ def job_summary(trainer: Trainer, first_step: int, bubble: Bubble | None) -> dic
         **({"trial_step_seconds": trainer.trial_steps} if trainer.trial_steps else {}),
         **({"ema": trainer.training.ema} if trainer.average else {}),
         **({"early_stopping": trainer.monitor.early_stop} if trainer.monitor.early_stop else {}),
+        **({"comparable_after": comparable_after} if comparable_after else {}),
         **(trainer.balance.report() if trainer.balance else {}),
         **({"error": str(trainer.stops.read_error)} if trainer.stops.read_error else {}),
     }
