@@ -131,9 +131,9 @@ class RunReports:
             run.reporters = tuple(reporter for reporter in run.reporters if not isinstance(reporter, Curves))
         elif not self._transaction.is_pending:
             self._write_times()
-        if group.rank == 0:
+        if starter := self._transaction.starter:  # only rank 0 has one
             if run.num_steps == info.first_step and run.loaded.start.resumes:
-                summary = as_it_ended(run.run_dir, summary, run.note)
+                summary = as_it_ended(starter.earlier_summary, summary, run.note)
             if self._transaction.is_pending:
                 for service in run.services:
                     service.on_end_without_summary(status)

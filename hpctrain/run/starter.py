@@ -19,9 +19,11 @@ from hpctrain.errors import HpctrainError
 from hpctrain.run.start.decision import Start, StartKind
 from hpctrain.run.start.evidence import read_evidence
 from hpctrain.run_dir.backup_identity import leave_folder
+from hpctrain.run_dir.fresh import keep_fresh
 from hpctrain.run_dir.identity import NO_STEP, RunIdentity, new_identity
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.set_aside import later_checkpoints, set_aside
+from hpctrain.run_dir.status import read_status
 
 
 class Starter:
@@ -30,6 +32,7 @@ class Starter:
     Attributes:
         identity: that the run has from `commit` on.
         before: what the directory holds, after any repair from the backup.
+        earlier_summary: how the previous start has ended; empty if it has left no summary.
     """
 
     def __init__(self, start: Start, run_dir: RunDir, step: int, note: Callable[[str], None]) -> None:
@@ -37,6 +40,8 @@ class Starter:
         self._start, self._step, self._note = start, step, note
         self._run_dir = RunDir(run_dir.path.resolve())  # a script may change its directory
         self.before = read_evidence(self._run_dir.path)
+        self.earlier_summary = read_status(self._run_dir).summary or {}
+        self._found_summary = read_json_object(self._run_dir.summary)
         self._files: Mapping[Path, bytes] = {}
         self._is_new_line = not start.resumes or self._is_copy()
         request = start.request
@@ -104,6 +109,9 @@ class Starter:
             run_dir.backup.unlink(missing_ok=True)
         elif is_behind or self._is_new_line or self._has_lost_results():
             leave_folder(run_dir, self._kept_step)
+        # From here on it would describe another state of the run. But a rank may just have written its failure.
+        if read_json_object(run_dir.summary) == self._found_summary:
+            run_dir.summary.unlink(missing_ok=True)
         if not start.is_first:
             self._forget_other_lines()
             self._write_files(only_missing=keeps_record)
@@ -150,12 +158,8 @@ class Starter:
         return {"identity": self.identity.changed(saved_step=step).content(), "record": record}
 
     def saved(self, step: int) -> None:
-        """A checkpoint is published. The small files that it needs must not be purged before it, by their age."""
-        run_dir = self._run_dir
+        """A checkpoint is published."""
         self.identity = self.identity.changed(saved_step=step)
         with suppress(HpctrainError):  # the checkpoint shows the same, and the next save reports a full disk
-            self.identity.write(run_dir)
-        small_files = [run_dir.job, run_dir.preparation, run_dir.backup, *run_dir.privacy, *run_dir.dashboard_ids]
-        for path in (*small_files, *best.marker_files(run_dir.checkpoints)):
-            with suppress(OSError):
-                os.utime(path)
+            self.identity.write(self._run_dir)
+        keep_fresh(self._run_dir)

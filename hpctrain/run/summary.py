@@ -11,8 +11,7 @@ from hpctrain.launch.world import World
 from hpctrain.layout.mesh import Mesh
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.run.outage import STARTS, earlier_summary
-from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.run.outage import STARTS
 
 _MOST_PLACES = 4  # maximum number of places in a line
 
@@ -83,11 +82,9 @@ def _named(noun: str, numbers: Collection[int]) -> str:
     return f"{noun}{'s' if len(numbers) > 1 else ''} {ranges(numbers).replace(',', ' and ')}"
 
 
-def as_it_ended(run_dir: RunDir, summary: dict[str, Any], note: Callable[[str], None]) -> dict[str, Any]:
+def as_it_ended(earlier: Mapping[str, Any], summary: dict[str, Any], note: Callable[[str], None]) -> dict[str, Any]:
     """The summary of a run without steps: it may have evaluated, and times are those of the last steps."""
-    before = {
-        name: value for name, value in earlier_summary(run_dir).items() if name not in ("error", "backup_error", STARTS)
-    }
+    before = {name: value for name, value in earlier.items() if name not in ("error", "backup_error", STARTS)}
     if before.get("status") in ("completed", "preempted") and before.get("steps") == summary["steps"]:
         note("this run made no steps: the times in the summary are those of the previous run")
         of_now = ("status", "data", "final", "weights_sha256", "best", "early_stopping", "ema", "privacy")

@@ -8,7 +8,7 @@
       preparation.npz   preparation of samples for the model
       run.json          ranks, model, data, number of steps; written when training begins
       metrics.jsonl     one JSON object for each logged step
-      summary.json      status and results
+      summary.json      status and results; see `status.py`
       restarts.json     the failures that a supervisor has recovered from
       backup.json       the folder of this run in the store of checkpoint.backup
       privacy.key, privacy.steps   the secret and the ledger of DP-SGD; see `privacy/ledger.py`
@@ -22,6 +22,7 @@
       logs/stalls.txt         reports of stalls
       checkpoints/step-00000100/
       base-5d41402abc4b/      the pretrained model, with checkpoint.keep_base
+      code/             the snapshot of `submit --snapshot`
       run-2/            the second run of a script that has got this directory from its launcher
       set-aside/1/      what a roll-back has left behind; see `set_aside.py`
       .supervised       while a supervisor would start the run again
@@ -134,6 +135,11 @@ class RunDir:
     def set_aside(self) -> Path:
         """See `set_aside.py`."""
         return self.path / "set-aside"
+
+    @property
+    def code(self) -> Path:
+        """The snapshot of the code, if the run was submitted with one."""
+        return self.path / "code"
 
     def further_runs(self) -> list[RunDir]:
         """Those of a script whose first run is this one."""

@@ -16,6 +16,7 @@ from hpctrain.base.printable import shell_line
 from hpctrain.errors import InputError, Preempted
 from hpctrain.launch.command import LAUNCHERS, MAPPING_POLICY, is_srun, launch_command
 from hpctrain.launch.environment import POLL_SECONDS
+from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.slurm.resources import SlurmResources
 from hpctrain.slurm.site import Site
 from hpctrain.slurm.snapshot import place_in_snapshot
@@ -104,7 +105,7 @@ def job_dir(batch: SlurmResources, site: Site, job_id: str) -> Path:
 
 def code_dir(job_dir: Path) -> Path:
     """Directory of the code snapshot of a job."""
-    return job_dir / "code"
+    return RunDir(job_dir).code
 
 
 def chain_file(batch: SlurmResources, site: Site, first_job: str) -> Path:

@@ -25,11 +25,11 @@ def take_snapshot(target: Path, job: str, script: str = "", access: Access | Non
     for path in (*_python_files(target), *([place_in_snapshot(script)] if script else [])):
         copy = target / path
         copy.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy2(path, copy)
+        shutil.copy(path, copy)  # with its old time, a purge by age would take it at once
     without = shutil.ignore_patterns("__pycache__")
-    shutil.copytree(_PACKAGE, target / _PACKAGE.name, ignore=without, dirs_exist_ok=True)
+    shutil.copytree(_PACKAGE, target / _PACKAGE.name, ignore=without, copy_function=shutil.copy, dirs_exist_ok=True)
     if job:
-        shutil.copy2(job, target / Path(job).name)
+        shutil.copy(job, target / Path(job).name)
     access.restrict_tree(target)
 
 

@@ -33,6 +33,7 @@ from hpctrain.launch.user_script import ADOPT
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run_dir.restarts import Restart, RestartHistory
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.run_dir.status import read_status
 from hpctrain.security.access import Access
 from hpctrain.supervise.guard import Guard
 from hpctrain.supervise.known_runs import KnownRuns
@@ -389,12 +390,13 @@ class Supervisor:
         if not (runs := self._orders.runs):
             return
         run_dir = RunDir(Path(runs[-1]["dir"]))
-        before = read_json_object(run_dir.summary) or {}
+        status = read_status(run_dir)
+        before = status.summary or {}
         history = RestartHistory.read(run_dir) or RestartHistory(self._orders.began)
         history.add(Restart(**fields) for where, fields in self._orders.restarts if where in (runs[-1]["dir"], ""))
-        if before.get("status") != "completed":
-            if begun := read_json_object(run_dir.begin):  # by this `watch` knows to which start a summary belongs
-                before["startup_seconds"] = begun.get("startup_seconds")
+        if status.name != "completed":
+            if status.header:  # by this `read_status` knows to which start a summary belongs
+                before["startup_seconds"] = status.header.get("startup_seconds")
             with suppress(HpctrainError):  # a full disk may be the cause
                 history.write(run_dir)
                 write_json(run_dir.summary, {**before, "status": "failed", "error": error, **history.summary()})

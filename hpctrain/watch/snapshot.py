@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -12,7 +11,6 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from hpctrain.base.whole_file import read_json_object
 from hpctrain.errors import HpctrainError, Preempted
 from hpctrain.run.reporters.metric_curves import is_step
 from hpctrain.run.reporters.metric_history import MetricHistory
@@ -20,6 +18,7 @@ from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run_dir.restarts import RestartHistory
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.run_log import RunLog, RunStart
+from hpctrain.run_dir.status import read_status
 from hpctrain.watch.rank_states import FILES_AT_ONCE, RankReader, RankState
 
 SILENT_SECONDS = 60.0
@@ -29,7 +28,6 @@ MOST_LINES = 2000
 """Number of steps, and of evaluations, from which the curves are drawn: several for each column of dots."""
 
 _LINES_FOR_SPEED = 5
-_FAILED_RANK = re.compile(r"rank (\d{1,9}): ")
 _CODES = {"completed": 0, "preempted": Preempted.exit_code}
 _SECONDS_TO_DIE = 5.0  # maximum time between the end of all ranks and the summary
 _SECONDS_TO_RESTART = 3600.0  # a supervisor that is lost with its node leaves its marker
@@ -164,10 +162,9 @@ class Watcher:
     def look(self) -> RunSnapshot:
         """Take a snapshot of the run."""
         is_supervised = self._run_dir.supervised.exists()  # first: the last summary is written before it goes
-        # In this order: a summary may be newer than the log and run.json that it is compared with, but never older.
-        start = self._newest_start(0)
-        info = _info(read_json_object(self._run_dir.begin))
-        summary = read_json_object(self._run_dir.summary)
+        start = self._newest_start(0)  # before the summary, which must not be older than the log
+        status = read_status(self._run_dir, lambda rank: self._newest_start(rank) if rank else start)
+        info = _info(status.header)
         lines = self._metrics.read()
         world_size = start.world_size or (info.world_size if info else 0)
         ranks = self._ranks.look(world_size)
@@ -183,7 +180,7 @@ class Watcher:
             run_dir=self._run_dir,
             info=info,
             lines=lines,
-            summary=summary if summary is not None and self._is_newest(summary, info, start) else None,
+            summary=status.summary,
             notes=[*(info.notes if info else ()), *start.notes],
             stall=stall and f"{time.strftime('%H:%M:%S', time.localtime(stalled))} {stall}",
             ranks=ranks,
@@ -199,18 +196,6 @@ class Watcher:
         if rank not in self._logs:
             self._logs[rank] = RunLog(self._run_dir.rank_log(rank))
         return self._logs[rank].newest_start()
-
-    def _is_newest(self, summary: Mapping[str, Any], info: RunInfo | None, start: RunStart) -> bool:
-        """Whether the summary is that of the newest training: a run that continues keeps the earlier one meanwhile."""
-        if info is None or start.has_ended:
-            return True
-        if "startup_seconds" in summary:  # no two starts take exactly as long
-            return bool(summary["startup_seconds"] == info.startup_seconds)
-        failed = _FAILED_RANK.match(str(summary.get("error")))
-        if not failed or start.number <= 1:
-            return True
-        rank = int(failed[1])
-        return rank < start.world_size and self._newest_start(rank).has_failed
 
 
 def _starts_again(snapshot: RunSnapshot, start: RunStart) -> bool:

@@ -133,8 +133,8 @@ def _has_obeyed(request: StartRequest, run: RunEvidence, source: SourceEvidence 
         return True
     if not (request.is_supervised and request.has_outer_dir and run.has_checkpoint):
         return False
-    if source is None:
-        return True
+    if source is None:  # another command asks for a new run; a run without an id has not recorded its command
+        return request.is_restart and run.identity is None
     if source.is_own or source.is_set_aside:
         return False
     # A branch is submitted again, with more epochs for example. Without an id, its origin is not known.

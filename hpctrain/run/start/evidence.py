@@ -19,6 +19,7 @@ from hpctrain.errors import DataError, SettingsError
 from hpctrain.run_dir.backup_identity import BackupIdentity
 from hpctrain.run_dir.identity import NO_STEP, RunIdentity, Statement, copies_in, newest_copies
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.run_dir.status import read_status
 
 _LOGGED_CHECKPOINT = re.compile(r" INFO step \d+: checkpoint ")
 
@@ -105,12 +106,15 @@ def read_evidence(path: Path) -> RunEvidence:
     try:
         identity = RunIdentity.read(run_dir)
         summary = read_json_object(run_dir.summary) or {}
+        status = str(summary.get("status", ""))
+        if status == "completed":  # the run may have gone on since
+            status = read_status(run_dir).name
         evidence = RunEvidence(
             path=path,
             newest_step=_newest_step(run_dir),
             identity=identity,
             record=_record(run_dir, identity),
-            status=str(summary.get("status", "")),
+            status=status,
             ended_step=summary["steps"] if isinstance(summary.get("steps"), int) else NO_STEP,
         )
         return evidence if evidence.has_checkpoint else replace(evidence, witness=_witness(run_dir, evidence))

@@ -102,11 +102,20 @@ def _fetch_run_files(found: FoundBackup, run_dir: RunDir) -> list[str]:
     if lacks_best and found.last_step is not None:
         best.forget_after(run_dir.checkpoints, found.last_step)
     for path in run_dir.backed_up:
-        if copy is None or path.name not in copy.files or path.exists() or (has_parted and path == run_dir.summary):
+        if copy is None or path.name not in copy.files or path.exists():
+            continue
+        if path == run_dir.summary and (has_parted or _has_gone_on(run_dir, copy)):
             continue
         if problem := _fetch(found, copy, path):
             notes.append(problem)
     return notes
+
+
+def _has_gone_on(run_dir: RunDir, run_files: BackupCopy) -> bool:
+    """Whether another start has trained since this copy, whose summary then describes an earlier state."""
+    with suppress(OSError):
+        return hashlib.sha256(run_dir.begin.read_bytes()).hexdigest() != run_files.files.get(run_dir.begin.name)
+    return False
 
 
 def _fetch_bases(found: FoundBackup, run_dir: RunDir) -> list[str]:

@@ -103,6 +103,12 @@ class BackupStore:
             raise CheckpointError(f"{self.shown}/{file} differs from what was written")
         return sha256
 
+    def touch(self, file: str) -> None:
+        """Renew the time of a file in a folder, if that is permitted. Other stores cannot, without a new upload."""
+        if not self._system or "file" in self._system.protocol:
+            with suppress(OSError):
+                os.utime(f"{self._root}/{file}")
+
     def remove(self, folder: str) -> None:
         """With its content."""
 

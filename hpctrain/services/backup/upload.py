@@ -87,9 +87,17 @@ class Uploader:
         )
         write_index(self.store, self.identity.folder, index)
         self._remove_others(index)
-        with suppress(OSError):
-            os.utime(run_dir.backup)  # scratch file systems purge files by their age
+        self._keep_fresh(index)
         return kept[0].name
+
+    def _keep_fresh(self, index: BackupIndex) -> None:
+        """File systems may purge files by their age, and a base or a best checkpoint is uploaded only once."""
+        with suppress(OSError):
+            os.utime(self.run_dir.backup)
+        for copy in (*index.bases, *index.checkpoints):
+            if copy in index.bases or copy.name in index.best_names:
+                for file in copy.files:
+                    self.store.touch(f"{self.identity.folder}/{copy.folder}/{file}")
 
     def _copy_bases(self, earlier: list[BackupCopy]) -> list[BackupCopy]:
         """A base never changes, so it is uploaded once. One that is unfinished or damaged is not."""
@@ -105,12 +113,15 @@ class Uploader:
         return [*copies.values()]
 
     def _run_files(self, earlier: BackupCopy | None, spare: Path) -> list[Path]:
-        """The files of the run directory; in `spare`, those that only the earlier copy has."""
+        """The files of the run directory; in `spare`, those that only the earlier copy has.
+
+        A summary is not lost if it is missing: the run has gone on.
+        """
         paths = []
         for path in self.run_dir.backed_up:
             if path.is_file():
                 paths.append(path)
-            elif earlier and path.name in earlier.files:
+            elif earlier and path.name in earlier.files and path != self.run_dir.summary:
                 with suppress(FileNotFoundError):
                     file = f"{self.identity.folder}/{earlier.folder}/{path.name}"
                     if self.store.download(file, spare / path.name) == earlier.files[path.name]:

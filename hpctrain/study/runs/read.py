@@ -6,9 +6,9 @@ from math import prod
 from pathlib import Path
 from typing import Any, cast, get_args
 
-from hpctrain.base.whole_file import read_json_object
 from hpctrain.errors import HpctrainError
 from hpctrain.run.summary import steady_rate
+from hpctrain.run_dir.status import read_status
 from hpctrain.study.results import Status, StudyRun
 from hpctrain.study.runs.adopted_runs import FEWEST_STEPS, adopted_columns, too_few_steps
 from hpctrain.study.runs.finished import FinishedRun
@@ -36,7 +36,7 @@ def finished_run(plan: StudyPlan, planned: PlannedRun, out: Path) -> FinishedRun
 
 def _read(plan: StudyPlan, planned: PlannedRun, out: Path) -> tuple[StudyRun, FinishedRun]:
     """Read both files; the second matters only if the run completed according to the first."""
-    summary = read_json_object(planned.run_dir(out).summary) or {}
+    summary = read_status(planned.run_dir(out)).summary or {}
     status, error = _status(summary, planned, out)
     if plan.script and not planned.run_dir(out).path.exists() and has_succeeded(planned.log(out)):
         error = NO_RUN

@@ -1,11 +1,7 @@
-import json
-from pathlib import Path
-
 import pytest
 
 from hpctrain.layout.mesh import Mesh
 from hpctrain.run.summary import as_it_ended, describe_mesh
-from hpctrain.run_dir.run_dir import RunDir
 
 
 @pytest.mark.parametrize(
@@ -37,11 +33,10 @@ def test_a_mesh_says_which_nodes_hold_which_stages(axes: dict[str, int], nodes: 
 
 
 @pytest.mark.parametrize("status", ["completed", "preempted"])
-def test_a_run_that_makes_the_last_evaluation_alone_keeps_the_times_of_its_steps(tmp_path: Path, status: str) -> None:
+def test_a_run_that_makes_the_last_evaluation_alone_keeps_the_times_of_its_steps(status: str) -> None:
     """The one before was asked to stop in that evaluation, or had made it."""
     told = {"status": status, "steps": 9, "step_seconds": {"median": 0.5}, "final": {"train_loss": 1.0}}
-    (tmp_path / "summary.json").write_text(json.dumps(told))
     now = {"status": "completed", "steps": 9, "step_seconds": {"median": None}, "data": "", "weights_sha256": "f"}
-    found = as_it_ended(RunDir(tmp_path), {**now, "final": {"test_loss": 2.0}}, lambda message: None)
+    found = as_it_ended(told, {**now, "final": {"test_loss": 2.0}}, lambda message: None)
     assert (found["status"], found["step_seconds"]) == ("completed", {"median": 0.5})
     assert found["final"] == {"test_loss": 2.0}
