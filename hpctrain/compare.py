@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from math import inf
 from pathlib import Path
 
 from hpctrain.base.printable import say
@@ -16,6 +17,7 @@ from hpctrain.sweep.comparison import Comparison
 from hpctrain.sweep.page import page_of
 from hpctrain.sweep.record import SWEEP, SweepRecord
 from hpctrain.sweep.results import RunResult, read_result, results_of
+from hpctrain.sweep.scores import add_scores
 
 _DESCRIPTION = """\
 Show the settings in which runs differ and their results, with mean and spread over seeds:
@@ -32,8 +34,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         given = _parser().parse_intermixed_args(arguments)
         if given.means and not (given.out and given.out.suffix == ".csv"):
             raise InputError("--means is for --out FILE.csv; the text and the page always have the means")
-        runs = {run.run_dir.path.resolve(): run for name in given.runs for run in _read(name)}
-        comparison = Comparison(list(runs.values()))
+        comparison = _comparison(given.runs, [path.expanduser() for path in given.scores])
         if given.out:
             _write(comparison, given.out.expanduser(), as_means=given.means)
         say(comparison.text() + (f"\n\nwritten to {given.out}" if given.out else ""))
@@ -52,21 +53,47 @@ def _parser() -> Parser:
     parser.add_argument(
         "--means", action="store_true", help="in the CSV file, the means over seeds instead of the runs"
     )
+    parser.add_argument(
+        "--scores",
+        type=Path,
+        nargs="+",
+        action="extend",
+        default=[],
+        metavar="FILE",
+        help="files of evaluate --out, besides those in the run directories",
+    )
     return parser
 
 
-def _read(name: str) -> list[RunResult]:
-    path = Path(name).expanduser()
-    if not path.exists():
-        path = RUNS / name
-    if (path / SWEEP).exists():
-        record = SweepRecord(path)
-        if record.runs:
-            return [result for run in record.runs for result in results_of(record, run)]
-    if RunDir(path).job.exists():
-        return [read_result(RunDir(path))]
-    run_dirs = [run_dir for run_dir in runs_in(path) if run_dir.job.exists()]
-    return [read_result(run_dir) for run_dir in run_dirs or [find_run(name)]]
+def _comparison(names: Sequence[str], scores: Sequence[Path]) -> Comparison:
+    runs: dict[Path, RunResult] = {}
+    notes = []
+    for name in names:
+        path = Path(name).expanduser()
+        if not path.exists():
+            path = RUNS / name
+        run_dirs = [RunDir(path), *runs_in(path, levels=inf)]
+        results = _read(run_dirs) or [read_result(find_run(name))]
+        runs |= {result.run_dir.path.resolve(): result for result in results}
+        for run_dir in run_dirs:
+            if run_dir.path.resolve() not in runs and (run_dir.has_checkpoint or run_dir.summary.exists()):
+                notes.append(f"{run_dir.path} is left out: it has no {run_dir.job.name}.")
+    results = list(runs.values())
+    return Comparison(results, [*notes, *add_scores(results, scores)])
+
+
+def _read(run_dirs: Sequence[RunDir]) -> list[RunResult]:
+    """The first is the folder that the user has named, and the others lie below it."""
+    named = run_dirs[0].path
+    folders = [named, *(run_dir.path.parents[1] for run_dir in run_dirs[1:] if run_dir.path.parent != named)]
+    results = []
+    for folder in dict.fromkeys(folders):
+        if (folder / SWEEP).exists():
+            record = SweepRecord(folder)
+            results += [result for run in record.runs for result in results_of(record, run)]
+    of_sweeps = {result.run_dir.path.resolve() for result in results}
+    others = [run_dir for run_dir in run_dirs if run_dir.path.resolve() not in of_sweeps and run_dir.job.exists()]
+    return results + [read_result(run_dir) for run_dir in others]
 
 
 def _write(comparison: Comparison, out: Path, *, as_means: bool) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os.path
 from collections.abc import Iterator
 from difflib import get_close_matches
 from pathlib import Path
@@ -9,6 +10,8 @@ from pathlib import Path
 from hpctrain.errors import InputError
 from hpctrain.run_dir.run_dir import LATEST, RUNS, RunDir
 from hpctrain.run_dir.run_log import RunLog
+
+_LEVELS = 2  # below the folder of a job: a Slurm job, and an element of its array
 
 
 def find_run(named: str = "", *, is_trained: bool = False) -> RunDir:
@@ -18,7 +21,7 @@ def find_run(named: str = "", *, is_trained: bool = False) -> RunDir:
     Raises InputError with the names of the jobs there.
     """
     if not named:
-        return _newest(runs_in(RUNS), is_trained) or _refuse("there are no runs")
+        return _newest(runs_in(RUNS, _LEVELS + 1), is_trained) or _refuse("there are no runs")
     path = Path(named).expanduser()
     # A copy may leave the link out, or make a directory of it, which later runs do not update.
     is_lost_link = path.name == LATEST and not (path.is_symlink() and path.exists())
@@ -45,27 +48,47 @@ def _refuse(problem: str) -> RunDir:
 
 def _is_run(folder: Path) -> bool:
     run = RunDir(folder)
-    return run.job.exists() or run.checkpoints.is_dir()
+    return os.path.exists(run.job) or os.path.isdir(run.checkpoints)  # False in a folder that cannot be read
 
 
 def _is_dated(run: RunDir) -> bool:
     return run.path.name[0].isdecimal() or run.path.name == LATEST
 
 
-def runs_in(folder: Path) -> Iterator[RunDir]:
-    """The runs of a job, or of all jobs, including the elements of a job array."""
-    for path in _folders(folder):
+def runs_in(folder: Path, levels: float = _LEVELS) -> Iterator[RunDir]:
+    """The runs below a folder. One to which links lead, such as `latest`, comes once, and by its own path if it can."""
+    home = folder.resolve()
+    seen = {home, *home.parents}
+    links: list[tuple[Path, float]] = []
+
+    def search(path: Path, levels_left: float) -> Iterator[RunDir]:
+        if not levels_left:
+            return
+        for below in _folders(path):
+            if below.is_symlink():
+                links.append((below, levels_left - 1))
+            else:
+                yield from visit(below, levels_left - 1)
+
+    def visit(path: Path, levels_left: float) -> Iterator[RunDir]:
+        if path.resolve() in seen:
+            return
+        seen.add(path.resolve())
         if _is_run(path):
             yield RunDir(path)
-        yield from map(RunDir, filter(_is_run, _folders(path)))
+        yield from search(path, levels_left)
+
+    yield from search(folder, levels)
+    while links:
+        yield from visit(*links.pop(0))
 
 
 def _folders(folder: Path) -> list[Path]:
-    """Folders in a folder, without links: one of them points to the latest run. What is set aside needs its path."""
-    if folder == RunDir(folder.parent).set_aside:
-        return []
+    """Those that may hold runs. What is set aside needs its path."""
+    run = RunDir(folder)
+    skipped = (run.set_aside, run.checkpoints, run.logs, run.code, run.mlflow, run.wandb) if _is_run(folder) else ()
     try:
-        return sorted(path for path in folder.iterdir() if path.is_dir() and not path.is_symlink())
+        return sorted(path for path in folder.glob("[!.]*/") if path.is_dir() and path not in skipped)
     except OSError:
         return []
 

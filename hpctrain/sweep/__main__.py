@@ -25,6 +25,7 @@ from hpctrain.launch.user_script import UserScript, split_script
 from hpctrain.run_dir.trust import check_writers
 from hpctrain.slurm.interpreter_flags import add_interpreter_flags, interpreter_of, launcher_of
 from hpctrain.slurm.ranks_python import starts_container
+from hpctrain.sweep.changes import is_backup_of_other_job
 from hpctrain.sweep.grid import Grid, add_sweep_flags
 from hpctrain.sweep.record import SWEEP, SweepRecord, SweepRun
 from hpctrain.sweep.scheduler import Scheduler
@@ -144,7 +145,11 @@ def _run(grid: Grid, record: SweepRecord, supervisors: dict[RunSlot, list[str]])
     points = {run.name: point for run, point in zip(runs, grid.points, strict=True)}
 
     def command_of(run: SweepRun, slot: RunSlot) -> str:
-        words = grid.words(points[run.name], record.run_dir(run).path.absolute())
+        point, run_dir = points[run.name], record.run_dir(run)
+        begins_anew = is_backup_of_other_job(run, run_dir, point)
+        if begins_anew:
+            say(f"{run.name} begins anew: the backup of its directory is of a run with other settings")
+        words = grid.words(point, run_dir.path.absolute(), begins_anew=begins_anew)
         return shell_line([*supervisors[slot], *words])
 
     variables = {environment.SETTINGS: ""}  # the points have them already

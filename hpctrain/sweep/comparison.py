@@ -32,12 +32,13 @@ class Comparison:
         groups: the runs that differ only in seeds, by their values of `factors`.
     """
 
-    def __init__(self, runs: Sequence[RunResult]) -> None:
-        self.runs = runs
+    def __init__(self, runs: Sequence[RunResult], notes: Sequence[str] = ()) -> None:
+        """`notes` come before the other warnings."""
+        self.runs, self.notes = runs, notes
         begun = [run for run in runs if run.settings]
         # A run without a summary lacks some entries, which is no difference.
         ended = [run for run in begun if run.figures]
-        names = [name for run in runs for name in run.swept]
+        names = [name for run in runs for name in (*run.swept, *run.changes)]
         for name in dict.fromkeys(name for run in begun for name in run.settings):
             values = {run.settings[name] for run in begun if name in run.settings} | {run.value(name) for run in ended}
             if len(values) > 1 and changes_results(name):
@@ -99,6 +100,13 @@ class Comparison:
 
     def warnings(self) -> Iterator[str]:
         """What could lead to a wrong conclusion."""
+        yield from self.notes
+        for run in self.runs:
+            if run.changes:
+                yield (
+                    f"{self.name(run)} was trained with other settings than its sweep gave it: "
+                    f"{one_line(describe(run.changes))}. To train that point again, move the run away."
+                )
         differing = [name for name in self.settings if len({run.value(name) for run in self.runs}) > 1]
         causes = [name for name in differing if self._selects_data(name)]
         descriptions = {run.data.partition(" in ")[0] for run in self.runs if run.data}  # without the size of batches

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import hashlib
-import re
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -19,9 +18,8 @@ from hpctrain.job.source import JobSource
 from hpctrain.launch.user_script import UserScript
 from hpctrain.slurm.ranks_python import check_key
 from hpctrain.study.runs.variants import variants_of
-from hpctrain.sweep.values import Values, describe, flatten, is_among, number_or_text
+from hpctrain.sweep.values import PLACEHOLDER, Values, describe, fill, flatten, is_among, number_or_text
 
-_PLACEHOLDER = re.compile(r"(?<!\$)\{([\w.-]+)\}")  # ${name} is an interpolation of Hydra
 _NOT_SWEPT = ("run.dir", "run.local_ranks", "run.group", "run_dir", "ranks")
 
 
@@ -85,7 +83,7 @@ class Grid:
         self.job_file = Path(request.job) if request.job else None
         self.job_text = JobSource(self.job_file, [], text=job_text).text if self.job_file else None
         self.overrides = [setting for setting in request.overrides if not setting.startswith("run.dir=")]
-        self._placeholders = _PLACEHOLDER.findall(" ".join(script.arguments)) if script else []
+        self._placeholders = PLACEHOLDER.findall(" ".join(script.arguments)) if script else []
         self.points: list[Point] = []
         for variant in variants_of(given.over, "--over", key=r"[A-Za-z_][\w.-]*"):
             try:
@@ -164,13 +162,15 @@ class Grid:
         if any(point.job.privacy.is_on for point in self.points):
             yield "each epsilon is that of one run: to publish several, or to choose among them, spends more"
 
-    def words(self, point: Point, run_dir: Path) -> list[str]:
+    def words(self, point: Point, run_dir: Path, *, begins_anew: bool = False) -> list[str]:
         """The job or script of a point, as the supervisor takes it."""
         words = [*point.overrides, f"run.dir={run_dir}"]
+        if begins_anew:
+            words.append("run.resume=no")
+        elif point.job.run.resume == "no" and "resume" in point.job.run.model_fields_set:
+            words.append("run.resume=auto")  # a sweep resumes its stopped runs
         if self.script:
             texts = {**point.arguments, "run_dir": str(run_dir), "ranks": str(self.ranks_per_run)}
-            filled = [
-                _PLACEHOLDER.sub(lambda match: texts.get(match[1], match[0]), word) for word in self.script.arguments
-            ]
+            filled = fill(self.script.arguments, texts)
             return [*words, "--", "python", *replace(self.script, arguments=tuple(filled)).words]
         return [str(self.job_file.absolute()), *words] if self.job_file else words

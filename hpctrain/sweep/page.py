@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from math import inf, isnan
 from typing import Any
 
@@ -11,6 +11,7 @@ from hpctrain.base.printable import one_line
 from hpctrain.run.reporters.metric_history import MetricHistory
 from hpctrain.study.report import style
 from hpctrain.study.report.figures import Drawing
+from hpctrain.study.report.tables import Table
 from hpctrain.study.report.write import check_libraries, drawn_as_svg, render
 from hpctrain.sweep.comparison import Comparison, mean_and_spread
 from hpctrain.sweep.results import RunResult
@@ -18,6 +19,8 @@ from hpctrain.sweep.results import RunResult
 _MOST_GROUPS = 12  # more lines cannot be told apart
 _MOST_POINTS = 300
 _LOG_RANGE = 30  # a loss that spans this factor gets a logarithmic axis
+_PAGE_WIDTH = 145  # in characters; it fits a window of 1,280 pixels
+_WIDEST_CELL = 60  # a longer text wraps
 
 History = Sequence[dict[str, Any]]
 
@@ -38,7 +41,31 @@ def page_of(comparison: Comparison) -> str:
     with plain_matplotlib(style.RC):
         drawings = [_curves(f"curves{number}", metric, histories) for number, metric in enumerate(metrics)]
         drawn = [drawn_as_svg(drawing)[0] for drawing in drawings if drawing]
-    return render("compare.html", {"comparison": comparison, "drawn": drawn, "note": note})
+    *means, each_run = comparison.tables()
+    tables = [[*_parts(table, len(comparison.factors))] for table in means]
+    tables.append([*_parts(each_run, 1)])
+    return render("compare.html", {"comparison": comparison, "tables": tables, "drawn": drawn, "note": note})
+
+
+def _parts(table: Table, num_keys: int) -> Iterator[Table]:
+    """A wide table as several that fit the page. Each repeats the first `num_keys` columns, which name the rows."""
+    columns = list(zip(table.head, *table.rows, strict=True))
+    keys, others = columns[:num_keys], columns[num_keys:]
+    if _width(keys) > _PAGE_WIDTH / 2 and _width(columns) > _PAGE_WIDTH:
+        keys = [("row", *(str(number) for number in range(1, len(table.rows) + 1)))]
+        others = columns
+    title = table.title
+    while others:
+        part = [*keys, others.pop(0)]
+        while others and _width([*part, others[0]]) <= _PAGE_WIDTH:
+            part.append(others.pop(0))
+        head, *rows = zip(*part, strict=True)
+        yield Table(title, head, tuple(rows))
+        title = f"{table.title}, continued"
+
+
+def _width(columns: Sequence[Sequence[str]]) -> int:
+    return sum(min(max(map(len, column)), _WIDEST_CELL) + 2 for column in columns)
 
 
 def _final_loss(runs: Sequence[RunResult]) -> float:

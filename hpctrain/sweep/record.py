@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
@@ -12,7 +13,8 @@ from pydantic import BaseModel, Field
 from hpctrain.base.whole_file import read_json_object, write_json
 from hpctrain.errors import InputError
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.sweep.values import Values, changes_results
+from hpctrain.run_dir.status import RunStatus, read_status
+from hpctrain.sweep.values import PLACEHOLDER, Values, changes_results
 
 if TYPE_CHECKING:
     from hpctrain.sweep.grid import Point
@@ -22,13 +24,30 @@ FORMAT = 1
 
 
 class SweepRun(BaseModel):
-    """An entry of sweep.json; see `Point`. The status is that of the program, which may fail after its run."""
+    """An entry of sweep.json; see `Point`.
+
+    Attributes:
+        status, error: of the program, which may fail before or after its run. `SweepRecord.update` corrects them.
+        state: the `SweepRecord.state_of` the run when that program ended; None if it is not known.
+    """
 
     name: str = Field(pattern=r"^[0-9]+-[\w.-]*$")
     swept: dict[str, int | float | str]
     settings: dict[str, int | float | str]
     status: Literal["waiting", "unfinished", "completed", "failed"] = "waiting"
     error: str = ""
+    state: str | None = None
+
+    @property
+    def script(self) -> list[str]:
+        """Its command line, with placeholders; empty for a job."""
+        return shlex.split(str(self.settings.get("script", "")))
+
+    @property
+    def hpctrain_settings(self) -> Values:
+        """The settings and swept values, without the placeholders of a script, whose names may be any."""
+        placeholders = PLACEHOLDER.findall(" ".join(self.script))
+        return {name: value for name, value in {**self.settings, **self.swept}.items() if name not in placeholders}
 
 
 class SweepRecord:
@@ -51,8 +70,37 @@ class SweepRecord:
         except (KeyError, TypeError, ValueError):
             raise InputError(f"{path} is damaged or unreadable: restore it; the runs are in {folder}/runs") from None
         for run in self.runs:
-            if run.status == "completed" and not self.run_dir(run).summary.exists():
-                run.status = "unfinished"
+            self.update(run)
+
+    def update(self, run: SweepRun) -> None:
+        """Take the status from the run's directory, in which anybody may have trained, or removed files."""
+        if run.status == "waiting" and not self.run_dir(run).job.exists():
+            return
+        statuses = self._statuses(run)
+        names = {status.name for status in statuses}
+        is_as_left = run.state in (None, self.state_of(run))
+        if run.script:
+            # Only its exit code shows whether it has made all its runs. It may have given up some, after a restart.
+            is_completed = run.status == "completed" and "completed" in names and (len(names) == 1 or is_as_left)
+        else:
+            is_completed = names == {"completed"}
+
+        if is_completed:
+            run.status, run.error = "completed", ""
+        elif run.status == "failed" and is_as_left:
+            return
+        elif "failed" in names:
+            run.status, run.error = "failed", next(status.error for status in statuses if status.name == "failed")
+        else:
+            run.status, run.error = "unfinished", ""
+
+    def state_of(self, run: SweepRun) -> str:
+        """A text that changes whenever somebody trains in the run's directory; empty if nothing has happened there."""
+        return " ".join(f"{status.start} {status.name}" for status in self._statuses(run)).strip()
+
+    def _statuses(self, run: SweepRun) -> list[RunStatus]:
+        first = self.run_dir(run)
+        return [read_status(run_dir) for run_dir in (first, *first.further_runs())]
 
     def run_dir(self, run: SweepRun) -> RunDir:
         """The directory of a run."""

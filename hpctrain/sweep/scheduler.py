@@ -16,7 +16,7 @@ from hpctrain.study.runs.launch import last_words, start
 from hpctrain.supervise.nodes import AllocatedNodes
 from hpctrain.sweep.comparison import Comparison
 from hpctrain.sweep.record import SweepRecord, SweepRun
-from hpctrain.sweep.results import results_of
+from hpctrain.sweep.results import RunResult, results_of
 from hpctrain.sweep.slots import RunSlot
 
 _LOOK_SECONDS = 0.1
@@ -32,7 +32,7 @@ class Scheduler:
         self._record = record
         self._command_of = command_of
         self._variables = variables
-        self._results = {run.name: results_of(record, run) for run in record.runs}
+        self._results = self._read_results()
         self._running: dict[RunSlot, tuple[SweepRun, subprocess.Popen[bytes]]] = {}
         self._waiting: list[SweepRun] = []
         self._free: list[RunSlot] = []
@@ -60,7 +60,11 @@ class Scheduler:
                 for _, process in self._running.values():
                     process.kill()  # the guard of the supervisor ends its ranks
                 raise
+        self._results = self._read_results()
         self._write()
+
+    def _read_results(self) -> dict[str, list[RunResult]]:
+        return {run.name: results_of(self._record, run) for run in self._record.runs}
 
     def _can_start(self) -> bool:
         return bool(self._waiting and self._free and not self._stop)
@@ -81,6 +85,7 @@ class Scheduler:
                     process.send_signal(signal.SIGUSR1)
                 continue
             del self._running[slot]
+            run.state = self._record.state_of(run)
             if code == Preempted.exit_code or (code < 0 and self._stop):
                 # The slot stays empty: its node may be lost, and a preemption reaches the ranks before this process.
                 if lost := self._lost_nodes_of(slot):
@@ -90,14 +95,18 @@ class Scheduler:
                     self._report(run, "stopped")
                 continue
             self._free.append(slot)
-            if code:
-                run.status = "failed"
-                run.error = last_words(self._record.log(run)).removeprefix("supervisor: ")
-                self._report(run, f"failed: {run.error}; see {self._record.log(run)}")
-            else:
-                run.status = "completed"
-                self._report(run, "completed")
+            self._note_end(run, code)
         self._free = [slot for slot in self._free if self._lost_nodes.isdisjoint(slot.nodes)]
+
+    def _note_end(self, run: SweepRun, code: int) -> None:
+        log = self._record.log(run)
+        run.status = "failed" if code else "completed"
+        run.error = last_words(log).removeprefix("supervisor: ") if code else ""
+        self._record.update(run)
+        if run.status not in ("completed", "failed"):
+            run.status = "failed"
+            run.error = "the program has ended, but its run is not completed: move the run away to train it anew"
+        self._report(run, f"failed: {run.error}; see {log}" if run.status == "failed" else run.status)
 
     def _lost_nodes_of(self, slot: RunSlot) -> list[str]:
         if not self._stop and self._lost_nodes.isdisjoint(slot.nodes):

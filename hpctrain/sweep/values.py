@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from math import isfinite
+from pathlib import Path
 from typing import Any
 
 from hpctrain.base.url import without_credentials
+from hpctrain.errors import InputError
 from hpctrain.job.describe import written
+from hpctrain.job.record import JobRecord
 
 Values = dict[str, Any]
 """Numbers and texts, by names such as "task.options.width"."""
 
+PLACEHOLDER = re.compile(r"(?<!\$)\{([\w.-]+)\}")  # ${name} is an interpolation of Hydra
+
+_OPTION = re.compile(r"--?[A-Za-z]")
 _OPERATIONAL = ("run", "checkpoint", "comm", "data.workers", "data.prefetch", "data.cache_dir")
 _EXCEPTIONS = ("run.seed", "checkpoint.keep_best", "checkpoint.best_mode")
 
@@ -28,6 +35,41 @@ def flatten(tables: Mapping[str, Any], prefix: str = "") -> Values:
         else:
             values[prefix + key] = without_credentials(value if isinstance(value, str) else written(value))
     return values
+
+
+def recorded_settings(record: JobRecord) -> Values:
+    """Those of a run, without what parallel.strategy=auto has chosen."""
+    settings = flatten(record.settings)
+    if not record.script:
+        with suppress(InputError):  # an older run lacks the newer settings, and behaved as their defaults do
+            settings = flatten(record.job().model_dump())
+    if record.before_choice:
+        settings = {name: value for name, value in settings.items() if not name.startswith("parallel.")}
+        settings |= flatten(record.before_choice)
+    return settings
+
+
+def script_arguments(words: Sequence[str]) -> dict[str, str]:
+    """A command line by its options, as far as they can be told without the script's parser."""
+    if not words:
+        return {}
+    values = {"script": [Path(words[0]).name]}
+    option = "script arguments"
+    for word in words[1:]:
+        name, equals, text = word.partition("=")
+        if equals and "/" not in name:
+            values.setdefault(f"script {name}", []).append(text)
+        elif _OPTION.match(word):
+            option = f"script {word}"
+            values.setdefault(option, [])
+        else:
+            values.setdefault(option, []).append(word)
+    return {name: " ".join(texts) or "true" for name, texts in values.items()}
+
+
+def fill(words: Sequence[str], texts: Mapping[str, Any]) -> list[str]:
+    """The words with these texts for their placeholders."""
+    return [PLACEHOLDER.sub(lambda match: str(texts.get(match[1], match[0])), word) for word in words]
 
 
 def number_or_text(argument: str) -> int | float | str:

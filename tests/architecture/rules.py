@@ -67,7 +67,7 @@ MAY_IMPORT = {
     "doctor": {"arrays", "comm", "collectives", "launch", "parallel", "run_dir", "run", "slurm"},
     "bench": {*COMMUNICATION, "job", "costs", "resilience", "launch"},
     "study": {*RUNS, "costs", "strategies", "slurm"},
-    "sweep": {"job", "resilience", "run_dir", "launch", "slurm", "run", "train", "study", "supervise"},
+    "sweep": {"job", "checkpoint", "resilience", "run_dir", "launch", "slurm", "run", "train", "study", "supervise"},
     "rehearsal": {"launch"},
     "preview": {"arrays", "job", "data", "launch", "run", "train"},
     "watch": {"job", "comm", "run_dir", "run"},

@@ -15,6 +15,7 @@ import sys
 import threading
 from contextlib import redirect_stderr, redirect_stdout, suppress
 from dataclasses import dataclass, field
+from importlib import import_module
 from pathlib import Path
 from unittest import mock
 
@@ -22,7 +23,6 @@ import numpy as np
 import pytest
 
 import hpctrain
-from hpctrain.checkpoint.__main__ import main as checkpoint_main
 from hpctrain.errors import HpctrainError
 from hpctrain.launch.environment import supervised
 from hpctrain.launch.supervision import supervision
@@ -162,7 +162,7 @@ class Commands:
 
     def run(self, settings, script=None, *, is_supervised=False, fate="end", after=0):
         """job.toml, or with the arguments `script` folds.py. `fate`: a "kill" or "stop" comes `after` so many steps."""
-        self._visits, self._fate, self._steps_left, self.finished = [], fate, after, set()
+        self._begin(fate, after)
         with redirect_stdout(io.StringIO()) as output, redirect_stderr(output):
             if is_supervised:
                 words = ["job.toml", *settings] if script is None else [*settings, "--", "folds.py", *script]
@@ -173,9 +173,38 @@ class Commands:
                 code = self._process(["folds.py", *script], {"HPCTRAIN_SETTINGS": shlex.join(settings)})
         return Done(code, output.getvalue(), self._visits)
 
+    def _begin(self, fate, after):
+        self._visits, self._fate, self._steps_left, self.finished = [], fate, after, set()
+
     def checkpoint(self, *words):
+        return self.call("checkpoint.__main__", *words)
+
+    def call(self, module, *words):
+        """The `main` of a module of hpctrain."""
         with redirect_stdout(io.StringIO()) as output, redirect_stderr(output):
-            return Done(checkpoint_main([*map(str, words)]), output.getvalue(), [])
+            code = import_module(f"hpctrain.{module}").main([*map(str, words)])
+        return Done(code, output.getvalue(), [])
+
+    def sweep(self, *words, fate="end", after=0):
+        """With the real scheduler and supervisor."""
+
+        def start(line, log, variables, _):
+            log.parent.mkdir(exist_ok=True)
+            with pytest.MonkeyPatch.context() as patch:
+                for name, value in variables.items():
+                    patch.setenv(name, value)
+                self.finished = set()
+                done = self.call("supervise.__main__", *shlex.split(line)[1:])
+            log.write_text(done.output)
+            return mock.Mock(poll=lambda: done.code)
+
+        self._begin(fate, after)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("hpctrain.sweep.scheduler.start", start)
+            patch.setattr("hpctrain.sweep.scheduler._LOOK_SECONDS", 0)
+            patch.setattr("hpctrain.sweep.slots.RunSlot.supervisor", lambda *_: ["--ranks=1", "--no-standby"])
+            done = self.call("sweep.__main__", "--ranks=1", "checkpoint.snapshot_seconds=0", *words)
+        return Done(done.code, done.output, self._visits)
 
     def _process(self, words, variables):
         with pytest.MonkeyPatch.context() as patch:

@@ -5,7 +5,8 @@ import subprocess
 import sys
 
 import pytest
-from support.histories.machine import Operator, check_histories
+from support.histories.machine import check_histories
+from support.histories.tables import ComparingOperator
 
 
 def slow_case(number):
@@ -19,7 +20,7 @@ SLOW = [slow_case(number) for number in range(1, 21)]
 
 @pytest.mark.parametrize(("number", "histories", "moves"), [(0, 15, 6), *SLOW])
 def test_the_invariants_hold_after_every_move(number, histories, moves):
-    assert check_histories(Operator, number, histories, moves) >= histories
+    assert check_histories(ComparingOperator, number, histories, moves) >= histories
 
 
 @pytest.mark.slow

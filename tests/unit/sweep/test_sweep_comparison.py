@@ -2,6 +2,7 @@
 
 import csv
 import json
+import re
 import statistics
 from pathlib import Path
 
@@ -78,6 +79,15 @@ def test_runs_of_releases_are_read():
         summary = json.loads(path.read_text())
         if summary["status"] == "completed":
             assert {name: float(row[name]) for name in summary["final"]} == summary["final"]
+
+
+def test_a_wide_table_is_split_on_the_page():
+    final = {f"test_metric_{number}": 0.5 for number in range(20)}
+    (make_run("a", 1.0) / "summary.json").write_text(json.dumps({"status": "completed", "final": final}))
+    assert main(["runs", "--out=page.html"]) == 0
+    heads = [re.findall(r'"col">(\w+)<', table) for table in Path("page.html").read_text().split("<table>")[1:]]
+    assert [head[0] for head in heads] == ["run"] * 3
+    assert [name for head in heads for name in head[1:]] == ["status", *final]
 
 
 def test_the_text_of_users_stays_text(capsys):

@@ -24,6 +24,14 @@ def test_only_the_runs_of_a_lost_node_go_to_other_nodes(tmp_path, monkeypatch, s
     monkeypatch.setattr(scheduler, "AllocatedNodes", allocated_nodes)
     record = SweepRecord(tmp_path)
     record.runs = [SweepRun(name=f"{number}-run", swept={}, settings={}) for number in range(5)]
-    sweep = scheduler.Scheduler(record, lambda _, slot: f"sh -c 'exit {75 if slot.nodes[0] in stopping else 0}'", {})
+
+    def command_of(run, slot):
+        if slot.nodes[0] in stopping:
+            return "sh -c 'exit 75'"
+        record.run_dir(run).path.mkdir(parents=True)
+        record.run_dir(run).summary.write_text('{"status": "completed"}')
+        return "true"
+
+    sweep = scheduler.Scheduler(record, command_of, {})
     sweep.run(record.runs, slots_of(4, 1, "ab"))
     assert [run.status for run in record.runs] == statuses
