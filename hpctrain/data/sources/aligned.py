@@ -10,6 +10,7 @@ import numpy as np
 from hpctrain.data.grid import Alignment, Axis, Grid, align
 from hpctrain.data.grid_record import GridRecord
 from hpctrain.data.order import Indices
+from hpctrain.data.sources.names import not_among
 from hpctrain.data.sources.source import OtherGrid
 from hpctrain.data.transform import is_joined
 from hpctrain.errors import DataError
@@ -23,6 +24,10 @@ _SHOWN_DIFFERENCES = 4
 def grid_of(rows: RowArray) -> Grid:
     """The grid that the file states for an array, or else its shape."""
     return getattr(rows, "grid", None) or Grid(tuple(map(Axis, rows.shape[1:])))
+
+
+def _stem(name: str) -> str:
+    return name.casefold().removesuffix("_train").removesuffix("_test")
 
 
 class AlignedRows:
@@ -70,12 +75,17 @@ class Aligner:
         first, first_trained = grid_of(next(iter(arrays.values()))), next(iter(trained.values()))
         if len(arrays) == 1 and not any(first.names) and not is_joined(first.shape, first_trained.shape):
             return arrays  # the shapes of whole samples are compared for all sources alike
-        names = [*trained] if arrays.keys() == trained.keys() else [*arrays]
+        by_stem = {_stem(name): name for name in arrays}
+        same = {name: by_stem.pop(_stem(name)) for name in trained if _stem(name) in by_stem}
+        if arrays.keys() == trained.keys():  # stems may be ambiguous
+            same = {name: name for name in trained}
+        others = iter(not_among(arrays, same.values()))
+        names = [same.get(name) or next(others) for name in trained]
         if names != [*arrays]:
             self.notes.append("the features are read in the order of training")
         aligned = {}
         for name, trained_name in zip(names, trained, strict=True):
-            if len(names) > 1 and name.removesuffix("_test") != trained_name.removesuffix("_train"):
+            if len(names) > 1 and trained_name not in same:
                 self.notes.append(f'"{name}" is taken for "{trained_name}" of training')
             aligned[name] = self._aligned(name, arrays[name], trained[trained_name])
         return aligned

@@ -128,6 +128,18 @@ def test_each_array_keeps_its_shape_and_its_place(tmp_path):
     assert_same_samples(train(str(tmp_path / "a.npz"), trained.preparation, features=["v", "u"]).train.read, trained)
 
 
+def test_test_arrays_are_matched_by_their_names(tmp_path):
+    u, v, y = FIELDS["u"], FIELDS["v"], FIELDS["y"]
+    np.savez(tmp_path / "a.npz", u_train=u, v_train=v, y_train=y)
+    np.savez(tmp_path / "b.npz", V=v, w=u, y=y)
+    data = train(str(tmp_path / "a.npz"), test_path=str(tmp_path / "b.npz"))
+    assert_same_samples(data.test.read, data)
+    assert [line for line in data.report if "is taken for" in line] == [
+        f'{tmp_path / "b.npz"}: "w" is taken for "u_train" of training'
+    ]
+    assert not train(str(tmp_path / "a.npz"), data.preparation).report
+
+
 def test_a_run_without_the_record_reads_files_as_they_are_stored(trained, tmp_path):
     older = {name: array for name, array in trained.preparation.items() if not name.startswith(("grids", "coord"))}
     path = write(tmp_path / "new.nc", take={"lat": [3, 2, 1, 0]}, units="degC")
