@@ -30,7 +30,7 @@ class Axis:
 
 
 @dataclass(frozen=True)
-class Grid:
+class SampleGrid:
     """The axes of one sample of a variable, the units of its values, and the name of the axis of the samples."""
 
     axes: tuple[Axis, ...]
@@ -61,7 +61,7 @@ class Alignment:
         differences: what remains, in words.
     """
 
-    grid: Grid
+    grid: SampleGrid
     order: tuple[int, ...]
     positions: dict[int, np.ndarray]
     fits: bool
@@ -81,7 +81,7 @@ class Alignment:
         return np.ascontiguousarray(samples)
 
 
-def align(name: str, present: Grid, trained: Grid, reference: str = "in training") -> Alignment:
+def align(name: str, present: SampleGrid, trained: SampleGrid, reference: str = "in training") -> Alignment:
     """Compare the `present` grid of the variable `name` with the `trained` one. What only one of them states, fits.
 
     `reference` says in messages where the `trained` grid is found.

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.data.grid import Axis, Grid
+from hpctrain.data.grid import Axis, SampleGrid
 from hpctrain.errors import DataError
 
 _FORMAT = 1
@@ -26,8 +26,8 @@ class GridRecord:
             because `data.changed` holds for one start only.
     """
 
-    features: Mapping[str, Grid]
-    target: Grid | None
+    features: Mapping[str, SampleGrid]
+    target: SampleGrid | None
     accepted: tuple[str, ...] = ()
 
     def to_arrays(self) -> dict[str, np.ndarray]:
@@ -43,7 +43,7 @@ class GridRecord:
                 arrays[key] = axis.coordinates
             return {**vars(axis), "coordinates": key}
 
-        def describe(grid: Grid) -> dict[str, Any]:
+        def describe(grid: SampleGrid) -> dict[str, Any]:
             return {**vars(grid), "axes": [*map(describe_axis, grid.axes)]}
 
         features = {name: describe(grid) for name, grid in self.features.items()}
@@ -55,14 +55,17 @@ class GridRecord:
     def from_arrays(cls, arrays: Mapping[str, np.ndarray]) -> GridRecord | None:
         """The record in a preparation; None for other data than arrays, and for older runs. Raises DataError."""
 
-        def grid(entry: Mapping[str, Any]) -> Grid:
+        def grid(entry: Mapping[str, Any]) -> SampleGrid:
             axes = (Axis(**{**axis, "coordinates": arrays.get(axis["coordinates"])}) for axis in entry["axes"])
-            return Grid(tuple(axes), entry["units"], entry["sample_axis"])
+            return SampleGrid(tuple(axes), entry["units"], entry["sample_axis"])
 
         if "grids" not in arrays:
             return None
-        record = json.loads(str(arrays["grids"]))
-        if record["format"] != _FORMAT:
-            raise DataError(f"the run's grids have format {record['format']}, not {_FORMAT}: install a newer hpctrain")
-        features = {name: grid(entry) for name, entry in record["features"].items()}
-        return cls(features, grid(record["target"]) if record["target"] else None, tuple(record["accepted"]))
+        try:
+            record = json.loads(str(arrays["grids"]))
+            if record["format"] != _FORMAT:
+                raise ValueError(f"they have format {record['format']!r}, not {_FORMAT}: install a newer hpctrain")
+            features = {name: grid(entry) for name, entry in record["features"].items()}
+            return cls(features, grid(record["target"]) if record["target"] else None, tuple(record["accepted"]))
+        except (ValueError, LookupError, TypeError, AttributeError) as error:
+            raise DataError(f"the grids in the run's preparation cannot be read: {error}") from None

@@ -3,27 +3,23 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hpctrain.data.grid import Alignment, Axis, Grid, align
+from hpctrain.data.grid import Alignment, Axis, SampleGrid, align
 from hpctrain.data.grid_record import GridRecord
 from hpctrain.data.order import Indices
 from hpctrain.data.sources.names import not_among
-from hpctrain.data.sources.source import OtherGrid
+from hpctrain.data.sources.source import OtherGrid, RowArray
 from hpctrain.data.transform import is_joined
 from hpctrain.errors import DataError
-
-if TYPE_CHECKING:
-    from hpctrain.data.sources.arrays import RowArray
 
 _SHOWN_DIFFERENCES = 4
 
 
-def grid_of(rows: RowArray) -> Grid:
+def grid_of(rows: RowArray) -> SampleGrid:
     """The grid that the file states for an array, or else its shape."""
-    return getattr(rows, "grid", None) or Grid(tuple(map(Axis, rows.shape[1:])))
+    return getattr(rows, "grid", None) or SampleGrid(tuple(map(Axis, rows.shape[1:])))
 
 
 def _stem(name: str) -> str:
@@ -107,7 +103,7 @@ class Aligner:
             raise DataError(f"{where}: {shown}. Convert the data, or set data.changed=accept to use them as they are")
         self.notes = [*dict.fromkeys([*self.notes, shown] if shown else self.notes)]
 
-    def _aligned(self, name: str, rows: RowArray, trained: Grid) -> RowArray:
+    def _aligned(self, name: str, rows: RowArray, trained: SampleGrid) -> RowArray:
         alignment = align(name, grid_of(rows), trained)
         self.notes += alignment.notes
         self.differences += alignment.differences

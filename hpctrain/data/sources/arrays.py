@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
 from functools import cache
-from typing import Any, Literal, Protocol
+from typing import Any, Literal
 
 import numpy as np
 
@@ -18,27 +18,12 @@ from hpctrain.data.sources.aligned import Aligner, grid_of
 from hpctrain.data.sources.files import Place, mapped, reading, release_pages
 from hpctrain.data.sources.names import Names, Selection, choose_columns, choose_target, shown, usual_target
 from hpctrain.data.sources.remote import RemotePath
-from hpctrain.data.sources.source import Role, Source, SourceOptions, import_for, no_targets
+from hpctrain.data.sources.source import Role, RowArray, Source, SourceOptions, import_for, no_targets
 from hpctrain.errors import DataError
 
 _VALIDATION = ("_val", "_valid", "_validation", "_dev")
 _FEW_ARRAYS = 12
 _MANY_ROWS = 2**12
-
-
-class RowArray(Protocol):
-    """An array that is read by rows: a NumPy array, mapped or not, or an object with the same indexing."""
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        """The shape, with rows as the first axis."""
-
-    @property
-    def dtype(self) -> np.dtype:
-        """Dtype of the values."""
-
-    def __getitem__(self, rows: Indices, /) -> np.ndarray:
-        """The rows with these numbers, in this order."""
 
 
 class RemoteRows:

@@ -14,14 +14,14 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.data.grid import Grid
+from hpctrain.data.grid import SampleGrid
 from hpctrain.data.order import Indices
-from hpctrain.data.sources.arrays import ArraySource, RowArray, array_source, choose_arrays
+from hpctrain.data.sources.arrays import ArraySource, array_source, choose_arrays
 from hpctrain.data.sources.files import Place, existing_file, opened, reading
 from hpctrain.data.sources.joined import JoinedPart, JoinedRows, merge_parts
 from hpctrain.data.sources.names import TARGET_NAMES, Names, shown
 from hpctrain.data.sources.netcdf import Coding, Variables, units_and_calendar
-from hpctrain.data.sources.source import SourceOptions, by_piece, import_for
+from hpctrain.data.sources.source import RowArray, SourceOptions, by_piece, import_for
 from hpctrain.errors import DataError
 
 _DENSE = 8  # rows with a smaller mean distance are read as one slab: HDF5 selects single rows very slowly
@@ -56,7 +56,7 @@ class HdfRows:
         grid: None unless the conventions of netCDF apply.
     """
 
-    grid: Grid | None = None
+    grid: SampleGrid | None = None
 
     def __init__(
         self,

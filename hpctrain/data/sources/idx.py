@@ -12,10 +12,10 @@ from collections.abc import Iterable
 import numpy as np
 
 from hpctrain.data.order import Indices
-from hpctrain.data.sources.arrays import RowArray, rows_at
+from hpctrain.data.sources.arrays import rows_at
 from hpctrain.data.sources.files import Place, decompressed, existing, mapped, num_bytes, place_of, reading
 from hpctrain.data.sources.remote import RemotePath
-from hpctrain.data.sources.source import Role, Source, SourceOptions, no_targets, without_names
+from hpctrain.data.sources.source import Role, RowArray, Source, SourceOptions, no_targets, without_names
 from hpctrain.errors import DataError
 
 _TYPES = {0x08: ">u1", 0x09: ">i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E: ">f8"}

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hpctrain.data.grid import Alignment, Grid, align
+from hpctrain.data.grid import Alignment, SampleGrid, align
 from hpctrain.data.order import Indices
 from hpctrain.data.sources.catalog import note_progress
-
-if TYPE_CHECKING:
-    from hpctrain.data.sources.arrays import RowArray
+from hpctrain.data.sources.source import RowArray
 
 
 @dataclass
@@ -22,7 +19,7 @@ class JoinedPart:
 
     rows: range
     file: str
-    grid: Grid
+    grid: SampleGrid
 
 
 def merge_parts(parts: Iterable[JoinedPart]) -> list[JoinedPart]:
@@ -48,7 +45,7 @@ class JoinedRows:
         notes, differences: see `Alignment`.
     """
 
-    def __init__(self, name: str, rows: RowArray, grid: Grid, parts: list[JoinedPart]) -> None:
+    def __init__(self, name: str, rows: RowArray, grid: SampleGrid, parts: list[JoinedPart]) -> None:
         """`grid`: that of the virtual dataset itself."""
         self._rows = rows
         self.shape, self.dtype = rows.shape, rows.dtype

@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.data.grid import Axis, Grid, short_name
+from hpctrain.data.grid import Axis, SampleGrid, short_name
 from hpctrain.data.grid_record import GridRecord
 from hpctrain.data.targets import is_number
 from hpctrain.errors import DataError
@@ -179,7 +179,7 @@ class Variables:
         dimensions = self._dimensions_of(name)
         return dimensions.index(dimension) if dimension and dimension in dimensions else 0
 
-    def grid(self, name: str, sample_axis: int | None, shape: Sequence[int], read: _Read) -> Grid:
+    def grid(self, name: str, sample_axis: int | None, shape: Sequence[int], read: _Read) -> SampleGrid:
         """The grid of a variable whose samples have this shape. `sample_axis` is None if it is one sample."""
         dataset = self.datasets[name]
         dimensions = self._dimensions_of(name)
@@ -194,7 +194,7 @@ class Variables:
             with suppress(DataError, ValueError):  # a model does not need the coordinates that cannot be read
                 axis = self._with_coordinates(axis, name, samples, read)
             axes.append(axis)
-        return Grid(tuple(axes), units_and_calendar(dataset).get("units", ""), samples)
+        return SampleGrid(tuple(axes), units_and_calendar(dataset).get("units", ""), samples)
 
     def _with_coordinates(self, axis: Axis, name: str, samples: str, read: _Read) -> Axis:
         """The coordinates are those of the dimension, or else auxiliary ones, such as the names of stations.

@@ -16,7 +16,7 @@ from typing import IO, Literal
 
 import numpy as np
 
-from hpctrain.data.sources.arrays import ArraySource, RowArray, array_source, choose_arrays, name_for, rows_at
+from hpctrain.data.sources.arrays import ArraySource, array_source, choose_arrays, name_for, rows_at
 from hpctrain.data.sources.catalog import Catalog
 from hpctrain.data.sources.files import (
     Place,
@@ -30,7 +30,7 @@ from hpctrain.data.sources.files import (
 )
 from hpctrain.data.sources.names import TARGET_NAMES, Names, shown
 from hpctrain.data.sources.remote import RemotePath
-from hpctrain.data.sources.source import SourceOptions
+from hpctrain.data.sources.source import RowArray, SourceOptions
 from hpctrain.errors import DataError
 
 _PARTNERS = (

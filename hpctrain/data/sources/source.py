@@ -6,7 +6,7 @@ import importlib
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Literal, Protocol
 
 import numpy as np
 
@@ -88,6 +88,21 @@ class ColumnUse:
     inputs: tuple[str, ...]
     target: str
     unused: tuple[str, ...]
+
+
+class RowArray(Protocol):
+    """An array that is read by rows: a NumPy array, mapped or not, or an object with the same indexing."""
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The shape, with rows as the first axis."""
+
+    @property
+    def dtype(self) -> np.dtype:
+        """Dtype of the values."""
+
+    def __getitem__(self, rows: Indices, /) -> np.ndarray:
+        """The rows with these numbers, in this order."""
 
 
 class Source(ABC):

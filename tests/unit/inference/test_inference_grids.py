@@ -7,7 +7,7 @@ import h5py
 import numpy as np
 import pytest
 
-from hpctrain.data.grid import Axis, Grid, align
+from hpctrain.data.grid import Axis, SampleGrid, align
 from hpctrain.data.grid_record import GridRecord
 from hpctrain.data.new_data import open_new
 from hpctrain.data.open import open_data
@@ -205,7 +205,7 @@ def test_stations_and_curvilinear_grids_are_known_by_their_auxiliary_coordinates
 
 def test_an_axis_of_length_1_may_be_absent_but_not_another():
     def grid(*levels):
-        return Grid((*(Axis(1, "level", np.array([level])) for level in levels), Axis(2, "lat")))
+        return SampleGrid((*(Axis(1, "level", np.array([level])) for level in levels), Axis(2, "lat")))
 
     assert not align("u", grid(), grid(500)).differences
     assert align("u", grid(850), grid(500)).differences == ('the axis "level" has [850], but in training [500]',)
