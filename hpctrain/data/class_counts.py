@@ -46,6 +46,13 @@ class ClassCounts:
                 notes.append(f"data.split={split} leaves no {side} sample of {shown(absent)}")
         return notes
 
+    def notes_on_unlearned(self, split: str) -> list[str]:
+        """A note on the classes without a training sample, unless `notes` blames the split for them."""
+        absent = [f'"{self.names[number]}"' for number in np.flatnonzero(self.train == 0).tolist()]
+        if split != "random" or not absent:
+            return []
+        return [f"only test samples have the class {shown(absent)}, so the model cannot learn it"]
+
 
 def count_classes(
     classes_at: Callable[[Indices], Indices], local_chunks: Iterable[Indices], num_classes: int, ranks: RankGroup

@@ -96,6 +96,11 @@ def clean(
     return report, rows[out]
 
 
+def have_values(targets: np.ndarray) -> np.ndarray:
+    """Which of (n, ...) targets are neither missing nor infinite."""
+    return np.asarray(~_bad(_flat(targets)).any(axis=1))
+
+
 def may_be_words(targets: np.ndarray) -> bool:
     """Whether some of (n,) words are not finite numbers, such as "inf" and "nan"."""
     return targets.dtype.kind == "U" and any(word and not math.isfinite(_value(word)) for word in {*targets.tolist()})

@@ -74,7 +74,8 @@ def _csv(settings: Data) -> dict[str, Any]:
     features = [renamed.get(name, name) for name in settings.features]
     if not features and len(source.columns[0]) < len(names) - 1:  # today some columns are left out
         features = [name for name in names if name != target]
-    return {"header": header, "target": target, "features": features}
+    marks = "everywhere" if settings.missing_marks == "auto" else settings.missing_marks
+    return {"header": header, "target": target, "features": features, "missing_marks": marks}
 
 
 def _parquet(settings: Data) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -12,7 +12,7 @@ import numpy as np
 from hpctrain.data.dataset import Preparation
 from hpctrain.data.grid_record import GridRecord
 from hpctrain.data.open import source_options
-from hpctrain.data.preparation_file import from_arrays, stored_layout
+from hpctrain.data.preparation_file import from_arrays, stored_layout, trained_marks
 from hpctrain.data.sources.as_trained import AsTrained
 from hpctrain.data.sources.channels import ChannelsFirst
 from hpctrain.data.sources.csv_numbers import NumberFormat
@@ -46,7 +46,9 @@ class NewData:
     prepare: Preparation
 
 
-def open_new(settings: Data, saved: Mapping[str, np.ndarray], ranks: RankGroup, *, has_targets: bool) -> NewData:
+def open_new(
+    settings: Data, saved: Mapping[str, np.ndarray], ranks: RankGroup, *, has_targets: bool, is_predicted: bool = False
+) -> NewData:
     """Open `settings.path` for the `saved` preparation. All ranks. Raises DataError if the model cannot take it."""
     kind = ranks.once(lambda: _kind(settings))
     shape, channels_last = stored_layout(saved)
@@ -63,7 +65,12 @@ def open_new(settings: Data, saved: Mapping[str, np.ndarray], ranks: RankGroup, 
         trained_grids=GridRecord.from_arrays(saved),
         other_grid=settings.changed if "grids" in saved else "as stored",
         is_streamed=not has_targets,
+        marks=trained_marks(settings, saved),
+        trained_columns=_trained_columns(settings, saved, [*features, target]),
+        trained_target=target,
     )
+    if is_predicted:  # spreadsheets pad a table with empty rows, which shift no prediction at its end
+        options = replace(options, empty_rows="inner" if settings.missing == "refuse" else "all")
     # A short file may have no fraction that shows its decimal mark, and its "1.686" must not pass for less than 2.
     if str(saved.get("decimal", "")) == ",":
         options = replace(options, number_format=NumberFormat(","))
@@ -72,7 +79,9 @@ def open_new(settings: Data, saved: Mapping[str, np.ndarray], ranks: RankGroup, 
         raise DataError(f"{stored.name} contains no samples")
     if has_targets and features and not target and kind == "csv":
         _check_guessed_target(stored)
-    source = stored if stored.is_tokens else AsTrained(stored, categories, saved["classes"])
+    source = stored
+    if not stored.is_tokens:
+        source = AsTrained(stored, categories, saved["classes"], ignores_unseen=settings.unseen_categories == "ignore")
     _check_shape(source, "sample", source.input_shape, shape)
     if channels_last:
         source = ChannelsFirst(source, shape)
@@ -124,6 +133,16 @@ def _names(
         else:
             numeric[re.sub(r"\[\d+\]$", "", name) if inputs or is_old_parquet else name] = None
     return (*numeric, *categories), categories, target
+
+
+def _trained_columns(settings: Data, saved: Mapping[str, np.ndarray], used: Sequence[str]) -> tuple[str, ...]:
+    """All columns of the training table in their order; empty if they are not known."""
+    if "column_names" in saved:
+        return tuple(saved["column_names"].tolist())
+    # An older run without a header names all positions, unless data.features has left some out.
+    named = {*used, *settings.ignore, settings.split_column} - {""}
+    positions = tuple(map(str, range(len(named))))
+    return positions if named == {*positions} and used[-1] and not settings.features else ()
 
 
 def _check_guessed_target(table: Source) -> None:

@@ -6,11 +6,13 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
+from operator import add
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 import numpy as np
 
+from hpctrain.base.formatting import count
 from hpctrain.data.class_counts import ClassCounts, count_classes, has_one_class_each
 from hpctrain.data.clean import TARGET
 from hpctrain.data.dataset import Dataset, OnDemandReader, Preparation, PreparedReader
@@ -18,14 +20,15 @@ from hpctrain.data.fingerprint import fingerprint, held_out_digest
 from hpctrain.data.held_memory import check_memory
 from hpctrain.data.id_columns import notes_on_ids
 from hpctrain.data.order import SampleOrder
-from hpctrain.data.preparation_file import name_arrays, to_arrays
+from hpctrain.data.preparation_file import name_arrays, to_arrays, trained_marks
 from hpctrain.data.rows import RowRange, Rows, RowsAt, RowsExcept, positions_in
 from hpctrain.data.saved_preparation import SavedPreparation
 from hpctrain.data.share import Partition, Share
 from hpctrain.data.sources.categories import Categories, find_categories
 from hpctrain.data.sources.channels import ChannelsFirst, with_channels_first
 from hpctrain.data.sources.kinds import open_source, open_together
-from hpctrain.data.sources.names import shown
+from hpctrain.data.sources.marks import Marks, Replaced, notes_on_replaced, usual_marks_at
+from hpctrain.data.sources.names import not_among, shown
 from hpctrain.data.sources.source import ColumnUse, Source, SourceOptions
 from hpctrain.data.split import split_by_keys
 from hpctrain.data.split_keys import read_split_keys
@@ -47,6 +50,7 @@ if TYPE_CHECKING:
 
 PREPARED_BYTES = 256 * 2**20
 """Data up to this size after preparation are prepared completely by every rank and kept in memory."""
+_MOST_LOST_CLASSES = 100  # that a note names
 
 
 @dataclass(frozen=True)
@@ -85,11 +89,12 @@ class OpenedData:
 
 @dataclass(frozen=True)
 class _Part:
-    """A source, this rank's share of it, the findings of all ranks, and the rows that are kept."""
+    """A source, this rank's share of it, the findings of all ranks, the rows that are kept, and the marked cells."""
 
     share: Share
     found: Survey
     kept: Rows
+    replaced: Replaced
 
 
 def open_data(
@@ -149,7 +154,7 @@ def open_data(
     counts = None
     if uses_targets and has_one_class_each(main.share, targets):
         counts = _class_counts(settings, [(main.share, train_rows), (parts[-1].share, test_rows)], targets, ranks)
-        notes += counts.notes(settings.split)
+        notes = counts.notes_on_unlearned(settings.split) + notes + counts.notes(settings.split)
     has_fill = any(part.found.cleaning.imputed for part in parts)  # a column may then have only a few values
     measured = train_rows if has_fill else measured_rows(train_rows, settings.split_seed, settings.order)
     if is_normalized and uses_targets:
@@ -178,10 +183,12 @@ def open_data(
     is_turned = isinstance(source, ChannelsFirst)
     arrays = to_arrays(prepare, source.feature_names, stored, target_shape, channels_last=is_turned)
     arrays |= name_arrays(source)
+    if saved and source.marks and {*saved.arrays.get("column_names", ())} == {*source.names}:
+        arrays["column_names"] = saved.arrays["column_names"]  # files without a header keep their meaning
     if source.grids and not (saved and saved.other_grid(settings.changed) == "as stored"):
         accepted = [difference for opened in sources if opened.grids for difference in opened.grids.accepted]
         arrays |= replace(source.grids, accepted=tuple(accepted)).to_arrays()
-    summary, report = _summary(main, train_set, test_set, uses_targets), (*report_on(parts), *notes)
+    summary, report = _summary(main, train_set, test_set, uses_targets), (*report_on(parts, targets), *notes)
     test_fingerprint = held_out_digest(parts[-1].share, test_rows, targets, ranks)
     return OpenedData(
         train_set,
@@ -242,6 +249,7 @@ def source_options(settings: Data, predicts: str) -> SourceOptions:
         encoding=settings.encoding,
         skip_lines=settings.skip_lines,
         are_values=predicts == "values",
+        marks=Marks(settings.missing_marks),
         other_grid=settings.changed,
     )
 
@@ -251,6 +259,8 @@ def _open(
 ) -> list[Source]:
     """The source of all samples, or those of the training and test samples."""
     options = source_options(settings, predicts)
+    if saved and (saved.is_resumed or len(saved.arrays["features"])) and not saved.has_new_weights:
+        options = replace(options, marks=trained_marks(settings, saved.arrays))
     if saved:
         options = replace(options, trained_grids=saved.grids, other_grid=saved.other_grid(settings.changed))
     sources = [open_together(settings.source, options, ranks)]
@@ -262,7 +272,8 @@ def _open(
         features, target = sources[0].columns or (options.features, options.target)
         target = target or options.target
         test_options = replace(options, path=path, role="test", features=features, target=target, categories=categories)
-        test_options = replace(test_options, number_format=sources[0].number_format)
+        test_options = replace(test_options, number_format=sources[0].number_format, marks=Marks(options.marks.setting))
+        test_options = replace(test_options, trained_columns=tuple(sources[0].names), trained_target=target)
         test_options = _on_grids_of(sources[0], test_options, settings)
         sources.append(open_together(settings.source, test_options, ranks))
     for source in sources:
@@ -305,17 +316,41 @@ def _shape(settings: Data, source: Source) -> tuple[int, ...]:
     return fitted_shape(settings.shape, source.input_shape, source.name)
 
 
-def look_through(settings: Data, sources: list[Source], ranks: RankGroup, of_classes: bool) -> list[_Part]:
-    """Take this rank's share of each source, and agree on what is kept."""
+def look_through(
+    settings: Data, sources: list[Source], ranks: RankGroup, of_classes: bool, *, are_words: bool = False
+) -> list[_Part]:
+    """Take this rank's share of each source, and agree on what is kept. `are_words`: if the targets are known to be."""
     shares: list[Share] = []
     found: list[Survey] = []
     for source in sources:
+        if source.marks:
+            source.marks.replaced.clear()  # the search for categories has read some cells
         shares.append(_share(settings, source, ranks, of_classes))
         found.append(ranks.merged(partial(survey, shares[-1], settings.missing), Survey.merge))
         # Whole numbers that are stored as real ones in the test data alone are labels too.
         of_classes = of_classes or not found[0].targets.has_reals
-    are_words = merge_surveys(found).are_words  # a few samples to test on may all be called "inf"
-    return [_select_rows(settings, share, its.settled(are_words)) for share, its in zip(shares, found, strict=True)]
+    # A few samples to test on may all be called "inf".
+    are_words = are_words or merge_surveys(found).are_words(sources[0].has_raw_targets)
+    parts = []
+    for share, findings in zip(shares, found, strict=True):
+        findings = findings.settled(are_words)
+        kept = _select_rows(settings, share.source, findings)
+        parts.append(_Part(share, findings, kept, _count_replaced(share, are_words, ranks)))
+    return parts
+
+
+def _count_replaced(share: Share, are_words: bool, ranks: RankGroup) -> Replaced:
+    """The marked cells of a table, which a share reads once: its own rows, or else all. All ranks."""
+    marks, columns = share.source.marks, share.source.columns
+    if marks is None or columns is None:
+        return Replaced()
+    if ranks.rank and not share.is_held:
+        marks.replaced.clear()
+    for rows in share.chunks(share.rows):
+        targets = share.read_targets(rows)
+        if targets.dtype.kind == "U" and not are_words:
+            marks.count(columns[1], targets[usual_marks_at(targets)].tolist())
+    return ranks.merged(marks.replaced.copy, add)
 
 
 def _share(settings: Data, source: Source, ranks: RankGroup, of_classes: bool) -> Share:
@@ -327,9 +362,8 @@ def _share(settings: Data, source: Source, ranks: RankGroup, of_classes: bool) -
     return replace(share, of_classes=of_classes)
 
 
-def _select_rows(settings: Data, share: Share, found: Survey) -> _Part:
+def _select_rows(settings: Data, source: Source, found: Survey) -> Rows:
     """The rows that are kept. Raises DataError if samples are refused, or none is left."""
-    source = share.source
     if settings.missing == "refuse" and found.cleaning.first is not None:
         raise DataError(
             f"{source.name} has {found.cleaning.found()}; the first is {source.where(*found.cleaning.first)}. "
@@ -340,7 +374,7 @@ def _select_rows(settings: Data, share: Share, found: Survey) -> _Part:
     )
     if not len(kept):
         raise DataError(f"{source.name} has no samples left: {found.cleaning.done()}")
-    return _Part(share, found, kept)
+    return kept
 
 
 def _check_same(source: Source, ranks: RankGroup) -> None:
@@ -435,11 +469,11 @@ def _class_counts(settings: Data, sides: list[tuple[Share, Rows]], targets: Targ
     """The counts in the training rows and the test rows. All ranks."""
     assert targets.classes is not None
 
-    def count(share: Share, rows: Rows) -> np.ndarray:
+    def count_in(share: Share, rows: Rows) -> np.ndarray:
         chunks = share.chunks(share.own(measured_rows(rows, settings.split_seed, settings.order)))
         return count_classes(lambda chunk: targets.encode(share.read_targets(chunk)), chunks, targets.outputs, ranks)
 
-    return ClassCounts([*map(str, targets.classes)], *(count(*side) for side in sides))
+    return ClassCounts([*map(str, targets.classes)], *(count_in(*side) for side in sides))
 
 
 def _where(word: str, parts: list[_Part], ranks: RankGroup) -> str:
@@ -484,11 +518,20 @@ def _summary(main: _Part, train: Dataset, test: Dataset | None, uses_targets: bo
     return f"{main.share.source.name}: {samples}, {kind}"
 
 
-def report_on(parts: list[_Part]) -> tuple[str, ...]:
+def report_on(parts: list[_Part], targets: Targets) -> tuple[str, ...]:
     """What the user should know about these sources, one message per line."""
     lines = []
     for part in parts:
         name, cleaning = part.share.source.name, part.found.cleaning
         lines += [f"{name}: {cleaning.done()}"] if cleaning.bad_samples else []
+        notes = notes_on_replaced(part.replaced)
+        if num_empty := len(part.share.source) - len(part.kept) - cleaning.dropped:
+            notes.append(f"{count(num_empty, 'empty row')} skipped")
+        if targets.classes is not None:
+            kept_labels = map(str, part.found.targets.labels)
+            if lost := not_among(map(str, part.found.dropped_targets.labels), kept_labels):
+                names = ", ".join(f'"{label:.100}"' for label in lost[:_MOST_LOST_CLASSES])
+                notes.append(f"data.missing drops all samples of {count(len(lost), 'class label')}: {names}")
+        lines += [f"{name}: {note}" for note in notes]
         lines += part.share.source.notes
     return tuple(lines)

@@ -7,20 +7,25 @@ values are `outputs * target_divisor + target_shift`. Each checkpoint has a copy
 from __future__ import annotations
 
 import io
+import json
 from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
 from math import prod
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from hpctrain.data.dataset import Preparation
 from hpctrain.data.sources.files import reading
+from hpctrain.data.sources.marks import Marks
 from hpctrain.data.sources.source import Source
 from hpctrain.data.targets import Targets
 from hpctrain.data.transform import Transform
 from hpctrain.security.cipher import SecretKey
+
+if TYPE_CHECKING:
+    from hpctrain.job.settings import Data
 
 STATE_FORMAT = 1
 
@@ -70,11 +75,25 @@ def name_arrays(source: Source) -> dict[str, np.ndarray]:
 
     input_names, category_names, target_name    the columns or arrays that were read; empty if they have no names
     decimal                                     the decimal mark of a CSV file; empty for other data
+    column_names, missing_marks                 only of a table: all its columns in order, and that setting as JSON
     """
     inputs, target = source.columns or source.arrays
     names = {"input_names": inputs, "category_names": source.words, "target_name": target}
     names["decimal"] = source.number_format.decimal if source.number_format else ""
+    if source.marks:
+        names |= {"column_names": tuple(source.names), "missing_marks": json.dumps(source.marks.setting)}
     return {key: np.array(value, np.str_) for key, value in names.items()}
+
+
+def trained_marks(settings: Data, arrays: Mapping[str, np.ndarray]) -> Marks:
+    """The marks of missing values for trained weights: those of the settings, or else those of their training."""
+    if settings.missing_marks != "auto":
+        return Marks(settings.missing_marks)
+    if "missing_marks" in arrays:
+        return Marks(json.loads(str(arrays["missing_marks"])))
+    # Runs that have not saved them took the usual ones in all columns of a CSV file.
+    was_csv = bool(str(arrays["decimal"])) if "decimal" in arrays else settings.source == "csv"
+    return Marks("everywhere" if was_csv else "auto")
 
 
 def stored_layout(arrays: Mapping[str, np.ndarray]) -> tuple[tuple[int, ...], bool]:
@@ -126,6 +145,9 @@ def _check(arrays: Mapping[str, np.ndarray]) -> None:
         or len(classes) not in (0, int(arrays["num_outputs"]))
     ):
         raise ValueError("its shapes, dtype and classes do not fit together")
+    marks = json.loads(str(arrays.get("missing_marks", "[]")))
+    if marks not in ("auto", "everywhere") and marks != [*map(str, marks)]:
+        raise ValueError("missing_marks is no list of words")
     for name in ("fill", "shift", "divisor", "target_shift", "target_divisor"):
         if np.broadcast_to(arrays[name], (1, *(outputs if "target" in name else shape))).dtype.kind != "f":
             raise ValueError(f"{name} has no real numbers")

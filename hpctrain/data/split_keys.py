@@ -10,7 +10,7 @@ from hpctrain.data.class_counts import has_one_class_each
 from hpctrain.data.order import Indices
 from hpctrain.data.rows import Rows
 from hpctrain.data.share import Share
-from hpctrain.data.sources.csv_cells import is_missing
+from hpctrain.data.sources.marks import are_gaps, usual_marks_at
 from hpctrain.data.targets import Targets
 from hpctrain.errors import DataError
 from hpctrain.layout.rank_group import RankGroup
@@ -32,11 +32,14 @@ def read_split_keys(settings: Data, share: Share, kept: Rows, targets: Targets, 
                 )
             classes = [targets.encode(share.read_targets(chunk)) for chunk in share.chunks(rows)]
             return rows, np.concatenate([np.empty(0, np.int64), *classes])
-        words = np.char.strip(source.read_column(rows, column))
-        for row, word in zip(rows.tolist(), words.tolist(), strict=True):
-            if is_missing(word):
-                raise DataError(f'{source.where(row)}: "{column}" (data.split_column) is missing: fill it in')
-        return rows, words
+        return rows, np.char.strip(source.read_column(rows, column))
 
-    rows, keys = zip(*ranks.collect(read_share), strict=True)
-    return np.asarray(np.concatenate(keys)[np.concatenate(rows).argsort()])
+    rows, parts = zip(*ranks.collect(read_share), strict=True)
+    keys = np.asarray(np.concatenate(parts)[np.concatenate(rows).argsort()])
+    if settings.split != "stratified":
+        has_words = settings.split == "group" and not are_gaps({*keys.tolist()})
+        is_gap = keys == "" if has_words else usual_marks_at(keys)
+        if is_gap.any():
+            where = source.where(int(kept[np.flatnonzero(is_gap)[:1]][0]))
+            raise DataError(f'{where}: "{column}" (data.split_column) is missing: fill it in')
+    return keys

@@ -13,12 +13,13 @@ from itertools import chain
 
 import numpy as np
 
-from hpctrain.data.clean import CleaningReport, Missing, clean, may_be_words
+from hpctrain.data.clean import CleaningReport, Missing, clean, have_values, may_be_words
 from hpctrain.data.order import Indices, SampleOrder
 from hpctrain.data.rows import RowRange, Rows, RowsAt, TiledRows
 from hpctrain.data.share import Share
+from hpctrain.data.sources.marks import are_gaps, usual_marks_at
 from hpctrain.data.statistics import Moments, merge_all
-from hpctrain.data.targets import Targets, TargetSurvey
+from hpctrain.data.targets import Targets, TargetSurvey, as_labels
 
 MOST_MEASURED = 2**24
 """Of more training samples, only so many are read for mean and deviation."""
@@ -31,16 +32,18 @@ class Survey:
 
     Attributes:
         cleaning: missing and infinite values.
-        dropped: arrays of the rows that are removed because of them, in any order.
+        dropped: arrays of the rows that are removed because of them or as empty, in any order.
         targets: the kinds and labels of the targets in the other rows.
-        of_words: the same if the targets turn out to be words, because "inf" and "nan" are then labels as well. None:
-            no target is such a word.
+        of_words: the same if the targets turn out to be words, because "inf", "nan" and "NA" are then labels as well.
+            None: no target is such a word.
+        dropped_targets: the kinds and labels of the targets in the rows that are removed.
     """
 
     cleaning: CleaningReport = field(default_factory=CleaningReport)
     dropped: tuple[Indices, ...] = ()
     targets: TargetSurvey = field(default_factory=TargetSurvey)
     of_words: Survey | None = None
+    dropped_targets: TargetSurvey = field(default_factory=TargetSurvey)
 
     def merge(self, other: Survey) -> Survey:
         """The survey of the rows of both."""
@@ -50,11 +53,15 @@ class Survey:
             self.dropped + other.dropped,
             self.targets.merge(other.targets),
             (self.of_words or self).merge(other.of_words or other) if has_two else None,
+            self.dropped_targets.merge(other.dropped_targets),
         )
 
-    @property
-    def are_words(self) -> bool:
-        """Whether the targets are words, once all rows have been read."""
+    def are_words(self, has_raw_targets: bool) -> bool:
+        """Whether the targets are words, once all rows have been read. `has_raw_targets`: see `Source`."""
+        if self.of_words and has_raw_targets:
+            labels = self.targets.merge(self.dropped_targets).labels
+            if are_gaps(map(str, labels.tolist())):
+                return False
         return (self.of_words or self).targets.are_words
 
     def settled(self, are_words: bool) -> Survey:
@@ -104,16 +111,34 @@ def target_moments(share: Share, rows: Rows, targets: Targets) -> Moments:
 
 
 def _look_at_all(share: Share, rows: Indices, missing: Missing) -> Survey:
-    inputs, targets = share.read(rows)
+    """An empty row is no sample, so it is not refused."""
+    found = _look_at_samples(share, rows, missing)
+    if missing == "refuse" and (found.of_words or found).cleaning.bad_samples:
+        is_empty = share.source.are_empty(rows)
+        if is_empty.any():
+            return _look_at_samples(share, rows[~is_empty], missing).merge(Survey(dropped=(rows[is_empty],)))
+    return found
 
-    def look(checked: np.ndarray) -> Survey:
+
+def _look_at_samples(share: Share, rows: Indices, missing: Missing) -> Survey:
+    inputs, words = share.read(rows)
+
+    def look(targets: np.ndarray, checked: np.ndarray) -> Survey:
         report, dropped = clean(rows, inputs, checked, missing)
         if not len(dropped):
             return Survey(report, (), TargetSurvey.of(targets, share.of_classes))
-        return Survey(report, (dropped,), TargetSurvey.of(targets[~np.isin(rows, dropped)], share.of_classes))
+        is_dropped = np.isin(rows, dropped)
+        lost = targets[is_dropped & have_values(checked)]
+        lost_labels = TargetSurvey.of(as_labels(lost), share.of_classes) if lost.ndim == 1 else TargetSurvey()
+        return Survey(report, (dropped,), TargetSurvey.of(targets[~is_dropped], share.of_classes), None, lost_labels)
 
-    found = look(targets)
-    return replace(found, of_words=look(np.where(targets == "", "", "word"))) if may_be_words(targets) else found
+    numbers = words
+    if share.source.has_raw_targets and words.dtype.kind == "U":
+        numbers = np.where(usual_marks_at(words), "", words)
+    found = look(numbers, numbers)
+    if (numbers is not words and (numbers != words).any()) or may_be_words(words):
+        return replace(found, of_words=look(words, np.where(words == "", "", "word")))
+    return found
 
 
 def _look_at_targets(share: Share, rows: Indices, missing: Missing) -> Survey:

@@ -17,7 +17,7 @@ import numpy as np
 
 from hpctrain.data.order import Indices
 from hpctrain.data.sources.csv_numbers import NumberFormat
-from hpctrain.data.targets import is_number
+from hpctrain.data.targets import as_label, is_number
 from hpctrain.errors import DataError
 
 if TYPE_CHECKING:
@@ -29,6 +29,16 @@ _DATES = (
 )
 _CLOCKS = ("%H:%M:%S", "%H:%M", "%H:%M:%S.%f", "%I:%M:%S%p", "%I:%M%p")
 _MONTH_AND_YEAR = re.compile(r"(0?[1-9]|1[0-2])\.(19|20)\d\d")  # which also looks like a number
+_YEAR = r"(?P<year>(?:19|20)\d\d)"
+_MONTH, _DAY = r"(?P<month>0[1-9]|1[0-2])", r"(?P<day>0[1-9]|[12]\d|3[01])"
+_SHORT_MONTH, _SHORT_DAY = r"(?P<month>1[0-2]|0?[1-9])", r"(?P<day>[12]\d|3[01]|0?[1-9])"
+_DIGIT_DATES = (  # the first group that fits is taken; its patterns must agree
+    (_YEAR + r"(?P<month>5[0-3]|[0-4]?\d)",),  # or a week, or a quarter
+    (_YEAR + _MONTH + _DAY,),
+    (_SHORT_MONTH + _YEAR,),
+    (_SHORT_DAY + _MONTH + _YEAR, _SHORT_MONTH + _DAY + _YEAR),  # a number has lost its leading zero
+    (_YEAR + _SHORT_MONTH + _SHORT_DAY, _YEAR + r"(?P<month>0?[1-9]|1[0-2])" + _SHORT_DAY),  # 2022111 has two readings
+)
 _ADVICE = 'set data.time_format, e.g. to "%d/%m/%Y"'
 _strptime = lru_cache(4096)(datetime.strptime)
 
@@ -64,7 +74,14 @@ def time_order(words: Sequence[str], settings: Data) -> Indices:
 def _notations(words: Sequence[str], settings: Data) -> list[Callable[[str], Any]]:
     """The parsers to try. Each raises ValueError for a word in another notation."""
     if settings.time_format:
-        return [lambda word: datetime.strptime(word, settings.time_format)]
+        has_lost_zeros = settings.time_format in ("%d%m%Y", "%m%d%Y") and all(len(word) >= 7 for word in words)
+        width = 8 if has_lost_zeros and settings.digits_as_dates else 0
+        return [lambda word: datetime.strptime(word.zfill(width), settings.time_format)]
+    if settings.digits_as_dates:
+        for patterns in _DIGIT_DATES:
+            fitting = [pattern for pattern in patterns if all(re.fullmatch(pattern, as_label(word)) for word in words)]
+            if fitting:
+                return [partial(_digit_date, pattern) for pattern in fitting]
     dates = [partial(_date, pattern) for pattern in _DATES]
     if all(map(_MONTH_AND_YEAR.fullmatch, words)):
         return [*dates]
@@ -77,6 +94,13 @@ def _number(numbers: NumberFormat, word: str) -> Decimal:
     if not is_number(plain) or not Decimal(plain).is_finite():
         raise ValueError(word)
     return Decimal(plain)  # float64 would round nanoseconds since 1970
+
+
+def _digit_date(pattern: str, word: str) -> int:
+    """A number that ascends with the date."""
+    found = re.fullmatch(pattern, as_label(word))
+    assert found
+    return 10_000 * int(found["year"]) + 100 * int(found["month"]) + int(found.groupdict().get("day", 0))
 
 
 def _iso(word: str) -> datetime:

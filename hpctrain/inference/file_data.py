@@ -55,10 +55,13 @@ class _NewJobData(JobData):
         if self.predicts == "inputs":
             prepare = replace(prepare, targets=replace(prepare.targets, classes=None, outputs=0, units=None))
         ranks.each(lambda: check_memory(settings, [source], prepare.transform.dtype, ranks.size, room.rank_bytes))
-        (part,) = look_through(settings, [source], ranks, of_classes=False)
+        # `AsTrained` has turned all targets into numbers, classes or gaps.
+        (part,) = look_through(settings, [source], ranks, of_classes=False, are_words=True)
         cleaning = part.found.cleaning
         if cleaning.first and cleaning.imputed and prepare.transform.fill is None:
             raise missing_error(settings, source.where(*cleaning.first))
         samples = ranks.each(lambda: prepared_dataset(part.share, part.kept, prepare))
         summary = f"{source.name}: {len(samples):,} samples"
-        return OpenedData(samples, samples, summary, report_on([part]), self.saved.arrays, has_test_source=True)
+        return OpenedData(
+            samples, samples, summary, report_on([part], prepare.targets), self.saved.arrays, has_test_source=True
+        )

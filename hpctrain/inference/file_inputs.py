@@ -21,6 +21,7 @@ from hpctrain.data.rows import RowRange, chunks_of
 from hpctrain.data.share import CHUNK_BYTES
 from hpctrain.data.sources.encrypted import share_data_keys
 from hpctrain.data.sources.images import Images
+from hpctrain.data.sources.marks import Replaced
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import InputError
 from hpctrain.inference.file_columns import KeptColumns
@@ -56,7 +57,7 @@ class FileInputs:
     ) -> None:
         self._settings = settings_for(job, path)
         share_data_keys([self._settings.path], ranks)
-        self._new = open_new(self._settings, preparation, ranks, has_targets=False)
+        self._new = open_new(self._settings, preparation, ranks, has_targets=False, is_predicted=True)
         self._decoding = Decoding.of(preparation, job.loss, job.reconstructs)
         self._incomplete = np.empty(0, np.int64)  # the dropped rows of the latest range
         self.num_incomplete = 0
@@ -72,6 +73,12 @@ class FileInputs:
 
     def __len__(self) -> int:
         return len(self._new.source)
+
+    @property
+    def replaced(self) -> Replaced:
+        """See `PredictionInputs`. A column that is both an input and kept counts once."""
+        marks = self._new.stored.marks
+        return (marks.replaced if marks else Replaced()) | self._columns.marks.replaced
 
     def batches(self, rows: range, batch_size: int, domain: DomainPart) -> Iterator[Batch]:
         """Reads many batches at once."""
@@ -119,13 +126,16 @@ class FileInputs:
         if np.isfinite(raw).all():
             return raw
         is_bad = ~np.isfinite(raw).reshape(len(rows), -1)
-        self.num_incomplete += int(is_bad.any(axis=1).sum())
+        incomplete = rows[is_bad.any(axis=1)]
+        self.num_incomplete += len(incomplete)
         if self._new.prepare.transform.fill is not None:
             return raw
         if self._settings.missing != "drop":
-            place, position = divmod(int(is_bad.argmax()), is_bad.shape[1])
-            raise missing_error(self._settings, source.where(int(rows[place]), position))
-        self._incomplete = np.append(self._incomplete, rows[is_bad.any(axis=1)])
+            refused = incomplete[~self._new.stored.are_empty(incomplete)]
+            if len(refused):
+                position = int(is_bad[rows.searchsorted(refused[0])].argmax())
+                raise missing_error(self._settings, source.where(int(refused[0]), position))
+        self._incomplete = np.append(self._incomplete, incomplete)
         return np.where(np.isfinite(raw), raw, 0)
 
     def _zeros(self) -> Dataset:

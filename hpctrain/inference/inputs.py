@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 from hpctrain.data.batch import Batch
+from hpctrain.data.sources.marks import Replaced
 from hpctrain.layout.slabs import DomainPart
 from hpctrain.train.outputs import SampleOutputs
 
@@ -31,6 +32,10 @@ class PredictionInputs(Protocol):
     @property
     def prediction_metadata(self) -> Mapping[str, str]:
         """For the column "prediction": its units, dimensions and coordinates, as far as they are known."""
+
+    @property
+    def replaced(self) -> Replaced:
+        """The cells that this rank has taken for missing values or unseen categories."""
 
     def __len__(self) -> int:
         """The number of samples."""

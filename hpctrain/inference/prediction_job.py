@@ -16,6 +16,7 @@ from hpctrain.base.formatting import count, duration
 from hpctrain.base.printable import shell_line
 from hpctrain.base.url import without_credentials
 from hpctrain.checkpoint.manifest import name_of
+from hpctrain.data.sources.marks import notes_on_replaced
 from hpctrain.errors import EnvironmentProblem, InputError, Preempted
 from hpctrain.inference.folder import PredictionFolder
 from hpctrain.inference.inputs import PredictionInputs
@@ -39,6 +40,7 @@ _OF_ONE_START = (
     "data.timeout_seconds",
     "data.cache_dir",
     "data.changed",
+    "data.unseen_categories",  # the samples before a refusal had none
     "data.missing",  # see `PredictionFolder.check`
 )
 
@@ -156,8 +158,10 @@ def _run_rounds(
             if ranks.rank == 0:
                 tell(predictor.num_done)
             predictor.run_round(writer, progress.show)
+    for note in notes_on_replaced(predictor.count_replaced()):
+        run.note(note)
     if num_incomplete := predictor.count_incomplete():
-        fate = "their predictions are null" if run.job.data.missing == "drop" else "the training means replace them"
+        fate = "the training means replace them" if run.job.data.missing == "impute" else "their predictions are null"
         samples = count(predictor.num_done - num_before, "sample")
         run.note(f"values are missing in {num_incomplete:,} of {samples}: {fate} (data.missing)")
     if predictor.num_done < total:

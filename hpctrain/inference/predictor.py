@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.data.batch import Batch
+from hpctrain.data.sources.marks import Replaced
 from hpctrain.errors import InputError
 from hpctrain.inference.columns import as_arrow
 from hpctrain.inference.inputs import PredictionInputs
@@ -56,6 +57,11 @@ class Predictor:
         """The samples of this start that had missing values. All ranks."""
         of_replica = self._inputs.num_incomplete if self._replica_comm.rank == 0 else 0  # its ranks read the same rows
         return sum(self._plan.world.comm.gather_objects(of_replica))
+
+    def count_replaced(self) -> Replaced:
+        """The cells of this start that were not read as they are written. All ranks."""
+        of_replica = self._inputs.replaced if self._replica_comm.rank == 0 else Replaced()
+        return sum(self._plan.world.comm.gather_objects(of_replica), Replaced())
 
     def run_round(self, writer: PartWriter, show: Callable[[int], None]) -> None:
         """`show` gets an estimate of `num_done` after each batch."""

@@ -27,7 +27,7 @@ _RECORDED = {
 }
 _CHANGEABLE = {
     "data": "source target text missing header delimiter decimal encoding skip_lines max_tokens packing cache_dir "
-    "workers prefetch retries timeout_seconds changed",
+    "missing_marks unseen_categories workers prefetch retries timeout_seconds changed",
     "model": "engine factory pretrained",
     "task": "factory options",
     "run": "device threads",

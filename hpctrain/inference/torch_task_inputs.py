@@ -11,6 +11,7 @@ import torch
 
 from hpctrain.data.batch import Batch
 from hpctrain.data.decoding import probability_columns
+from hpctrain.data.sources.marks import Replaced
 from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.inference.columns import as_arrow
 from hpctrain.layout.slabs import DomainPart
@@ -35,6 +36,7 @@ class TaskInputs:
         self.data = data
         self.identity = identity
         self.num_incomplete = 0  # a task reads its samples itself
+        self.replaced = Replaced()
         self.calls_model = overrides(data.task, "prediction_step") or overrides(data.task, "step")
         self.classes: np.ndarray | None = None
         self.prediction_metadata: dict[str, str] = {}

@@ -18,6 +18,7 @@ from hpctrain.data.rows import RowRange, chunks_of
 from hpctrain.data.share import CHUNK_BYTES
 from hpctrain.data.sources.files import place_of
 from hpctrain.data.sources.images import Images
+from hpctrain.data.sources.marks import Replaced
 from hpctrain.inference.columns import as_arrow
 from hpctrain.inference.file_columns import KeptColumns
 from hpctrain.inference.file_digest import files_digest
@@ -46,6 +47,11 @@ class ValidationInputs:
             self.identity += files_digest(path, ranks)
         grids = GridRecord.from_arrays(data.preparation)
         self.prediction_metadata = prediction_metadata(decoding, grids, self._stored.grids)
+
+    @property
+    def replaced(self) -> Replaced:
+        """Those of the kept columns; the report of the data has the others."""
+        return self._columns.marks.replaced
 
     def __len__(self) -> int:
         return len(self._reader.rows)

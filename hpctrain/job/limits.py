@@ -103,6 +103,7 @@ LENGTHS: Mapping[str, int] = {
     "data.features": 10**6,
     "data.ignore": 10**6,
     "data.categories": 10**6,
+    "data.missing_marks": 100,
     "data.shape": 31,  # arrays of NumPy 1 have at most 32 axes, and one is that of the samples
     "data.grid": 2,
     "task.options": 10_000,

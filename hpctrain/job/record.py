@@ -142,6 +142,10 @@ def _when_lacking(settings: Mapping[str, Any]) -> dict[str, Any]:
         values["training.levers"] = []
     if settings.get("task.kind"):
         values["data.legacy_records"] = True
+    if settings.get("data.source") == "csv" and not settings.get("task.kind"):
+        values["data.missing_marks"] = "everywhere"
+    if settings.get("data.split") == "time":
+        values["data.digits_as_dates"] = False
     if settings.get("data.source") == "hdf5":
         values["data.netcdf"] = "packing" if "data.header" in settings else "none"
     if settings.get("checkpoint.every_steps") == settings.get("checkpoint.every_minutes") == 0:

@@ -261,6 +261,8 @@ def _kind(path: Sequence[str]) -> Any:
 
 def _is_list_of_texts(kind: Any) -> bool:
     """Whether entries need no quotes, because a shell removes them: data.features=["a","b"] arrives as [a,b]."""
+    if list[str] in get_args(kind):  # one of the types of a union
+        return True
     inner = get_args(kind)[0] if get_origin(kind) is list else None
     return inner is str or all(isinstance(choice, str) for choice in get_args(inner) or [None])
 

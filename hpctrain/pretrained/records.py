@@ -147,12 +147,14 @@ def blocks_of(
     by_line: bool,
     encoding: str = "",
     legacy: bool = False,
+    with_empty_rows: bool = False,
     note: Callable[[str], None] = lambda remark: None,
 ) -> Iterator[list[CorpusRecord]]:
     """The same on every rank. Raises DataError.
 
     Plain text has the field "text": a line, or else a piece of a file, with the fields "begins" and "ends".
     `encoding` and `legacy` are settings, and `note` is told of each file whose encoding or quoting is inferred.
+    `with_empty_rows`: those of a CSV file are records, except at its end, so that later ones keep their numbers.
     """
     for file in files:
         with reading(file):
@@ -167,7 +169,7 @@ def blocks_of(
                 records = _parquet(file)
             elif source == "csv":
                 is_quoted = legacy or _is_quoted(file, encoding, note)
-                records = _csv(file, numbered, is_quoted=is_quoted, legacy=legacy)
+                records = _csv(file, numbered, is_quoted=is_quoted, legacy=legacy, with_empty_rows=with_empty_rows)
             elif source == "jsonl":
                 records = _json(file, numbered)
             elif source == "conll":
@@ -296,7 +298,9 @@ def _is_quoted(file: Place, encoding: str, note: Callable[[str], None]) -> bool:
     return all(are_enclosed)
 
 
-def _csv(file: Place, numbered: Lines, *, is_quoted: bool, legacy: bool) -> Iterator[CorpusRecord]:
+def _csv(
+    file: Place, numbered: Lines, *, is_quoted: bool, legacy: bool, with_empty_rows: bool
+) -> Iterator[CorpusRecord]:
     """The first line has the names, and shows the delimiter."""
     lines = (line for _, line in numbered)
     header = next(lines, "")
@@ -313,9 +317,16 @@ def _csv(file: Place, numbered: Lines, *, is_quoted: bool, legacy: bool) -> Iter
     repeated = [name for name, count in Counter(names).items() if name and count > 1]
     if repeated and not legacy:
         raise DataError(f'{file} has several columns called "{repeated[0]:.60}": rename all but one')
+    empty_rows: list[CorpusRecord] = []
     try:
-        for row in (row for row in rows if any(cell.strip() for cell in row)):
+        for row in rows:
             place = f"{file}, line {rows.line_num}"
+            if not "".join(row).strip():
+                if with_empty_rows and len(row) == len(names):
+                    empty_rows.append(CorpusRecord(place, dict.fromkeys(names)))
+                continue
+            yield from empty_rows
+            empty_rows.clear()
             if len(row) != len(names):
                 raise DataError(f"{place} has {len(row)} values, but the first line has {len(names)} names")
             yield CorpusRecord(place, {name: cell or None for name, cell in zip(names, row, strict=True)})

@@ -176,7 +176,7 @@ class TextTask(PretrainedTask):
         data = self._data
         share_data_keys((path,), self._ranks)
         files = self._ranks.once(lambda: corpus_files(data.source, path))
-        blocks = partial(blocks_of, data.source, files, by_line=True, encoding=data.encoding)
+        blocks = partial(blocks_of, data.source, files, by_line=True, encoding=data.encoding, with_empty_rows=True)
         return RecordFiles(path, blocks, has_only_texts=data.source == "csv")
 
     def check_records(self, files: RecordFiles) -> tuple[str, ...]:

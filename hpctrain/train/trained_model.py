@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from math import prod
 from pathlib import Path
@@ -17,10 +17,12 @@ from hpctrain.checkpoint.weights import EMA, describe_weights, weight_arrays
 from hpctrain.comm.solo import Solo
 from hpctrain.data.dataset import Preparation
 from hpctrain.data.decoding import Decoding
+from hpctrain.data.preparation_file import trained_marks
 from hpctrain.data.sources.categories import one_hot
 from hpctrain.data.sources.channels import channels_first
-from hpctrain.data.sources.csv_cells import as_numbers
+from hpctrain.data.sources.csv_cells import as_numbers, is_missing
 from hpctrain.data.sources.images import decode_image, is_image_shape
+from hpctrain.data.sources.marks import Marks, MarksSetting, notes_on_replaced, usual_marks_at
 from hpctrain.data.sources.names import shown
 from hpctrain.data.transform import is_joined
 from hpctrain.errors import InputError
@@ -60,6 +62,8 @@ class TrainedModel:
     _draw: Callable[[np.ndarray, int], np.ndarray] | None
     _is_binary: bool = False
     _reads_text: bool = False
+    _missing_marks: MarksSetting = "auto"
+    _ignores_unseen: bool = False
 
     @property
     def _decoding(self) -> Decoding:
@@ -131,12 +135,17 @@ class TrainedModel:
             return np.stack([decode_image(image, model_shape) for image in images])
         table = _named_columns(samples) if self.features else None
         what = 'samples without names of columns, as in {"column": [...]}' if self.features else "samples"
-        raw = as_numbers(what, samples if table is None else self._columns(table))
+        marks = Marks(self._missing_marks)
+        raw = as_numbers(what, samples) if table is None else self._columns(table, marks)
         if not raw.ndim or not is_joined(raw.shape[1:], shape):
             names = f": {shown(self.features)}" if self.features else ""
             raise InputError(
                 f"the samples have shape {raw.shape}, but the model needs (n, {', '.join(map(str, shape))}){names}"
             )
+        if marks.listed and table is None:
+            raw = marks.in_numbers(self.features, raw.reshape(len(raw), len(self.features))).reshape(raw.shape)
+        for note in notes_on_replaced(marks.replaced):
+            say(f"hpctrain: {note}", file=sys.stderr)
         return channels_first(raw.reshape(len(raw), *shape)) if self._channels_last else raw
 
     def _texts(self, samples: Any) -> list[bytes]:
@@ -148,9 +157,9 @@ class TrainedModel:
             raise InputError(f"a text has {longest:,} bytes, but the model reads {context:,} (data.context): cut it")
         return texts
 
-    def _columns(self, table: Mapping[str, Any]) -> np.ndarray:
+    def _columns(self, table: Mapping[str, Any], marks: Marks) -> np.ndarray:
         """(n, features) of 0 and 1 for features that are words of a column."""
-        found = {name: as_numbers(f'column "{name}"', table[name]) for name in self.features if name in table}
+        found = {name: _numbers_of_cells(name, table[name], marks) for name in self.features if name in table}
         for column in {name.removesuffix("[0]") for name in self.features if name not in found} & {*table}:
             found.update(_numbers_of_lists(column, table[column], self.features))
         words: dict[str, list[str]] = {}
@@ -158,7 +167,9 @@ class TrainedModel:
             if name not in found:
                 words.setdefault(self._column_of(name, table), []).append(name)
         for column, names in words.items():
-            ones = one_hot(column, table[column], [name.removeprefix(f"{column}=") for name in names])
+            ones = one_hot(
+                column, table[column], [name.removeprefix(f"{column}=") for name in names], marks, self._ignores_unseen
+            )
             found.update(zip(names, ones.T, strict=True))
         return np.stack([found[name] for name in self.features], axis=1)
 
@@ -225,7 +236,9 @@ def load_model(
     draw = _generator(module, job.model.engine) if job.draws else None
     shapes = decoding.sample_shape, decoding.target_shape, decoding.channels_last
     kinds = draw, decoding.is_binary, job.reads_text
-    return TrainedModel(module, checkpoint.step, features, prepare, compute, job.reconstructs, *shapes, *kinds)
+    model = TrainedModel(module, checkpoint.step, features, prepare, compute, job.reconstructs, *shapes, *kinds)
+    marks = trained_marks(job.data, arrays).setting
+    return replace(model, _missing_marks=marks, _ignores_unseen=job.data.unseen_categories == "ignore")
 
 
 def _named_columns(samples: Any) -> dict[str, Any] | None:
@@ -254,6 +267,19 @@ def _listed(samples: Any, is_sample: Callable[[Any], bool]) -> list[Any]:
 
 def _is_image(sample: Any) -> bool:
     return isinstance(sample, str | Path) or hasattr(sample, "getpixel")
+
+
+def _numbers_of_cells(column: str, cells: Any, marks: Marks) -> np.ndarray:
+    """A column of numbers, in which words and the marks of missing values are read as in a file."""
+    values = np.asarray(cells)
+    if values.ndim == 1 and values.dtype.kind not in "buif":
+        words = np.array(
+            [cell if isinstance(cell, str) or not is_missing(str(cell)) else "" for cell in cells], np.str_
+        )
+        values = marks.in_words(column, words)
+        marks.count(column, values[usual_marks_at(values)].tolist())
+    numbers = as_numbers(f'column "{column}"', values)
+    return marks.in_numbers([column], numbers[:, None])[:, 0] if numbers.ndim == 1 else numbers
 
 
 def _numbers_of_lists(column: str, lists: Any, features: Sequence[str]) -> dict[str, np.ndarray]:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
 from math import prod
 from typing import cast
 from unicodedata import normalize
@@ -12,8 +11,9 @@ import numpy as np
 
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices
-from hpctrain.data.sources.categories import TextColumns
+from hpctrain.data.sources.categories import UNSEEN, TextColumns
 from hpctrain.data.sources.csv_cells import is_boolean, is_missing, number
+from hpctrain.data.sources.marks import Marks, are_gaps, usual_marks_at
 from hpctrain.data.sources.names import shown
 from hpctrain.data.sources.source import Source
 from hpctrain.data.targets import as_label
@@ -25,12 +25,22 @@ _MISSING = -1
 class AsTrained(Source):
     """Reading raises DataError, with the place, for a word that the model does not know."""
 
-    def __init__(self, source: Source, categories: Mapping[str, Sequence[str]], classes: np.ndarray) -> None:
+    def __init__(
+        self,
+        source: Source,
+        categories: Mapping[str, Sequence[str]],
+        classes: np.ndarray,
+        *,
+        ignores_unseen: bool = False,
+    ) -> None:
         """`categories`: the words of each text column, in the order of `source.words`. `classes`: empty for values."""
         for name in Source.__annotations__:
             setattr(self, name, getattr(source, name))
         self.labels = None  # so that all targets are read, and checked, before the first batch
-        self._source = source
+        self.has_raw_targets = False  # the classes of the model say whether "NA" is one
+        self._source, self._ignores_unseen = source, ignores_unseen
+        self._marks = source.marks or Marks()
+        self._target = (source.columns or source.arrays)[1]
         self._categories = [np.array(words) for words in categories.values()]
         self._classes = classes.astype(np.str_)
         self._word_columns = [column for column, words in categories.items() for _ in words]
@@ -46,9 +56,8 @@ class AsTrained(Source):
         if self._categories:
             parts = [inputs]
             table = cast(TextColumns, self._source).read_words(rows, self.words)
-            for words, known in zip(table.T, self._categories, strict=True):
-                where = partial(self.where, position=sum(part.shape[1] for part in parts))
-                places = _places(words, known, "category", rows, where)
+            for name, words, known in zip(self.words, table.T, self._categories, strict=True):
+                places = self._places(name, words, known, rows, position=sum(part.shape[1] for part in parts))
                 parts.append((places[:, None] == np.arange(len(known))).astype(inputs.dtype))
                 parts[-1][places == _MISSING] = np.nan
             inputs = np.concatenate(parts, axis=1)
@@ -57,6 +66,10 @@ class AsTrained(Source):
     def read_targets(self, rows: Indices) -> np.ndarray:
         """Labels as the training data spelled them, or real numbers."""
         return self._known_targets(rows, self._source.read_targets(rows))
+
+    def are_empty(self, rows: Indices) -> np.ndarray:
+        """See `Source`."""
+        return self._source.are_empty(rows)
 
     def where(self, row: int, position: int | None = None) -> str:
         """The description given by the source."""
@@ -69,10 +82,11 @@ class AsTrained(Source):
         if targets.ndim > 1:
             return targets
         if len(self._classes):
-            places = _places(targets, self._classes, "class", rows, partial(self.where, position=TARGET))
+            places = self._places(self._target, targets, self._classes, rows, TARGET)
             return np.where(places == _MISSING, "", self._classes[places])
         if targets.dtype.kind != "U":
             return targets.astype(np.float64)
+        self._marks.count(self._target, targets[usual_marks_at(targets)].tolist())
         values = np.empty(len(rows))
         for place, word in enumerate(targets.tolist()):
             try:
@@ -82,30 +96,50 @@ class AsTrained(Source):
                 raise DataError(f"{where}: the model predicts numbers, but this is {word!r}: correct it") from None
         return values
 
+    def _places(self, column: str, values: np.ndarray, known: np.ndarray, rows: Indices, position: int) -> Indices:
+        """The place of each value among the known words, `_MISSING` or `UNSEEN`. `position`: see `where`."""
+        words = values.astype(np.str_, copy=False)
+        if values.dtype.kind == "f":
+            words = np.where(np.isnan(values), "", words)
+        order = known.argsort()
+        places = order.take(known.searchsorted(words, sorter=order), mode="clip")
+        others = np.flatnonzero(known[places] != words)
+        if not len(others):
+            return places
+        meanings = [*map(_meaning, known.tolist())]
+        has_numbers = are_gaps(known.tolist())
+        for word in dict.fromkeys(words[others].tolist()):
+            same = others[words[others] == word]
+            meaning = _meaning(word)
+            if has_numbers and is_missing(word) and meaning not in meanings:
+                self._marks.count(column, [word] * len(same))
+                meaning = ""
+            if meanings.count(meaning) == 1:
+                places[same] = meanings.index(meaning)
+            elif not meaning:
+                places[same] = _MISSING
+            elif self._ignores_unseen and position != TARGET:
+                places[same] = UNSEEN
+                self._marks.count_unseen(column, word, len(same))
+            else:
+                raise self._unseen_error(word, known, int(rows[same[0]]), position)
+        return places
 
-def _places(values: np.ndarray, known: np.ndarray, what: str, rows: Indices, where: Callable[[int], str]) -> Indices:
-    """The place of each value among the known words, or `_MISSING`."""
-    words = values.astype(np.str_, copy=False)
-    order = known.argsort()
-    places = order.take(known.searchsorted(words, sorter=order), mode="clip")
-    others = np.flatnonzero(known[places] != words)
-    meanings = [*map(_meaning, known.tolist())] if len(others) else []
-    for word in dict.fromkeys(words[others].tolist()):
-        same = others[words[others] == word]
-        if meanings.count(_meaning(word)) == 1:
-            places[same] = meanings.index(_meaning(word))
-        elif is_missing(word):
-            places[same] = _MISSING
-        else:
-            raise DataError(
-                f"{where(int(rows[same[0]]))}: the {what} {word[:100]!r} did not occur in the training data "
-                f"({shown([*map(repr, known.tolist())])}): correct or remove such samples"
-            )
-    return places
+    def _unseen_error(self, word: str, known: np.ndarray, row: int, position: int) -> DataError:
+        what = "class" if position == TARGET else "category"
+        advice = "correct or remove such samples"
+        if is_missing(word) and self.marks:
+            advice += ", or add the word to data.missing_marks"
+        if position != TARGET:
+            advice += ", or set data.unseen_categories=ignore"
+        return DataError(
+            f"{self.where(row, position)}: the {what} {word[:100]!r} did not occur in the training data "
+            f"({shown([*map(repr, known.tolist())])}): {advice}"
+        )
 
 
 def _meaning(word: str) -> str:
     """The same for the spellings that one value has in different formats, such as "1", "1.0" and "True"."""
     if is_boolean(word):
         return str(int(number(word)))
-    return "" if is_missing(word) else as_label(normalize("NFC", word).strip())
+    return as_label(normalize("NFC", word).strip())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from functools import cache
@@ -9,18 +10,23 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from hpctrain.base.printable import say
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices
 from hpctrain.data.partition import by_range
 from hpctrain.data.rows import chunks_of
 from hpctrain.data.sources.csv_cells import is_missing, is_word, number
+from hpctrain.data.sources.marks import Marks, are_gaps
 from hpctrain.data.sources.names import shown
 from hpctrain.data.sources.source import Source
 from hpctrain.data.targets import as_label, as_labels, spellings
 from hpctrain.errors import DataError, InputError
 from hpctrain.layout.rank_group import RankGroup
 
+UNSEEN = -2
+"""In place of the number of a category, for a word that is none of them."""
 _CELLS_AT_ONCE = 2**22
+_NAN = float("nan")  # a cache tells NaNs apart by their identity
 
 
 class TextColumns(Protocol):
@@ -38,7 +44,8 @@ class Categories(Source):
         self.name, self.columns, self.units = table.name, table.columns, table.units
         self.random_access, self.has_gaps = table.random_access, table.has_gaps
         self.column_use = table.column_use
-        self.number_format = table.number_format
+        self.number_format, self.names = table.number_format, table.names
+        self.marks, self.has_raw_targets = table.marks, table.has_raw_targets
         self._table, self._words, self._width = table, words, table.input_shape[0]
         self.words = table.words
         self.input_shape = (self._width + sum(map(len, words.values())),)
@@ -81,6 +88,10 @@ class Categories(Source):
         """See `Source`."""
         return self._table.read_column(rows, name)
 
+    def are_empty(self, rows: Indices) -> np.ndarray:
+        """See `Source`."""
+        return self._table.are_empty(rows)
+
     def position_name(self, position: int) -> str:
         """The column of the table, and the word."""
         if position == TARGET or position < self._width:
@@ -97,7 +108,7 @@ def find_categories(sources: Sequence[Source], names: Sequence[str], ranks: Rank
     return {name: sorted(found[name]) for name in names}
 
 
-def one_hot(column: str, values: Iterable[Any], words: Sequence[str]) -> np.ndarray:
+def one_hot(column: str, values: Iterable[Any], words: Sequence[str], marks: Marks, ignores_unseen: bool) -> np.ndarray:
     """(n, words) of 0 and 1: the word that each value of a column equals, whatever library has read it.
 
     Most libraries convert what looks like a number: "1" to 1.0, "01234" to 1234, and "true" to True. Raises InputError
@@ -109,26 +120,54 @@ def one_hot(column: str, values: Iterable[Any], words: Sequence[str]) -> np.ndar
         if not is_word(word) and not is_missing(word):
             numbers[int(word) if word.strip("+-").isdecimal() else number(word)].append(place)
 
+    known = [repr(str(word)) for word in words]
+    lost_in_pandas = [place for place, word in enumerate(words) if word and is_missing(word)]
+    has_numbers = are_gaps(words)
+    how = f'read it as text; with pandas by dtype={{"{column}": str}}, keep_default_na=False'
+
+    def places_of_nan() -> list[int]:
+        """By default, pandas reads the words "None" and "NA" of a CSV file as NaN."""
+        found = places.get("") or lost_in_pandas
+        if lost_in_pandas and len(found) == 1:
+            example = known[lost_in_pandas[0]]
+            say(
+                f'hpctrain: column "{column}": NaN is taken for the category {known[found[0]]}. If a word such as '
+                f"{example} has become NaN, {how}",
+                file=sys.stderr,
+            )
+        return found
+
     @cache
-    def find(value: Any, is_text: bool) -> int:
-        if is_text:
-            found = places.get(value) or places.get("" if is_missing(value) else as_label(value.strip()), [])
+    def find(text: str, value: Any) -> int:
+        is_text = isinstance(value, str)
+        is_gap = not text.strip() or marks.is_mark(text) or (is_missing(text) and (has_numbers or not is_text))
+        if is_text and text in places:
+            found = places[text]
+        elif value is _NAN:
+            found = places_of_nan()
+        elif is_gap:
+            found = places.get("", [])
         else:
-            found = places.get("", []) if is_missing(str(value)) else numbers.get(value, [])
+            found = places.get(as_label(text.strip()), []) if is_text else numbers.get(value, [])
         if len(found) == 1:
             return found[0]
-        known = [repr(str(word)) for word in words]
         if found:
-            raise InputError(
-                f'column "{column}": {value} may be {" or ".join(known[place] for place in found)}: read it as '
-                f'text; with pandas by dtype={{"{column}": str}}'
-            )
-        what = "a missing value" if is_missing(str(value)) else repr(str(value))
+            raise InputError(f'column "{column}": {text} may be {" or ".join(known[place] for place in found)}: {how}')
+        if ignores_unseen and not is_gap:
+            return UNSEEN
+        what = "a missing value" if is_gap else repr(text)
         raise InputError(
             f'column "{column}": {what} did not occur in the training data ({shown(known)}): remove such samples'
         )
 
-    chosen = [find(value, isinstance(value, str)) for value in values]
+    chosen = []
+    for value in values:
+        text = str(value)
+        chosen.append(find(text, _NAN if text == "nan" and not isinstance(value, str) else value))
+        if chosen[-1] == UNSEEN:
+            marks.count_unseen(column, text, 1)
+        elif isinstance(value, str) and not words[chosen[-1]]:
+            marks.count(column, [text])
     return np.asarray(np.array(chosen, np.int64)[:, None] == np.arange(len(words)), np.float64)
 
 
@@ -137,10 +176,14 @@ def _distinct(sources: Sequence[Source], names: Sequence[str], ranks: RankGroup)
     found: dict[str, set[str]] = {name: set() for name in names}
     step = max(_CELLS_AT_ONCE // len(names), 1)
     for source in sources:
+        has_target = bool(source.columns and source.columns[1])
         for rows in chunks_of(by_range(len(source), ranks.size, ranks.rank), step):
             columns = _read_words(source, rows)
+            is_empty = np.all([column == "" for column in columns], axis=0) & has_target
+            if is_empty.any():  # an empty row is no sample, so it adds no category
+                is_empty[is_empty] = source.are_empty(rows[is_empty])
             for name, column in zip(names, columns, strict=True):
-                found[name].update(column.tolist())
+                found[name].update(column[~is_empty].tolist())
     return found
 
 

@@ -28,6 +28,7 @@ from hpctrain.data.sources.csv_content import read_content
 from hpctrain.data.sources.csv_head import count_titles, find_delimiter, has_names, is_second_header, usual_width
 from hpctrain.data.sources.csv_index import CsvIndex, without_lines
 from hpctrain.data.sources.csv_numbers import NumberFormat, as_plain, is_ambiguous
+from hpctrain.data.sources.csv_positions import names_by_position
 from hpctrain.data.sources.files import (
     FileList,
     Place,
@@ -39,8 +40,11 @@ from hpctrain.data.sources.files import (
     reading,
     visible_files,
 )
+from hpctrain.data.sources.marks import Marks
 from hpctrain.data.sources.names import (
     Names,
+    advice_on_words,
+    are_positions,
     choose_columns,
     choose_target,
     ignored_names,
@@ -60,6 +64,7 @@ _SHOWN_CHARACTERS = 60
 _LONG_WORD, _MOST_PADDED_BYTES = 10_000, 2**28
 _HEAD_BYTES = 256 * 2**10
 _HEAD_RECORDS = 200
+_RECORDS_FOR_ADVICE = 10_000
 _EXCELS_DELIMITER = re.compile(r'"?sep=(.)"?\s*')
 _TOTAL = re.compile(r"((grand )?totals?|sum|summe|gesamt|totale|totaal|average|mean):?", re.IGNORECASE)
 _SPECIAL = re.compile(r"[^-+.eE0-9]")
@@ -82,12 +87,15 @@ class Csv(Source):
     has_gaps = True
     columns: tuple[tuple[str, ...], str]
     number_format: NumberFormat
+    marks: Marks
 
     def __init__(self, options: SourceOptions, path: Place) -> None:
         self.name = str(path)
         csv.field_size_limit(sys.maxsize)  # long texts are allowed
         content = read_content(path, options.encoding, options.catalog, options.is_streamed)
-        self._options = options
+        self._options, self.marks = options, options.marks
+        self.has_raw_targets = self.marks.setting == "auto"
+        self._has_empty_rows = False
         self._latest: tuple[Indices, dict[int, str], Any] = np.empty(0, np.int64), {}, None
         self._text_places: set[int] = set()
         text, self.encoding = without_lines(content.text, options.skip_lines), content.encoding
@@ -100,10 +108,12 @@ class Csv(Source):
             below = f" below line {options.skip_lines:,} (data.skip_lines)" if options.skip_lines else ""
             raise DataError(f"{path} is empty{below}")
         self.names, facts = self._read_head(options)
-        head = self._whole(self._index.head(self._first, _HEAD_RECORDS))
+        head = self._first_samples(_HEAD_RECORDS)
         known, index = Names(self.names, "column", path), index_names(self.names)
         self._known = known
-        chosen = choose_columns(options, known, choose_target(options, known, self._usual(options, head)), index)
+        spacers = not_among(self._find_spacers(options, head), index)
+        target = choose_target(options, known, self._usual(options, head))
+        chosen = choose_columns(options, known, target, [*index, *spacers])
         self._places, self.words, self.columns = known.places, chosen.categories, (chosen.features, chosen.target)
         self.column_use = chosen.use_of(known)
         self._features = [known.places[name] for name in chosen.features]
@@ -111,12 +121,18 @@ class Csv(Source):
         self._has_numeric_target = self._target is not None and _share_of_numbers(head, self._target) == 1
         self.input_shape = (len(chosen.features),)
         facts += [*[f'the target is "{chosen.target}"'] * bool(chosen.target), *left_out(index, chosen)]
+        if spacers:
+            facts.append(f"empty columns without a name are left out ({shown(spacers)})")
         facts += [
             *self._find_number_format(options, head),
             *options.catalog.get("totals", self._on_totals),
             *chosen.notes,
         ]
         self.notes = (*content.notes, f"{path}: {'; '.join(facts)}")
+        if options.empty_rows != "none" and self._index.has_blank_lines:
+            catalog, at_end = options.catalog.get("with empty rows", Catalog), options.empty_rows == "all"
+            self._index = self._index.with_empty_rows(self._first, self._width, catalog, at_end=at_end)
+            self._first, self._has_empty_rows = 0, True
 
     def __len__(self) -> int:
         return len(self._index) - self._first
@@ -126,23 +142,30 @@ class Csv(Source):
 
         Raises DataError with the line for a wrong number of values or a word among numbers.
         """
-        if self._target is None and self._features and (columns := self._by_arrow(rows, self._features, "float64")):
-            return np.stack([column.to_numpy(zero_copy_only=False) for column in columns]).T, no_targets(rows)
+        if self._target is None and (inputs := self._numbers_by_arrow(rows)) is not None:
+            return self.marks.in_numbers(self.columns[0], inputs), no_targets(rows)
         inputs, targets = np.empty((len(rows), *self.input_shape)), [np.empty(0, np.str_)]
         for places, records in self._chunks(rows):
             inputs[places] = self._numbers(rows[places], records)
             if self._target is not None:
                 targets.append(self._targets(rows[places], [cells[self._target] for cells in records]))
+        inputs = self.marks.in_numbers(self.columns[0], inputs)
         return inputs, no_targets(rows) if self._target is None else np.concatenate(targets)
 
     def read_words(self, rows: Indices, names: Sequence[str]) -> np.ndarray:
         """(n, names) cells of these columns at these ascending rows, empty for missing values."""
         places = [self._places[name] for name in names]
         if columns := self._by_arrow(rows, places, "string"):
-            return np.stack([as_words(column, lambda cell: _target(cell)[:_LONG_WORD]) for column in columns], axis=1)
-        records = (cells for _, chunk in self._chunks(rows) for cells in chunk)
-        words = [_target(cells[place]) for cells in records for place in places]
-        return self._word_array(rows, words).reshape(len(rows), len(names))
+            table = np.stack([as_words(column, lambda cell: cell.strip()[:_LONG_WORD]) for column in columns], axis=1)
+        else:
+            records = (cells for _, chunk in self._chunks(rows) for cells in chunk)
+            words = [cells[place].strip() for cells in records for place in places]
+            table = self._word_array(rows, words).reshape(len(rows), len(names))
+        return np.stack([*map(self.marks.in_words, names, table.T)], axis=1)
+
+    def are_empty(self, rows: Indices) -> np.ndarray:
+        """See `Source`."""
+        return np.array([_is_empty(cells) for _, chunk in self._chunks(rows) for cells in chunk], bool)
 
     def read_columns(self, rows: Indices, names: Sequence[str]) -> dict[str, Any]:
         """The cells as text."""
@@ -166,6 +189,32 @@ class Csv(Source):
     def position_name(self, position: int) -> str:
         """The column."""
         return f'column "{self.columns[1] if position == TARGET else self.columns[0][position]}"'
+
+    def _first_samples(self, most: int) -> list[list[str]]:
+        """The cells from which the types of columns are inferred, without the marks that the user has listed."""
+        records = self._whole(self._index.head(self._first, most))
+        return [["" if cell.strip() in self.marks.listed else cell for cell in cells] for cells in records]
+
+    def _find_spacers(self, options: SourceOptions, head: Sequence[Sequence[str]]) -> list[str]:
+        """The columns with neither a name nor any value, which spreadsheets have between or before the others."""
+
+        def empty_in(records: Sequence[Sequence[str]], places: list[int]) -> list[int]:
+            return [place for place in places if not any(cells[place].strip() for cells in records)]
+
+        def empty_in_file(places: list[int]) -> list[int]:
+            for _, records in self._chunks(np.arange(len(self))):
+                if not (places := empty_in(records, places)):
+                    break
+            return places
+
+        nameless = [place for place, name in enumerate(self.names) if name == self._default_name(place)]
+        if options.features or not (places := empty_in(head, nameless)):
+            return []
+        spacers = [self.names[place] for place in options.catalog.get("spacers", partial(empty_in_file, places))]
+        return not_among(spacers, _requested(options))
+
+    def _default_name(self, place: int) -> str:
+        return f"Unnamed: {place}" if self.has_header else str(place)
 
     def _usual(self, options: SourceOptions, head: Sequence[Sequence[str]]) -> str:
         """The column with the labels if none is requested: by its name, or the last one.
@@ -227,22 +276,19 @@ class Csv(Source):
         self._first += comments + titles
         first, below = head[titles], plain[titles + 1 :]
         has_header = self.has_header = self._has_header(options, plain[titles], below)
-        is_named = has_header and "".join(first[self._width - 1 :]).strip()
-        ends_empty = len(below) > 0 and not any(cells[-1].strip() for cells in below if len(cells) == self._width)
-        # A separator at the end of each line ends the last value, and does not start another one.
-        all_end = partial(self._index.all_end_with, self._delimiter, self._first + has_header)
-        is_closed = ends_empty and not is_named and options.catalog.get("closed", all_end)
-        count = self._width - is_closed
+        count = self._count_columns(options, first, below)
         if not has_header:
-            return [*map(str, range(count))], [*facts, "no header, columns are called by their numbers from 0"]
+            names, fact = self._name_positions(options, count)
+            return names, [*facts, fact]
         if len(first) == count - 1:  # R writes row names like this
             first = ["", *first]
-        if len(first) not in (count, self._width):
+        if not count <= len(first) <= self._width:
             raise DataError(
                 f"{self._line(self._first)} has {len(first)} names, but the lines below it have {self._width} "
                 "values: correct it, or skip a title with data.skip_lines"
             )
-        if below and is_second_header(below[0], below[1:]):
+        categories = {place for place, name in enumerate(first) if name.strip() in options.categories}
+        if below and is_second_header(below[0], below[1:], categories):
             raise DataError(
                 f"{self._line(self._first)} ({_shown(first)}) and {self._line(self._first + 1).rpartition(', ')[2]} "
                 f"({_shown(below[0])}) both look like column names: remove a line of units, or skip the upper one "
@@ -252,6 +298,35 @@ class Csv(Source):
         self._first += 1
         return _names(first[:count], self.name), facts
 
+    def _count_columns(self, options: SourceOptions, first: Sequence[str], below: Sequence[Sequence[str]]) -> int:
+        """The number of columns without the padding: separators at the end of each line do not start further values."""
+        if not below and self.has_header:
+            return self._width
+        records = [first, *(cells for cells in below if len(cells) == self._width)]
+        most = self._width - 1
+        for cells in records:
+            most = min(most, next((n for n in range(most) if "".join(cells[self._width - 1 - n :]).strip()), most))
+        count_closing = partial(self._index.count_closing, self._first + self.has_header, most)
+        count = self._width - options.catalog.get("closed", count_closing)
+        if {*map(self._default_name, range(count, self._width - 1))} & _requested(options):
+            return self._width - 1
+        return count
+
+    def _name_positions(self, options: SourceOptions, count: int) -> tuple[list[str], str]:
+        """The names of the columns of a file without a header, and a description of their origin."""
+        trained, numbers = options.trained_columns, [*map(str, range(count))]
+        fact = "no header, columns are called by their numbers from 0"
+        if not trained:
+            return numbers, fact
+        counts = range(count, self._width + 1)
+        if are_positions(trained) and not options.trained_shape and len(trained) not in counts:
+            # Runs have been validated on such files, and must find the same samples when they resume.
+            return numbers, f"{fact}; it has {count:,}, and the training data {len(trained):,}: check their order"
+        names = names_by_position(options, counts, self.name)
+        if are_positions(names):
+            return names, fact
+        return names, f"no header, so the columns are taken for those of the training data: {shown(names)}"
+
     def _has_header(self, options: SourceOptions, first: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
         """Whether the first record contains names: as set, because it has a requested name, or detected."""
         if options.header != "auto":
@@ -259,13 +334,29 @@ class Csv(Source):
         asked = {*options.features, options.target} - {""}
         if asked <= {*map(str.strip, first)} and any(map(is_word, asked)):
             return True
+        trained = {*options.trained_columns} & {*map(str.strip, first)}
+        if any(map(is_word, trained)):
+            return True
         found = has_names(first, below)
-        if found is None:
+        has_trained_numbers = trained and trained >= {*options.features} and not are_positions(options.trained_columns)
+        if found is None or (has_trained_numbers and not found):
             raise DataError(
                 f"{self._line(self._first)} ({_shown(first)}) may be column names or a sample: set data.header to "
                 "true or false"
             )
         return found
+
+    def _numbers_by_arrow(self, rows: Indices) -> np.ndarray | None:
+        """The features, (n, columns); None if Python must parse the rows."""
+        if not self._features or not (columns := self._by_arrow(rows, self._features, "float64")):
+            return None
+        values = np.stack([column.to_numpy(zero_copy_only=False) for column in columns]).T
+        is_gap = np.isnan(values)
+        if incomplete := np.flatnonzero(is_gap.any(axis=0)).tolist():
+            texts = self.read_columns(rows, [self.columns[0][position] for position in incomplete])
+            for position, (name, cells) in zip(incomplete, texts.items(), strict=True):
+                self.marks.count(name, cells.filter(is_gap[:, position]).to_pylist())
+        return values
 
     def _by_arrow(self, rows: Indices, places: Sequence[int], kind: str) -> list[Any]:
         """These columns of a streamed file as arrays of this type; none if Python must parse the rows.
@@ -273,6 +364,8 @@ class Csv(Source):
         Text columns that were read before are parsed along, because they will be asked for next.
         """
         if not self._options.is_streamed or not len(rows):
+            return []
+        if rows[-1] - rows[0] >= len(rows):
             return []
         if kind == "string":
             self._text_places.update(places)
@@ -300,7 +393,9 @@ class Csv(Source):
         """The cells of these samples. Raises DataError with the line of one with a different number of cells."""
         records = self._records(rows + self._first)
         for row, cells in zip(rows, records, strict=True):
-            if len(cells) != self._width:
+            if len(cells) != self._width and self._has_empty_rows and _is_empty(cells):
+                cells[:] = [""] * self._width
+            elif len(cells) != self._width:
                 raise DataError(
                     f"{self.where(int(row))}: {len(cells)} values, but {self._names_of_columns()} were expected; "
                     f'correct or remove this line: "{_shown(cells)}"'
@@ -332,7 +427,7 @@ class Csv(Source):
     def _parse(self, numbers: np.ndarray) -> list[list[str]]:
         text = io.StringIO(self._index.text(numbers).decode(self.encoding), newline="\n")
         reader = csv.reader(text, delimiter=self._delimiter, skipinitialspace=True, strict=True)
-        return [cells for cells in reader if cells]
+        return [cells for cells in reader if cells or self._has_empty_rows]
 
     def _line(self, record: int) -> str:
         return f"{self.name}, line {self._index.line(int(record)):,}"
@@ -350,20 +445,27 @@ class Csv(Source):
                 try:
                     values[place] = self.number_format.number(cell)
                 except ValueError:
-                    row, position = divmod(place, len(self._features))
-                    raise self._bad_cell(int(rows[row]), position, cell) from None
-        return values.reshape(len(records), len(self._features))
+                    if not self.marks.is_mark(cell):
+                        row, position = divmod(place, len(self._features))
+                        raise self._bad_cell(int(rows[row]), position, cell) from None
+                    values[place] = np.nan
+        values = values.reshape(len(records), len(self._features))
+        is_gap = np.isnan(values)
+        for position in np.flatnonzero(is_gap.any(axis=0)).tolist():
+            gaps = (records[row][self._features[position]] for row in np.flatnonzero(is_gap[:, position]).tolist())
+            self.marks.count(self.columns[0][position], gaps)
+        return values
 
     def _targets(self, rows: Indices, cells: list[str]) -> np.ndarray:
         """The targets as words; if they are numbers, as Python writes them."""
-        words = [*map(_target, cells)]
+        words = [*map(str.strip, cells)]
         if self._has_numeric_target and (self.number_format.decimal == "," or _SPECIAL.search("".join(words))):
             for place, word in enumerate(words):
                 try:
                     words[place] = self.number_format.plain(word)
                 except ValueError:
                     raise self._bad_cell(int(rows[place]), TARGET, word) from None
-        return self._word_array(rows, words)
+        return self.marks.in_words(self.columns[1], self._word_array(rows, words))
 
     def _word_array(self, rows: Indices, words: list[str]) -> np.ndarray:
         """NumPy pads every word to the longest, so a small file with one long cell could take all memory."""
@@ -379,14 +481,26 @@ class Csv(Source):
     def _bad_cell(self, row: int, position: int, cell: str) -> DataError:
         problem = self.number_format.problem(cell)
         if not problem and position != TARGET:
-            head = self._whole(self._index.head(self._first, _HEAD_RECORDS))
+            with_words = self._features_with_words()
             if cell.strip() == self.columns[0][position]:
                 problem = "is the name of the column: remove repeated headers, or keep the files apart in a folder"
-            elif self._options.trained_shape or _share_of_numbers(head, self._features[position]) >= 0.5:
-                problem = "is not a number; correct it, or leave it empty and set data.missing"
+            elif self._options.trained_shape or self.columns[0][position] not in with_words:
+                problem = "is not a number; correct it, or add it to data.missing_marks and set data.missing"
             else:
-                problem = "is not a number; add the column to data.ignore or to data.categories"
+                advice = advice_on_words(self._options, with_words)
+                problem = f"is not a number; add the column to data.ignore or to data.categories. {advice}"
         return DataError(f'{self.where(row, position)}: "{_short(cell)}" {problem}')
+
+    def _features_with_words(self) -> list[str]:
+        """Those in which most values are words. A sparse column may have none in the first rows."""
+        records = self._first_samples(_RECORDS_FOR_ADVICE)
+        names = []
+        for name, place in zip(self.columns[0], self._features, strict=True):
+            counts = Counter(cells[place] for cells in records if not is_missing(cells[place]))
+            words = (cell for cell in counts if is_word(as_plain(cell)) and not self.number_format.problem(cell))
+            if 2 * sum(counts[cell] for cell in words) > counts.total():
+                names.append(name)
+        return names
 
 
 class CsvFolder(Source):
@@ -409,12 +523,14 @@ class CsvFolder(Source):
         pattern = self._pattern = opened(options, longest)  # shows best whether files have a header
         features, target = self.columns = pattern.columns
         self.words, self.number_format, self.input_shape = pattern.words, pattern.number_format, pattern.input_shape
-        self.names = pattern.names
+        self.names, self.marks, self.has_raw_targets = pattern.names, pattern.marks, pattern.has_raw_targets
         same = replace(
             options, features=(*features, *self.words), target=target or options.target, header=pattern.has_header
         )
         self.column_use = pattern.column_use
-        same = replace(same, number_format=pattern.number_format)
+        same = replace(
+            same, number_format=pattern.number_format, trained_columns=tuple(pattern.names), trained_target=""
+        )
         # A rank opens only the files that it reads, and in their order.
         self._file = lru_cache(1)(lambda number: pattern if number == longest else opened(same, number))
         self._bounds, notes = catalog.get("lengths", lambda: self._look_at_all(len(paths)))
@@ -449,6 +565,11 @@ class CsvFolder(Source):
         """(n, names) cells of these columns at these ascending rows, empty for missing values."""
         words = [self._file(file).read_words(local, names) for file, _, local in by_piece(rows, self._bounds)]
         return np.concatenate([np.empty((0, len(names)), np.str_), *words])
+
+    def are_empty(self, rows: Indices) -> np.ndarray:
+        """See `Source`."""
+        parts = [self._file(file).are_empty(local) for file, _, local in by_piece(rows, self._bounds)]
+        return np.concatenate([np.empty(0, bool), *parts])
 
     def read_columns(self, rows: Indices, names: Sequence[str]) -> dict[str, Any]:
         """The cells as text."""
@@ -516,5 +637,10 @@ def _short(cell: str) -> str:
     return cell if len(cell) <= _SHOWN_CHARACTERS else f"{cell[:_SHOWN_CHARACTERS]}..."
 
 
-def _target(cell: str) -> str:
-    return "" if is_missing(cell) else cell.strip()
+def _is_empty(cells: Sequence[str]) -> bool:
+    return not "".join(cells).strip()
+
+
+def _requested(options: SourceOptions) -> set[str]:
+    """The columns that the settings name."""
+    return {*options.features, *options.categories, *options.ignore, options.target, options.split_column}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from hpctrain.data.sources.csv_cells import is_missing, is_word
 from hpctrain.data.sources.csv_numbers import as_plain
@@ -98,7 +98,9 @@ def has_names(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool | No
     )
     if again:
         return False
-    if any(is_number(value) for _, column in words for value in column):
+    num_above_numbers = sum(any(map(is_number, column)) for _, column in words)
+    if num_above_numbers:
+        is_whole = is_whole or num_above_numbers > 1  # then "Na" is a name too
         return True if is_whole and (not numbers or is_numbered or is_apart) else None
     if not is_whole:
         return False
@@ -112,12 +114,19 @@ def has_names(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool | No
     return None if is_apart or (is_numbered and float(numbers[0][0]) == 0) else False
 
 
-def is_second_header(second: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
+def is_second_header(second: Sequence[str], below: Sequence[Sequence[str]], categories: Collection[int]) -> bool:
     """Whether the record after the names contains names too, some of them above numbers: then the first one was a
-    title.
+    title. `categories`: the places of columns that may have both words and numbers.
     """
     is_words = all(is_word(cell) or not cell.strip() for cell in second)
-    return is_words and any(map(is_number, below[0] if below else ())) and has_names(second, below) is True
+    with_numbers = {place for row in below for place, value in enumerate(row) if is_number(value)} - {*categories}
+    above_numbers = (cell for place, cell in enumerate(second) if place in with_numbers)
+    return (
+        is_words
+        and any(map(is_word, above_numbers))
+        and any(map(is_number, below[0]))
+        and has_names(second, below) is True
+    )
 
 
 def _is_numbered(record: Sequence[str]) -> bool:

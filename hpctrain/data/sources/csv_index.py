@@ -22,21 +22,39 @@ _NEWLINE, _RETURN, _QUOTE = b'\n\r"'
 
 
 class CsvIndex:
-    """The records of a file, without empty ones.
+    """The records of a file; by default without empty ones.
 
     It keeps two numbers for each block of about a MiB, and searches a block again when its records are needed.
     """
 
-    def __init__(self, content: np.ndarray, delimiter: str, name: str, skipped: int, catalog: Catalog) -> None:
-        """`content`: (bytes,) uint8, the file after `skipped` lines. Raises DataError if a quote is not closed."""
+    def __init__(
+        self, content: np.ndarray, delimiter: str, name: str, skipped: int, catalog: Catalog, row_width: int = 0
+    ) -> None:
+        """`content`: (bytes,) uint8, the file after `skipped` lines. Raises DataError if a quote is not closed.
+
+        `row_width`: the number of columns, if empty rows are records too.
+        """
+        self._row_width = row_width
         self._content, self._delimiter, self._name, self._skipped = content, delimiter, name, skipped
         self._latest: tuple[int, tuple[Indices, Indices, int]] | None = None
-        self._offsets, self._bounds = catalog.get("blocks", self._find_blocks)
+        self._offsets, self._bounds, self.has_blank_lines = catalog.get("blocks", self._find_blocks)
         if len(content) != self._offsets[-1]:
             raise changed_file(name, f"{len(content):,} bytes of text", f"{self._offsets[-1]:,}")
 
     def __len__(self) -> int:
         return int(self._bounds[-1])
+
+    def with_empty_rows(self, first: int, width: int, catalog: Catalog, *, at_end: bool) -> CsvIndex:
+        """The index of the records from number `first` on, and of the empty rows of a table of this width among them.
+
+        `at_end`: also of those below the last record.
+        """
+        start = int(self._spans(np.array([first - 1]))[1][0]) if first else 0
+        stop = len(self._content)
+        if not at_end:
+            stop = int(self._spans(np.array([len(self) - 1]))[1][0]) if len(self) else 0
+        skipped = self._skipped + line_of(self._content, start) - 1
+        return CsvIndex(self._content[start:stop], self._delimiter, self._name, skipped, catalog, width)
 
     def text(self, records: Indices) -> bytes:
         """The records with these ascending numbers, joined."""
@@ -70,16 +88,20 @@ class CsvIndex:
                 break
         return np.array(found[:most], np.int64)
 
-    def all_end_with(self, delimiter: str, first: int) -> bool:
-        """Whether all records from number `first` on end with the delimiter, ignoring blanks and line ends."""
-        blanks = np.frombuffer(b" \t\r\n".replace(delimiter.encode(), b""), np.uint8)
-        for _, _, stops in self._blocks_from(first):
-            last = stops - 1
-            while (is_blank := np.isin(self._content[last], blanks)).any():
-                last = last - is_blank
-            if (self._content[last] != ord(delimiter)).any():
-                return False
-        return True
+    def count_closing(self, first: int, most: int) -> int:
+        """How many delimiters, up to `most`, all records from number `first` on end with, ignoring blanks."""
+        blanks = np.frombuffer(b" \t\r\n".replace(self._delimiter.encode(), b""), np.uint8)
+        for _, _, last in self._blocks_from(first):
+            for count in range(most):
+                last = last - 1
+                while (is_blank := np.isin(self._content[last], blanks)).any():
+                    last = last - is_blank
+                if (self._content[last] != ord(self._delimiter)).any():
+                    most = count
+                    break
+            if not most:
+                break
+        return most
 
     def line(self, record: int) -> int:
         """The line of the file, from 1, at which a record begins.
@@ -88,14 +110,16 @@ class CsvIndex:
         """
         return line_of(self._content, int(self._spans(np.array([record]))[0][0])) + self._skipped
 
-    def _find_blocks(self) -> tuple[Indices, Indices]:
-        """The first byte and the first record of each block, and their totals."""
+    def _find_blocks(self) -> tuple[Indices, Indices, bool]:
+        """The first byte and the first record of each block, with their totals; and whether any line is left out."""
         offsets, bounds = [0], [0]
+        num_bytes = 0
         while offsets[-1] < len(self._content):
-            starts, _, end = self._search(offsets[-1])
+            starts, stops, end = self._search(offsets[-1])
+            num_bytes += int((stops - starts).sum())
             offsets.append(end)
             bounds.append(bounds[-1] + len(starts))
-        return np.array(offsets), np.array(bounds)
+        return np.array(offsets), np.array(bounds), num_bytes < offsets[-1]
 
     def _spans(self, records: Indices) -> tuple[Indices, Indices]:
         """The bytes at which records start, and stop after their line ends."""
@@ -125,6 +149,10 @@ class CsvIndex:
         stops = offset + ends if len(ends) else np.fromiter(self._ends_as_read(offset), np.int64)
         starts = np.concatenate([[offset], stops[:-1]])
         is_full = ~_are_blank(self._content, starts, stops, self._delimiter)
+        if self._row_width:
+            for record in np.flatnonzero(~is_full):  # a blank line is a row only in a table of one column
+                line = self._content[starts[record] : stops[record]]
+                is_full[record] = self._row_width == 1 or ord(self._delimiter) in line
         found = starts[is_full], stops[is_full], int(stops[-1])
         release_pages(self._content[max(offset - _BLOCK_BYTES, 0) : offset])
         self._latest = offset, found

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import difflib
+import json
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from unicodedata import normalize
 
-from hpctrain.base.printable import one_line
+from hpctrain.base.printable import one_line, shell_line
 from hpctrain.data.sources.files import Place
 from hpctrain.data.sources.source import ColumnUse, SourceOptions
 from hpctrain.errors import DataError
@@ -108,6 +109,8 @@ def choose_columns(options: SourceOptions, names: Names, target: str, index: Col
     """
     what, where = names.what, names.where
     advice = f". The model was trained with this {what}: add or rename it" if options.trained_shape else ""
+    if options.trained_shape and are_positions(options.trained_columns):
+        advice += ". Its training data had no header: data.header=false data.skip_lines=1 reads a CSV file by position"
     features = tuple(names.pick(name, advice) for name in options.features)
     categories = dict.fromkeys(map(names.pick, options.categories))
     if options.targets != "read" and not options.target and (target in features or target in categories):
@@ -143,6 +146,17 @@ def choose_columns(options: SourceOptions, names: Names, target: str, index: Col
     else:
         note = f"no {what} is a target; if one of them holds labels, data.target leaves it out"
     return Selection(features, (*categories,), "", (note,) if note else ())
+
+
+def advice_on_words(options: SourceOptions, columns: Iterable[str]) -> str:
+    """The setting that makes categories of these columns of words, to paste into a command."""
+    names = json.dumps([*options.categories, *columns], ensure_ascii=False)
+    return f"For all columns of words, set {shell_line([f'data.categories={names}'])}"
+
+
+def are_positions(names: Sequence[str]) -> bool:
+    """Whether these are the names of a CSV file without a header."""
+    return bool(names) and [*names] == [*map(str, range(len(names)))]
 
 
 def index_names(names: Iterable[str]) -> list[str]:

@@ -30,12 +30,24 @@ from hpctrain.data.sources.files import (
     reading,
     visible_files,
 )
-from hpctrain.data.sources.names import Names, choose_columns, choose_target, index_names, left_out, shown, usual_target
+from hpctrain.data.sources.marks import Marks
+from hpctrain.data.sources.names import (
+    Names,
+    advice_on_words,
+    choose_columns,
+    choose_target,
+    index_names,
+    left_out,
+    shown,
+    usual_target,
+)
 from hpctrain.data.sources.parquet_columns import (
     as_words,
     common_kind,
+    empty_cells,
     empty_target,
     first_shape,
+    is_text,
     list_lengths,
     list_numbers,
     numpy_dtype,
@@ -77,13 +89,14 @@ class Parquet(Source):
 
     random_access = False
     has_gaps = True
+    marks: Marks
 
     def __init__(self, options: SourceOptions) -> None:
         self._pyarrow = import_for("parquet", "pyarrow", "pyarrow")
         self._parquet = import_for("parquet", "pyarrow.parquet", "pyarrow")
         root = existing(options.path, "a Parquet file or a folder of them")
         self.name = str(root)
-        self._is_streamed = options.is_streamed
+        self._is_streamed, self.marks = options.is_streamed, options.marks
         self._cursors: dict[tuple[str, ...], GroupCursor] = {}
         self._batch_rows = max(_VALUES_AT_ONCE // math.prod(options.trained_shape), 1)
         self._column_types: dict[str, Any] = {}
@@ -117,8 +130,11 @@ class Parquet(Source):
         self.units = tuple(length for file in self._files for length in file.group_lengths)
         self._bounds = bounds_of(list(self.units))
         self._used = (*self._features, self._target) if self._target else self._features
+        texts = {field.name for field in self._files[0].schema if is_text(self._pyarrow, field.type)}
+        with_words = [name for name in self._features if name in texts]
+        advice = f". {advice_on_words(options, with_words)}" if with_words else ""
         self._dtype = np.result_type(
-            np.float32, *{self._check(file, bool(options.trained_shape)) for file in self._files}
+            np.float32, *{self._check(file, bool(options.trained_shape), advice) for file in self._files}
         )
         self._target_kind = common_kind(self._pyarrow, self._kinds(self._target))
         self._shapes = options.catalog.get("shapes", self._find_shapes)
@@ -154,6 +170,8 @@ class Parquet(Source):
                 targets.append(values.reshape(len(values), *self._shapes[self._target]))
             elif self._target:
                 targets.append(self._values(file, len(rows[places]), table, self._target))
+        if self.marks.listed:
+            inputs = self.marks.in_numbers(self.feature_names, inputs)
         inputs = inputs.reshape(len(rows), *self.input_shape)
         if not self._target:
             return inputs, no_targets(rows)
@@ -184,6 +202,15 @@ class Parquet(Source):
                     arrays.append(column.cast(self._column_types[name]))
             return {name: arrow.concat_arrays(arrays) for name, arrays in parts.items()}
 
+    def are_empty(self, rows: Indices) -> np.ndarray:
+        """The values in the names of folders do not count."""
+        names = [name for name in self.names if len(self._kinds(name)) == len(self._files)]
+        is_empty = np.full(len(rows), bool(names))
+        for _, places, table in self._tables(rows, names):
+            for name in names:
+                is_empty[places] &= empty_cells(self._pyarrow, table[name])
+        return is_empty
+
     def where(self, row: int, position: int | None = None) -> str:
         """The file, the row in it, and the column."""
         piece, _, (local,) = next(by_piece(np.array([row]), self._bounds))
@@ -196,7 +223,7 @@ class Parquet(Source):
         name = self._names.pick(name)
         column = self.read_columns(rows, [name])[name]
         try:
-            return as_words(column.cast(self._pyarrow.string()).fill_null(""))
+            return self.marks.in_words(name, as_words(column.cast(self._pyarrow.string()).fill_null("")))
         except self._pyarrow.ArrowException:
             raise DataError(
                 f'{self.name}, column "{name}" has type {column.type}, but needs numbers, words or times'
@@ -289,7 +316,7 @@ class Parquet(Source):
             self._remote_footers[str(path)] = file.metadata
         return file
 
-    def _check(self, file: _ParquetFile, is_trained: bool) -> np.dtype:
+    def _check(self, file: _ParquetFile, is_trained: bool, advice: str) -> np.dtype:
         """The dtype for the features of a file. Raises DataError if a column is missing or not numeric."""
         dtype, features = np.dtype(np.float32), {*self._features}
         for name in (*self._used, *self.words):
@@ -307,7 +334,7 @@ class Parquet(Source):
                 raise DataError(f'{file.path}: several columns are called "{name}": names must be unique')
             kind, where = file.schema.field(places[0]).type, f'{file.path}, column "{name}"'
             if name in features:
-                dtype = np.result_type(dtype, numpy_dtype(self._pyarrow, kind, where, is_trained))
+                dtype = np.result_type(dtype, numpy_dtype(self._pyarrow, kind, where, is_trained, advice))
             elif name == self._target and list_lengths(self._pyarrow, kind):
                 numpy_dtype(self._pyarrow, kind, where)
         return dtype
@@ -359,7 +386,7 @@ class Parquet(Source):
         """A column of targets or categories."""
         if name in file.partition:
             value = file.partition[name]
-            return np.full(length, "" if value == _SPARK_NULL else value)
+            return self.marks.in_words(name, np.full(length, "" if value == _SPARK_NULL else value))
         column, where = table.column(name), f'{file.path}, column "{name}"'
         if column.null_count == len(column):  # only nulls here; other parts may define the type
             known = self._target_kind if name == self._target else None
@@ -367,7 +394,7 @@ class Parquet(Source):
         values = target_values(self._pyarrow, column, where)
         # pandas stores whole numbers as real ones if some of them are missing.
         is_pandas = name == self._target and values.dtype.kind == "f" and self._no_targets().dtype.kind != "f"
-        return as_labels(values) if is_pandas else values
+        return self.marks.in_words(name, as_labels(values) if is_pandas else values)
 
     def _no_targets(self) -> np.ndarray:
         if shape := self._shapes[self._target]:

@@ -40,7 +40,7 @@ def first_shape(column: Any, depth: int) -> tuple[int, ...] | None:
     return tuple(shape)
 
 
-def numpy_dtype(pyarrow: Any, kind: Any, where: str, is_trained: bool = False) -> np.dtype:
+def numpy_dtype(pyarrow: Any, kind: Any, where: str, is_trained: bool = False, advice: str = "") -> np.dtype:
     """The NumPy dtype of a column of numbers, or of lists of them. Raises DataError for any other column."""
     declared = kind
     for _ in list_lengths(pyarrow, kind):
@@ -54,7 +54,7 @@ def numpy_dtype(pyarrow: Any, kind: Any, where: str, is_trained: bool = False) -
         raise DataError(f"{where} has type {declared}, but the model was trained with numbers: convert the column")
     raise DataError(
         f"{where} has type {declared}, but inputs must be numbers: remove it from data.features, or add it to "
-        "data.categories if it contains words"
+        f"data.categories if it contains words{advice}"
     )
 
 
@@ -101,7 +101,7 @@ def target_values(pyarrow: Any, column: Any, where: str) -> np.ndarray:
         return numbers(pyarrow, column)
     if pyarrow.types.is_boolean(kind):
         column = column.cast(pyarrow.int64())
-    elif not (_is_whole(pyarrow, kind) or _is_text(pyarrow, kind)):
+    elif not (_is_whole(pyarrow, kind) or is_text(pyarrow, kind)):
         raise DataError(f"{where} has type {kind}, but targets and categories must be numbers or words")
     if pyarrow.types.is_integer(kind) and not column.null_count:
         return np.asarray(column.to_numpy())
@@ -110,6 +110,13 @@ def target_values(pyarrow: Any, column: Any, where: str) -> np.ndarray:
     except pyarrow.ArrowInvalid as error:
         raise DataError(f"{where}: not readable as text: {error}") from error
     return as_words(words)
+
+
+def empty_cells(pyarrow: Any, column: Any) -> np.ndarray:
+    """Which values of a column a CSV file would have as empty cells: null, NaN, and a text without characters."""
+    if is_text(pyarrow, column.type):
+        return np.asarray(column.cast(pyarrow.large_binary()).fill_null(b"").to_numpy() == b"")
+    return np.asarray(column.is_null(nan_is_null=True).to_numpy())
 
 
 def as_words(column: Any, convert: Callable[[str], str] = str) -> np.ndarray:
@@ -132,7 +139,7 @@ def common_kind(pyarrow: Any, kinds: Sequence[Any]) -> Any:
     If values are missing in a file, pandas writes null or real numbers, even if other files have integers.
     """
     known = [kind for kind in kinds if not pyarrow.types.is_null(kind)]
-    return min(known, key=lambda kind: (not _is_text(pyarrow, kind), _is_real(pyarrow, kind)), default=None)
+    return min(known, key=lambda kind: (not is_text(pyarrow, kind), _is_real(pyarrow, kind)), default=None)
 
 
 def empty_target(pyarrow: Any, kind: Any) -> np.ndarray:
@@ -154,7 +161,8 @@ def _is_whole(pyarrow: Any, kind: Any) -> bool:
     return bool(pyarrow.types.is_integer(kind) or pyarrow.types.is_boolean(kind) or pyarrow.types.is_decimal(kind))
 
 
-def _is_text(pyarrow: Any, kind: Any) -> bool:
+def is_text(pyarrow: Any, kind: Any) -> bool:
+    """Whether a type holds words."""
     if pyarrow.types.is_dictionary(kind):
         kind = kind.value_type
     types = pyarrow.types

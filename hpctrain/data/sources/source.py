@@ -16,6 +16,7 @@ from hpctrain.data.order import Indices, SampleOrder, hold_out
 from hpctrain.data.rows import Rows, RowsAt
 from hpctrain.data.sources.catalog import Catalog
 from hpctrain.data.sources.csv_numbers import NumberFormat
+from hpctrain.data.sources.marks import Marks
 from hpctrain.errors import DataError, EnvironmentProblem
 
 Role = Literal["train", "test"]
@@ -52,6 +53,9 @@ class SourceOptions:
         trained_grids: those by which arrays are read; None: as they are stored.
         other_grid: `data.changed`, for what cannot be aligned. A "new run" from initial weights takes other grids
             and shapes. A run that has no record of its grids reads all files "as stored".
+        marks: of missing values in a table; each table needs its own, which counts them.
+        trained_columns, trained_target: the names in the training data, for a CSV without a header.
+        empty_rows: those of a CSV that are samples; "inner": those above the last row with a value.
         catalog: of these files; `kinds.open_source` sets it.
     """
 
@@ -78,6 +82,10 @@ class SourceOptions:
     split_column: str = ""
     trained_grids: GridRecord | None = None
     other_grid: OtherGrid = "refuse"
+    marks: Marks = field(default_factory=Marks, compare=False, repr=False)
+    trained_columns: tuple[str, ...] = ()
+    trained_target: str = ""
+    empty_rows: Literal["none", "inner", "all"] = "none"
     catalog: Catalog = field(default_factory=Catalog, compare=False, repr=False)
 
 
@@ -128,6 +136,8 @@ class Source(ABC):
         names: of all columns or arrays, used or not.
         column_use: None if the data have no names.
         number_format: how numbers are written, if they are text.
+        marks: of missing values; None if the data are no table.
+        has_raw_targets: targets may be words such as "NA", which are missing values if all others are numbers.
         has_test_data: the same path also has test samples, for the role "test".
         notes: messages for the user.
     """
@@ -148,6 +158,8 @@ class Source(ABC):
     names: Sequence[str] = ()
     column_use: ColumnUse | None = None
     number_format: NumberFormat | None = None
+    marks: Marks | None = None
+    has_raw_targets: bool = False
     has_test_data: bool = False
     notes: tuple[str, ...] = ()
 
@@ -200,6 +212,10 @@ class Source(ABC):
     def read_column(self, rows: Indices, name: str) -> np.ndarray:
         """The values of a column or an array at these ascending rows, as (n,) words. Raises DataError."""
         raise DataError(f'{self.name} has no column "{name}": data.path must be a table, or hold several named arrays')
+
+    def are_empty(self, rows: Indices) -> np.ndarray:
+        """Which of these ascending rows of a table have nothing in any column, used or not."""
+        return np.zeros(len(rows), bool)
 
     def split(self, rows: Rows, fraction: float, seed: int, order: SampleOrder = "auto") -> tuple[Rows, Rows]:
         """Divide ascending rows into training rows and test rows: about `fraction` of them for testing, selected by

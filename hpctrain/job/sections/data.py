@@ -90,6 +90,10 @@ class Data(Section):
         "", description="column, array or field with the group or the time; no input, unless it is named as one"
     )
     time_format: str = Field("", description="of data.split_column, as for strptime, e.g. '%d/%m/%Y'; empty: detected")
+    digits_as_dates: bool = Field(
+        True,
+        description="data.split=time: order a column such as 20229, 202211 or 31122024 as dates; false: as numbers",
+    )
     split_seed: int = Field(
         0, ge=0, description="seed for the choice of held-out samples, and for random and hash partitions"
     )
@@ -149,6 +153,19 @@ class Data(Section):
     missing: Literal["refuse", "drop", "impute"] = Field(
         "refuse",
         description="missing and non-finite values: refuse the data, drop the sample, or replace them by the mean",
+    )
+    missing_marks: Annotated[
+        Literal["auto", "everywhere"] | list[str], Words('"auto", "everywhere", or a list such as ["NA", "-999"]')
+    ] = Field(
+        "auto",
+        description="csv, parquet: the cells that are missing values, besides empty ones. auto: NA, None, null, ? and "
+        "the like in columns of numbers; everywhere: these also among classes and categories; a list: its entries in "
+        "all columns, and no others among classes and categories",
+    )
+    unseen_categories: Literal["refuse", "ignore"] = Field(
+        "refuse",
+        description="evaluate, predict, load_model: a word in data.categories that did not occur in training; ignore: "
+        "it is none of the known categories, so its one-hot columns are 0",
     )
     partition: Literal["auto", "batch", "range", "random", "hash", "feature"] = Field(
         "auto",

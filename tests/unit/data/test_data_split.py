@@ -111,11 +111,23 @@ def test_a_huge_group_is_not_held_out(seed):
         "12.2023|01.2024",
         "2023-12|2024-01",
         "9:30|10:00",
+        "20229|202210|202211|20231",
+        "20229.0|202211.0|20231.0",
+        "112022|122022|12023",
+        "31122023|1012024|13012024",
+        "202211|202292|20221231|202311",
+        "20111220|20120101",
+        "999|20229|202211",
     ],
 )
 def test_times_as_people_write_them(ascending):
     words = ascending.split("|")
     assert time_order(words, Data()).tolist() == [*range(len(words))]
+
+
+def test_digits_are_numbers_on_request_and_may_lack_a_leading_zero():
+    assert time_order(["20231", "202211"], Data(digits_as_dates=False)).tolist() == [0, 1]
+    assert time_order(["15062024", "1122024"], Data(time_format="%d%m%Y")).tolist() == [0, 1]
 
 
 def test_equal_times_in_two_spellings_and_a_given_format():
@@ -127,6 +139,7 @@ def test_equal_times_in_two_spellings_and_a_given_format():
     ("days", "settings", "message"),
     [
         ("01/02/2024|02/01/2024", "", "ambiguous: set data.time_format"),
+        ("2022111|202255", "", "ambiguous"),
         ("13/01/2024|01/13/2024", "", "notation that fits all"),
         ("2024-01-01|soon", "", '"soon", which is no time'),
         ("2024-01-01T00:00Z|soon", "", '"soon", which is no time'),

@@ -101,10 +101,13 @@ def test_remote_files_are_read(run, name):
 @pytest.mark.parametrize("gap", ["\n", ";;;;\n", " \r\n"])
 def test_a_spreadsheet_with_empty_rows_and_decimal_commas(run, tmp_path, gap):
     lines = TABLE.to_csv(sep=";", decimal=",", index=False).splitlines(keepends=True)
-    (tmp_path / "a.csv").write_text("".join([*lines[:5], gap, *lines[5:]]))
+    (tmp_path / "a.csv").write_text("".join([*lines[:5], gap, *lines[5:], gap]))
     inputs = run.unlabelled(tmp_path / "a.csv")
-    np.testing.assert_array_equal(fed(inputs), run.inputs)
-    assert inputs.kept(range(12), ["a"])["a"].to_pylist() == A.tolist()
+    empty = [4] if ";" in gap else []  # a blank line is no row
+    np.testing.assert_array_equal(np.delete(fed(inputs), empty, axis=0), run.inputs)
+    expected = [*A[:4], *[None] * len(empty), *A[4:]]
+    assert inputs.kept(range(len(inputs)), ["a"])["a"].to_pylist() == expected
+    np.testing.assert_equal(run.labelled(tmp_path / "a.csv"), (run.inputs, run.targets))
 
 
 def test_ignored_columns_need_not_be_there(tmp_path):

@@ -119,3 +119,10 @@ def test_an_entry_is_made_once_for_its_content_and_key(tmp_path, file):
     file.write_text(file.read_text().replace("77", "88"))
     assert entry(file, cache).checksum != first.checksum
     assert len([*cache.iterdir()]) == 3
+
+
+def test_an_empty_row_of_a_csv_file_does_not_shift_the_records_to_predict(tmp_path):
+    path = tmp_path / "a.csv"
+    assert len(read("csv", path, b"text,id\nNone,1\n,\n\nNA,3\n,\n")) == 2
+    (block,) = blocks_of("csv", [path], by_line=True, with_empty_rows=True)
+    assert [record.fields()["text"] for record in block] == ["None", None, "NA"]
