@@ -178,21 +178,21 @@ def _source(h5py: Any, file: Any, path: Place, options: SourceOptions) -> ArrayS
             if not (variables and rows.shape):
                 return rows
             rows.grid = variables.grid(name, sample_axis, rows.shape[1:], read_whole)
-            is_used = name == chosen.target or name in chosen.features
-            if not (dataset.is_virtual and is_used) or sample_axis or options.other_grid == "as stored":
+            if not (dataset.is_virtual and name in used) or sample_axis or options.other_grid == "as stored":
                 return rows
             parts = options.catalog.get(f"grids of {name}", lambda: merge_parts(_joined_parts(h5py, dataset, path)))
             return JoinedRows(name, rows, rows.grid, parts) if parts else rows
 
     coordinates = variables.coordinates if variables else ()
     chosen = choose_arrays(options, names, lambda name: existing(name).ndim, no_features, coordinates)
+    used = {*chosen.features, chosen.target}
     samples = variables.sample_dimension(chosen.target, chosen.features) if variables else ""
     if variables and not options.trained_grids:
         variables.check_order(samples, chosen.features)
     groups = {why: [f'"{name}"' for name in reasons if reasons[name] == why] for why in dict.fromkeys(reasons.values())}
     unused = "; ".join(f"{shown(group)} ({why})" for why, group in groups.items())
     notes = [f"no features, unless data.features names them: {unused}"] if unused else []
-    if variables and any(variables.axis_of(name, samples) for name in (*chosen.features, chosen.target)):
+    if variables and any(variables.axis_of(name, samples) for name in used):
         notes.append(f'the samples are read along the axis "{samples}", as in training')
     return array_source(options, names, chosen, load, notes)
 
