@@ -155,9 +155,9 @@ def _from_hub(name: str, for_images: bool, with_weights: bool, revision: str | N
             folder = Path(
                 snapshot_download(name, revision=revision, allow_patterns=[*_SMALL_FILES], ignore_patterns="*/*")
             )
-            # The weights come last: with them, the cache counts as complete.
-            snapshot_download(name, revision=folder.name, allow_patterns=_NAMED_TEMPLATES)
-            if with_weights:
+            # The hub warns of patterns that match nothing, and most models have no such templates.
+            snapshot_download(name, revision=folder.name, allow_patterns=[_NAMED_TEMPLATES, "config.json"])
+            if with_weights:  # last, because with them the cache counts as complete
                 weights = [file.name for file in weight_files(folder)]
                 snapshot_download(name, revision=folder.name, allow_patterns=weights)
     except Exception as error:  # those of the hub, of its HTTP client, and of the disk

@@ -30,4 +30,4 @@ def test_named_templates_and_vocabularies_are_downloaded_before_the_weights(tmp_
     monkeypatch.setattr(huggingface_hub, "snapshot_download", download)
     monkeypatch.setattr(huggingface_hub, "try_to_load_from_cache", lambda *given, **options: None)
     assert model_folder("example/tools", ALONE, for_images=False) == tmp_path
-    assert fetched == NEEDED
+    assert [*dict.fromkeys(fetched)] == NEEDED
