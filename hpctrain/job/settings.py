@@ -114,4 +114,5 @@ class Job(Section):
     @property
     def reads_text(self) -> bool:
         """Whether samples are rows of tokens, each with the next byte of a text as its target."""
-        return self.data.source in ("text", "stdlib")
+        is_tagger = self.task.kind == "token_classification"  # `evaluate` may get a CoNLL file that is called test.txt
+        return self.data.source in ("text", "stdlib") and not is_tagger

@@ -107,6 +107,8 @@ def write_records(path, source, replaced):
         chats = [[{"role": role, "content": text[:40]} for role in ("user", "assistant")] for text in words]
         records = [{"text": words[n], "label": int(y[n]), "chat": chats[n]} for n in range(NUMBER)]
         write_jsonl(path, [{**record, "tags": [record["label"]] * len(record["text"].split())} for record in records])
+    elif source == "conll":
+        path.write_text("\n".join("".join(f"{word} {y[n]}\n" for word in words[n].split()) for n in range(NUMBER)))
     elif source == "text":
         path.write_text("\n".join(words))
     else:
@@ -155,6 +157,7 @@ JOBS = [
     "text task.kind=masked_lm model.pretrained=bert data.mask_fraction=0.5",
     "jsonl task.kind=seq2seq model.pretrained=t5 data.target=text",
     "jsonl task.kind=token_classification model.pretrained=bert",
+    "conll task.kind=token_classification model.pretrained=bert",
     "images task.kind=image_classification model.pretrained=vit data.augment=none data.test_fraction=0",
 ]
 

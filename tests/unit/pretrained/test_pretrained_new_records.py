@@ -15,6 +15,7 @@ from support.tiny_pretrained import save_model, write_jsonl
 from hpctrain import load_job
 from hpctrain.errors import DataError
 from hpctrain.inference.settings import restored_job
+from hpctrain.job.metrics import metrics_of
 from hpctrain.job.record import JobRecord
 from hpctrain.train.tasks.find_task import create_task
 
@@ -230,6 +231,11 @@ def test_the_template_of_the_job_also_applies_to_lines_of_a_text():
     settings = {"task.kind": "causal_lm", "data.source": "jsonl", "data.chat_template": "T", "model.pretrained": "m"}
     job = restored_job(JobRecord(path=Path("job.json"), settings=settings), [], "prompts.txt")
     assert (job.data.source, job.data.chat_template) == ("text", "T")
+
+
+def test_a_tagger_has_no_perplexity_for_a_conll_file_that_ends_in_txt():
+    settings = {"task.kind": "token_classification", "data.source": "conll", "model.pretrained": "m"}
+    assert "perplexity" not in metrics_of(restored_job(JobRecord(Path("job.json"), settings), [], "test.txt"))
 
 
 def test_a_run_without_layouts_keeps_its_tokens_and_prompts(train):
