@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 from dataclasses import replace
@@ -32,10 +33,17 @@ def test_nothing_that_a_release_offered_is_gone(tmp_path: Path) -> None:
     for name in ("Plan.workers", "--once", "optimizer.beta1", "nesterov", "HPCTRAIN_TUNING", "read_gradients"):
         text = text.replace(name, f"{name}_gone")
     damaged.write_text(text)
-    surfaces = [damaged, *(RELEASES / release / "surface.json" for release in IN_ORDER)]
+    changed = tmp_path / "damaged-defaults" / "surface.json"
+    changed.parent.mkdir()
+    changed.write_bytes((RELEASES / IN_ORDER[-1] / "surface.json").read_bytes())
+    defaults = json.loads((RELEASES / IN_ORDER[-1] / "defaults.json").read_text())
+    names = ("hpctrain:distribute(read_gradients)", "study --steps", "without a file optimizer.lr")
+    changed.with_name("defaults.json").write_text(json.dumps(defaults | dict.fromkeys(names, "another")))
+    surfaces = [damaged, changed, *(RELEASES / release / "surface.json" for release in IN_ORDER)]
     command = [sys.executable, RELEASES / "public_surface.py", "check", *surfaces]
     lines = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout.splitlines()
-    assert [line for line in lines if not line.startswith("damaged: ")] == []
+    assert [line for line in lines if not line.startswith("damaged")] == []
+    assert sum(" was another, " in line for line in lines) == len(names)
     assert sum("_gone" in line for line in lines) == 6
 
 

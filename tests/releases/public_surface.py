@@ -2,12 +2,14 @@
 
     python public_surface.py record CHECKOUT    print that of the hpctrain in a checkout, which is first on the path
     python public_surface.py check FILE...      print what the installed hpctrain lacks of recorded ones
+    python public_surface.py defaults FILE      print the defaults of that surface's arguments, flags and packaged job
 
 Public are the names of `hpctrain` and of its `compat` modules, and all that README, docs and examples import.
 """
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import inspect
 import io
@@ -18,10 +20,13 @@ import sys
 import tempfile
 import warnings
 from collections.abc import Iterator
+from enum import Enum, EnumType
 from importlib import import_module
 from importlib.util import find_spec
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, get_args
+from unittest import mock
 
 import hpctrain
 from hpctrain.job.describe import settings
@@ -53,6 +58,7 @@ OTHER_SIGNATURES = {
     "hpctrain:Plan": "its components are internal: programs call Plan.build",
     "hpctrain.study.strategy:Strategy": "accepts both orders of arguments; see test_public_surface.py",
 }
+OTHER_DEFAULTS = {"supervise --min-ranks": "0 stands for 1, except for unchanged scripts, which 0.1.0 lacked"}
 
 
 def record(checkout: Path) -> dict[str, Any]:
@@ -162,6 +168,52 @@ def flags_of(command: str) -> list[str] | None:
     return sorted({*re.findall(r"(?<![\w-])--?[a-z][\w-]*", usage), *values})
 
 
+def defaults(surface: dict[str, Any]) -> dict[str, str]:
+    """Those of the imported hpctrain, as texts, for the names and commands of a surface."""
+    found = {}
+    for section, table in hpctrain.load_job().model_dump().items():
+        found |= {f"without a file {section}.{key}": repr(value) for key, value in table.items()}
+    for entry in filter(re.compile(r"[\w.]+:[\w.]+").fullmatch, surface["names"]):
+        with contextlib.suppress(ImportError, AttributeError, TypeError, ValueError):
+            module, _, path = entry.partition(":")
+            value = attrgetter(path)(import_module(module))
+            if parameters(value) and not isinstance(value, EnumType):
+                for name, parameter in inspect.signature(value).parameters.items():
+                    if is_plain(parameter.default):
+                        found[f"{entry}({name})"] = repr(parameter.default)
+    parsers: list[argparse.ArgumentParser] = []
+    for command in surface["commands"]:
+        parsers.clear()
+        with mock.patch.object(argparse.ArgumentParser, "print_help", lambda parser: parsers.append(parser)):
+            flags_of(command)
+        for action in parsers[0]._actions if parsers else ():
+            if is_plain(action.default) and action.default not in (argparse.SUPPRESS, sys.executable):
+                found |= {f"{command} {flag}": repr(action.default) for flag in action.option_strings}
+    return found
+
+
+def is_plain(value: Any) -> bool:
+    """Whether its `repr` is the same in each process."""
+    return value is None or isinstance(value, int | float | str | tuple | list | Path | Enum)
+
+
+def kept_defaults(surface: dict[str, Any]) -> dict[str, str]:
+    """For defaults.json: without those that follow from the settings in the surface."""
+    of_settings = defaults_of_settings(surface)
+    return {name: text for name, text in defaults(surface).items() if of_settings.get(name) != text}
+
+
+def defaults_of_settings(surface: dict[str, Any]) -> dict[str, str]:
+    return {f"without a file {name}": repr(default) for name, (default, *_) in surface["settings"].items()}
+
+
+def changed_defaults(surface: dict[str, Any], kept: dict[str, str], present: dict[str, str]) -> Iterator[str]:
+    """`kept`: of the release that has this surface."""
+    for name, text in (defaults_of_settings(surface) | kept).items():
+        if present.get(name, text) != text and name not in OTHER_DEFAULTS:
+            yield f"default of {name} was {text}, and is {present[name]}"
+
+
 def lacking(recorded: dict[str, Any], is_newest: bool) -> Iterator[str]:
     """What the imported hpctrain lacks. Defaults of settings must be those of the newest release."""
     yield from (f"module {name}" for name in recorded["modules"] if not find_spec(name))
@@ -208,11 +260,24 @@ def written(surface: dict[str, Any]) -> str:
     return "{\n" + ",\n".join(f' "{name}": {part(value)}' for name, value in surface.items()) + "\n}"
 
 
+def check(paths: list[Path]) -> None:
+    """Print what is lacking or changed. The last path is that of the newest release."""
+    present = defaults(json.loads(paths[-1].read_text()))
+    for path in paths:
+        surface, kept = json.loads(path.read_text()), path.with_name("defaults.json")
+        lines = [*lacking(surface, is_newest=path == paths[-1])]
+        if kept.exists():
+            lines += changed_defaults(surface, json.loads(kept.read_text()), present)
+        for line in lines:
+            print(f"{path.parent.name}: {line}")
+
+
 if __name__ == "__main__":
     warnings.simplefilter("ignore")
     task, *paths = sys.argv[1:]
     if task == "record":
         print(written(record(Path(paths[0]))))
-    for path in paths if task == "check" else ():
-        for line in lacking(json.loads(Path(path).read_text()), is_newest=path == paths[-1]):
-            print(f"{Path(path).parent.name}: {line}")
+    if task == "defaults":
+        print(json.dumps(kept_defaults(json.loads(Path(paths[0]).read_text())), indent=0))
+    if task == "check":
+        check([*map(Path, paths)])
