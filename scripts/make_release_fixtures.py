@@ -3,6 +3,8 @@
     python scripts/make_release_fixtures.py COMMIT
 
     surface.json     see tests/releases/public_surface.py
+    defaults.json    see there too
+    programs.json    only of 0.1.0: the results of tests/releases/old_programs.py
     tuning.json      a tuning file
     project/         data; run-NAME/ and loop/, stopped after 4 steps; study/, which lacks its run on two ranks
     continued/       the weights that the release itself reaches after 8 steps, and in that run of the study
@@ -28,7 +30,7 @@ import pyarrow
 import pyarrow.parquet
 
 REPOSITORY = Path(__file__).resolve().parents[1]
-FIRST, SECOND = "3835b1a", "ef529ebf"
+FIRST, SECOND, THIRD = "3835b1a", "ef529ebf", "161c021c"
 SMALL = "model.engine=numpy training.dtype=float64 training.batch_size=8 schedule.warmup_steps=2 optimizer.lr=0.05"
 MLP = f"{SMALL} model.kind=mlp model.hidden=[3]"
 HOUSES = "data.source=csv data.path=houses.csv"
@@ -120,6 +122,13 @@ def make(commit: str, work: Path) -> None:
 
     surface = python(str(REPOSITORY / "tests/releases/public_surface.py"), "record", str(code))
     (work / "out" / "surface.json").write_text(surface)
+    if commit not in (FIRST, SECOND):
+        defaults = python(
+            str(REPOSITORY / "tests/releases/public_surface.py"), "defaults", str(work / "out/surface.json")
+        )
+        (work / "out" / "defaults.json").write_text(defaults)
+    if commit == THIRD:
+        python(str(REPOSITORY / "tests/releases/old_programs.py"), str(work / "out" / "programs.json"), ranks=2)
     write_data(project)
     jobs = OF_ALL | (OF_FIRST if commit == FIRST else OF_LATER)
     if commit not in (FIRST, SECOND):

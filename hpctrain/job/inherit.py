@@ -7,6 +7,7 @@ from math import prod
 from typing import Any
 
 from hpctrain.job.load import validate
+from hpctrain.job.option_words import table_of
 from hpctrain.job.record import JobRecord
 from hpctrain.job.sections.parallel import AXES
 from hpctrain.job.source import JobSource
@@ -62,8 +63,22 @@ def inherit(
             if name in source.inherited and name.startswith("parallel.") and name != "parallel.strategy"
         }
         if not conflicts:
+            source.words = _words(source, record)
             return source
         left_out |= conflicts
+
+
+def _words(source: JobSource, record: JobRecord) -> dict[str, str]:
+    """An option that has its recorded value keeps its meaning: with its recorded word, or without one."""
+    words = {}
+    for name, word in {**record.words, **source.words}.items():
+        section, key, *path = name.split(".")
+        before = table_of(record.settings.get(f"{section}.{key}"), path)
+        now = table_of(source.value(f"{section}.{key}"), path)
+        is_as_recorded = before is not None and now is not None and before[path[-1]] == now[path[-1]]
+        if name in (record.words if is_as_recorded else source.words):
+            words[name] = word
+    return words
 
 
 def _recorded(plain: JobSource, record: JobRecord) -> dict[str, Any]:

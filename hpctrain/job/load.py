@@ -52,7 +52,7 @@ def validate(source: JobSource, *, is_complete: bool = True) -> tuple[Job, list[
     for section, kind in sections().items():
         values[section], wrong = _validate(section, kind, known[section])
         problems += wrong
-    job = Job.model_validate(values)
+    job = Job.model_validate(values).with_words(source.words)
     if job.checkpoint.is_encrypted or job.privacy.is_on:
         job = job.model_copy(update={"run": job.run.model_copy(update={"private": True})})
     blamed = {key for problem in problems for key in problem.keys}

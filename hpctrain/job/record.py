@@ -3,6 +3,7 @@
 format    version of this layout; releases up to ef529ebf wrote none
 origin    working_directory  that relative paths start from
           parallel           with parallel.strategy=auto, the settings of that section before the choice
+          words              free options as they were on the command line: see `option_words.py`
           script             with `hpctrain.Run`, its file and arguments; the sections are then only those of a run
 run, data, ...               every setting, by section
 """
@@ -12,6 +13,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +21,7 @@ from hpctrain.base.url import without_credentials
 from hpctrain.errors import DataError, SettingsError
 from hpctrain.job.describe import sections
 from hpctrain.job.limits import too_large_to_show
+from hpctrain.job.option_words import FREE_OPTIONS, table_of
 from hpctrain.job.settings import Job
 from hpctrain.security.access import Access
 
@@ -36,6 +39,7 @@ class JobRecord:
         working_directory: of the run; empty if it is not recorded.
         is_of_first_release: whether 3835b1a wrote it, which read data by other rules: see `data/first_release.py`.
         script: the file and arguments of a script with `hpctrain.Run`; empty for a job.
+        words: see `option_words.py`.
     """
 
     path: Path
@@ -44,6 +48,7 @@ class JobRecord:
     working_directory: str = ""
     is_of_first_release: bool = False
     script: Sequence[str] = ()
+    words: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def access(self) -> Access:
@@ -62,7 +67,7 @@ class JobRecord:
             section, _, key = name.partition(".")
             tables.setdefault(section, {})[key] = value
         try:
-            return Job.model_validate(tables)
+            return Job.model_validate(tables).with_words(self.words)
         except ValueError as error:
             raise DataError(f"{self.path} is damaged: {' '.join(str(error).split()[:20])}") from None
 
@@ -72,6 +77,11 @@ def record_content(job: Job, asked: Job) -> dict[str, Any]:
     origin: dict[str, Any] = {"working_directory": str(Path.cwd())}
     if asked.parallel.strategy == "auto":
         origin["parallel"] = asked.parallel.model_dump(exclude_unset=True)
+    words = job.task.words() | job.model.words()
+    for prefix, options in zip(FREE_OPTIONS, (job.task.options, job.model.options), strict=True):
+        words |= {prefix + key: str(value) for key, value in options.items() if value in (inf, -inf)}
+    if words:
+        origin["words"] = words
     return {"format": FORMAT, "origin": origin, **job.model_dump()}
 
 
@@ -107,6 +117,8 @@ def read_record(path: Path, text: str = "") -> JobRecord:
     ):
         raise DataError(f"{path} is damaged: it must contain the sections {', '.join(sections())}")
     settings = {f"{section}.{key}": value for section, table in content.items() for key, value in table.items()}
+    words = _words_in(origin)
+    _restore_infinities(content, words)
     is_first = version is None and "data.source" in settings and "data.header" not in settings
     is_early_mixed = settings.get("training.precision", "full") != "full" and "training.channels_last" not in settings
     return JobRecord(
@@ -120,7 +132,23 @@ def read_record(path: Path, text: str = "") -> JobRecord:
         str(origin.get("working_directory", "")),
         is_first,
         [*map(str, script)] if isinstance(script := origin.get("script"), list) else (),
+        words,
     )
+
+
+def _words_in(origin: Mapping[str, Any]) -> dict[str, str]:
+    words = origin.get("words")
+    if not isinstance(words, dict):
+        return {}
+    return {name: str(word) for name, word in words.items() if name.startswith(FREE_OPTIONS)}
+
+
+def _restore_infinities(content: dict[str, Any], words: Mapping[str, str]) -> None:
+    """JSON has null in their place."""
+    for name, word in words.items():
+        path = name.split(".")
+        if word.lstrip("+-") == "inf" and (table := table_of(content, path)) and table[path[-1]] is None:
+            table[path[-1]] = -inf if word.startswith("-") else inf
 
 
 def _when_lacking(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -7,6 +7,7 @@ is a dump of `Job` (`record.py`). This module imports neither MPI nor NumPy nor 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from pydantic import model_validator
@@ -63,6 +64,13 @@ class Job(Section):
         if isinstance(content, dict):
             return {name: value for name, value in content.items() if name not in ("format", "origin")}
         return content
+
+    def with_words(self, words: Mapping[str, str]) -> Job:
+        """The same job with these `words` of its free options."""
+        job = self.model_copy(update={"task": self.task.model_copy(), "model": self.model.model_copy()})
+        for prefix, section in ("task.", job.task), ("model.", job.model):
+            section._words = {name: word for name, word in words.items() if name.startswith(prefix)}
+        return job
 
     @property
     def allows_masks_by_pass(self) -> bool:

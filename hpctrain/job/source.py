@@ -7,14 +7,17 @@ import tomllib
 import unicodedata
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
+from datetime import date, time
 from importlib import resources
 from pathlib import Path
-from typing import Any, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin
 
 from hpctrain.base.text import TextError, read_text
 from hpctrain.errors import SettingsError
 from hpctrain.job.describe import nearest, nearest_setting, sections, written
 from hpctrain.job.limits import too_large_to_show
+from hpctrain.job.old_meanings import old_defaults
+from hpctrain.job.option_words import FREE_OPTIONS
 from hpctrain.job.pretrained import defaults_of_kind
 from hpctrain.job.unused import REPLACES, USED_WITH, default_of, missing_kind
 
@@ -37,6 +40,8 @@ class JobSource:
         inherited: values by "section.key" that come from the record of a run. Overrides take precedence.
         given: the settings that the user gave, by "section.key"; not those of the packaged job, nor tables of which
             overrides only set entries.
+        words: see `option_words.py`.
+        is_packaged: whether the packaged job is the start.
     """
 
     def __init__(
@@ -55,16 +60,19 @@ class JobSource:
         Without a `path` the packaged job is the start, unless this `is_empty`, or other settings name a task.
         """
         self._path, self._given_overrides, self._is_empty = path, overrides, is_empty
+        self.is_packaged = False
         if path is not None:
             self.name, self.stem, self.text = str(path), path.stem, _read(path) if text is None else text
         elif is_empty or any(name.lstrip().startswith("task.") for name in (*overrides, *(inherited or ()))):
             self.name, self.stem, self.text = "the settings", "run", ""
         else:
             self.name, self.stem, self.text = _packaged()
+            self.is_packaged = True
         self.tables = _parse(self.name, self.text)
         own_data = dict(self.tables.get("data", {})) if path is None else {}
         self.unreadable: list[str] = []
         self._overrides: dict[str, str] = {}
+        self.words: dict[str, str] = {}
         self.inherited, self._record = inherited or {}, record
         self.given = set(_names(self.tables)) if path else set()
         for name, value in self.inherited.items():
@@ -81,7 +89,7 @@ class JobSource:
             # The scaling of the default data set does not apply to other data.
             kept = {*self._overrides, *self.inherited}
             self.tables["data"] = {key: value for key, value in data.items() if f"data.{key}" in kept}
-        for name, value in defaults_of_kind(self.value).items():
+        for name, value in (defaults_of_kind(self.value) | old_defaults(self.value)).items():
             section, _, key = name.partition(".")
             if isinstance(table := self.tables.setdefault(section, {}), dict):
                 table.setdefault(key, value)
@@ -109,6 +117,12 @@ class JobSource:
         if key in self._table(section):
             return self._table(section)[key]
         return default_of(name) if section in sections() and key in sections()[section].model_fields else None
+
+    def packaged_settings(self) -> dict[str, Any]:
+        """The settings that come from the packaged job, and differ from their defaults."""
+        packaged = _names(_parse(self.name, self.text)) if self.is_packaged else []
+        values = {name: self.value(name) for name in packaged if name not in {*self._overrides, *self.inherited}}
+        return {name: value for name, value in values.items() if value != default_of(name)}
 
     def place(self, *keys: str) -> str:
         """Where the first of these settings "section.key" that is set was set: an override, or a line of the job
@@ -140,9 +154,14 @@ class JobSource:
                 raise SettingsError(f"{part} is {written(inner)} in {self.name}, which is not a table")
             table = inner
         table[path[-1]] = _value(text, path)
+        name = ".".join(path)
+        self.words = {other: word for other, word in self.words.items() if not f"{other}.".startswith(f"{name}.")}
+        is_quoted = isinstance(table[path[-1]], str) and table[path[-1]] != text
+        if name.startswith(FREE_OPTIONS) and not is_quoted:
+            self.words[name] = text
         self._overrides[".".join(path[:2])] = override
         self._overrides.setdefault(path[0], override)
-        self.given.add(".".join(path))
+        self.given.add(name)
 
     def _table(self, section: str) -> dict[str, Any]:
         found = self.tables.get(section)
@@ -225,7 +244,10 @@ def _value(text: str, path: Sequence[str]) -> Any:
     kind = _kind(path)
     table = _toml(f"value = {text}") or _toml(f"value = {_with_zeros(text)}")
     value = table["value"] if table.keys() == {"value"} and not too_large_to_show(table) else text
-    if kind is str and not isinstance(value, str):
+    is_text = kind is str or (get_origin(kind) is Literal and text in get_args(kind))
+    if is_text and not isinstance(value, str):
+        return text
+    if isinstance(value, date | time):  # job.json could not hold it
         return text
     if _is_list_of_texts(kind) and not (isinstance(value, list) and all(isinstance(its, str) for its in value)):
         listed = re.fullmatch(r"\[(.*)\]", text.strip())

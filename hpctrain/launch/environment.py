@@ -115,6 +115,7 @@ LAUNCH = "HPCTRAIN_LAUNCH"  # the name of a supervisor, and the number of its la
 _SUPERVISOR, _NODE_MEMORY = "HPCTRAIN_SUPERVISOR", "HPCTRAIN_NODE_MEMORY"
 _TUNING = "HPCTRAIN_TUNING"
 PARTS = "HPCTRAIN_PARTS"
+_COMPAT = "HPCTRAIN_COMPAT"
 POLL_SECONDS = "HPCTRAIN_POLL_SECONDS"
 RENDEZVOUS = "HPCTRAIN_RENDEZVOUS"
 GLOO_INTERFACE = "GLOO_SOCKET_IFNAME"
@@ -136,6 +137,7 @@ _RECORDED = (
     *_THREADS,
     _TUNING,
     PARTS,
+    _COMPAT,
     "OMP_PROC_BIND",
     "OMP_PLACES",
     "CUDA_VISIBLE_DEVICES",
@@ -447,6 +449,19 @@ def has_allocator_settings(environ: Mapping[str, str] = os.environ) -> bool:
 def default_parts(environ: Mapping[str, str] = os.environ) -> str:
     """The value of `parts` for a call of `distribute` that gives none; it is not checked."""
     return environ.get(PARTS) or "whole"
+
+
+def compat_variable(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """HPCTRAIN_COMPAT if it is set, for a launch that may not pass it on. Raises SettingsError for a wrong value."""
+    release = environ.get(_COMPAT, "")
+    if release not in ("", "0.1"):
+        raise SettingsError(f'{_COMPAT}={release!r}: set it to "0.1" for the meanings of version 0.1.0, or unset it')
+    return {_COMPAT: release} if release else {}
+
+
+def compat_settings(environ: Mapping[str, str] = os.environ) -> list[str]:
+    """The setting that this variable stands for."""
+    return [f"run.compat={release}" for release in compat_variable(environ).values()]
 
 
 def tuning_file(environ: Mapping[str, str] = os.environ) -> str:

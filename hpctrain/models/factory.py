@@ -93,13 +93,13 @@ def _arguments(factory: Callable[..., Any], settings: job.Model, offered: dict[s
     try:
         signature = inspect.signature(factory)
     except ValueError:  # some functions written in C have no signature
-        return settings.options
+        return settings.options_for(inspect.Signature())
     named = {
         name: offered[name]
         for name, parameter in signature.parameters.items()
         if name in offered and parameter.kind is not inspect.Parameter.VAR_KEYWORD
     }
-    arguments = {**named, **settings.options}
+    arguments = {**named, **settings.options_for(signature)}
     try:
         signature.bind(**arguments)
     except TypeError as error:

@@ -169,7 +169,7 @@ class PretrainedTask(Task):
             if hasattr(config, name):
                 self.replaced_config[name] = getattr(config, name)
                 setattr(config, name, changes[name])
-        for name, value in self._settings.options.items():
+        for name, value in self._settings.options_for(config).items():
             if name == "attn_implementation":  # as from_pretrained() takes it
                 config._attn_implementation = value
                 continue

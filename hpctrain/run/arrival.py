@@ -15,6 +15,7 @@ from typing import Any
 from hpctrain.run.following.loader_passes import LoaderPasses
 from hpctrain.run.following.passes import SavedPass
 from hpctrain.run.position import LoopPosition
+from hpctrain.run.saving.set_up_changes import SetUpChanges
 from hpctrain.run.saving.set_up_edits import SetUpEdits
 from hpctrain.run.saving.tracked import TrackedState
 
@@ -31,6 +32,8 @@ class LoopArrival:
         passes: LoaderPasses,
         note: Callable[[str], None],
         load_sources: Callable[[], None],
+        *,
+        has_old_meanings: bool,
     ) -> None:
         self._tracked = tracked
         self._position = position
@@ -38,6 +41,8 @@ class LoopArrival:
         self._note = note
         self._load_sources = load_sources
         self._edits = SetUpEdits(tracked, note)
+        self._changes = SetUpChanges(tracked, note, has_old_meanings=has_old_meanings)
+        self._records_changes = has_old_meanings  # until the first step of the first start
         self._calls: Counter[str] = Counter()
         self._landmark = _BEGINNING
         self._target: tuple[str, int] | None = None
@@ -47,11 +52,16 @@ class LoopArrival:
     def state_dict(self) -> dict[str, Any]:
         is_in_pass = any(saved.loads == "all" for saved in self._passes.saved())
         landmark = ("pass", self._calls["track"]) if is_in_pass else self._landmark
-        return {"landmark": self._target or landmark, "edits": self._edits.state_dict()}
+        state = {"landmark": self._target or landmark, "edits": self._edits.state_dict()}
+        if self._changes.at_first_start:
+            state["changed"] = sorted(self._changes.at_first_start)
+        return state
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
         """Checkpoints of version 0.1.0 have no `state`."""
+        self._records_changes = False
         if state:
+            self._changes.at_first_start = {*state.get("changed", ())}
             self._target = state["landmark"]
             self._edits.load_state_dict(state["edits"])
         elif self._position.loops_ahead is not None:
@@ -78,9 +88,13 @@ class LoopArrival:
         is_there = is_landmark and self._is_at_target()
         # The objects of an earlier phase may have other shapes than those in the checkpoint.
         may_differ = self._target is not None and (self._target[1] > 1 or (self._position.loops_ahead or 0) > 1)
+        if self.is_pending:
+            self._changes.before_load([name for name in objects if self._tracked.objects.get(name) is objects[name]])
         self._tracked.add(objects, loads_known=self.is_pending, may_differ=may_differ and not is_there)
         if self.is_pending:
             self._edits.note_loaded(objects)
+        if (self.is_pending and not is_there) or self._records_changes:
+            self._changes.watch(objects)
         if self._target and self._target[0] == "unknown":  # otherwise the set-up draws what it drew at first
             self._tracked.restore_generators()
         if is_there:
@@ -162,6 +176,8 @@ class LoopArrival:
 
     def end_step(self) -> None:
         """What has changed since the set-up is the work of training."""
+        self._records_changes = False
+        self._changes.end()
         self._edits.end()
 
     @property
@@ -188,8 +204,13 @@ class LoopArrival:
         if self.is_pending:
             is_first = not (self._has_skipped or (call == "pass" and self._position.is_inside))
             self._edits.compare(place, is_before_loops=is_first, ends_with_track=call == "track")
+            self._changes.decide(
+                is_before_loops=is_first, has_skipped=self._has_skipped, is_same_program=self._edits.is_same_program
+            )
         else:
             self._edits.record(place)
+            if self._records_changes:
+                self._changes.record()
 
     def _load_at_beginning(self) -> None:
         if self._target:
@@ -201,6 +222,7 @@ class LoopArrival:
             self._has_skipped = False
 
     def _load(self, left_out: Collection[str] = (), *, may_differ: bool = False) -> None:
+        self._changes.before_load(self._tracked.objects.keys() - left_out)
         with self._edits.keeping_new_values():
             self._tracked.load_again(left_out, may_differ=may_differ)
         self._load_sources()

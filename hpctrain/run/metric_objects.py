@@ -27,6 +27,7 @@ from weakref import WeakValueDictionary
 import numpy as np
 
 from hpctrain.errors import CommunicationError, ModelError
+from hpctrain.job.old_meanings import WAY_BACK
 from hpctrain.run.run_state import RunState
 from hpctrain.torch_support import patches
 
@@ -35,6 +36,10 @@ MetricState = dict[str, Any]
 _RECORD = "_hpctrain_record"  # an attribute of the metric, so that its copies have one too
 _MOST_FIGURES = 200
 _SILENT_SECONDS = 10.0
+_OF_ALL_RANKS = (
+    "compute() of torchmetrics gives the value of the samples of all ranks, so do not add it over ranks. For the value "
+    f"of one rank, as with version 0.1.0, set {WAY_BACK}"
+)
 _NEEDS_ALL = (
     "compute() of the torchmetrics metric {} needs all ranks, because each has seen a part of the samples: call it on "
     "all, and print on one. For the value of one rank, create the metric with sync_on_compute=False"
@@ -66,12 +71,14 @@ class MetricObjects:
         self._counts = counts
         self._library: Any = None
         self._metrics: WeakValueDictionary[int, Any] = WeakValueDictionary()  # their hashes change with their states
-        self._is_updating = False
+        self._is_updating = self._has_noted = False
         self._undo = ExitStack()
 
     def watch(self) -> None:
         """Begin as soon as the program has imported torchmetrics. Any rank."""
         if self._library or not self.is_wanted or "torchmetrics" not in sys.modules:
+            return
+        if self._run.settings.run.has_old_meanings:
             return
         library = self._library = sys.modules["torchmetrics"]
         self._wrap(library.Metric, "__setattr__", self._set_attribute)
@@ -147,6 +154,9 @@ class MetricObjects:
             with original(metric, *args, **kwargs):
                 yield
             return
+        if self._run.world.size > 1 and not self._has_noted:
+            self._has_noted = True
+            self._run.note(_OF_ALL_RANKS)
         local = metric.metric_state
         if parts := self._parts_of_all(metric):
             _set_state(metric, _merged(metric, parts))

@@ -81,7 +81,14 @@ class ScriptLoop:
         self.stack = ScriptStack(run)
         self.passes = LoaderPasses(self.position, self.stack)
         self.served = ServedBatches(self.passes, self.models.synchronizers, run.warn)
-        self.arrival = LoopArrival(run.tracked, self.position, self.passes, self.note_once, self._load_sources)
+        self.arrival = LoopArrival(
+            run.tracked,
+            self.position,
+            self.passes,
+            self.note_once,
+            self._load_sources,
+            has_old_meanings=run.settings.run.has_old_meanings,
+        )
         self.is_over = self._is_at_limit = self._has_stepped = False
 
         # What it reports.

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.command import MAPPING_POLICY, in_shell, is_srun, launch_command, local_arguments, node_variables
-from hpctrain.launch.environment import LAUNCH, LOCAL, for_launcher, slurm_cores_per_rank, supervised
+from hpctrain.launch.environment import LAUNCH, LOCAL, compat_variable, for_launcher, slurm_cores_per_rank, supervised
 from hpctrain.launch.interpreter import Interpreter, plan_options
 from hpctrain.launch.step_gpus import StepGpus
 from hpctrain.launch.supervision import Supervision
@@ -75,7 +75,11 @@ class Launch:
         """Start them. `name`: of the supervisor. Raises EnvironmentProblem if there is no such launcher."""
         self.files, self.placement = files, placement
         self._name, self._is_local = name, program.launcher[0] == LOCAL
-        variables = {**program.variables, **supervised(name, files.folder, files.launch, files.memory)}
+        variables = {
+            **program.variables,
+            **compat_variable(),
+            **supervised(name, files.folder, files.launch, files.memory),
+        }
         self._first_launch = files.launch
         command = self._command(program, variables, is_standby=is_standby)
         try:

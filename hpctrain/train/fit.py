@@ -11,6 +11,7 @@ from typing import Any
 
 from hpctrain.errors import HpctrainError, ModelError, Preempted, SettingsError
 from hpctrain.job.command_line import parse
+from hpctrain.job.old_meanings import WAY_BACK
 from hpctrain.launch.cores import set_threads
 from hpctrain.launch.environment import detect_launcher, given_settings
 from hpctrain.launch.supervision import current_orders
@@ -82,8 +83,9 @@ def fit(task: Task | str | Path, *settings: str) -> FitResult:
         if _is_interactive():
             raise KeyboardInterrupt(f'to resume, call fit() with "run.dir={run.dir}", "run.resume=auto"')
         raise SystemExit(Preempted.exit_code)
-    if trainer.average:
+    if trainer.average and not job.run.has_old_meanings:
         trainer.average.move_to_model()
+        run.note(f"fit() returns the averaged weights. For those of the last step, set {WAY_BACK}")
     return FitResult(trainer.engine.module, run.summary, run.dir)
 
 

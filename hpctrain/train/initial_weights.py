@@ -125,14 +125,16 @@ def load_weights(model: Any, path: str | Path, *, new_weights: Sequence[str] = (
     _load(Path(path), patterns, synchronizer_of(model, "load_weights()"), model, ("load_weights()", "new_weights"), {})
 
 
-def load_initial_weights(settings: Training, synchronizer: Synchronizer, module: Any, state: Mapping[str, Any]) -> str:
+def load_initial_weights(
+    settings: Training, synchronizer: Synchronizer, module: Any, state: Mapping[str, Any], *, by_position: bool
+) -> str:
     """`load_weights` for a job whose checkpoints have this `state`; returns a note."""
     world, path = synchronizer.plan.world, Path(settings.initial_weights)
     if key := settings.initial_weights_key:
         ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
         ranks.each(lambda: None if world.rank else verify_signature(path, key))
     labels = "training.initial_weights", "training.new_weights"
-    return _load(path, settings.new_weights, synchronizer, module, labels, state)
+    return _load(path, settings.new_weights, synchronizer, module, labels, state, by_position=by_position)
 
 
 def _load(
@@ -142,6 +144,8 @@ def _load(
     module: Any,
     labels: tuple[str, str],
     state: Mapping[str, Any],
+    *,
+    by_position: bool = False,
 ) -> str:
     """`labels`: what messages call the path and the patterns."""
     world = synchronizer.plan.world
@@ -172,7 +176,8 @@ def _load(
     given |= {name: _Given(expected[name].shape, partial(fresh.read, f"model/{name}")) for name in new}
     _check_fit(path, given, expected, labels, changes)
     for change in changes:
-        change.check([expected[name].shape for name in new])
+        if not by_position:
+            change.check([expected[name].shape for name in new])
         description += f"; {change}"
     synchronizer.state.load_full_state(_Converted(given, expected))
     return f"starts from {description}" + f"; new: {_some(new)}" * bool(new)

@@ -83,7 +83,8 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies | None, task: Task 
     elif job.training.initial_weights:
         from hpctrain.train.initial_weights import load_initial_weights
 
-        notes += (load_initial_weights(job.training, trainer.synchronizer, trainer.engine.module, trainer.state),)
+        model = trainer.synchronizer, trainer.engine.module
+        notes += (load_initial_weights(job.training, *model, trainer.state, by_position=job.run.has_old_meanings),)
     if run.privacy:
         from hpctrain.train.torch_private_job import make_private
 

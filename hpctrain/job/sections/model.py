@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field
 
-from hpctrain.job.sections.section import FilePath, Section, Width, Words
+from hpctrain.job.sections.section import FilePath, SectionWithOptions, Width, Words
 
 
 def _odd(number: int) -> int:
@@ -23,7 +23,7 @@ FactoryPath = Annotated[
 Odd = Annotated[int, Field(ge=1), AfterValidator(_odd), Words("an odd whole number, at least 1")]
 
 
-class Model(Section):
+class Model(SectionWithOptions):
     """The model."""
 
     kind: Literal["autoencoder", "cnn", "gan", "lstm", "mlp", "rnn", "transformer", "tree_lstm", "unet"] = Field(

@@ -9,6 +9,8 @@ from pydantic import Field
 from hpctrain.job.sections.section import FilePath, Section, Words
 from hpctrain.security.access import Access
 
+OLD_RELEASE = "0.1"
+
 JobName = Annotated[
     str,
     Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$"),
@@ -32,6 +34,11 @@ class Run(Section):
     )
     match_by_order: bool = Field(
         False, description="a script never skips a run, so those that state the same are resumed by their order"
+    )
+    compat: Literal["", "0.1"] = Field(
+        "",
+        description="0.1: keep the meanings that a program had with version 0.1.0; default: the environment variable "
+        "HPCTRAIN_COMPAT",
     )
     private: bool = Field(
         False, description="only the owner can use the files of the run; always so with encryption or privacy"
@@ -78,6 +85,11 @@ class Run(Section):
         "(server in MLFLOW_TRACKING_URI, or else the run directory); Prometheus (metrics.prom in the run "
         "directory); Weights & Biases (as its variables say, e.g. WANDB_MODE=offline)",
     )
+
+    @property
+    def has_old_meanings(self) -> bool:
+        """Whether the program is to do what it did with version 0.1.0; see `old_meanings.py`."""
+        return self.compat == OLD_RELEASE
 
     @property
     def access(self) -> Access:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from os.path import expanduser
-from typing import Annotated
+from typing import Annotated, Any
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, PrivateAttr
+
+from hpctrain.job.option_words import typed_options
 
 
 @dataclass(frozen=True)
@@ -24,3 +26,17 @@ class Section(BaseModel):
     """One table of a job file. Unknown keys are refused; a validated section never changes."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, validate_default=True, allow_inf_nan=False)
+
+
+class SectionWithOptions(Section):
+    """It has the setting `options`, whose entries are arguments of code that is not imported yet."""
+
+    _words: dict[str, str] = PrivateAttr(default_factory=dict)
+
+    def words(self) -> dict[str, str]:
+        """The options as they were on the command line, by their full names; see `option_words.py`."""
+        return self._words
+
+    def options_for(self, arguments: object) -> dict[str, Any]:
+        """The options with the types that a signature takes, or that the attributes of a config have."""
+        return typed_options(vars(self)["options"], self._words, arguments)

@@ -7,10 +7,10 @@ from typing import Any, Literal
 from pydantic import Field
 
 from hpctrain.job.sections.model import FactoryPath
-from hpctrain.job.sections.section import Section
+from hpctrain.job.sections.section import SectionWithOptions
 
 
-class Task(Section):
+class Task(SectionWithOptions):
     """Your own model, data and loss, in place of the sections model and data; or what a pretrained model learns."""
 
     kind: Literal[

@@ -13,6 +13,7 @@ from typing import Any
 
 from hpctrain.arrays.global_generators import global_generators
 from hpctrain.errors import SettingsError
+from hpctrain.job.old_meanings import WAY_BACK
 from hpctrain.run.arrival import LoopArrival
 from hpctrain.run.draws.branches import GeneratorBranch, GeneratorBranches, seed_replica
 from hpctrain.run.draws.optimizer_noise import OptimizerNoise
@@ -34,12 +35,13 @@ class ScriptDraws:
         self._run = run
         self._place = place
         self._thread = get_ident()
-        self.seeding = RunSeeding(run.seed)
+        has_old_meanings = run.settings.run.has_old_meanings
+        self.seeding = RunSeeding(run.seed, is_wanted=not has_old_meanings)
         self._branches = GeneratorBranches(run.world)
         self._optimizer_noise = OptimizerNoise(run, self._branches.opened)
         self._at_start = _checksums()
         self._common_seed: int | None = None  # torch's, if all ranks had the same when they last compared
-        self._keeps_common_seed = False  # in a run that an earlier release has begun
+        self._keeps_common_seed = has_old_meanings  # also in a run that an earlier release has begun
         self._is_in_loop = self._has_noted = False
         self._has_bare_loop = False  # whether the script makes its steps outside of the run's loops
         self._pass: object = None  # of a loader, which has opened branches
@@ -168,21 +170,24 @@ class ScriptDraws:
         of_run = self.seeding.names
         staying = of_run if self._is_in_loop and not with_loop else []
         names = [name for name in self._branches.opened if name not in staying]
+        if "torch" in names and "torch" not in of_run:
+            self._note_own_numbers(self._branches.opened["torch"])
         if is_together:
             self._branches.close_together(names)
         else:
             self._branches.close_alone(names, of_run)
-        branch = self._branches.closed.get("torch")
-        if "torch" in names and "torch" not in of_run and branch and branch.is_used and not self._has_noted:
-            self._has_noted = True
-            self._run.note(
-                "all ranks gave torch one seed, but in loops over run.loader each replica draws its own numbers: for "
-                "a choice that all must share, track a torch.Generator"
-            )
         if "torch" in names:
             self._common_seed = torch_seed()
         if not (self._is_in_loop or with_loop) or {*names} & {*of_run}:
             self.seeding.adopt(of_run)
+
+    def _note_own_numbers(self, branch: GeneratorBranch) -> None:
+        if not self._has_noted and (branch.is_used or branch.has_drawn(global_generators()["torch"].get())):
+            self._has_noted = True
+            self._run.note(
+                "all ranks gave torch one seed, but in loops over run.loader each replica draws its own numbers: for "
+                f"a choice that all must share, track a torch.Generator, or set {WAY_BACK}"
+            )
 
     def close(self) -> None:
         """The run ends, perhaps by an exception. Any rank."""
@@ -242,7 +247,7 @@ class ScriptDraws:
         if _AFTER_LOOPS in saved:
             self._after_loops = dict(saved.read(_AFTER_LOOPS, self._run.world.rank if saved.has_same_size else 0))
         self.seeding.adopt(facts["seeded_by_run"])
-        self._keeps_common_seed = facts["keeps_common_seed"]
+        self._keeps_common_seed = facts["keeps_common_seed"] or self._run.settings.run.has_old_meanings
         self._open_at_checkpoint = facts["open"]
         self._has_bare_loop = facts["has_bare_loop"]
         self._is_in_loop |= self._has_bare_loop

@@ -20,7 +20,7 @@ def reporters_of(run: RunState, settings: Mapping[str, Any]) -> Sequence[Reporte
     """Those of rank 0. `settings` has a table for each section."""
     asked, run_dir = run.settings.run, run.run_dir
     reporters: Sequence[Reporter] = (
-        Metrics(run_dir.metrics, asked.log_every),
+        Metrics(run_dir.metrics, asked.log_every, writes_null_accuracy=asked.has_old_meanings),
         progress(asked.progress, asked.log_every),
         RankLog(logging.getLogger("hpctrain")),
     )

@@ -17,7 +17,7 @@ with more numbers if a loss has other metrics (here with the prefix "test_"), or
 "consensus_distance". The values of `run.step` are in the lines of steps; each `run.log` is a line like an evaluation.
 Only the line of a step has the key "loss", which is null if a script passes none.
 
-A number that is not finite is null, and so is the accuracy of a regression.
+A number that is not finite is null. A regression has no accuracy; up to version 0.2.0 that was null too.
 """
 
 from __future__ import annotations
@@ -43,8 +43,9 @@ class Metrics(MetricLines):
     Raises HpctrainError if the file cannot be written.
     """
 
-    def __init__(self, path: Path, log_every: int) -> None:
+    def __init__(self, path: Path, log_every: int, *, writes_null_accuracy: bool = True) -> None:
         super().__init__(log_every)
+        self._optional = () if writes_null_accuracy else ("accuracy", "test_accuracy")
         self._path = path
         self._file: TextIO | None = None
         self._first_step = 0
@@ -95,6 +96,7 @@ class Metrics(MetricLines):
     def write(self, line: Mapping[str, Any]) -> None:
         """Add a line to the file."""
         assert self._file is not None, "on_start comes first"
+        line = {name: value for name, value in line.items() if value is not None or name not in self._optional}
         try:
             self._file.write(json.dumps(finite(line), allow_nan=False) + "\n")
         except OSError as error:

@@ -11,13 +11,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import Any
+from zlib import crc32
 
 import numpy as np
 
 from hpctrain.checkpoint.node_memory import NodeSnapshot
 from hpctrain.checkpoint.reader import Checkpoint
-from hpctrain.checkpoint.snapshot import CheckpointSnapshot, take_snapshot
+from hpctrain.checkpoint.snapshot import SHARE_BYTES, CheckpointSnapshot, row_pieces, take_snapshot
 from hpctrain.layout.shards import Slices
 from hpctrain.parallel.state import Segment, shards
 from hpctrain.parallel.synchronizer import Synchronizer
@@ -66,6 +68,15 @@ class ModelState:
             yield self._snapshot(self._own_segments(), [f"{self._own_kind}/{name}" for name in weights])
         with synchronizer.state.full_state() as segments:
             yield self._snapshot(self._without_constants(segments), weights)
+
+    def checksum(self) -> int:
+        """Of the arrays that this rank would save."""
+        checksum = 0
+        for snapshot in self.snapshots():
+            for _, values in chain.from_iterable(tensors.values() for tensors in snapshot.files.values()):
+                for rows in row_pieces(values, SHARE_BYTES):
+                    checksum = crc32(np.ascontiguousarray(values[rows]).reshape(-1).view(np.uint8).data, checksum)
+        return checksum
 
     def _without_constants(self, segments: Iterable[Segment]) -> Iterator[Segment]:
         return (segment for segment in segments if segment.name not in self.constants)

@@ -48,7 +48,7 @@ class SetUpEdits:
         self._tracked = tracked
         self._note = note
         self._program = _checksum_of_program()
-        self._is_same_program = False
+        self.is_same_program = False
         self._recorded: dict[str, dict[str, tuple[Any, Any]]] = {}  # values before and after, by place and label
         self._before: dict[str, Any] = {}
         self._set_anew: set[str] = set()
@@ -57,7 +57,7 @@ class SetUpEdits:
         return {"program": self._program, "recorded": self._recorded}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._is_same_program = state["program"] == self._program
+        self.is_same_program = state["program"] == self._program
         self._recorded = state["recorded"]
 
     def begin(self) -> None:
@@ -83,11 +83,11 @@ class SetUpEdits:
         for label, edit in edits.items():
             if edit[0] == edit[1] or not self._may_be_set(options[label], is_before_loops=is_before_loops):
                 continue
-            if self._is_same_program and self._was_made_anywhere(label, edit):
+            if self.is_same_program and self._was_made_anywhere(label, edit):
                 continue
             earlier = self._recorded.get(place, {}).get(label)
             # An edited script may go back to the first rate. Before `track`, that is rather a new scheduler's doing.
-            may_be_new_line = options[label].is_of_optimizer and not (self._is_same_program or ends_with_track)
+            may_be_new_line = options[label].is_of_optimizer and not (self.is_same_program or ends_with_track)
             if not earlier or not _is_same_edit(edit, earlier) or (may_be_new_line and earlier[0] == earlier[1]):
                 self._set_anew.add(label)
                 self._recorded.setdefault(place, {})[label] = edit
@@ -100,9 +100,9 @@ class SetUpEdits:
     def _may_be_set(self, option: _Option, *, is_before_loops: bool) -> bool:
         """Whether another value is more likely meant than computed from the weights of a later step."""
         if option.is_of_optimizer:  # an unchanged script may have it from the environment
-            return is_before_loops or not self._is_same_program
+            return is_before_loops or not self.is_same_program
         may_be_result = isinstance(self._tracked.objects[option.tracked_name], dict)
-        return is_before_loops and not (may_be_result and self._is_same_program)
+        return is_before_loops and not (may_be_result and self.is_same_program)
 
     def note_loaded(self, names: Collection[str]) -> None:
         """These objects have the values of the checkpoint again."""

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, Protocol
 
@@ -44,6 +44,7 @@ class TrackedState:
 
     Attributes:
         objects: by their names.
+        kept: the names of those that are not loaded again, because the script's changes are to stay.
         generators, metrics: the run sets them.
         constants: see `ModelState`; a job with a frozen base sets them.
     """
@@ -53,6 +54,7 @@ class TrackedState:
         self._world = world
         self._ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
         self.objects: dict[str, Any] = {}
+        self.kept: set[str] = set()
         self.constants: Collection[str] = ()
         self._models: dict[str, TrackedModel] = {}
         self.generators: TrackedGenerators | None = None
@@ -93,6 +95,7 @@ class TrackedState:
         is_new = {name: name not in self.objects for name in named}
         replaced = {name for name, thing in named.items() if self.objects.get(name) is not thing}
         self.objects |= named
+        self.kept -= replaced
         for name, thing in named.items():
             self._models.pop(name, None)
             if model := tracked_model(thing):
@@ -120,8 +123,24 @@ class TrackedState:
             if name not in left_out and name != LOOP and not self._is_part_of_model(name):
                 self._load(name, may_differ=may_differ)
 
+    def checksums(self, names: Iterable[str]) -> dict[str, int]:
+        """Of the states of these objects on all ranks, without the options of optimizers."""
+        names = [name for name in names if not self._is_part_of_model(name)]
+        local = [*map(self._checksum, names)]
+        of_all = self._ranks.gather(local) if names else []
+        return {name: hash(sums) for name, sums in zip(names, zip(*of_all, strict=True), strict=True)}
+
+    def _checksum(self, name: str) -> int:
+        model = self._models.get(name)
+        if model and not any(self._ranks.gather(not model.has_only_arrays())):
+            return ModelState(model.synchronizer, "", self.constants).checksum()
+        state = self._stateful(name).get()
+        if self.optimizers_of(name):
+            state = _without_options(state)
+        return self._ranks.each(lambda: int.from_bytes(digest_of(encode(state, name))))
+
     def _load(self, name: str, *, may_differ: bool) -> None:
-        if self._loader:
+        if self._loader and name not in self.kept:
             self._loader.load(name, self.metrics, may_differ=may_differ)
 
     def check_loaded(self) -> None:
@@ -241,3 +260,12 @@ class TrackedState:
             yield take_snapshot(self._world.comm, shards(self._world.comm, segments()))
         for model in models:
             yield from model.snapshots()
+
+
+def _without_options(state: Any) -> Any:
+    """The state of optimizers, or of a model with them, without their `param_groups`."""
+    if isinstance(state, list):
+        return [*map(_without_options, state)]
+    if isinstance(state, Mapping):
+        return {key: _without_options(value) for key, value in state.items() if key != "param_groups"}
+    return state

@@ -126,7 +126,6 @@ class TrackedLoader:
             digest, _ = self._as_loaded[name]
             if all(self._ranks.collect(lambda: self._digest_of(name) == digest)):
                 return
-            self._note(f"{name} is loaded again, because the script has changed it on its way to the checkpoint")
         self._load_errors.pop(name, None)
         try:
             self._ranks.each(partial(self._restore, name))

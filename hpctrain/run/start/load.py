@@ -8,11 +8,13 @@ from pathlib import Path
 
 from hpctrain.base.url import has_hidden_credentials, without_credentials
 from hpctrain.errors import SettingsError
+from hpctrain.job import old_meanings
 from hpctrain.job.describe import written
 from hpctrain.job.inherit import OF_ONE_START, inherit
 from hpctrain.job.load import job_of
 from hpctrain.job.record import JobRecord, read_record
 from hpctrain.job.run_settings import is_of_scripts, script_job
+from hpctrain.job.sections.run import OLD_RELEASE
 from hpctrain.job.settings import Job
 from hpctrain.job.source import JobSource
 from hpctrain.launch.rehearsal_orders import rehearsal_orders
@@ -68,7 +70,9 @@ def load_command(
     if job.privacy.is_on:
         start = replace(start, request=start.request.without_data())
     changes = _changes(source, job, record) if record else {}
-    return LoadedJob(job, start, record, (*search.notes, *_notes(source, start, changes)), changes)
+    return LoadedJob(
+        job, start, record, (*search.notes, *_notes(source, start, changes), *_notes_on_defaults(source, job)), changes
+    )
 
 
 def _record_replaces_file(start: Start, record: JobRecord | None) -> bool:
@@ -124,6 +128,9 @@ def _inherit_in_script(given: JobSource, record: JobRecord, start: Start) -> Job
     # The loop says how long a script's run is, so a limit for a trial does not outlast the trial.
     if settings.get("training.max_steps") in (start.predecessor.ended_step, start.predecessor.newest_step):
         del settings["training.max_steps"]
+    compat = given.value("run.compat") if "run.compat" in given.given else settings.get("run.compat")
+    if compat == OLD_RELEASE:
+        settings = {name: value for name, value in settings.items() if old_meanings.is_kept_by_old_script(name)}
     return inherit(given, replace(record, settings=settings, before_choice={}))
 
 
@@ -156,6 +163,18 @@ def _changes(source: JobSource, job: Job, record: JobRecord) -> dict[str, str]:
         if name not in OF_ONE_START and not (is_open and name.startswith("parallel."))
         if now.get(name, value) != value and (name in given or name.startswith("parallel."))
     }
+
+
+def _notes_on_defaults(source: JobSource, job: Job) -> list[str]:
+    notes = [old_meanings.NOTE] if job.run.has_old_meanings else []
+    is_other_job = job.data.source != "digits" or job.model.factory
+    packaged = [f"{name}={written(value)}" for name, value in source.packaged_settings().items() if name != "run.name"]
+    if is_other_job and packaged:
+        notes.append(
+            f"without a job file, these settings are those of {source.name}, and not the defaults: "
+            f"{' '.join(packaged)}. A job file starts from the defaults, even an empty one"
+        )
+    return notes
 
 
 def _notes(source: JobSource, start: Start, changes: Mapping[str, str]) -> list[str]:

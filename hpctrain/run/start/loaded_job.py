@@ -37,6 +37,6 @@ class LoadedJob:
     @property
     def is_same_job(self) -> bool:
         """Whether it has the settings of the recorded run, as far as its results depend on them."""
-        if self.has_other_arguments:
+        if self.has_other_arguments or "run.compat" in self.changes:
             return False
         return all(name.startswith(("run.", "comm.", "parallel.", "checkpoint.backup")) for name in self.changes)

@@ -29,14 +29,20 @@ _KINDS = {
 def task_factory(settings: job.Task) -> Callable[..., Any]:
     """Import it without calling it. Raises ModelError if it does not exist, or does not take the options."""
     factory = find_function("task.factory", settings.factory)
+    _options_for(factory, settings)
+    return factory
+
+
+def _options_for(factory: Callable[..., Any], settings: job.Task) -> dict[str, Any]:
     signature = constructor_signature(factory) if isinstance(factory, type) else inspect.signature(factory)
+    options = settings.options_for(signature)
     try:
-        signature.bind(**settings.options)
+        signature.bind(**options)
     except TypeError as error:
         raise ModelError(
             f'task.factory "{settings.factory}" takes {signature}, but task.options are {settings.options}: {error}'
         ) from None
-    return factory
+    return options
 
 
 def create_task(
@@ -51,7 +57,8 @@ def create_task(
         if key := whole.model.pretrained_key:
             ranks.each(lambda: None if ranks.rank else verify_signature(whole.model.pretrained, key))
         saved = {**(saved or {})}
-        if whole.training.new_weights and not is_resumed:  # a new head gets the classes of the new data
+        takes_new_classes = whole.training.new_weights or whole.run.has_old_meanings  # as a new head does
+        if takes_new_classes and not is_resumed:
             saved.pop("classes", None)
         pretrained = find_function("task.kind", _KINDS[settings.kind])(
             whole.data, whole.model, ranks, saved, is_resumed
@@ -61,7 +68,8 @@ def create_task(
         if settings.kind in LOSSES_OF_CLASSIFIERS:
             pretrained.choose_loss(whole.training.loss, whole.training.class_weights)
         return cast(Task, pretrained)
-    task = task_factory(settings)(**settings.options)
+    factory = find_function("task.factory", settings.factory)
+    task = factory(**_options_for(factory, settings))
     if not isinstance(task, Task):
         raise ModelError(
             f'task.factory "{settings.factory}" returned a {type(task).__name__}: derive your class from hpctrain.Task'

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
+from hpctrain.job.old_meanings import WAY_BACK
 from hpctrain.job.settings import Job
 from hpctrain.model_parallel.torch_user_module import required_placements
 from hpctrain.nn.torch_dropout import allow_masks_by_pass
@@ -23,7 +24,13 @@ from hpctrain.train.micro_batches import num_accumulated
 from hpctrain.train.task import Task
 from hpctrain.train.tasks.torch_constant_weights import hold_constants
 from hpctrain.train.tasks.torch_task_engine import TaskModel, on_device
-from hpctrain.train.tasks.torch_task_model import checked_inputs, create_module, trial_pass, try_out_job
+from hpctrain.train.tasks.torch_task_model import (
+    backbones_in_evaluation_mode,
+    checked_inputs,
+    create_module,
+    trial_pass,
+    try_out_job,
+)
 from hpctrain.train.tasks.torch_task_samples import FirstSamples
 
 if TYPE_CHECKING:
@@ -61,8 +68,22 @@ def distribute_task(
     has_base = bool(job.task.kind and job.model.lora)
     deferred = is_divided or job.parallel.shard == "parameters" or (has_base and job.training.precision != "full")
     module = ranks.each(
-        lambda: create_module(task, job.run.seed, job.training.dtype, device, deferred=deferred, size_check=fits)
+        lambda: create_module(
+            task,
+            job.run.seed,
+            job.training.dtype,
+            device,
+            deferred=deferred,
+            size_check=fits,
+            has_old_meanings=job.run.has_old_meanings,
+        )
     )
+    if job.model.factory and not (is_trial or job.run.has_old_meanings):
+        for name in [*backbones_in_evaluation_mode(module)][:1]:
+            run.note(
+                f'"{name}" learns in evaluation mode, as model.factory has returned it. To use its dropout and batch '
+                f"statistics, call train() on it, or set {WAY_BACK}"
+            )
     frozen_base = hold_constants(task, module, job, run, is_trial=is_trial) if has_base else None
     if not is_trial and (norms := _half_frozen_norms(module)):
         run.note(

@@ -1,0 +1,36 @@
+"""`run.compat=0.1`, or HPCTRAIN_COMPAT=0.1: a program keeps the meanings that it had with version 0.1.0.
+
+docs/compatibility.md lists them. Those that are no default of a setting ask `Run.has_old_meanings` of the section.
+Results that were wrong stay corrected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from hpctrain.job.sections.run import OLD_RELEASE
+
+WAY_BACK = f"HPCTRAIN_COMPAT={OLD_RELEASE}"
+NOTE = f"run.compat={OLD_RELEASE} ({WAY_BACK}): the program has the meanings of version 0.1.0"
+
+_PROTECTING = ("run.compat", "run.private", "run.group", "privacy.", "checkpoint.encryption", "checkpoint.key_")
+
+
+def old_defaults(value_of: Callable[[str], Any]) -> dict[str, Any]:
+    """The defaults that `run.compat` changes. `value_of` gives a setting by its name, before validation."""
+    if value_of("run.compat") != OLD_RELEASE:
+        return {}
+    defaults: dict[str, Any] = {"run.match_by_order": True, "training.dropout_masks": "by_sample"}
+    if value_of("task.kind") == "causal_lm":
+        defaults["training.levers"] = []
+    if value_of("task.kind") == "text_classification":
+        defaults["training.loss"] = "cross_entropy"
+    if value_of("privacy.noise") or value_of("privacy.epsilon"):
+        defaults["privacy.public_holdout"] = True
+    return defaults
+
+
+def is_kept_by_old_script(name: str) -> bool:
+    """Whether a resumed script takes this setting from its record. With 0.1.0 it took none."""
+    return name.startswith(_PROTECTING)

@@ -1,0 +1,70 @@
+"""HPCTRAIN_COMPAT changes defaults, and reaches the ranks. Without a job file, a note lists the packaged settings."""
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from hpctrain.errors import SettingsError
+from hpctrain.launch.interpreter import Interpreter
+from hpctrain.run.start.load import load_continued
+from hpctrain.slurm.resources import SlurmResources
+from hpctrain.slurm.script import render
+from hpctrain.slurm.site import Site
+from hpctrain.supervise import launch
+
+BATCH = SlurmResources(name="job", job="job.toml", nodes=1, ranks_per_node=2, time="1:00:00")
+
+
+@pytest.fixture(autouse=True)
+def table(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("rows.csv").write_text("text,label\n")
+    return ["data.source=csv", "data.path=rows.csv"]
+
+
+def test_defaults_are_those_of_the_release_unless_they_are_given(table, monkeypatch):
+    monkeypatch.setenv("HPCTRAIN_COMPAT", "0.1")
+    tuning = [*table, "model.pretrained=tiny"]
+    loaded = load_continued(None, [*tuning, "task.kind=text_classification"])
+    training = loaded.job.training
+    assert (training.loss, training.dropout_masks, loaded.job.run.match_by_order) == (
+        "cross_entropy",
+        "by_sample",
+        True,
+    )
+    assert "the meanings of version 0.1.0" in loaded.notes[0]
+    assert load_continued(None, [*tuning, "task.kind=causal_lm"]).job.training.levers == []
+    assert load_continued(None, ["task.factory=a:B", "privacy.noise=1"]).job.privacy.public_holdout
+    assert load_continued(None, ["training.dropout_masks=auto"]).job.training.dropout_masks == "auto"
+    assert load_continued(None, ["run.compat="]).job.training.dropout_masks == "auto"
+
+
+@pytest.mark.parametrize("value", ["0.3", "1", "0.0.2"])
+def test_an_unknown_release_is_refused(value, monkeypatch):
+    with pytest.raises(SettingsError, match=r"run\.compat is"):
+        load_continued(None, [f"run.compat={value}"])
+    monkeypatch.setenv("HPCTRAIN_COMPAT", value)
+    for start in (lambda: load_continued(None, []), lambda: render(BATCH, Site())):
+        with pytest.raises(SettingsError, match=f"HPCTRAIN_COMPAT='{value}'"):
+            start()
+
+
+def test_batch_scripts_and_containers_get_the_variable(monkeypatch):
+    monkeypatch.setenv("HPCTRAIN_COMPAT", "0.1")
+    assert "\nexport HPCTRAIN_COMPAT=0.1\n" in render(BATCH, Site())
+    commands = []
+    monkeypatch.setattr(launch.subprocess, "Popen", lambda command, **_: commands.append(command))
+    program = launch.Program(["srun"], Interpreter(enter=("env", "-i")), ["train.py"], {}, is_script=True)
+    launch.Launch("name", SimpleNamespace(folder=Path("files"), launch=1, memory=""), program, launch.RankPlacement(2))
+    assert "export HPCTRAIN_COMPAT=0.1 " in commands[0][-1]
+
+
+def test_own_data_without_a_job_file_get_a_note_on_the_packaged_settings(table):
+    (note,) = load_continued(None, [*table, "model.kind=mlp", "model.dropout=0.3"]).notes
+    assert "optimizer.lr=0.005" in note
+    assert 'schedule.name="cosine"' in note
+    assert not any(name in note for name in ("data.scale", "model.channels", "model.dropout"))
+    Path("empty.toml").touch()
+    assert load_continued("empty.toml", [*table, "model.kind=mlp"]).notes == ()
+    assert load_continued(None, []).notes == ()
