@@ -15,8 +15,10 @@ import numpy as np
 from hpctrain.base.printable import say
 from hpctrain.checkpoint.weights import EMA, describe_weights, weight_arrays
 from hpctrain.comm.solo import Solo
+from hpctrain.data.data_array import align_data_array
 from hpctrain.data.dataset import Preparation
 from hpctrain.data.decoding import Decoding
+from hpctrain.data.grid_record import GridRecord
 from hpctrain.data.preparation_file import trained_marks
 from hpctrain.data.sources.categories import one_hot
 from hpctrain.data.sources.channels import channels_first
@@ -64,6 +66,7 @@ class TrainedModel:
     _reads_text: bool = False
     _missing_marks: MarksSetting = "auto"
     _ignores_unseen: bool = False
+    _grids: GridRecord | None = None
 
     @property
     def _decoding(self) -> Decoding:
@@ -80,6 +83,9 @@ class TrainedModel:
         """The outputs of the model for samples as in `predict`: class scores without softmax, or numbers."""
         if self._draw:
             raise InputError("a gan does not predict: use draw() to generate samples")
+        samples, notes = align_data_array(samples, self._grids)
+        for note in notes:
+            say(f"hpctrain: {note}", file=sys.stderr)
         transform, raw = self._prepare.transform, self._raw(samples)
         is_whole = np.isfinite(raw).all(axis=tuple(range(1, raw.ndim)))
         if transform.fill is not None and np.isnan(transform.fill).any() and not is_whole.all():
@@ -237,6 +243,7 @@ def load_model(
     shapes = decoding.sample_shape, decoding.target_shape, decoding.channels_last
     kinds = draw, decoding.is_binary, job.reads_text
     model = TrainedModel(module, checkpoint.step, features, prepare, compute, job.reconstructs, *shapes, *kinds)
+    model = replace(model, _grids=GridRecord.from_arrays(arrays))
     marks = trained_marks(job.data, arrays).setting
     return replace(model, _missing_marks=marks, _ignores_unseen=job.data.unseen_categories == "ignore")
 

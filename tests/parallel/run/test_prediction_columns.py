@@ -9,6 +9,7 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 import torch
+import xarray
 from pyarrow.parquet import read_table, write_table
 from support import tiny_pretrained as tiny
 from support.result_tasks import Centred, Named, command, points
@@ -55,6 +56,8 @@ def test_fields_and_kept_variables_keep_their_meaning(world, folder):
     command(world, "predict", *words)
     table = read_table(folder / "out")
     np.testing.assert_allclose(table["prediction"].to_pylist(), hpctrain.load_model(run).predict(FIELDS), atol=1e-5)
+    turned = xarray.DataArray(FIELDS[:, ::-1].T, {"lat": [56.0, 58]}, ("lon", "lat", "time"))
+    np.testing.assert_allclose(table["prediction"].to_pylist(), hpctrain.load_model(run).predict(turned), atol=1e-5)
     metadata = table.field("prediction").metadata
     assert (metadata[b"units"], json.loads(metadata[b"dimensions"])) == (b"K", ["lat", "lon"])
     assert json.loads(metadata[b"coordinates"]) == {"lat": [58, 56], "lon": [0, 1, 2]}
