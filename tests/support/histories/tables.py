@@ -53,6 +53,11 @@ def best_step_in(run):
     return json.loads(file.read_text())["step"] if file.exists() else 0
 
 
+def contents_of(run):
+    """Without flight records: all commands share this process's world, which goes on writing to the last one."""
+    return {(path, path.read_bytes()) for path in files_below(run) if path.suffix != ".flight"}
+
+
 def add_base(run):
     """As checkpoint.keep_base would, but without torch."""
     draft = Path(run, "draft")
@@ -239,13 +244,13 @@ class Analyst(RuleBasedStateMachine):
             return
         checkpoints = checkpoints_in(run)
         checkpoint = checkpoints[best_step_in(run) if which == "best" else max(checkpoints)]
-        before = {path: path.read_bytes() for path in files_below(run)}
+        before = contents_of(run)
         out, words = Path(self.new_name()), [run, "--data=other.csv", f"--checkpoint={which}"]
         for command, target in {"evaluate": out / "scores.json", "predict": out / "predictions"}.items():
             done = self.commands.call(f"inference.{command}", *words, "--out", target)
             assert done.code == 0, done.output
         self.scores.append(out / "scores.json")
-        assert {path: path.read_bytes() for path in files_below(run)} == before, "1: the run is not only read"
+        assert not {path for path, _ in contents_of(run) ^ before}, "1: the run is not only read"
 
         from pyarrow.parquet import read_table
 
