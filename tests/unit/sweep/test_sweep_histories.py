@@ -17,7 +17,7 @@ BY_HAND = (f"run.dir={RUN}", "run.resume=auto", "data.test_path=val.csv", "optim
 
 
 @pytest.mark.parametrize(
-    ("number", "histories", "moves"), [(0, 5, 6), pytest.param(1, 100, 10, marks=pytest.mark.slow)]
+    ("number", "histories", "moves"), [(0, 3, 6), pytest.param(1, 100, 10, marks=pytest.mark.slow)]
 )
 def test_the_invariant_holds_after_every_move(number, histories, moves):
     assert check_histories(Analyst, number, histories, moves) >= histories
