@@ -373,7 +373,8 @@ def _select_rows(settings: Data, source: Source, found: Survey) -> Rows:
         RowsExcept(len(source), np.sort(np.concatenate(found.dropped))) if found.dropped else RowRange(0, len(source))
     )
     if not len(kept):
-        raise DataError(f"{source.name} has no samples left: {found.cleaning.done()}")
+        first = f"; the first is {source.where(*found.cleaning.first)}" if found.cleaning.first else ""
+        raise DataError(f"{source.name} has no samples left: {found.cleaning.done()}{first}")
     return kept
 
 

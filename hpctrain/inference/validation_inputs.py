@@ -40,6 +40,8 @@ class ValidationInputs:
         self._decoding = decoding
         self._reader = data.test_reader
         self._stored = self._reader.share.source.as_stored()
+        skipped = ranks.once(self._stored.skipped_rows)
+        self._samples_above_gaps = skipped - np.arange(len(skipped))
         self._columns = KeptColumns(self._stored)
         self._columns.find_types(keep, ranks)
         self.identity = f"validation {data.test_fingerprint}"
@@ -78,7 +80,7 @@ class ValidationInputs:
     def origin(self, rows: range) -> Mapping[str, Any]:
         """See `PredictionInputs`."""
         file_rows = self._reader.rows[rows.start : rows.stop]
-        columns = {"row": file_rows}
+        columns = {"row": file_rows + self._samples_above_gaps.searchsorted(file_rows, side="right")}
         if not self._decoding.reconstructs:
             columns["target"] = self._targets(file_rows)
         if isinstance(self._stored, Images):

@@ -167,6 +167,12 @@ class Csv(Source):
         """See `Source`."""
         return np.array([_is_empty(cells) for _, chunk in self._chunks(rows) for cells in chunk], bool)
 
+    def skipped_rows(self) -> Indices:
+        """See `Source`."""
+        if self._has_empty_rows or not self._index.has_blank_lines:
+            return super().skipped_rows()
+        return self._index.with_empty_rows(self._first, self._width, Catalog(), at_end=True).blank_records()
+
     def read_columns(self, rows: Indices, names: Sequence[str]) -> dict[str, Any]:
         """The cells as text."""
         places = [self._places[name] for name in names]
@@ -517,6 +523,8 @@ class CsvFolder(Source):
         paths = FileList(root, entries)
 
         def opened(options: SourceOptions, number: int) -> Csv:
+            if options.empty_rows == "inner" and number < len(paths) - 1:
+                options = replace(options, empty_rows="all")
             with reading(str(paths[number])):
                 return Csv(replace(options, catalog=catalog.get(f"file {number}", Catalog)), paths[number])
 
@@ -570,6 +578,13 @@ class CsvFolder(Source):
         """See `Source`."""
         parts = [self._file(file).are_empty(local) for file, _, local in by_piece(rows, self._bounds)]
         return np.concatenate([np.empty(0, bool), *parts])
+
+    def skipped_rows(self) -> Indices:
+        """See `Source`. Opens every file."""
+        skipped = np.empty(0, np.int64)
+        for number, start in enumerate(self._bounds[:-1]):
+            skipped = np.append(skipped, start + len(skipped) + self._file(number).skipped_rows())
+        return skipped
 
     def read_columns(self, rows: Indices, names: Sequence[str]) -> dict[str, Any]:
         """The cells as text."""

@@ -56,6 +56,14 @@ class CsvIndex:
         skipped = self._skipped + line_of(self._content, start) - 1
         return CsvIndex(self._content[start:stop], self._delimiter, self._name, skipped, catalog, width)
 
+    def blank_records(self) -> Indices:
+        """The numbers of the records without a value. Reads the whole file."""
+        parts = [
+            number + np.flatnonzero(_are_blank(self._content, starts, stops, self._delimiter))
+            for number, starts, stops in self._blocks_from(0)
+        ]
+        return np.concatenate([np.empty(0, np.int64), *parts])
+
     def text(self, records: Indices) -> bytes:
         """The records with these ascending numbers, joined."""
         starts, stops = self._spans(records)

@@ -217,6 +217,10 @@ class Source(ABC):
         """Which of these ascending rows of a table have nothing in any column, used or not."""
         return np.zeros(len(rows), bool)
 
+    def skipped_rows(self) -> Indices:
+        """The empty rows of a table that have no number here, ascending, as counted with all other rows."""
+        return np.empty(0, np.int64)
+
     def split(self, rows: Rows, fraction: float, seed: int, order: SampleOrder = "auto") -> tuple[Rows, Rows]:
         """Divide ascending rows into training rows and test rows: about `fraction` of them for testing, selected by
         the seed.

@@ -19,6 +19,7 @@ from support import threads_world
 from hpctrain import load_job, load_model
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
+from hpctrain.data.decoding import Decoding
 from hpctrain.data.open import open_data
 from hpctrain.data.preparation_file import from_arrays, trained_marks
 from hpctrain.data.saved_preparation import SavedPreparation
@@ -26,9 +27,11 @@ from hpctrain.data.sources.marks import notes_on_replaced
 from hpctrain.errors import InputError
 from hpctrain.inference.file_data import open_labelled
 from hpctrain.inference.file_inputs import open_unlabelled
+from hpctrain.inference.validation_inputs import ValidationInputs
 from hpctrain.job.record import read_record
 from hpctrain.job.settings import Data, Job
 from hpctrain.layout.mesh import Mesh
+from hpctrain.layout.rank_group import ALONE
 from hpctrain.layout.slabs import WHOLE
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.trained_model import TrainedModel
@@ -322,6 +325,19 @@ def test_an_empty_row_is_no_sample_and_keeps_its_place_in_predictions(tmp_path, 
         assert run.predict(path, missing=missing) == [None, [1.5, 3.5], None, [2.5, 4.5]]
     with pytest.raises(InputError, match=r'(line 2|row 0 \(from 0\)), column "a": a value is missing'):
         run.predict(save(table | {"id": [1, 2, 3, 4]}, path, writer))
+
+
+@pytest.mark.parametrize("num_files", [1, 3])
+@pytest.mark.parametrize("kind", KINDS)
+def test_empty_rows_shift_neither_later_files_nor_held_out_rows(tmp_path, kind, num_files):
+    numbers = [None if row in (0, 3, 4, 7) else row + 0.5 for row in range(12)]
+    path = save({"a": numbers, "label": numbers}, tmp_path / f"a.{kind}", num_files=num_files)
+    run = Run(path, test_fraction=0.5)
+    assert run.predict(path) == [number and [number] for number in numbers]
+    held_out = ValidationInputs(run.evaluate(""), Decoding.of(run.saved, "mse", False), str(path), (), ALONE).origin(
+        range(4)
+    )
+    assert [numbers[row] for row in held_out["row"].to_pylist()] == np.ravel(held_out["target"].to_pylist()).tolist()
 
 
 @pytest.mark.parametrize("header", ["a,b,label", "a,b,label,,,", ""])
