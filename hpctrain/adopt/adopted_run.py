@@ -216,7 +216,7 @@ class AdoptedRun(Run):
         self.step_end.mark_changed()
         self.step_end.save()
 
-    def checkpoint_state(self) -> dict[str, Any]:
+    def checkpoint_state(self, *, is_snapshot: bool = False) -> dict[str, Any]:
         """See `SavedLoop`."""
         epochs = {"trainer_epoch": self._epoch, "epochs_done": self._epochs_done}
         return {"trainer": self.trainer, "world_size": self.world.size, **epochs}

@@ -142,8 +142,10 @@ def _show(given: Namespace) -> int:
     checkpoint = _newest(given.path, given.key_file)
     say(f"{checkpoint.path}: step {checkpoint.step}, written {checkpoint.written} UTC, {checkpoint.num_bytes:,} bytes")
     for name, value in checkpoint.state.items():
-        if name in ("run", "preparation", manifest.FROZEN_BASE):  # too long for a line
+        if name in ("run", "preparation", "canary", manifest.FROZEN_BASE):  # too long for a line
             continue
+        if name == "pretrained" and isinstance(value, dict):
+            value = {key: entry for key, entry in value.items() if key != "files"}
         is_tracked = name == "tracked" and isinstance(value, dict)  # whole states, with those of random generators
         say(f"  {name:<13}  {', '.join(value.get('objects', ())) if is_tracked else value}")
     rows = [
@@ -197,8 +199,11 @@ def _export(given: Namespace) -> int:
 def _check_export_options(given: Namespace) -> None:
     of_weights = given.dtype or given.max_shard_size
     for setting in given.settings:
-        if not re.match(r"(task\.options[^=]*|task\.factory|model\.pretrained)=", setting):
-            raise InputError(f'"{setting}" is none of task.options.NAME=..., task.factory=... and model.pretrained=...')
+        if not re.match(r"(task\.options[^=]*|task\.factory|model\.pretrained|data\.changed)=", setting):
+            raise InputError(
+                f'"{setting}" is none of task.options.NAME=..., task.factory=..., model.pretrained=... and '
+                "data.changed=accept"
+            )
     if given.adapter and given.format != "pretrained":
         raise InputError("--adapter needs --format pretrained")
     if (of_weights or given.settings) and given.format != "pretrained":

@@ -70,6 +70,7 @@ def write_predictions(given: argparse.Namespace, world: World) -> int:
         record = _record(given, run, inputs, kept)
         ranks.once(lambda: folder.check(record))
         part = run.divide(inputs.data)
+        run.check_prediction(part)
         if hasattr(inputs, "name_classes"):
             inputs.name_classes(part.engine)
         tap = None

@@ -15,7 +15,7 @@ from hpctrain.base.printable import one_line, say
 from hpctrain.checkpoint.best import read_best
 from hpctrain.checkpoint.manifest import step_of
 from hpctrain.checkpoint.reader import Checkpoint
-from hpctrain.checkpoint.weights import describe_weights, tree_tensors, weight_arrays
+from hpctrain.checkpoint.weights import EMA, describe_weights, tree_tensors, weight_arrays
 from hpctrain.data.decoding import Decoding
 from hpctrain.errors import CheckpointError, InputError, ModelError
 from hpctrain.inference.file_data import open_labelled
@@ -34,6 +34,9 @@ from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.security.keyring import Keyring
 from hpctrain.train.build_trainer import import_engine, job_task
+from hpctrain.train.canary.canary import ENTRY
+from hpctrain.train.canary.findings import asks_for_change
+from hpctrain.train.canary.of_job import canary_of
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.trained_run import locate_run, read_checkpoint, record_of, refuse_script, trained_preparation
 
@@ -148,7 +151,7 @@ class RestoredRun:
         return max(trained, min(_MOST_TABLE_ROWS, _MOST_TABLE_CELLS // int(shape[0])))
 
     def divide(self, data: Any) -> TaskOnRank:
-        """Create this rank's part of the model for these data, load its weights, and say which they are."""
+        """Create this rank's part of the model for these data, load and check it, and say which it is."""
         training = self.job.training.model_copy(update={"batch_per_rank": self.batch_size(data)})
         stateless = Optimizer(name="sgd", momentum=0.0)  # `parallelize` needs an optimizer, which never steps here
         job = self.job.model_copy(update={"training": training, "optimizer": stateless})
@@ -162,11 +165,26 @@ class RestoredRun:
         if job.has_task:
             self.task.load_state()  # after `model`, as in a resumed run
             self._notes += self.task.notes
+        self._check_canary(part, data)
         weights = describe_weights(self.checkpoint, ema=self._given.ema)
         self.say(f"{self.run_dir.path}: {weights}, on {count(self.world.group.size, 'rank')} ({part.engine.device})")
         for note in dict.fromkeys([*self._notes, *data.report]):
             self.note(note)
         return part
+
+    def _check_canary(self, part: TaskOnRank, data: Any) -> None:
+        job, state = self.job, self.checkpoint.state
+        if job.task.factory:
+            data = self.task.training_data(self.mesh)
+        canary = canary_of(part, data, job.task, job.model)
+        if finding := canary.check(state, has_ema=bool(self._given.ema and self.checkpoint.names(EMA))):
+            is_asked = asks_for_change(self._given.settings, state.get(ENTRY, {}), canary.probe.arguments)
+            finding.enforce(self._notes.append, is_accepted=is_asked or job.data.changed == "accept")
+
+    def check_prediction(self, part: TaskOnRank) -> None:
+        """Raise ModelError if a task would predict something that it has not validated."""
+        if self.job.task.factory and (finding := self.task.check_prediction(part.engine.module, self.mesh)):
+            finding.enforce(self.note, is_accepted=self.job.data.changed == "accept")
 
     def _load_weights(self, part: TaskOnRank) -> None:
         arrays = weight_arrays(self.checkpoint, ema=self._given.ema)

@@ -22,9 +22,12 @@ from hpctrain.layout.mesh import Mesh
 from hpctrain.pretrained.record_files import RecordCursor
 from hpctrain.run.loading.torch_same_data import check_same_data
 from hpctrain.run.run import Run
+from hpctrain.train.canary.findings import Finding
+from hpctrain.train.canary.torch_step_check import check_default_prediction
 from hpctrain.train.tasks.find_task import check_arguments, create_task
 from hpctrain.train.tasks.torch_task_data import TaskData, task_samples
 from hpctrain.train.tasks.torch_task_digest import samples_digest
+from hpctrain.train.tasks.torch_task_engine import on_device
 from hpctrain.train.tasks.torch_task_model import seeded
 from hpctrain.train.tasks.torch_task_samples import TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
@@ -67,9 +70,9 @@ class RestoredTask:
     def open_labelled(self, path: str, mesh: Mesh) -> TaskData:
         """Without a path, the test samples are the validation data."""
         if not path:
-            return self._training_data(mesh)
+            return self.training_data(mesh)
         if not self._job.task.kind:
-            return replace(self._training_data(mesh), test=self._read(path, self.task.collate))
+            return replace(self.training_data(mesh), test=self._read(path, self.task.collate))
         samples = self._read(path, self.task.collate)
         return TaskData(self.task, samples, samples, path, (*self.task.report,))
 
@@ -90,7 +93,7 @@ class RestoredTask:
             data = TaskData(task, self._samples([task.example()] * 2, task.collate), None, path, notes)
             samples = self._samples(RecordCursor(files, survey.length), task.collate_records)
             return RecordInputs(data, samples, files, survey)
-        data = self._training_data(mesh)
+        data = self.training_data(mesh)
         samples = self._read(path, partial(collate_inputs, task))
         if isinstance(samples, TaskStream):
             raise DataError("predict needs a Dataset with __len__ and __getitem__, but read_data() returned a stream")
@@ -99,12 +102,18 @@ class RestoredTask:
             identity += files_digest(path, self._ranks)
         return TaskInputs(data, samples, identity)
 
-    def _training_data(self, mesh: Mesh) -> TaskData:
+    def training_data(self, mesh: Mesh) -> TaskData:
         """Also before new data are read: tasks compute their scaling and their vocabulary in `datasets`."""
         data = self.job_task.open_data(self._job, mesh)
         with suppress(AttributeError):  # the state may belong to objects that only `model` creates
             self.load_state()
         return data
+
+    def check_prediction(self, module: torch.nn.Module, mesh: Mesh) -> Finding | None:
+        """See `check_default_prediction`."""
+        prepare = partial(on_device, device=self._run.device, in_float64=self._job.training.dtype == "float64")
+        finding = check_default_prediction(self.task, module, self.training_data(mesh), prepare)
+        return self._ranks.once(lambda: finding)
 
     def _read(self, path: str, collate: Any) -> TaskSamples:
         def read() -> TaskSamples:

@@ -12,15 +12,36 @@ from hpctrain.base.whole_file import read_json_object
 from hpctrain.errors import SettingsError
 from hpctrain.job.sections.model import Model
 
+FILES = "files"
+"""The entry with the small files of the model that a run keeps, because shared folders get edited."""
 
-def meaning_of(model: Model, folder: Path) -> dict[str, Any]:
+_TEXT = "The 3 quick FOXES, 1024.5 km away:\n\n  déjà vu? 東京!  "
+_NUM_TOKENS = 2000  # of the vocabulary, which are tokenised again
+
+
+def meaning_of(model: Model, config: str, chat_template: Any) -> dict[str, Any]:
     """Return entries for checkpoints. Those of older ones lack them, and are not compared."""
-    config = json.dumps(read_json_object(folder / "config.json"), sort_keys=True)
     return {
         "added_tokens": [*model.added_tokens],
         "lora_alpha": model.lora.get("alpha", model.lora.get("r", 8)) if model.lora else None,
         "config_checksum": crc32(config.encode()),
+        FILES: {"config.json": config, "chat template": chat_template},
     }
+
+
+def config_text(folder: Path) -> str:
+    """The config.json of a model, in one spelling."""
+    return json.dumps(read_json_object(folder / "config.json"), sort_keys=True)
+
+
+def tokenizer_checksum(tokenizer: Any) -> int:
+    """A checksum of what a tokenizer does. Its serialised rules would differ between versions of the library."""
+    vocabulary = sorted((number, token) for token, number in tokenizer.get_vocab().items())
+    numbers = [number for number, _ in vocabulary[:: 1 + len(vocabulary) // _NUM_TOKENS]]
+    text = tokenizer.decode(numbers, clean_up_tokenization_spaces=False)
+    tokens = tokenizer([_TEXT, text, text.upper()], verbose=False)["input_ids"]
+    special = tokenizer.bos_token_id, tokenizer.eos_token_id, tokenizer.mask_token_id
+    return crc32(ascii([vocabulary, tokens, special, tokenizer.truncation_side]).encode())
 
 
 def changes_since(saved: Mapping[str, Any], present: Mapping[str, Any]) -> list[str]:
@@ -40,4 +61,6 @@ def changes_since(saved: Mapping[str, Any], present: Mapping[str, Any]) -> list[
         )
     if before["config_checksum"] != present["config_checksum"]:
         notes.append("config.json of model.pretrained differs from the one with which the loaded weights were trained")
+    if before[FILES]["chat template"] != present[FILES]["chat template"]:
+        notes.append("model.pretrained has another chat template than that with which the loaded weights were trained")
     return notes

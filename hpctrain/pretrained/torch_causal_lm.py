@@ -122,6 +122,16 @@ class CausalLM(CausalRecords):
             return losses
         return {"loss": losses, "router_loss": self._router_factor * outputs["aux_loss"] * self.weights(batch)}
 
+    def canary_samples(self) -> list[Any]:
+        """Of each only the last token is learned: in the sum over a text, changes would cancel."""
+        tokens = self.shortened({"input_ids": torch.zeros(4, self.max_tokens)})["input_ids"]
+        return [torch.cat([~row[:-1], row[-1:]]) for row in tokens]
+
+    def canary_outputs(self, outputs: Any, batch: Any) -> Any:
+        """The losses, because levers return no logits."""
+        losses = self.loss(outputs, batch)
+        return losses["loss"] if isinstance(losses, Mapping) else losses
+
     def weights(self, batch: Any) -> torch.Tensor:
         """The number of these tokens."""
         counts: torch.Tensor = (batch[1] >= 0).sum(1)

@@ -13,17 +13,22 @@ from typing import Any
 
 import torch
 
-from hpctrain.base.printable import say
+from hpctrain.base.printable import one_line, say
 from hpctrain.base.whole_file import read_json_object, why_not_written
 from hpctrain.checkpoint.reader import Checkpoint
+from hpctrain.checkpoint.weights import EMA
 from hpctrain.errors import CheckpointError, DataError, InputError
 from hpctrain.job.settings import Job
 from hpctrain.pretrained.hub import quiet
 from hpctrain.pretrained.torch_classifier import Classifier
 from hpctrain.pretrained.torch_export_weights import save_merged
 from hpctrain.pretrained.torch_generate import end_tokens
+from hpctrain.train.canary.canary import ENTRY
+from hpctrain.train.canary.findings import asks_for_change
+from hpctrain.train.canary.torch_alone import canary_alone
 from hpctrain.train.task import Task
 from hpctrain.train.tasks.find_task import check_arguments, create_task
+from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_model import seeded
 from hpctrain.train.tasks.torch_trained_task import load_task
 
@@ -42,14 +47,20 @@ def export_pretrained(
     max_shard_size: str,
 ) -> str:
     """Write a new folder, with the options of the command; returns what it holds. Raises HpctrainError."""
-    user_task = None if job.task.kind else _user_task(job, checkpoint, settings)
-    trained = load_task(job, checkpoint, user_task, ema=ema, deferred=user_task is None)
+    is_accepted = any(setting.startswith("data.changed") for setting in settings) and job.data.changed == "accept"
+    data = None if job.task.kind else _data_of_user_task(job, checkpoint, settings)
+    changed = "accept" if is_accepted else "refuse"
+    trained = load_task(job, checkpoint, data.task if data else None, ema=ema, deferred=not data, changed=changed)
     model: Any = getattr(trained.module, "_orig_mod", trained.module)  # inside torch.compile
     task: Any = trained.task
     _check_model(model, adapter=adapter)
     if job.task.kind:
         for note in task.report:
-            say(f"note: {note}")
+            _note(note)
+    canary = canary_alone(trained, data, job.task)
+    if finding := canary.check(checkpoint.state, has_ema=bool(ema and checkpoint.names(EMA))):
+        is_asked = asks_for_change(settings, checkpoint.state.get(ENTRY, {}), canary.probe.arguments)
+        finding.enforce(_note, is_accepted=is_accepted or is_asked)
     what = "the model with its adapter merged" if hasattr(model, "peft_type") else "the model"
     if dtype == "stored":
         dtype = _stored_dtype(task.folder) if job.task.kind else ""
@@ -76,15 +87,21 @@ def export_pretrained(
     return what
 
 
-def _user_task(job: Job, checkpoint: Checkpoint, settings: Sequence[str]) -> Task:
-    task: Task = seeded(job.run.seed, partial(create_task, job))
+def _note(text: str) -> None:
+    say(one_line(f"note: {text}"))
+
+
+def _data_of_user_task(job: Job, checkpoint: Checkpoint, settings: Sequence[str]) -> TaskData:
+    """Tasks find their classes and their vocabulary in `datasets`."""
+    seed = job.run.seed
+    task: Task = seeded(seed, partial(create_task, job))
     for note in check_arguments(task, job, checkpoint.state, settings):
-        say(f"note: {note}")
+        _note(note)
     try:
-        seeded(job.run.seed, task.datasets)  # tasks find their classes and their vocabulary there
+        data: TaskData = seeded(seed, partial(TaskData.of, task, seed=seed, rank=0, workers=0, prefetch=0))
     except OSError as error:
         raise DataError(f"datasets() of the task runs before model(), and cannot read its data: {error}") from error
-    return task
+    return data
 
 
 def _check_model(model: Any, *, adapter: bool) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import cached_property, partial
 from itertools import cycle, islice
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 from zlib import crc32
 
@@ -31,7 +33,7 @@ from hpctrain.pretrained.hub import (
     model_folder,
     revision_to_load,
 )
-from hpctrain.pretrained.model_changes import changes_since, meaning_of
+from hpctrain.pretrained.model_changes import FILES, changes_since, config_text, meaning_of, tokenizer_checksum
 from hpctrain.pretrained.record_files import RecordFiles
 from hpctrain.pretrained.records import CorpusRecord
 from hpctrain.pretrained.torch_added_tokens import (
@@ -58,6 +60,7 @@ class PretrainedTask(Task):
     Attributes:
         fingerprint, test_fingerprint, report: see `TrainingData`; `datasets` fills them.
         column_use, class_counts: see `OpenedData`; `datasets` fills them.
+        canary_facts: see `Probe.facts`.
         commit: of the model on the hub; empty for a folder.
         saved_base, unchanged_weights: for `hold_constants`; `deferred_model` sets the second.
         replaced_config: the entries of the model's config that have other values in training.
@@ -114,12 +117,21 @@ class PretrainedTask(Task):
         self.report: list[str] = []
         self.replaced_config: dict[str, Any] = {}
         self._lora_by_peft = bool(saved.get("lora_by_peft", not (saved or is_resumed)))
+        self._files: dict[str, Any] = {}  # those of `FILES` that are not read from the folder
         if config_only:
             self.config = PretrainedTask._config(self)  # subclasses also check the tokenizer
             return
-        self.config = ranks.each(self._config)
+        config = self._as_trained("config.json", ranks.once(lambda: config_text(self.folder)))
         ranks.each(lambda: self.preprocessor)
-        self._meaning = ranks.once(lambda: meaning_of(model, self.folder))
+        template = self._as_trained("chat template", getattr(self.preprocessor, "chat_template", None))
+        if "chat template" in self._files:
+            self.preprocessor.chat_template = template
+        self.canary_facts = {}
+        if not self.reads_images:
+            checksum = ranks.once(lambda: tokenizer_checksum(self.preprocessor))
+            self.canary_facts["the tokenizer of model.pretrained"] = checksum
+        self.config = ranks.each(self._config)
+        self._meaning = meaning_of(model, config, template)
         self.report += ranks.once(lambda: changes_since(saved, self._meaning))
         self.model_notes: list[str] = []
         if model.added_tokens:
@@ -129,6 +141,18 @@ class PretrainedTask(Task):
                 "data.chat_template has no single end token after an answer, so generation may not stop: write "
                 "{{ eos_token }} there, or list its marker in model.added_tokens"
             )
+
+    def _as_trained(self, name: str, present: Any) -> Any:
+        """Return the content of one of `FILES`. A run keeps its own, unless data.changed accepts the present one."""
+        trained = self._saved.get(FILES, {}).get(name, present)
+        if trained == present or not self._is_resumed or self._data.changed == "accept":
+            return present
+        self.report.append(
+            f"the {name} of {self._name} has changed: the run keeps the one with which it was trained, unless you set "
+            "data.changed=accept"
+        )
+        self._files[name] = trained
+        return trained
 
     @property
     def vocab_size(self) -> int:
@@ -152,7 +176,7 @@ class PretrainedTask(Task):
         import transformers
 
         with loading(self._name):
-            config = transformers.AutoConfig.from_pretrained(self.folder, trust_remote_code=False)
+            config = _load_config(self.folder, self._files.get("config.json", ""))
         if type(config) not in getattr(transformers, self.auto_class)._model_mapping:
             raise ModelError(f"{self._name} is a {config.model_type}, which has no {self.auto_class}: check task.kind")
         if getattr(config, "quantization_config", None):
@@ -241,6 +265,14 @@ class PretrainedTask(Task):
     def example(self) -> Any:
         """Return a made-up training sample, with which the model is tried if there are no labelled data."""
         raise NotImplementedError
+
+    def canary_samples(self) -> list[Any]:
+        """Return short made-up samples, whose outputs show whether a rebuilt model is the same."""
+        return [self.example()]
+
+    def canary_outputs(self, outputs: Any, batch: Any) -> Any:
+        """Return what is compared of their outputs, which must not depend on the levers."""
+        return outputs["logits"]
 
     def read_records(self, path: str) -> RecordFiles:
         """Find the unlabelled records at a path. All ranks."""
@@ -387,6 +419,19 @@ class PretrainedTask(Task):
     def _split_keys(self, samples: Any) -> np.ndarray:
         """The keys for `split_by_keys`: the classes, unless a subclass has fields. All ranks."""
         return np.asarray(samples.classes_at(np.arange(len(samples))))
+
+
+def _load_config(folder: Path, text: str) -> Any:
+    """`text`: in place of the folder's config.json, unless it is empty."""
+    from transformers import AutoConfig
+
+    if not text:
+        return AutoConfig.from_pretrained(folder, trust_remote_code=False)
+    with TemporaryDirectory() as other:
+        Path(other, "config.json").write_text(text)
+        config = AutoConfig.from_pretrained(other, trust_remote_code=False)
+    config.name_or_path = str(folder)
+    return config
 
 
 def _check_rotary_positions(config: Any, name: str) -> None:

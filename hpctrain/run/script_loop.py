@@ -159,7 +159,7 @@ class ScriptLoop:
         """A script tracks all its arrays."""
         yield from ()
 
-    def checkpoint_state(self) -> dict[str, Any]:
+    def checkpoint_state(self, *, is_snapshot: bool = False) -> dict[str, Any]:
         """See `SavedLoop`."""
         if self.private:
             self.private.restore_generators()

@@ -41,8 +41,8 @@ class SavedLoop(Protocol):
     saves_generators: bool
     advice: str
 
-    def checkpoint_state(self) -> Mapping[str, Any]:
-        """Its numbers and strings. All ranks."""
+    def checkpoint_state(self, *, is_snapshot: bool = False) -> Mapping[str, Any]:
+        """Its numbers and strings. A snapshot in memory needs only those for a restart. All ranks."""
 
     def snapshots(self) -> Snapshots:
         """The arrays that the run does not track. All ranks."""
@@ -227,7 +227,7 @@ class StepEnd:
         if may_save and (self._is_due_by_steps or saver.is_due):
             self.save(is_periodic=True)
         if may_save and not is_last and saver.is_snapshot_due(self._run.num_steps):
-            self.write_snapshot(self._loop.checkpoint_state(), self._loop.snapshots())
+            self.write_snapshot(self._loop.checkpoint_state(is_snapshot=True), self._loop.snapshots())
 
     @contextmanager
     def _advising(self) -> Iterator[None]:

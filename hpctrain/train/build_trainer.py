@@ -15,6 +15,7 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.run.run import Run
 from hpctrain.run.tf32 import leaves_tensor_cores_idle
 from hpctrain.train.build_model import BuiltInWorkload
+from hpctrain.train.canary.of_job import canary_of
 from hpctrain.train.engines.build_engine import import_library
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.forecast.memory_check import check_threads
@@ -101,6 +102,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         model_name=part.model_name,
         numbers=part.numbers,
         scorer=scorer,
+        canary=canary_of(part, part.data, job.task, job.model, is_private=job.privacy.is_on),
         expected=part.expected,
         trial_steps=timed,
         notes=(*plan.notes, *notes, *part.notes, *scorer.notes, *_unused_arithmetic(job, part.engine)),

@@ -94,9 +94,14 @@ def compute_outputs(engine: Engine, plan: Plan, batch: Batch) -> list[SampleOutp
 
     All ranks of a replica; if `plan.passes_are_collective`, all ranks equally often, if need be with an empty batch.
     """
-    outputs: list[SampleOutputs] = []
     with getattr(engine, "predicting", nullcontext)():
-        _evaluate(engine, plan, batch, batch.num_parts, outputs.append, computes_loss=False)
+        return evaluation_outputs(engine, plan, batch)
+
+
+def evaluation_outputs(engine: Engine, plan: Plan, batch: Batch) -> list[SampleOutputs]:
+    """The same as an evaluation computes them: for a task with `step`, they are its losses."""
+    outputs: list[SampleOutputs] = []
+    _evaluate(engine, plan, batch, batch.num_parts, outputs.append, computes_loss=False)
     return outputs
 
 

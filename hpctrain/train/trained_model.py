@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.base.printable import say
+from hpctrain.base.printable import one_line, say
 from hpctrain.checkpoint.weights import EMA, describe_weights, weight_arrays
 from hpctrain.comm.solo import Solo
 from hpctrain.data.data_array import align_data_array
@@ -34,6 +34,9 @@ from hpctrain.models.build import build_nn, build_torch
 from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.security.signing import verify_signature
+from hpctrain.train.canary.canary import Canary
+from hpctrain.train.canary.probe import NoiseProbe
+from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.task import Task
 from hpctrain.train.trained_run import locate_run, read_checkpoint, record_of, refuse_script, trained_preparation
 
@@ -196,6 +199,7 @@ def load_model(
     task: Task | None = None,
     key_file: str | Path = "",
     public_key: str | Path | None = None,
+    check: bool = True,
 ) -> Any:
     """The model of a run with the weights of its newest whole checkpoint. Any process, alone, on the CPU.
 
@@ -206,6 +210,7 @@ def load_model(
     has one. `task`: in place of the result of `task.factory`, e.g. one that `hpctrain.fit` got with other arguments.
     `key_file`: of an encrypted run; default: by the environment, or the one that the run was given.
     `public_key`: the run directory must be signed by its owner; see `verify_signature`.
+    `check`: warn if the model does not compute what it did when it was saved. For that a task reads its `datasets()`.
 
     Returns a `TrainedModel`, or for the run of a task a `TrainedTask`. Raises InputError if there is no such run.
     """
@@ -220,10 +225,16 @@ def load_model(
     refuse_script(run_dir, record)
     if ema and checkpoint.names(EMA):
         say(f"hpctrain: load_model takes {describe_weights(checkpoint)}; ema=False takes the weights", file=sys.stderr)
+    has_ema = bool(ema and checkpoint.names(EMA))
     if record.job().has_task:
+        from hpctrain.train.canary.torch_alone import check_loaded_task
         from hpctrain.train.tasks.torch_trained_task import load_task
 
-        return load_task(with_present_paths(record).job(), checkpoint, task, ema=ema)
+        job = with_present_paths(record).job()
+        trained = load_task(job, checkpoint, task, ema=ema)
+        if check:
+            _warn(check_loaded_task(trained, checkpoint, job.task, job.run.seed, has_ema=has_ema))
+        return trained
     if task is not None:
         raise InputError(f"{run_dir.path} is not the run of a task: omit task=...")
     job, arrays = record.job(), trained_preparation(run_dir, record, checkpoint)
@@ -239,6 +250,11 @@ def load_model(
     }
     load = _load_torch if job.model.engine == "torch" else _load_nn
     module, compute = load(job.model.model_copy(update={"noise": 0.0}), weights, sizes)
+    if check and not job.draws:  # the noise of a gan is keyed by the engine
+        probe = NoiseProbe(shape, arrays, job.model.factory)
+        canary = Canary(probe, module, lambda batch: [SampleOutputs(batch.ids, compute(batch.inputs), None)])
+        if finding := canary.check(checkpoint.state, has_ema=has_ema):
+            _warn([finding.text])
     draw = _generator(module, job.model.engine) if job.draws else None
     shapes = decoding.sample_shape, decoding.target_shape, decoding.channels_last
     kinds = draw, decoding.is_binary, job.reads_text
@@ -246,6 +262,11 @@ def load_model(
     model = replace(model, _grids=GridRecord.from_arrays(arrays))
     marks = trained_marks(job.data, arrays).setting
     return replace(model, _missing_marks=marks, _ignores_unseen=job.data.unseen_categories == "ignore")
+
+
+def _warn(texts: Sequence[str]) -> None:
+    for text in texts:
+        say(one_line(f"hpctrain: load_model: {text}"), file=sys.stderr)
 
 
 def _named_columns(samples: Any) -> dict[str, Any] | None:

@@ -34,6 +34,7 @@ from hpctrain.run.run import Run
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.model_state import ModelState
 from hpctrain.run.votes import AgreedVotes, Interruption, late_sums
+from hpctrain.train.canary.canary import ENTRY, Canary
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.job_task import TrainingData
 from hpctrain.train.monitor import MetricMonitor
@@ -72,6 +73,7 @@ class Trainer:
         model_state: None if the run tracks the model.
         model_name, numbers: for the header, e.g. "cnn" and "float32, torch".
         scorer: computes the figures of steps and evaluations.
+        canary: shows whether a model that is rebuilt from a checkpoint is the one that was saved.
         expected: the forecast for a step; None if the model was not timed.
         trial_steps: seconds of a step of the candidates that `parallel.strategy=auto` has timed.
         notes: for the user, on how the ranks share the work.
@@ -97,6 +99,7 @@ class Trainer:
     model_name: str
     numbers: str
     scorer: Scorer
+    canary: Canary
     expected: MeshStep | None = None
     notes: Sequence[str] = ()
     balance: Balance | None = None
@@ -216,6 +219,7 @@ class Trainer:
             self.monitor.best.go_on()
         for callback in self.callbacks:
             callback.on_start(self.run, self.engine.module)
+        self._check_canary()  # only now, because callbacks may restore attributes of the model
         if self.training.evaluate_at_start and not self.step:
             self._evaluate_initial_weights()
         if self.stops.is_ended:
@@ -507,11 +511,13 @@ class Trainer:
 
     # Checkpoints
 
-    def checkpoint_state(self) -> dict[str, Any]:
+    def checkpoint_state(self, *, is_snapshot: bool = False) -> dict[str, Any]:
         """See `SavedLoop`."""
         sums = {name: total if isfinite(total) else f"{total}" for name, total in self._epoch_sums.metrics.items()}
         epoch = {**sums, "samples": self._epoch_sums.samples}  # JSON has no NaN, which a metric may be
         state = {"epoch": epoch, **self.state, **self.monitor.state()}
+        if not is_snapshot:
+            state[ENTRY] = self._record_canary()
         return {**state, "is_ended": True} if self.stops.is_ended else state
 
     def snapshots(self) -> Snapshots:
@@ -521,6 +527,21 @@ class Trainer:
         if self.average:
             comm = self.plan.world.comm
             yield take_snapshot(comm, shards(comm, self.average.segments()))
+
+    def _record_canary(self) -> dict[str, Any]:
+        micro_batch = self.batch_size // (self.plan.num_replicas * self.plan.accumulation.num_micro_batches)
+        with self._evaluated_weights():
+            return self.canary.record(max(micro_batch, 1), has_ema=bool(self.average))
+
+    def _check_canary(self) -> None:
+        """A difference is only reported, because people edit their code between starts on purpose."""
+        checkpoint = self.run.checkpoint
+        if checkpoint is None or self.run.saver.is_from_snapshot:
+            return
+        with self._evaluated_weights():
+            finding = self.canary.check(checkpoint.state, has_ema=bool(self.average and checkpoint.names(EMA)))
+        if finding:
+            self.run.note(finding.text)
 
 
 def _named(part: str, means: Mapping[str, float]) -> dict[str, float]:

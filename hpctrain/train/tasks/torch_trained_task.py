@@ -18,7 +18,7 @@ from hpctrain.job.settings import Job
 from hpctrain.run.saving.model_state import ArraysBelow
 from hpctrain.run.saving.state_tree import decode
 from hpctrain.torch_support.torch_dtypes import cast_module
-from hpctrain.torch_support.tracing.torch_deferred_init import defer, is_deferred
+from hpctrain.torch_support.tracing.torch_deferred_init import defer, device_of, is_deferred
 from hpctrain.torch_support.tracing.torch_pytree import call_with
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.find_task import create_task
@@ -48,7 +48,7 @@ class TrainedTask:
     def outputs(self, inputs: Any) -> Any:
         """Those of the model, without gradients, for `inputs` as the task's `inputs()` returns them."""
         with torch.no_grad():
-            return call_with(self.module, self._prepared(inputs))
+            return call_with(self.module, self.prepared(inputs))
 
     def predict(self, samples: Iterable[Any]) -> Any:
         """The outputs for one batch of samples, each as the task's data sets return it.
@@ -65,16 +65,17 @@ class TrainedTask:
         batch = task.collate(samples)
         if not self._is_pretrained and (overrides(task, "prediction_columns") or overrides(task, "prediction_step")):
             return self._predicted(batch)
-        return self.outputs(task.inputs(self._prepared(batch)))
+        return self.outputs(task.inputs(self.prepared(batch)))
 
     def _predicted(self, batch: Any) -> Any:
         with torch.no_grad():
-            columns = self.task.prediction_step(self.module, self._prepared(batch))
+            columns = self.task.prediction_step(self.module, self.prepared(batch))
         column = columns.get("prediction", columns) if isinstance(columns, Mapping) else columns
         return column.to_pylist() if hasattr(column, "to_pylist") else column
 
-    def _prepared(self, batch: Any) -> Any:
-        return on_device(batch, next(self.module.parameters()).device, in_float64=self._in_float64)
+    def prepared(self, batch: Any) -> Any:
+        """A batch with the device and the dtype of the model."""
+        return on_device(batch, device_of(next(self.module.parameters())), in_float64=self._in_float64)
 
 
 def tracked_state(checkpoint: Checkpoint, name: str) -> Any:
@@ -83,11 +84,12 @@ def tracked_state(checkpoint: Checkpoint, name: str) -> Any:
 
 
 def load_task(
-    job: Job, checkpoint: Checkpoint, given: Task | None, *, ema: bool, deferred: bool = False
+    job: Job, checkpoint: Checkpoint, given: Task | None, *, ema: bool, deferred: bool = False, changed: str = "refuse"
 ) -> TrainedTask:
     """Raises ModelError if the task cannot be created, or its model does not fit the checkpoint.
 
     `deferred`: large weights of a pretrained model are left to `deferred_values`.
+    `changed`: the setting data.changed, which does not last beyond the start that the record describes.
     """
     advice = "pass the task that was trained, as in hpctrain.load_model(run, task=Rain(...))"
     in_float64, objects = job.training.dtype == "float64", checkpoint.state["tracked"]["objects"]
@@ -97,6 +99,7 @@ def load_task(
     def read(array: str) -> torch.Tensor:
         return torch.from_numpy(checkpoint.read(array))
 
+    job = job.model_copy(update={"data": job.data.model_copy(update={"changed": changed})})
     if job.task.kind and job.model.options.get("attn_implementation", "eager") != "eager":
         # The kernel of training may need a GPU and 16 bits.
         options = {name: value for name, value in job.model.options.items() if name != "attn_implementation"}

@@ -1,0 +1,142 @@
+"""What a canary tells the user: the difference, and its likely cause."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from math import inf
+from typing import Any
+
+from hpctrain.base.formatting import count, listed
+from hpctrain.errors import ModelError
+from hpctrain.run.start.request import DATA
+from hpctrain.train.canary.probe import MADE_UP, Probe
+
+_MOST_CAUSES = 4
+# With these settings a command itself asks for another model.
+_OF_MODEL = ("task.", "model.factory", "model.pretrained", "training.precision", "data.max_tokens", "data.text")
+
+
+@dataclass(frozen=True)
+class Finding:
+    """`remedy` is empty if the results may well be right."""
+
+    text: str
+    remedy: str = ""
+
+    def enforce(self, note: Callable[[str], None], *, is_accepted: bool) -> None:
+        """Raise ModelError for a difference, unless it `is_accepted`; show all else."""
+        if self.remedy and not is_accepted:
+            raise ModelError(f"{self.text}. {self.remedy}, or set data.changed=accept to go on as it is")
+        note(self.text)
+
+
+@dataclass(frozen=True)
+class Findings:
+    """The findings for the `entry` "canary" of the checkpoint of a step."""
+
+    step: int
+    entry: Mapping[str, Any]
+    probe: Probe
+
+    def unchecked(self, reason: str) -> Finding:
+        """The experiment could not be repeated."""
+        text = not_compared(self.step, reason)
+        if causes := self._causes():
+            text += f". Since then, {causes}"
+        return Finding(text)
+
+    def other_facts(self) -> Finding | None:
+        """The first of `Probe.facts` that has changed."""
+        for name, before in self.entry["facts"].items():
+            present = self.probe.facts.get(name, before)
+            if present == before:
+                continue
+            detail = ""
+            if isinstance(before, list) and len(before) != len(present):
+                detail = f": {len(before):,} names have become {len(present):,}"
+            elif isinstance(before, list):
+                old, new = next(pair for pair in zip(before, present, strict=True) if pair[0] != pair[1])
+                detail = f': "{old:.60}" has become "{new:.60}"'
+            return Finding(f"{name} changed after step {self.step:,}{detail}", "Undo that")
+        return None
+
+    def fewer_samples(self) -> Finding:
+        """The data lack the samples."""
+        return self._of_data(f"there is no {self.entry['kind']} sample {max(self.entry['ids']):,} any more")
+
+    def other_samples(self, name: str, error: float) -> Finding:
+        """This array of the batch differs."""
+        return self._of_data(f"in {self._samples()}, batch{name} {_differs(error)}")
+
+    def other_structure(self) -> Finding:
+        """No output has the place that it had."""
+        return self._of_model("it returns its outputs in another form")
+
+    def other_outputs(self, name: str, error: float) -> Finding:
+        """This array of the outputs differs."""
+        return self._of_model(f"for {self._samples()}, the output{name} {_differs(error)}")
+
+    def other_defaults(self, given: Collection[str]) -> Finding | None:
+        """The outputs are the same, but a default may act on the loss, or on predictions. `given`: no defaults."""
+        changes = [self._change_of(name) for name in self._changed_arguments() if name not in given]
+        if not changes:
+            return None
+        return Finding(f"since step {self.step:,}, {listed(changes)}; the outputs of the model are the same")
+
+    def _of_data(self, difference: str) -> Finding:
+        usual = "the files have changed, and perhaps the scaling or the classes with them"
+        if self.entry["kind"] == MADE_UP:
+            usual = "the tokenizer or the image processor of model.pretrained has changed"
+        return self._difference(f"the data are not prepared as at step {self.step:,}: {difference}", usual)
+
+    def _of_model(self, difference: str) -> Finding:
+        usual = "its code, a setting or a file that it reads has changed, or it has state that is not in the checkpoint"
+        return self._difference(f"the model is not that of step {self.step:,}: {difference}", usual)
+
+    def _difference(self, text: str, usual_cause: str) -> Finding:
+        remedy = "Undo the change"
+        if names := self._changed_arguments():
+            remedy += f", pass the earlier value as task.options.{names[0]}"
+        return Finding(f"{text}. Likely cause: {self._causes() or usual_cause}", remedy)
+
+    def _samples(self) -> str:
+        return count(len(self.entry["ids"]), f"{self.entry['kind']} sample")
+
+    def _causes(self) -> str:
+        causes = [*map(self._change_of, self._changed_arguments())]
+        for name, before in self.entry.get("origins", {}).items():
+            present = self.probe.origins.get(name, before)
+            if present != before and name.endswith(".py"):
+                causes.append(f"{name} was edited")
+            elif present != before:
+                causes.append(f"{name} {before} has become {present}")
+        return listed(causes[:_MOST_CAUSES])
+
+    def _changed_arguments(self) -> list[str]:
+        """Objects do not count, because they may differ in each process."""
+        before, present = self.entry.get("arguments", {}), self.probe.arguments
+        return [name for name, value in present.items() if before.get(name, value) != value and DATA not in value]
+
+    def _change_of(self, argument: str) -> str:
+        before, present = self.entry["arguments"][argument], self.probe.arguments[argument]
+        if " " in before + present:  # of a text only a digest is recorded
+            return f'the task\'s argument "{argument}" has got another value'
+        return f'the task\'s argument "{argument}" has changed from {before} to {present}'
+
+
+def not_compared(step: int, reason: str) -> str:
+    """The note on a canary that cannot be checked."""
+    return f"the model was not compared with the one that was saved at step {step:,}: {reason}"
+
+
+def asks_for_change(settings: Sequence[str], entry: Mapping[str, Any], arguments: Mapping[str, str]) -> bool:
+    """Whether the settings of a command may change the model. Options that repeat those of training do not."""
+    before = entry.get("arguments", {})
+    repeated = {f"task.options.{name}" for name, value in arguments.items() if before.get(name) == value}
+    names = {setting.partition("=")[0].strip() for setting in settings}
+    return any(name.startswith(_OF_MODEL) for name in names - repeated)
+
+
+def _differs(error: float) -> str:
+    return "has another shape" if error == inf else f"differs by about {100 * float(f'{error:.2g}'):g}%"

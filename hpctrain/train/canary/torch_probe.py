@@ -1,0 +1,117 @@
+"""`TaskProbe`: the samples of a task's canary.
+
+A user's code prepares its own data, so the canary reads real samples, and also compares these. A task of `task.kind`
+makes some up, and needs no corpus.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, cast
+
+import numpy as np
+import torch
+
+from hpctrain.data.batch import Batch
+from hpctrain.errors import DataError
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor
+from hpctrain.train.canary.probe import MADE_UP, error_factors, origins_of
+from hpctrain.train.task import Task, arguments_of
+from hpctrain.train.tasks.torch_task_data import TaskData, task_samples
+from hpctrain.train.tasks.torch_task_samples import TaskBatch, TaskSamples
+from hpctrain.train.tasks.torch_task_stream import TaskStream
+from hpctrain.train.tasks.torch_task_workload import dataset_generators_kept
+
+_VALIDATION, _TRAINING = "validation", "training"
+
+
+class TaskProbe:
+    """Implements `Probe` with the data of a user's task."""
+
+    def __init__(self, task: Task, module: torch.nn.Module, data: TaskData | None, *, is_private: bool = False) -> None:
+        """`is_private`: nothing that may be derived from the training data is recorded."""
+        self._task: Any = task
+        self._samples: dict[str, TaskSamples | None] = {}
+        self.facts: dict[str, Any] = {}
+        self.arguments: dict[str, str] = {}
+        if data:
+            self._samples[_VALIDATION] = data.test
+        if data and not is_private:
+            self._samples[_TRAINING] = data.train
+            self.arguments = arguments_of(task)
+            names = getattr(data.task, "class_names", None)
+            if isinstance(names, list | tuple | np.ndarray):
+                self.facts["the task's class_names"] = [*map(str, names)]
+        self.may_be_shuffled = any(isinstance(samples, TaskStream) for samples in self._samples.values())
+        classes = {*type(task).__mro__, *map(type, module.modules())}
+        self.origins = origins_of((kind.__module__ for kind in classes), ["torch", "transformers", "peft"])
+
+    def choose(self, most: int) -> tuple[str, list[int]]:
+        """They are spread over the data, which may be sorted by class. Of a stream only the first two are at hand."""
+        for kind, samples in self._samples.items():
+            if isinstance(samples, TaskStream):
+                return kind, [*range(min(most, 2))]
+            if samples:
+                return kind, np.linspace(0, len(samples) - 1, min(most, len(samples)), dtype=np.int64).tolist()
+        raise DataError("the training data are private, and there are no validation data")
+
+    def read(self, kind: str, ids: list[int], draw: int) -> Batch | None:
+        """See `Probe`."""
+        samples = self._samples.get(kind)
+        if samples is None or max(ids) >= len(samples):
+            return None
+        with dataset_generators_kept(samples.reader.dataset):
+            return samples.batch(np.array(ids), len(ids), draw)
+
+    def given(self, batch: Batch) -> Any:
+        """The targets count too: the task may convert outputs to their units."""
+        return cast(TaskBatch, batch).collated
+
+    def shaken(self, batch: Batch, size: float, draw: int) -> Batch:
+        """Whole numbers stay, because they may be masks or labels."""
+
+        def shake(tensor: torch.Tensor) -> torch.Tensor:
+            if not tensor.is_floating_point() or tensor.layout != torch.strided or tensor.is_nested:
+                return tensor
+            factors = torch.as_tensor(error_factors(tensor.shape, size, draw)).to(tensor)
+            return torch.where(tensor == tensor.round(), tensor, tensor * factors)
+
+        return replace(cast(TaskBatch, batch), collated=each_tensor(self.given(batch), shake), epoch=draw)
+
+    def compared(self, outputs: Any, targets: Any) -> Any:
+        """With `Task.step`, they are the terms of the loss."""
+        return outputs
+
+    @contextmanager
+    def kept(self) -> Iterator[None]:
+        """A task may count its batches, or collect their results."""
+        attributes = vars(self._task)
+        before = attributes.copy()
+        lengths = [(value, len(value)) for value in before.values() if isinstance(value, list)]
+        try:
+            yield
+        finally:
+            attributes.update(before)
+            for value, length in lengths:
+                del value[length:]
+
+
+class PretrainedProbe(TaskProbe):
+    """Implements `Probe` for a task of `task.kind`."""
+
+    def __init__(self, task: Task, module: torch.nn.Module) -> None:
+        super().__init__(task, module, None)
+        self.facts = self._task.canary_facts
+        self._samples[MADE_UP] = task_samples(
+            self._task.canary_samples(), task.collate, seed=0, rank=0, workers=0, prefetch=0
+        )
+
+    def choose(self, most: int) -> tuple[str, list[int]]:
+        """All of them, because they are short."""
+        return super().choose(len(self._samples[MADE_UP] or ()))
+
+    def compared(self, outputs: Any, targets: Any) -> Any:
+        """See `PretrainedTask.canary_outputs`."""
+        return self._task.canary_outputs(outputs, targets)
