@@ -197,7 +197,7 @@ FEATURES = {
     ),
     # Commands around a run.
     "results": Feature(
-        "unit/inference/* *results_commands* parallel/run/test_results.py */test_scores.py *torchmetrics* "
+        "*canary* unit/inference/* *results_commands* parallel/run/test_results.py */test_scores.py *torchmetrics* "
         "*/test_prediction_columns.py",
         ("commands/test_results_commands.py::test_the_commands_of_the_manual",),
         "evaluate predict",

@@ -71,7 +71,7 @@ class NoiseProbe:
         self._domain = domain
         self._range = 0, 1  # a model for raw data may take their logarithm, or use them as indices
         if self._dtype.kind != "f":
-            self._range = 0, _NUM_BYTES
+            self._range = 1, _NUM_BYTES
         elif preparation["shift"].any():
             self._range = -2, 2
         self.facts: dict[str, Any] = {}
@@ -88,6 +88,8 @@ class NoiseProbe:
         samples = np.empty((len(ids), *self._shape), self._dtype)
         for sample in samples:
             sample[...] = random.uniform(*self._range, self._shape)
+        if self._dtype.kind != "f" and len(self._shape) == 2:  # trees, whose nodes name their parents
+            samples[:, :, 1] = np.arange(self._shape[0]) // 2
         inputs, _ = self._domain.cut(samples, np.empty((len(ids), 0)))
         return Batch(inputs, None, np.array(ids), len(ids), 0, 0)
 

@@ -42,10 +42,9 @@ def check_default_prediction(
     formats: set[str] = set()
     with generators_kept(), CountedSamples(count=False), canary_pass(module, formats), evaluation_mode(module):
         try:
-            with torch.no_grad():
-                predicted = _first(seeded(0, partial(call_with, module, task.inputs(read()))))
-        except Exception as error:  # the user's code may raise anything
-            return Finding(f"{name} defines step(), and its model cannot be called without it ({error})", _REMEDY)
+            predicted = _default_prediction(task, module, read())
+        except Exception:  # unlabelled samples may have another form
+            return Finding(f"{name} defines step(), which predictions bypass: if they need it, define prediction_step")
         tolerance = _TOLERANCE_16_BITS if formats & {"bfloat16", "float16", "tf32"} else _TOLERANCE
         losses, outputs = _step(task, module, read(), predicted, seed=0)
         if not any(_is_close(output, predicted, tolerance) for output in outputs):
@@ -80,8 +79,11 @@ def _step(
     return torch.cat([_copy(term).flatten() for term in tensors_in(terms)]), outputs
 
 
-def _first(outputs: Any) -> torch.Tensor:
-    return _copy(next(tensors_in(outputs)))
+@torch.no_grad()
+def _default_prediction(task: Task, module: torch.nn.Module, batch: Any) -> torch.Tensor:
+    """Its first tensor."""
+    inputs = batch if torch.is_tensor(batch) and not overrides(task, "inputs") else task.inputs(batch)
+    return _copy(next(tensors_in(seeded(0, partial(call_with, module, inputs)))))
 
 
 def _copy(tensor: torch.Tensor) -> torch.Tensor:

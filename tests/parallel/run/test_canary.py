@@ -1,0 +1,322 @@
+"""Later commands notice each edit that changes a run's model or its inputs."""
+
+import json
+import shutil
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from support import tiny_pretrained as tiny
+from support.canaries import edited, entry_of, findings, train, write
+from support.result_tasks import command
+
+import hpctrain
+from hpctrain.checkpoint.__main__ import main as checkpoint_command
+
+TASK = """
+import numpy, torch, hpctrain
+
+LABELS = {"dry": 0, "wet": 1, "snow": 2}
+
+
+class Net(torch.nn.Sequential):
+    def forward(self, x):
+        return super().forward(x) / self.temperature + self.skip * x[:, :3]
+
+
+class Rain(hpctrain.Task):
+    class_names = ["dry", "wet", "snow"]
+
+    def __init__(self, residual=False, smoothing=0.0):
+        self.residual, self.smoothing = residual, smoothing
+
+    def model(self):
+        net = Net(torch.nn.Linear(4, 8), torch.nn.ReLU(), torch.nn.LayerNorm(8, eps=1e-5), torch.nn.Linear(8, 3))
+        net.temperature, net.skip = 1.0, self.residual
+        net.tensor_placements = lambda: {"3": hpctrain.row()}
+        return net
+
+    def datasets(self):
+        rows = numpy.loadtxt("rows.txt", dtype="f4")
+        self.mean = rows[8:].mean(0)
+        return self.samples(rows[8:]), self.samples(rows[:8])
+
+    def samples(self, rows):
+        labels = [LABELS[("dry", "wet", "snow")[number % 3]] for number in range(len(rows))]
+        return [(torch.from_numpy((row - self.mean) / 2.0), label) for row, label in zip(rows, labels)]
+
+    def read_data(self, path):
+        return self.samples(numpy.loadtxt(path, dtype="f4"))
+
+    def inputs(self, batch):
+        return batch[0]
+
+    def loss(self, outputs, batch):
+        return torch.nn.functional.cross_entropy(outputs, batch[1], reduction="none", label_smoothing=self.smoothing)
+"""
+TASK_EDITS = [
+    ("residual=False", "residual=True", 'argument "residual" has changed from False to True'),
+    ("ReLU()", "GELU()", r"the output differs by about [\d.]+%. Likely cause: rain.py was edited"),
+    ("eps=1e-5", "eps=1e-2", "the output differs"),
+    ("= 1.0,", "= 1.01,", "the output differs"),
+    ("/ 2.0", "/ 2.1", r"validation samples, batch\[0\] differs"),
+    ("row - self.mean", "row[::-1] - self.mean", r"batch\[0\] differs"),
+    ('"wet": 1, "snow": 2', '"wet": 2, "snow": 1', r"batch\[1\] differs"),
+    ('["dry", "wet"', '["dry", "rain"', '"wet" has become "rain"'),
+    ("return batch[0]", "return batch[0].abs()", "the output differs"),
+    ("rows[:8])", "rows[:5])", "no validation sample 7"),
+]
+FACTORY = """
+import torch
+
+def network(input_shape, num_outputs, slope=0.01):
+    layers = [torch.nn.Conv2d(1, 2, 3, padding=1), torch.nn.LeakyReLU(slope), torch.nn.AvgPool2d(2)]
+    return torch.nn.Sequential(*layers, torch.nn.Flatten(), torch.nn.Linear(32, num_outputs))
+"""
+FACTORY_EDITS = [
+    ("slope=0.01", "slope=0.1"),
+    ("AvgPool", "MaxPool"),
+    ("padding=1", "padding=1, padding_mode='circular'"),
+]
+STEPS = "training.max_steps=3", "training.batch_size=16", "optimizer.lr=0.02"
+PREDICT = "--data", "rows.txt", "--out", "out"
+
+
+@pytest.fixture
+def project(folder, monkeypatch):
+    """The working directory, from which the modules of a job are imported."""
+    monkeypatch.chdir(folder)
+    monkeypatch.syspath_prepend(folder)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)  # an edit within a second would not be seen
+    yield folder
+    for file in folder.glob("*.py"):
+        sys.modules.pop(file.stem, None)
+
+
+def train_task(world, folder, *settings, code=TASK):
+    world.ranks.once(lambda: np.savetxt(folder / "rows.txt", np.random.default_rng(0).normal(3, 2, (40, 4))))
+    write(world, folder / "rain.py", code)
+    return train(world, folder / "run", "task.factory=rain:Rain", *STEPS, *settings)
+
+
+def mesh_for(world, name):
+    return [f"parallel.{name}"] if name and world.group.size % 2 == 0 else []
+
+
+def warning_of_load_model(capsys, monkeypatch, run, **options):
+    """As in a process without other ranks."""
+    with monkeypatch.context() as patch:
+        patch.setattr("hpctrain.train.canary.torch_alone.detect_launcher", lambda: type("One", (), {"size": 1}))
+        capsys.readouterr()
+        hpctrain.load_model(run, **options)
+    return capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "mesh", ["", *(pytest.param(name, marks=pytest.mark.slow) for name in ("tensor=2", "shard=parameters"))]
+)
+def test_edits_of_a_task_are_refused(world, project, capsys, monkeypatch, mesh):
+    run = train_task(world, project, *mesh_for(world, mesh)).dir
+    for old, new, message in TASK_EDITS:
+        with edited(world, project / "rain.py", old, new):
+            for name, *words in [("evaluate", "--data", "rows.txt"), ("predict", *PREDICT)]:
+                with pytest.raises(hpctrain.ModelError, match=message):
+                    command(world, name, run, *words, *mesh_for(world, mesh))
+            assert "step 3" in warning_of_load_model(capsys, monkeypatch, run)
+    assert not (project / "out").exists()
+    assert warning_of_load_model(capsys, monkeypatch, run) == ""
+
+
+def test_a_difference_may_be_accepted_asked_for_or_undone(world, project, capsys, monkeypatch):
+    loss = train_task(world, project).summary["final"]["test_loss"]
+    with edited(world, project / "rain.py", "residual=False", "residual=True"), findings() as results:
+        assert command(world, "evaluate", "run", "data.changed=accept") == 0
+        assert command(world, "evaluate", "run", "task.options.residual=true") == 0
+        assert all("the model is not that of step 3" in finding.text for finding in results)
+        assert command(world, "evaluate", "run", "task.options.residual=false", "--out", "scores.json") == 0
+        assert results[2:] == [None]
+        assert warning_of_load_model(capsys, monkeypatch, "run", check=False) == ""
+    assert json.loads(Path("scores.json").read_text())["loss"] == pytest.approx(loss)
+
+    with edited(world, project / "rain.py", "smoothing=0.0", "smoothing=0.1"), findings() as results:
+        assert command(world, "evaluate", "run") == 0
+    assert '"smoothing" has changed from 0.0 to 0.1; the outputs of the model are the same' in results[0].text
+
+
+def test_a_resume_warns_and_its_checkpoints_are_of_the_new_model(world, project):
+    train_task(world, project, "checkpoint.every_steps=2")
+    with edited(world, project / "rain.py", "ReLU()", "Tanh()"):
+        with findings() as results:
+            train(world, project / "run", "training.max_steps=4", "checkpoint.keep=5")
+            assert command(world, "evaluate", "run") == 0
+        assert ["rain.py was edited" in results[0].text, results[1]] == [True, None]
+        assert results[0].text in (project / "run/logs/rank-0000.log").read_text()
+        with pytest.raises(hpctrain.ModelError, match="not that of step 2"):  # which no evaluation has seen
+            command(world, "evaluate", "run", "--checkpoint=2")
+
+
+def test_appended_rows_change_the_scaling_of_a_task_without_validation_data(world, project):
+    train_task(world, project, code=TASK.replace("self.samples(rows[:8])", "None"))
+    write(world, project / "rows.txt", Path("rows.txt").read_text() + "9 9 9 9\n" * 3)
+    with pytest.raises(hpctrain.ModelError, match=r"training samples, batch\[0\] differs.*the files have changed"):
+        command(world, "predict", "run", *PREDICT)
+
+
+def test_load_model_goes_on_without_data_and_names_state_that_it_lacks(world, project, capsys, monkeypatch):
+    code = TASK.replace("return batch[0]", 'return batch[0] + getattr(self, "mean", [0])[0]')
+    train_task(world, project, code=code)
+    assert "until its datasets() has run" in warning_of_load_model(capsys, monkeypatch, "run")
+    world.ranks.once(lambda: Path("rows.txt").unlink())
+    assert "was not compared" in warning_of_load_model(capsys, monkeypatch, "run")
+
+
+@pytest.mark.parametrize(
+    "mesh", ["", *(pytest.param(name, marks=pytest.mark.slow) for name in ("pipeline=2", "domain=2"))]
+)
+def test_edits_of_a_factory_are_refused_without_the_training_data(world, project, capsys, monkeypatch, mesh):
+    images = np.random.default_rng(0).normal(size=(40, 1, 8, 8)).astype(np.float32)
+    world.ranks.once(lambda: [np.savez(name, x=images, y=np.arange(40) % 4) for name in ("old.npz", "new.npz")])
+    write(world, project / "own.py", FACTORY)
+    settings = "data.source=npy", "data.path=old.npz", "model.factory=own:network", *STEPS
+    train(world, project / "run", *settings, *mesh_for(world, mesh))
+    world.ranks.once(lambda: Path("old.npz").unlink())
+    for old, new in FACTORY_EDITS:
+        with edited(world, project / "own.py", old, new):
+            for name, *words in [("evaluate",), ("predict", "--out", "out")]:
+                with pytest.raises(hpctrain.ModelError, match=r"made-up samples.*own\.py was edited"):
+                    command(world, name, "run", "--data", "new.npz", *words, *mesh_for(world, mesh))
+            assert "own.py was edited" in warning_of_load_model(capsys, monkeypatch, "run")
+    assert command(world, "evaluate", "run", "--data", "new.npz") == 0
+
+
+def tune(world, folder, model, records, *settings):
+    world.ranks.once(lambda: tiny.save_model(folder / "base", model))
+    world.ranks.once(lambda: tiny.write_jsonl(folder / "a.jsonl", records))
+    common = "task.kind=causal_lm", "model.pretrained=base", "data.path=a.jsonl", "data.test_path=a.jsonl"
+    return train(world, folder / "run", *common, "data.cache_dir=cache", *STEPS, *settings)
+
+
+def export(world, *words):
+    return world.ranks.once(lambda: checkpoint_command(["export", "run", "exported", "--format=pretrained", *words]))
+
+
+def test_edits_of_a_tokenizer_and_of_settings_are_refused(world, project, capsys, monkeypatch):
+    tune(world, project, "gpt2", [{"text": text} for text in tiny.texts(16)], "model.lora.r=2")
+    edits = [
+        ("base/tokenizer.json", '"w7":', '"seven":', "base|tokenizer"),
+        ("base/tokenizer_config.json", '"eos_token": "</s>"', '"eos_token": "<end>"', "base|tokenizer"),
+        ("run/job.json", '"r": 2', '"r": 2, "alpha": 64', "the model is not that of step 3"),
+    ]
+    for file, old, new, message in edits:
+        with edited(world, project / file, old, new):
+            with pytest.raises(hpctrain.InputError, match=message):
+                command(world, "predict", "run", "--data", "a.jsonl", "--out", "out")
+            assert export(world) == 2
+    assert not (project / "exported").exists()
+    with edited(world, project / edits[2][0], *edits[2][1:3]):
+        assert "not that of step 3" in warning_of_load_model(capsys, monkeypatch, "run")
+        assert export(world, "data.changed=accept") == 0
+
+
+def test_a_run_keeps_the_template_and_the_config_of_its_base(world, project):
+    chats = [[{"role": "user", "content": text}, {"role": "assistant", "content": "w1 w2"}] for text in tiny.texts(16)]
+    loss = tune(world, project, "llama", [{"messages": chat} for chat in chats]).summary["final"]["test_loss"]
+    edits = [
+        ("chat_template.jinja", "<end>", "w5 <end>"),
+        ("config.json", '"silu"', '"sigmoid"'),
+        ("config.json", '"rms_norm_eps": 1e-06', '"rms_norm_eps": 0.01'),
+    ]
+    for number, (file, old, new) in enumerate(edits):
+        with edited(world, project / "base" / file, old, new), findings() as results:
+            command(world, "evaluate", "run", "--data", "a.jsonl", "--out", f"kept-{number}.json")
+            command(world, "evaluate", "run", "--data", "a.jsonl", "--out", f"new-{number}.json", "data.changed=accept")
+        kept, accepted = (json.loads(Path(f"{name}-{number}.json").read_text())["loss"] for name in ("kept", "new"))
+        assert kept == pytest.approx(loss, rel=1e-5) != accepted
+        assert [finding is None for finding in results] == [True, file != "config.json"]
+
+    with edited(world, project / "base/config.json", *edits[1][1:]):
+        assert export(world) == 0
+        with findings() as results:
+            train(world, project / "run", "training.max_steps=4")
+    assert (results, json.loads(Path("exported/config.json").read_text())["hidden_act"]) == ([None], "silu")
+    with edited(world, project / "base/tokenizer.json", '"w7":', '"seven":'):
+        with pytest.raises(hpctrain.ModelError, match=r"the tokenizer of model\.pretrained changed after step 4"):
+            command(world, "predict", "run", "--data", "a.jsonl", "--out", "out")
+
+
+@pytest.mark.slow
+def test_an_edit_of_the_image_processor_is_refused(world, project):
+    from PIL import Image
+
+    for number in range(8 if world.group.rank == 0 else 0):
+        (project / f"images/{number % 2}").mkdir(parents=True, exist_ok=True)
+        Image.new("RGB", (20, 30), (25 * number, 0, 99)).save(project / f"images/{number % 2}/{number}.png")
+    world.ranks.once(lambda: tiny.save_model(project / "base", "vit"))
+    settings = "task.kind=image_classification", "model.pretrained=base", "data.path=images"
+    train(world, project / "run", *settings, *STEPS)
+    with edited(world, project / "base/preprocessor_config.json", '"do_normalize": true', '"do_normalize": false'):
+        with pytest.raises(hpctrain.ModelError, match="image processor"):
+            command(world, "predict", "run", "--data", "images", "--out", "out")
+
+
+STEP = TASK.replace(
+    "    def inputs(self, batch):\n        return batch[0]\n",
+    "    def step(self, model, batch):\n        return self.loss(CALL, batch)\n",
+)
+
+
+@pytest.mark.parametrize(
+    ("call", "is_refused"),
+    [
+        ("model(batch[0] * 2)", True),
+        ("model(batch[0])", False),
+        ("model.forward(batch[0])", False),
+        ("model(batch[0] + torch.randn_like(batch[0]))", False),
+    ],
+)
+def test_a_prediction_that_bypasses_step_is_refused(world, project, capsys, monkeypatch, call, is_refused):
+    train_task(world, project, code=STEP.replace("CALL", call))
+    assert ("prediction_step" in warning_of_load_model(capsys, monkeypatch, "run")) == is_refused
+    if is_refused:
+        with pytest.raises(hpctrain.ModelError, match="Define prediction_step"):
+            command(world, "predict", "run", *PREDICT)
+        method = f"\n    def prediction_step(self, model, batch):\n        return {call}\n"
+        write(world, project / "rain.py", STEP.replace("CALL", call) + method)
+    assert command(world, "predict", "run", *PREDICT) == 0
+
+
+def test_a_private_run_records_nothing_of_its_training_data(world, project):
+    settings = "privacy.noise=1.0", "privacy.delta=1e-3"
+    train_task(world, project, *settings)
+    entry = entry_of(project / "run")
+    assert (entry["kind"], entry["facts"], entry["arguments"]) == ("validation", {}, {})
+
+    world.ranks.once(lambda: shutil.rmtree("run"))
+    train_task(world, project, *settings, code=TASK.replace("self.samples(rows[:8])", "None"))
+    assert entry_of(project / "run").keys() == {"format", "omitted"}
+    with findings() as results:
+        assert command(world, "predict", "run", *PREDICT) == 0
+    assert "the training data are private" in results[0].text
+
+
+def test_saves_leave_no_trace_in_a_model_that_counts_its_calls(world, project):
+    code = TASK.replace("return super().forward(x)", "self.temperature += 0.1\n        return super().forward(x)")
+    code = code.replace("self.samples(rows[:8])", "None")
+    often = train_task(world, project, "checkpoint.every_steps=1", code=code).summary["weights_sha256"]
+    assert train(world, project / "other", "task.factory=rain:Rain", *STEPS).summary["weights_sha256"] == often
+
+
+def test_samples_that_fail_do_not_prevent_a_save(world, project):
+    code = FACTORY + "\nclass Strict(torch.nn.Linear):\n    def forward(self, x):\n"
+    code += "        assert (x == x.round()).all(), 'no counts'\n        return super().forward(x.flatten(1))\n"
+    write(
+        world,
+        project / "own.py",
+        code + "\ndef strict(input_shape, num_outputs):\n    return Strict(64, num_outputs)\n",
+    )
+    train(world, project / "run", "model.factory=own:strict", "data.normalize=none", "data.scale=1", *STEPS)
+    assert entry_of(project / "run")["omitted"] == "AssertionError: no counts"
+    assert command(world, "evaluate", "run") == 0
+    assert isinstance(hpctrain.load_model("run").module, torch.nn.Linear)
