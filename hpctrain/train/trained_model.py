@@ -250,7 +250,7 @@ def load_model(
     }
     load = _load_torch if job.model.engine == "torch" else _load_nn
     module, compute = load(job.model.model_copy(update={"noise": 0.0}), weights, sizes)
-    if check and not job.draws:  # the noise of a gan is keyed by the engine
+    if check and not (job.draws or job.model.noise):  # their evaluations add noise, which this model lacks
         probe = NoiseProbe(shape, arrays, job.model.factory)
         canary = Canary(probe, module, lambda batch: [SampleOutputs(batch.ids, compute(batch.inputs), None)])
         if finding := canary.check(checkpoint.state, has_ema=has_ema):

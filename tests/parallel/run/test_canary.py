@@ -241,9 +241,9 @@ def test_a_run_keeps_the_template_and_the_config_of_its_base(world, project):
         with findings() as results:
             train(world, project / "run", "training.max_steps=4")
     assert (results, json.loads(Path("exported/config.json").read_text())["hidden_act"]) == ([None], "silu")
-    with edited(world, project / "base/tokenizer.json", '"w7":', '"seven":'):
-        with pytest.raises(hpctrain.ModelError, match=r"the tokenizer of model\.pretrained changed after step 4"):
-            command(world, "predict", "run", "--data", "a.jsonl", "--out", "out")
+    refused = pytest.raises(hpctrain.ModelError, match=r"the tokenizer of model\.pretrained changed after step 4")
+    with edited(world, project / "base/tokenizer.json", '"w7":', '"seven":'), refused:
+        command(world, "predict", "run", "--data", "a.jsonl", "--out", "out")
 
 
 @pytest.mark.slow
@@ -256,9 +256,9 @@ def test_an_edit_of_the_image_processor_is_refused(world, project):
     world.ranks.once(lambda: tiny.save_model(project / "base", "vit"))
     settings = "task.kind=image_classification", "model.pretrained=base", "data.path=images"
     train(world, project / "run", *settings, *STEPS)
-    with edited(world, project / "base/preprocessor_config.json", '"do_normalize": true', '"do_normalize": false'):
-        with pytest.raises(hpctrain.ModelError, match="image processor"):
-            command(world, "predict", "run", "--data", "images", "--out", "out")
+    edit = edited(world, project / "base/preprocessor_config.json", '"do_normalize": true', '"do_normalize": false')
+    with edit, pytest.raises(hpctrain.ModelError, match="image processor"):
+        command(world, "predict", "run", "--data", "images", "--out", "out")
 
 
 STEP = TASK.replace(

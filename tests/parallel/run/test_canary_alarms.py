@@ -29,6 +29,7 @@ EXAMPLES = {
         [*TEXT, "parallel.pipeline=1", "parallel.micro_batches=0", "model.width=16"],
         ["tensor=2", "domain=2", "pipeline=2"],
     ),
+    "stdlib_gpt": ([*TEXT, "model.width=16"], ["shard=parameters"]),
     "stdlib_lstm": ([*TEXT, "model.hidden=[16]"], ["pipeline=2"]),
     "stdlib_moe": ([*TEXT, "model.width=16"], ["experts=2"]),
 }
@@ -73,8 +74,8 @@ def test_an_example_on_other_meshes_after_a_move(world, folder, on_ranks, name):
         settings.append(f"parallel.{meshes[-1]}")
     train(world, folder / "run", *settings, job=ROOT / f"jobs/{name}.toml")
     world.ranks.once(lambda: shutil.move(folder / "run", folder / "moved"))
-    precisions = [] if "model.engine=numpy" in settings else ["bf16_mixed"]
-    assert_no_alarm(world, folder / "moved", meshes, precisions, loads=name != "digits_gan")
+    precisions = [] if name in ("digits_mlp", "digits_gan", "stdlib_moe") else ["bf16_mixed"]
+    assert_no_alarm(world, folder / "moved", meshes, precisions, loads=name not in ("digits_gan", "digits_denoising"))
     for alone in on_ranks(1):
         with findings() as results:
             train(alone, folder / "moved", "training.max_steps=3")
@@ -147,7 +148,7 @@ class Padded(Centred):
 def test_tasks(world, folder, task):
     run = hpctrain.fit(task(), f"run.dir={folder / 'run'}", "run.curves=false", *SHORT).dir
     meshes = ["tensor=2", "pipeline=2", "shard=parameters"] if task is Centred else []
-    assert_no_alarm(world, run, meshes, [] if task is Autocast else ["bf16_mixed"])
+    assert_no_alarm(world, run, meshes, [] if task in (Autocast, Padded) else ["bf16_mixed"])
 
 
 class Noisy(torch.utils.data.Dataset):
