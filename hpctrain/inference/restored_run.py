@@ -35,8 +35,8 @@ from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.security.keyring import Keyring
 from hpctrain.train.build_trainer import import_engine, job_task
 from hpctrain.train.canary.canary import ENTRY
-from hpctrain.train.canary.findings import asks_for_change
 from hpctrain.train.canary.of_job import canary_of
+from hpctrain.train.canary.verdicts import asks_for_change
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.trained_run import locate_run, read_checkpoint, record_of, refuse_script, trained_preparation
 
@@ -177,14 +177,14 @@ class RestoredRun:
         if job.task.factory:
             data = self.task.training_data(self.mesh)
         canary = canary_of(part, data, job.task, job.model)
-        if finding := canary.check(state, has_ema=bool(self._given.ema and self.checkpoint.names(EMA))):
+        if verdict := canary.check(state, has_ema=bool(self._given.ema and self.checkpoint.names(EMA))):
             is_asked = asks_for_change(self._given.settings, state.get(ENTRY, {}), canary.probe.arguments)
-            finding.enforce(self._notes.append, is_accepted=is_asked or job.data.changed == "accept")
+            verdict.enforce(self._notes.append, is_accepted=is_asked or job.data.changed == "accept")
 
     def check_prediction(self, part: TaskOnRank) -> None:
         """Raise ModelError if a task would predict something that it has not validated."""
-        if self.job.task.factory and (finding := self.task.check_prediction(part.engine.module, self.mesh)):
-            finding.enforce(self.note, is_accepted=self.job.data.changed == "accept")
+        if self.job.task.factory and (verdict := self.task.check_prediction(part.engine.module, self.mesh)):
+            verdict.enforce(self.note, is_accepted=self.job.data.changed == "accept")
 
     def _load_weights(self, part: TaskOnRank) -> None:
         arrays = weight_arrays(self.checkpoint, ema=self._given.ema)

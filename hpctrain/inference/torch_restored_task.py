@@ -22,8 +22,8 @@ from hpctrain.layout.mesh import Mesh
 from hpctrain.pretrained.record_files import RecordCursor
 from hpctrain.run.loading.torch_same_data import check_same_data
 from hpctrain.run.run import Run
-from hpctrain.train.canary.findings import Finding
 from hpctrain.train.canary.torch_step_check import check_default_prediction
+from hpctrain.train.canary.verdicts import CanaryVerdict
 from hpctrain.train.tasks.find_task import check_arguments, create_task
 from hpctrain.train.tasks.torch_task_data import TaskData, task_samples
 from hpctrain.train.tasks.torch_task_digest import samples_digest
@@ -109,11 +109,11 @@ class RestoredTask:
             self.load_state()
         return data
 
-    def check_prediction(self, module: torch.nn.Module, mesh: Mesh) -> Finding | None:
+    def check_prediction(self, module: torch.nn.Module, mesh: Mesh) -> CanaryVerdict | None:
         """See `check_default_prediction`."""
         prepare = partial(on_device, device=self._run.device, in_float64=self._job.training.dtype == "float64")
-        finding = check_default_prediction(self.task, module, self.training_data(mesh), prepare)
-        return self._ranks.once(lambda: finding)
+        verdict = check_default_prediction(self.task, module, self.training_data(mesh), prepare)
+        return self._ranks.once(lambda: verdict)
 
     def _read(self, path: str, collate: Any) -> TaskSamples:
         def read() -> TaskSamples:

@@ -24,8 +24,8 @@ from hpctrain.pretrained.torch_classifier import Classifier
 from hpctrain.pretrained.torch_export_weights import save_merged
 from hpctrain.pretrained.torch_generate import end_tokens
 from hpctrain.train.canary.canary import ENTRY
-from hpctrain.train.canary.findings import asks_for_change
 from hpctrain.train.canary.torch_alone import canary_alone
+from hpctrain.train.canary.verdicts import asks_for_change
 from hpctrain.train.task import Task
 from hpctrain.train.tasks.find_task import check_arguments, create_task
 from hpctrain.train.tasks.torch_task_data import TaskData
@@ -58,9 +58,9 @@ def export_pretrained(
         for note in task.report:
             _note(note)
     canary = canary_alone(trained, data, job.task)
-    if finding := canary.check(checkpoint.state, has_ema=bool(ema and checkpoint.names(EMA))):
+    if verdict := canary.check(checkpoint.state, has_ema=bool(ema and checkpoint.names(EMA))):
         is_asked = asks_for_change(settings, checkpoint.state.get(ENTRY, {}), canary.probe.arguments)
-        finding.enforce(_note, is_accepted=is_accepted or is_asked)
+        verdict.enforce(_note, is_accepted=is_accepted or is_asked)
     what = "the model with its adapter merged" if hasattr(model, "peft_type") else "the model"
     if dtype == "stored":
         dtype = _stored_dtype(task.folder) if job.task.kind else ""

@@ -27,7 +27,7 @@ def entry_of(run_dir):
 
 
 @contextmanager
-def findings():
+def verdicts():
     """Gives the result of each check, for which None means that all is the same."""
     results, check = [], Canary.check
 

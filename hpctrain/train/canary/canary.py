@@ -23,9 +23,9 @@ from hpctrain.data.batch import Batch
 from hpctrain.errors import HpctrainError
 from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.parallel.checks.counted_samples import CountedSamples
-from hpctrain.train.canary.findings import Finding, Findings
 from hpctrain.train.canary.probe import Probe
 from hpctrain.train.canary.sketch import Sketch, Sketches, is_real, named_arrays, sketch_arrays
+from hpctrain.train.canary.verdicts import CanaryVerdict, CanaryVerdicts
 from hpctrain.train.outputs import SampleOutputs
 
 T = TypeVar("T")
@@ -88,34 +88,34 @@ class Canary:
         }
         return self.ranks.once(lambda: entry)
 
-    def check(self, state: Mapping[str, Any], *, has_ema: bool) -> Finding | None:
+    def check(self, state: Mapping[str, Any], *, has_ema: bool) -> CanaryVerdict | None:
         """Compare with the canary in the state of the loaded checkpoint; None if all is the same."""
-        findings = Findings(state.get("step", 0), state.get(ENTRY, {}), self.probe)
+        verdicts = CanaryVerdicts(state.get("step", 0), state.get(ENTRY, {}), self.probe)
         if reason := why_unusable(state):
-            return findings.unchecked(reason)
+            return verdicts.unchecked(reason)
         try:
-            finding = self._compare(state[ENTRY], findings, has_ema)
+            verdict = self._compare(state[ENTRY], verdicts, has_ema)
         except _NotComputed as reason:
-            return findings.unchecked(str(reason))
+            return verdicts.unchecked(str(reason))
         of_script = state.get("run", {}).get("identity", {}).get("statement", {}).get("arguments", {})
-        return finding or findings.other_defaults({*self.options, *of_script})
+        return verdict or verdicts.other_defaults({*self.options, *of_script})
 
-    def _compare(self, entry: Mapping[str, Any], findings: Findings, has_ema: bool) -> Finding | None:
-        if finding := self.ranks.once(findings.other_facts):
-            return finding
+    def _compare(self, entry: Mapping[str, Any], verdicts: CanaryVerdicts, has_ema: bool) -> CanaryVerdict | None:
+        if verdict := self.ranks.once(verdicts.other_facts):
+            return verdict
 
         kind, ids = entry["kind"], entry["ids"]
         batch, given = self._read(kind, ids)
         if batch is None:
-            return findings.fewer_samples()
+            return verdicts.fewer_samples()
         errors = _relative_errors(_sketches(entry["given"]), given)
         if differing := {name: error for name, error in errors.items() if error > _GIVEN_TOLERANCE}:
             if not self.probe.may_be_shuffled and (name := self._not_random(kind, ids, given, [*differing])):
-                return findings.other_samples(name, differing[name])
-            return findings.unchecked(f"its {kind} samples differ, but they are random or come from a stream")
+                return verdicts.other_samples(name, differing[name])
+            return verdicts.unchecked(f"its {kind} samples differ, but they are random or come from a stream")
         if has_ema != entry["ema"]:
-            return findings.unchecked(f"its canary is of the {'moving average' if entry['ema'] else 'plain weights'}")
-        return self._compare_outputs(entry, findings, batch, max(errors.values(), default=0.0))
+            return verdicts.unchecked(f"its canary is of the {'moving average' if entry['ema'] else 'plain weights'}")
+        return self._compare_outputs(entry, verdicts, batch, max(errors.values(), default=0.0))
 
     def _not_random(self, kind: str, ids: list[int], given: Sketches, names: list[str]) -> str:
         """Return one of these arrays that is the same whenever it is read; empty if there is none."""
@@ -127,8 +127,8 @@ class Canary:
         return names[0]
 
     def _compare_outputs(
-        self, entry: Mapping[str, Any], findings: Findings, batch: Batch, input_error: float
-    ) -> Finding | None:
+        self, entry: Mapping[str, Any], verdicts: CanaryVerdicts, batch: Batch, input_error: float
+    ) -> CanaryVerdict | None:
         """No tolerance fits all models: beyond a small one, the model shows how it responds to errors of rounding.
 
         Since each of these passes has other seeds, random outputs are within their own tolerance.
@@ -137,7 +137,7 @@ class Canary:
         outputs, rounding = self._outputs(batch)
         before = _sketches(entry["outputs"])
         if before and not before.keys() & outputs.keys():
-            return findings.other_structure()
+            return verdicts.other_structure()
         rounding = max(rounding, entry["rounding"], input_error)
         excess = {}
         for name in sorted(before.keys() & outputs.keys()):
@@ -155,7 +155,7 @@ class Canary:
             differing = [name for name in differing if excess[name] > _RESPONSE_FACTOR * responses[name]]
         if differing:
             name = differing[0]
-            return findings.other_outputs(name, _relative_errors(before, outputs)[name])
+            return verdicts.other_outputs(name, _relative_errors(before, outputs)[name])
         return None
 
     def _read(self, kind: str, ids: list[int], draw: int = 0) -> tuple[Batch | None, Sketches]:

@@ -19,9 +19,9 @@ from hpctrain.launch.environment import detect_launcher
 from hpctrain.torch_support.tracing.torch_deferred_init import deferred_values, is_deferred, without_memory
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.train.canary.canary import Canary, why_unusable
-from hpctrain.train.canary.findings import Finding, not_compared
 from hpctrain.train.canary.torch_probe import PretrainedProbe, TaskProbe
 from hpctrain.train.canary.torch_step_check import check_default_prediction
+from hpctrain.train.canary.verdicts import CanaryVerdict, not_compared
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.torch_task_data import TaskData
@@ -39,29 +39,29 @@ def check_loaded_task(
 ) -> list[str]:
     """Return the warnings of `load_model`."""
 
-    def check(task: Task, data: TaskData | None) -> Finding | None:
+    def check(task: Task, data: TaskData | None) -> CanaryVerdict | None:
         return canary_alone(replace(trained, task=task), data, settings).check(checkpoint.state, has_ema=has_ema)
 
     if settings.kind:
-        finding = check(trained.task, None)
-        return [*cast(Any, trained.task).report, *([finding.text] if finding else [])]
+        verdict = check(trained.task, None)
+        return [*cast(Any, trained.task).report, *([verdict.text] if verdict else [])]
     try:
         data = _read_datasets(trained.task, checkpoint, seed)
     except Exception as error:  # the data may be gone, and the model needs none
         return [not_compared(checkpoint.step, f"{error}")]
     warnings = []
     if before_datasets := check(trained.task, data):
-        if finding := check(data.task, data):
-            warnings.append(finding.text)
+        if verdict := check(data.task, data):
+            warnings.append(verdict.text)
         elif before_datasets.remedy:
             warnings.append(
                 "the task computes other outputs than in training until its datasets() has run: call that before "
                 "predict(), or keep what it computes in the task's state_dict()"
             )
     with suppress(Exception):  # step() may need a GPU
-        finding = check_default_prediction(data.task, trained.module, data, trained.prepared)
-        if finding and finding.remedy:
-            warnings.append(f"{finding.text}. {finding.remedy}")
+        verdict = check_default_prediction(data.task, trained.module, data, trained.prepared)
+        if verdict and verdict.remedy:
+            warnings.append(f"{verdict.text}. {verdict.remedy}")
     return warnings
 
 

@@ -16,8 +16,8 @@ from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.parallel.checks.counted_samples import CountedSamples
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import call_with, tensors_in
-from hpctrain.train.canary.findings import Finding
 from hpctrain.train.canary.torch_trial import canary_pass
+from hpctrain.train.canary.verdicts import CanaryVerdict
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_engine import evaluation_mode
@@ -30,7 +30,7 @@ _TOLERANCE_16_BITS = 2e-2
 
 def check_default_prediction(
     task: Task, module: torch.nn.Module, data: TaskData, prepare: Callable[[Any], Any]
-) -> Finding | None:
+) -> CanaryVerdict | None:
     """`prepare` gives a batch the device and the dtype of the model. All ranks that compute together."""
     if not overrides(task, "step") or overrides(task, "prediction_step"):
         return None
@@ -44,17 +44,21 @@ def check_default_prediction(
         try:
             predicted = _default_prediction(task, module, read())
         except Exception:  # unlabelled samples may have another form
-            return Finding(f"{name} defines step(), which predictions bypass: if they need it, define prediction_step")
+            return CanaryVerdict(
+                f"{name} defines step(), which predictions bypass: if they need it, define prediction_step"
+            )
         tolerance = _TOLERANCE_16_BITS if formats & {"bfloat16", "float16", "tf32"} else _TOLERANCE
         losses, outputs = _step(task, module, read(), predicted, seed=0)
         if not any(_is_close(output, predicted, tolerance) for output in outputs):
             text = f"step() of {name} calls the model otherwise than a prediction would, with the result of inputs()"
             if _is_close(_step(task, module, read(), predicted, seed=1)[0], losses, tolerance):
-                return Finding(text, _REMEDY)
-            return Finding(f"{text}. Unless that is only by its random numbers, define prediction_step")
+                return CanaryVerdict(text, _REMEDY)
+            return CanaryVerdict(f"{text}. Unless that is only by its random numbers, define prediction_step")
     if overrides(task, "prediction_columns"):
         return None
-    return Finding(f"predictions are the model's outputs: if step() of {name} converts them, define prediction_step")
+    return CanaryVerdict(
+        f"predictions are the model's outputs: if step() of {name} converts them, define prediction_step"
+    )
 
 
 def _step(

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 from support import tiny_pretrained as tiny
-from support.canaries import edited, entry_of, findings, train, write
+from support.canaries import edited, entry_of, train, verdicts, write
 from support.result_tasks import command
 
 import hpctrain
@@ -33,9 +33,9 @@ class Rain(hpctrain.Task):
         self.residual, self.smoothing = residual, smoothing
 
     def model(self):
-        net = Net(torch.nn.Linear(4, 8), torch.nn.ReLU(), torch.nn.LayerNorm(8, eps=1e-5), torch.nn.Linear(8, 3))
+        net = Net(torch.nn.LayerNorm(4, eps=1e-5), torch.nn.Linear(4, 8), torch.nn.ReLU(), torch.nn.Linear(8, 3))
         net.temperature, net.skip = 1.0, self.residual
-        net.tensor_placements = lambda: {"3": hpctrain.row()}
+        net.tensor_placements = lambda: {"1": hpctrain.column(), "3": hpctrain.row()}
         return net
 
     def datasets(self):
@@ -131,16 +131,16 @@ def test_edits_of_a_task_are_refused(world, project, capsys, monkeypatch, mesh):
 
 def test_a_difference_may_be_accepted_asked_for_or_undone(world, project, capsys, monkeypatch):
     loss = train_task(world, project).summary["final"]["test_loss"]
-    with edited(world, project / "rain.py", "residual=False", "residual=True"), findings() as results:
+    with edited(world, project / "rain.py", "residual=False", "residual=True"), verdicts() as results:
         assert command(world, "evaluate", "run", "data.changed=accept") == 0
         assert command(world, "evaluate", "run", "task.options.residual=true") == 0
-        assert all("the model is not that of step 3" in finding.text for finding in results)
+        assert all("the model is not that of step 3" in verdict.text for verdict in results)
         assert command(world, "evaluate", "run", "task.options.residual=false", "--out", "scores.json") == 0
         assert results[2:] == [None]
         assert warning_of_load_model(capsys, monkeypatch, "run", check=False) == ""
     assert json.loads(Path("scores.json").read_text())["loss"] == pytest.approx(loss)
 
-    with edited(world, project / "rain.py", "smoothing=0.0", "smoothing=0.1"), findings() as results:
+    with edited(world, project / "rain.py", "smoothing=0.0", "smoothing=0.1"), verdicts() as results:
         assert command(world, "evaluate", "run") == 0
     assert '"smoothing" has changed from 0.0 to 0.1; the outputs of the model are the same' in results[0].text
 
@@ -148,7 +148,7 @@ def test_a_difference_may_be_accepted_asked_for_or_undone(world, project, capsys
 def test_a_resume_warns_and_its_checkpoints_are_of_the_new_model(world, project):
     train_task(world, project, "checkpoint.every_steps=2")
     with edited(world, project / "rain.py", "ReLU()", "Tanh()"):
-        with findings() as results:
+        with verdicts() as results:
             train(world, project / "run", "training.max_steps=4", "checkpoint.keep=5")
             assert command(world, "evaluate", "run") == 0
         assert ["rain.py was edited" in results[0].text, results[1]] == [True, None]
@@ -165,7 +165,7 @@ def test_appended_rows_change_the_scaling_of_a_task_without_validation_data(worl
 
 
 def test_load_model_goes_on_without_data_and_names_state_that_it_lacks(world, project, capsys, monkeypatch):
-    code = TASK.replace("return batch[0]", 'return batch[0] + getattr(self, "mean", [0])[0]')
+    code = TASK.replace("return batch[0]", 'return batch[0].clamp(max=getattr(self, "mean", [0])[0])')
     train_task(world, project, code=code)
     assert "until its datasets() has run" in warning_of_load_model(capsys, monkeypatch, "run")
     world.ranks.once(lambda: Path("rows.txt").unlink())
@@ -229,16 +229,16 @@ def test_a_run_keeps_the_template_and_the_config_of_its_base(world, project):
         ("config.json", '"rms_norm_eps": 1e-06', '"rms_norm_eps": 0.01'),
     ]
     for number, (file, old, new) in enumerate(edits):
-        with edited(world, project / "base" / file, old, new), findings() as results:
+        with edited(world, project / "base" / file, old, new), verdicts() as results:
             command(world, "evaluate", "run", "--data", "a.jsonl", "--out", f"kept-{number}.json")
             command(world, "evaluate", "run", "--data", "a.jsonl", "--out", f"new-{number}.json", "data.changed=accept")
         kept, accepted = (json.loads(Path(f"{name}-{number}.json").read_text())["loss"] for name in ("kept", "new"))
         assert kept == pytest.approx(loss, rel=1e-5) != accepted
-        assert [finding is None for finding in results] == [True, file != "config.json"]
+        assert [verdict is None for verdict in results] == [True, file != "config.json"]
 
     with edited(world, project / "base/config.json", *edits[1][1:]):
         assert export(world) == 0
-        with findings() as results:
+        with verdicts() as results:
             train(world, project / "run", "training.max_steps=4")
     assert (results, json.loads(Path("exported/config.json").read_text())["hidden_act"]) == ([None], "silu")
     refused = pytest.raises(hpctrain.ModelError, match=r"the tokenizer of model\.pretrained changed after step 4")
@@ -296,7 +296,7 @@ def test_a_private_run_records_nothing_of_its_training_data(world, project):
     world.ranks.once(lambda: shutil.rmtree("run"))
     train_task(world, project, *settings, code=TASK.replace("self.samples(rows[:8])", "None"))
     assert entry_of(project / "run").keys() == {"format", "omitted"}
-    with findings() as results:
+    with verdicts() as results:
         assert command(world, "predict", "run", *PREDICT) == 0
     assert "the training data are private" in results[0].text
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 from support import tiny_pretrained as tiny
 from support import tuning_kinds
-from support.canaries import entry_of, findings, train
+from support.canaries import entry_of, train, verdicts
 from support.result_tasks import Centred, command
 
 import hpctrain
@@ -53,7 +53,7 @@ def assert_no_alarm(world, run, meshes=(), precisions=("bf16_mixed",), loads=Tru
     assert entry_of(run)["outputs"]
     variants = [[], *([f"training.precision={name}"] for name in precisions)]
     variants += [[f"parallel.{mesh}"] for mesh in meshes if world.group.size % 2 == 0]
-    with findings() as results:
+    with verdicts() as results:
         for settings in variants:
             restore(world, run, *settings)
         hpctrain.load_model(run)
@@ -77,7 +77,7 @@ def test_an_example_on_other_meshes_after_a_move(world, folder, on_ranks, name):
     precisions = [] if name in ("digits_mlp", "digits_gan", "stdlib_moe") else ["bf16_mixed"]
     assert_no_alarm(world, folder / "moved", meshes, precisions, loads=name not in ("digits_gan", "digits_denoising"))
     for alone in on_ranks(1):
-        with findings() as results:
+        with verdicts() as results:
             train(alone, folder / "moved", "training.max_steps=3")
         assert results == [None]
 
@@ -105,7 +105,7 @@ def test_the_weights_of_any_strategy(world, folder, settings):
         *settings.split(),
     )
     assert_no_alarm(world, folder / "run", precisions=["full"])
-    with findings() as results:
+    with verdicts() as results:
         restore(world, folder / "run", "--checkpoint", min(folder.glob("run/checkpoints/step-*")).name[5:])
         train(world, folder / "run", "training.max_steps=6")
     assert results == [None, None]
@@ -166,7 +166,7 @@ class Augmented(Centred):
 
 def test_random_samples_are_not_compared(world, folder):
     run = hpctrain.fit(Augmented(), f"run.dir={folder / 'run'}", "run.curves=false", *SHORT).dir
-    with findings() as results:
+    with verdicts() as results:
         restore(world, run)
     assert "they are random" in results[0].text
 
@@ -197,7 +197,7 @@ def test_language_models(world, folder, model, settings, meshes):
     mesh = [f"parallel.{meshes[-1]}"] if world.group.size % 2 == 0 else []
     train(world, folder / "run", "task.kind=causal_lm", *paths, *SHORT, *settings.split(), *mesh)
     assert_no_alarm(world, folder / "run", meshes, ["full", "bf16_mixed"])
-    with findings() as results:
+    with verdicts() as results:
         main(["export", str(folder / "run"), str(folder / f"export-{world.group.rank}"), "--format=pretrained"])
     assert results == [None]
 
@@ -210,6 +210,6 @@ def test_the_other_kinds_of_tuning(world, folder, case):
     world.ranks.once(lambda: tuning_kinds.prepare(folder, case, dropout=0.1))
     train(world, folder / "run", *tuning_kinds.settings_of(folder, case), *SHORT)
     assert_no_alarm(world, folder / "run", ["shard=parameters"])
-    with findings() as results:
+    with verdicts() as results:
         main(["export", str(folder / "run"), str(folder / f"export-{world.group.rank}"), "--format=pretrained"])
     assert results == [None]

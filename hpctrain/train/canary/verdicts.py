@@ -18,7 +18,7 @@ _OF_MODEL = ("task.", "model.factory", "model.pretrained", "training.precision",
 
 
 @dataclass(frozen=True)
-class Finding:
+class CanaryVerdict:
     """`remedy` is empty if the results may well be right."""
 
     text: str
@@ -32,21 +32,21 @@ class Finding:
 
 
 @dataclass(frozen=True)
-class Findings:
-    """The findings for the `entry` "canary" of the checkpoint of a step."""
+class CanaryVerdicts:
+    """The verdicts for the `entry` "canary" of the checkpoint of a step."""
 
     step: int
     entry: Mapping[str, Any]
     probe: Probe
 
-    def unchecked(self, reason: str) -> Finding:
+    def unchecked(self, reason: str) -> CanaryVerdict:
         """The experiment could not be repeated."""
         text = not_compared(self.step, reason)
         if causes := self._causes():
             text += f". Since then, {causes}"
-        return Finding(text)
+        return CanaryVerdict(text)
 
-    def other_facts(self) -> Finding | None:
+    def other_facts(self) -> CanaryVerdict | None:
         """The first of `Probe.facts` that has changed."""
         for name, before in self.entry["facts"].items():
             present = self.probe.facts.get(name, before)
@@ -58,47 +58,47 @@ class Findings:
             elif isinstance(before, list):
                 old, new = next(pair for pair in zip(before, present, strict=True) if pair[0] != pair[1])
                 detail = f': "{old:.60}" has become "{new:.60}"'
-            return Finding(f"{name} changed after step {self.step:,}{detail}", "Undo that")
+            return CanaryVerdict(f"{name} changed after step {self.step:,}{detail}", "Undo that")
         return None
 
-    def fewer_samples(self) -> Finding:
+    def fewer_samples(self) -> CanaryVerdict:
         """The data lack the samples."""
         return self._of_data(f"there is no {self.entry['kind']} sample {max(self.entry['ids']):,} any more")
 
-    def other_samples(self, name: str, error: float) -> Finding:
+    def other_samples(self, name: str, error: float) -> CanaryVerdict:
         """This array of the batch differs."""
         return self._of_data(f"in {self._samples()}, batch{name} {_differs(error)}")
 
-    def other_structure(self) -> Finding:
+    def other_structure(self) -> CanaryVerdict:
         """No output has the place that it had."""
         return self._of_model("it returns its outputs in another form")
 
-    def other_outputs(self, name: str, error: float) -> Finding:
+    def other_outputs(self, name: str, error: float) -> CanaryVerdict:
         """This array of the outputs differs."""
         return self._of_model(f"for {self._samples()}, the output{name} {_differs(error)}")
 
-    def other_defaults(self, given: Collection[str]) -> Finding | None:
+    def other_defaults(self, given: Collection[str]) -> CanaryVerdict | None:
         """The outputs are the same, but a default may act on the loss, or on predictions. `given`: no defaults."""
         changes = [self._change_of(name) for name in self._changed_arguments() if name not in given]
         if not changes:
             return None
-        return Finding(f"since step {self.step:,}, {listed(changes)}; the outputs of the model are the same")
+        return CanaryVerdict(f"since step {self.step:,}, {listed(changes)}; the outputs of the model are the same")
 
-    def _of_data(self, difference: str) -> Finding:
+    def _of_data(self, difference: str) -> CanaryVerdict:
         usual = "the files have changed, and perhaps the scaling or the classes with them"
         if self.entry["kind"] == MADE_UP:
             usual = "the tokenizer or the image processor of model.pretrained has changed"
         return self._difference(f"the data are not prepared as at step {self.step:,}: {difference}", usual)
 
-    def _of_model(self, difference: str) -> Finding:
+    def _of_model(self, difference: str) -> CanaryVerdict:
         usual = "its code, a setting or a file that it reads has changed, or it has state that is not in the checkpoint"
         return self._difference(f"the model is not that of step {self.step:,}: {difference}", usual)
 
-    def _difference(self, text: str, usual_cause: str) -> Finding:
+    def _difference(self, text: str, usual_cause: str) -> CanaryVerdict:
         remedy = "Undo the change"
         if names := self._changed_arguments():
             remedy += f", pass the earlier value as task.options.{names[0]}"
-        return Finding(f"{text}. Likely cause: {self._causes() or usual_cause}", remedy)
+        return CanaryVerdict(f"{text}. Likely cause: {self._causes() or usual_cause}", remedy)
 
     def _samples(self) -> str:
         return count(len(self.entry["ids"]), f"{self.entry['kind']} sample")
