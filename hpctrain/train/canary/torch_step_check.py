@@ -44,9 +44,7 @@ def check_default_prediction(
         try:
             predicted = _default_prediction(task, module, read())
         except Exception:  # unlabelled samples may have another form
-            return CanaryVerdict(
-                f"{name} defines step(), which predictions bypass: if they need it, define prediction_step"
-            )
+            return CanaryVerdict(f"predictions bypass step() of {name}: if they need it, define prediction_step")
         tolerance = _TOLERANCE_16_BITS if formats & {"bfloat16", "float16", "tf32"} else _TOLERANCE
         losses, outputs = _step(task, module, read(), predicted, seed=0)
         if not any(_is_close(output, predicted, tolerance) for output in outputs):
@@ -56,9 +54,7 @@ def check_default_prediction(
             return CanaryVerdict(f"{text}. Unless that is only by its random numbers, define prediction_step")
     if overrides(task, "prediction_columns"):
         return None
-    return CanaryVerdict(
-        f"predictions are the model's outputs: if step() of {name} converts them, define prediction_step"
-    )
+    return CanaryVerdict(f"if step() of {name} converts the model's outputs, predictions need prediction_step")
 
 
 def _step(
