@@ -270,7 +270,7 @@ STEP = TASK.replace(
 @pytest.mark.parametrize(
     ("call", "is_refused"),
     [
-        ("model(batch[0] * 2)", True),
+        ("model(batch[0].abs())", True),
         ("model(batch[0])", False),
         ("model.forward(batch[0])", False),
         ("model(batch[0] + torch.randn_like(batch[0]))", False),
