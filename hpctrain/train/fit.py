@@ -66,6 +66,9 @@ def fit(task: Task | str | Path, *settings: str) -> FitResult:
         if threads := job.run.threads or int(job.training.reproducible):
             set_threads(threads)
             world = replace(world, threads=threads)
+        if job.training.ema and not job.run.has_old_meanings:
+            note = f"fit() returns the averaged weights. For those of the last step, set {WAY_BACK}"
+            loaded = replace(loaded, notes=(*loaded.notes, note))
         run = run_of(job, world)
         try:
             trainer = run_job(run, loaded, task=task if isinstance(task, Task) else None)
@@ -85,7 +88,6 @@ def fit(task: Task | str | Path, *settings: str) -> FitResult:
         raise SystemExit(Preempted.exit_code)
     if trainer.average and not job.run.has_old_meanings:
         trainer.average.move_to_model()
-        run.note(f"fit() returns the averaged weights. For those of the last step, set {WAY_BACK}")
     return FitResult(trainer.engine.module, run.summary, run.dir)
 
 

@@ -183,7 +183,11 @@ def _notes(source: JobSource, start: Start, changes: Mapping[str, str]) -> list[
     path, notes = RunDir(start.predecessor.path).job, []
     if not start.predecessor.record:
         notes.append(f"{path} is missing, so settings that are not given have their defaults")
-    if inherited := [f"{name}={written(value)}" for name, value in source.inherited.items()]:
+    inherited = [f"{name}={written(value)}" for name, value in source.inherited.items()]
+    for name, word in source.words.items():
+        if word in ("True", "False", "None") and name not in source.given:  # their table shows them as texts
+            inherited.append(f"{name}={word}")
+    if inherited:
         notes.append(f"settings from {path}: {' '.join(inherited)}")
     if changes:
         notes.append(f"the run continues with other settings: {'; '.join(changes.values())}")

@@ -1,4 +1,4 @@
-"""What a script's run shows: which of its models an export has, and no line for each best checkpoint."""
+"""What a script's run shows: which of its models an export has, and no lines or keys that say nothing."""
 
 import pytest
 import torch
@@ -37,3 +37,7 @@ def test_only_the_table_names_the_best_checkpoint(capsys, run_dir):
     lines = [line for line in capsys.readouterr().out.splitlines() if "checkpoints/step-" in line]
     assert [line.split()[:2] for line in lines] == [["step", "5:"], ["best", "test"]]
     assert "".join(log.read_text() for log in run_dir.glob("logs/*.log")).count(": checkpoint ") == 5
+
+
+def test_metrics_have_no_accuracy_if_the_run_has_none(run_dir):
+    assert "accuracy" not in (run_dir / "metrics.jsonl").read_text()
