@@ -57,6 +57,7 @@ class Alignment:
         order: for each of its axes, the number of the stored one.
         positions: for those of its axes that are reordered, the stored position of each coordinate.
         fits: whether the aligned values have the shape of training.
+        has_same_units: whether they have its units, as far as both state them.
         notes: what is aligned or assumed, in words.
         differences: what remains, in words.
     """
@@ -65,6 +66,7 @@ class Alignment:
     order: tuple[int, ...]
     positions: dict[int, np.ndarray]
     fits: bool
+    has_same_units: bool
     notes: tuple[str, ...]
     differences: tuple[str, ...]
 
@@ -111,9 +113,10 @@ def align(name: str, present: SampleGrid, trained: SampleGrid, reference: str = 
     fits = is_joined(grid.shape, trained.shape)
     if not fits:
         differences.append(f'"{name}" has the shape {[*grid.shape]}, but {reference} {[*trained.shape]}')
-    if not same_units(present.units, trained.units):
+    has_same_units = same_units(present.units, trained.units)
+    if not has_same_units:
         differences.append(f'"{name}" is in {present.units}, but {reference} in {trained.units}')
-    return Alignment(grid, tuple(order), positions, fits, tuple(notes), tuple(differences))
+    return Alignment(grid, tuple(order), positions, fits, has_same_units, tuple(notes), tuple(differences))
 
 
 def short_name(name: str) -> str:

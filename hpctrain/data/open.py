@@ -29,7 +29,7 @@ from hpctrain.data.sources.channels import ChannelsFirst, with_channels_first
 from hpctrain.data.sources.kinds import open_source, open_together
 from hpctrain.data.sources.marks import Marks, Replaced, notes_on_replaced, usual_marks_at
 from hpctrain.data.sources.names import not_among, shown
-from hpctrain.data.sources.source import ColumnUse, Source, SourceOptions
+from hpctrain.data.sources.source import ColumnUse, OtherGrid, Source, SourceOptions
 from hpctrain.data.split import split_by_keys
 from hpctrain.data.split_keys import read_split_keys
 from hpctrain.data.statistics import Moments, merge_all
@@ -250,7 +250,7 @@ def source_options(settings: Data, predicts: str) -> SourceOptions:
         skip_lines=settings.skip_lines,
         are_values=predicts == "values",
         marks=Marks(settings.missing_marks),
-        other_grid=settings.changed,
+        other_grid=_among_first_files(settings),
     )
 
 
@@ -293,7 +293,13 @@ def _on_grids_of(source: Source, options: SourceOptions, settings: Data) -> Sour
     if source.grids is None or options.other_grid == "as stored":
         return options
     accepted = options.trained_grids.accepted if options.trained_grids else ()
-    return replace(options, trained_grids=replace(source.grids, accepted=accepted), other_grid=settings.changed)
+    other_grid = _among_first_files(settings) if options.other_grid == "new run" else options.other_grid
+    return replace(options, trained_grids=replace(source.grids, accepted=accepted), other_grid=other_grid)
+
+
+def _among_first_files(settings: Data) -> OtherGrid:
+    """People train on several regions, and validate on another one, on purpose."""
+    return "accept" if settings.changed == "accept" else "regions"
 
 
 def _own_test_path(settings: Data, source: Source, ranks: RankGroup) -> str:

@@ -50,7 +50,7 @@ class Aligner:
 
     def __init__(self, trained: GridRecord | None, other_grid: OtherGrid) -> None:
         self._trained, self._other_grid = trained or GridRecord({}, None), other_grid
-        self._fits = True
+        self._fits = self._has_same_units = True
         self.notes: list[str] = []
         self.differences: list[str] = []
 
@@ -61,6 +61,7 @@ class Aligner:
         for _, rows in [*features.items(), *filter(None, [target])]:  # those of joined files
             self.notes += getattr(rows, "notes", ())
             self.differences += getattr(rows, "differences", ())
+            self._has_same_units &= getattr(rows, "has_same_units", True)
         if len(features) != len(self._trained.features):
             return features, target
         return self._features(features), (target[0], self._target(*target)) if target else None
@@ -99,7 +100,8 @@ class Aligner:
         shown = "; ".join(self.differences[:_SHOWN_DIFFERENCES])
         if not self._fits and self._other_grid != "new run":
             raise DataError(f"{where}: {shown}. Store the data on the grid of training")
-        if self._other_grid == "refuse" and not {*self.differences} <= {*self._trained.accepted}:
+        needs_consent = self._other_grid == "refuse" or (self._other_grid == "regions" and not self._has_same_units)
+        if needs_consent and not {*self.differences} <= {*self._trained.accepted}:
             raise DataError(f"{where}: {shown}. Convert the data, or set data.changed=accept to use them as they are")
         self.notes = [*dict.fromkeys([*self.notes, shown] if shown else self.notes)]
 
@@ -108,4 +110,5 @@ class Aligner:
         self.notes += alignment.notes
         self.differences += alignment.differences
         self._fits = self._fits and alignment.fits
+        self._has_same_units &= alignment.has_same_units
         return AlignedRows(rows, alignment) if alignment.moves_values else rows

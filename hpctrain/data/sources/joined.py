@@ -42,7 +42,7 @@ class JoinedRows:
     """Implements `RowArray`: all files are read on the grid of the first.
 
     Attributes:
-        notes, differences: see `Alignment`.
+        has_same_units, notes, differences: see `Alignment`.
     """
 
     def __init__(self, name: str, rows: RowArray, grid: SampleGrid, parts: list[JoinedPart]) -> None:
@@ -52,11 +52,13 @@ class JoinedRows:
         self.has_gaps = getattr(rows, "has_gaps", False)
         first, *others = parts
         self.grid = grid if any(grid.names) or grid.shape != first.grid.shape else first.grid
+        self.has_same_units = True
         self.notes: list[str] = []
         self.differences: list[str] = []
         self._moved: list[tuple[JoinedPart, Alignment]] = []
         for part in others:
             alignment = align(name, part.grid, first.grid, reference=f"in {first.file}")
+            self.has_same_units &= alignment.has_same_units
             self.differences += [f"in {part.file}, {difference}" for difference in alignment.differences]
             if alignment.moves_values:
                 self._moved.append((part, alignment))

@@ -20,7 +20,7 @@ from hpctrain.data.sources.marks import Marks
 from hpctrain.errors import DataError, EnvironmentProblem
 
 Role = Literal["train", "test"]
-OtherGrid = Literal["refuse", "accept", "new run", "as stored"]
+OtherGrid = Literal["refuse", "accept", "regions", "new run", "as stored"]
 
 
 @dataclass(frozen=True)
@@ -51,8 +51,9 @@ class SourceOptions:
         ignore: columns or arrays that are no inputs. Test data need not have them.
         split_column: the same, unless it is among the features or categories.
         trained_grids: those by which arrays are read; None: as they are stored.
-        other_grid: `data.changed`, for what cannot be aligned. A "new run" from initial weights takes other grids
-            and shapes. A run that has no record of its grids reads all files "as stored".
+        other_grid: `data.changed`, for what cannot be aligned. The files that a run begins with may cover several
+            "regions", in the same units. A "new run" from initial weights takes other grids and shapes. A run that
+            has no record of its grids reads all files "as stored".
         marks: of missing values in a table; each table needs its own, which counts them.
         trained_columns, trained_target: the names in the training data, for a CSV without a header.
         empty_rows: those of a CSV that are samples; "inner": those above the last row with a value.

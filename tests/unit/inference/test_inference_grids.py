@@ -1,6 +1,7 @@
 """Arrays are read by the axes, coordinates and units that a run has recorded, or are refused with the difference."""
 
 import json
+import tempfile
 from pathlib import Path
 
 import h5py
@@ -108,7 +109,7 @@ def test_other_grids_need_consent(trained, tmp_path, layout, difference):
     for read in (
         lambda **settings: new(path, trained, **settings).read,
         lambda **settings: train(path, trained.preparation, **settings).train.read,
-        lambda **settings: train(original, test_path=path, **settings).test.read,
+        lambda **settings: train(original, trained.preparation, test_path=path, **settings).test.read,
     ):
         with pytest.raises(DataError, match=f"{difference}.*data.changed=accept"):
             read()
@@ -116,6 +117,17 @@ def test_other_grids_need_consent(trained, tmp_path, layout, difference):
     assert "but in training" in " ".join(train(path, trained.preparation, is_resumed=False).report)
     accepted = train(original, test_path=path, changed="accept")
     assert_same_samples(train(original, accepted.preparation, test_path=path).test.read, trained)
+
+
+@pytest.mark.parametrize("from_weights", [False, True])
+def test_a_run_may_begin_with_validation_on_another_region(trained, tmp_path, from_weights):
+    original, before = str(tmp_path / "train.nc"), trained.preparation if from_weights else None
+    path = write(tmp_path / "south.nc", lat=[12, 11, 10, 9])
+    data = train(original, before, is_resumed=False, test_path=path)
+    assert '"lat" has [12, 11, 10, 9], but in training' in " ".join(data.report)
+    assert_same_samples(train(original, data.preparation, test_path=path).test.read, trained)
+    with pytest.raises(DataError, match=r"is in degC.*data.changed=accept"):
+        train(original, before, is_resumed=False, test_path=write(tmp_path / "celsius.nc", units="degC"))
 
 
 def test_each_array_keeps_its_shape_and_its_place(tmp_path):
@@ -158,19 +170,19 @@ def test_the_record_of_format_1_is_read():
 
 def test_joined_files_are_read_on_the_grid_of_the_first(trained, tmp_path):
     def join(**layout):
-        files = write(tmp_path / "a.nc"), write(tmp_path / "b.nc", **layout)
-        with h5py.File(tmp_path / "joined.h5", "w") as file:
+        folder = Path(tempfile.mkdtemp(dir=tmp_path))  # the files of an earlier call may still be open
+        files = write(folder / "a.nc"), write(folder / "b.nc", **layout)
+        with h5py.File(folder / "joined.h5", "w") as file:
             for name, values in FIELDS.items():
                 joined = h5py.VirtualLayout((40, 3, 4, 4), values.dtype)
                 for start, path in zip((0, 20), files, strict=True):
                     joined[start : start + 20] = h5py.VirtualSource(Path(path).name, name, values.shape)
                 file.create_virtual_dataset(name, joined)
-        return str(tmp_path / "joined.h5")
+        return str(folder / "joined.h5")
 
-    with pytest.raises(DataError, match=r'in b\.nc, "u" is in degC, but in a\.nc in K') as refusal:
+    with pytest.raises(DataError, match=r'in b\.nc, "u" is in degC, but in a\.nc in K'):
         train(join(units="degC"))
-    del refusal
-    (tmp_path / "joined.h5").unlink()
+    assert 'in b.nc, the axis "lat" has' in " ".join(train(join(lat=[12, 11, 10, 9])).report)
     joined = train(join(order=["time", "level", "lon", "lat"], take={"lat": [3, 2, 1, 0]}))
     assert_same_samples(lambda rows: joined.train.read(rows + 20), trained)
     assert_same_samples(new(write(tmp_path / "new.nc", take={"level": [2, 1, 0]}), joined).read, trained)
