@@ -27,6 +27,7 @@ its SHA-256. Before `checksum`, the manifest has:
     authentication  an empty message, whose context is the SHA-256 of all fields above
 
 Formats 5 and 6 are 3 and 4 for a checkpoint with a `frozen_base`, whose files alone are not the whole model.
+Formats 7 and 8 are 3 and 4 with arrays of complex128, each number as two of float64, with or without a frozen base.
 """
 
 from __future__ import annotations
@@ -50,11 +51,13 @@ NAME = "manifest.json"
 STATE = "state.json"
 FORMAT = 3
 ENCRYPTED_FORMAT = 4
-READ_FORMATS = (1, 2, 3, 4, 5, 6)  # 1 had only whole arrays, a file for each kind; 1 and 2 list "tensors" for each file
+# 1 had only whole arrays, a file for each kind; 1 and 2 list "tensors" for each file.
+READ_FORMATS = (1, 2, 3, 4, 5, 6, 7, 8)
 FROZEN_BASE = "frozen_base"  # an entry of the state
 
 _WITH_BASE = {FORMAT: 5, ENCRYPTED_FORMAT: 6}
-_ENCRYPTED = (ENCRYPTED_FORMAT, _WITH_BASE[ENCRYPTED_FORMAT])
+_WITH_COMPLEX128 = {FORMAT: 7, ENCRYPTED_FORMAT: 8}
+_ENCRYPTED = (ENCRYPTED_FORMAT, _WITH_BASE[ENCRYPTED_FORMAT], _WITH_COMPLEX128[ENCRYPTED_FORMAT])
 _HEAD = ("format", "step", "sequence", "bytes", "head_checksum")
 _MOST_HEAD_BYTES = 256
 _END = b"\n}"  # occurs nowhere else in a manifest
@@ -91,7 +94,10 @@ def build(
     from hpctrain.checkpoint import cuts  # with NumPy, which `--help` must not wait for
 
     version, listed = (ENCRYPTED_FORMAT, ["bytes"]) if key else (FORMAT, ["bytes", "sha256"])
-    if has_base:
+    arrays = cuts.merge({file: entry["parts"] for file, entry in files.items() if "parts" in entry})
+    if any(cut["dtype"] == "complex128" for cut in arrays["cuts"]):
+        version = _WITH_COMPLEX128[version]
+    elif has_base:
         version = _WITH_BASE[version]
     head = {"format": version, "step": step, "sequence": sequence, "bytes": sum(files[file]["bytes"] for file in files)}
     manifest: dict[str, Any] = {
@@ -100,7 +106,7 @@ def build(
         "written": datetime.now(UTC).isoformat(timespec="seconds"),
         "hpctrain": __version__,
         "files": {file: {field: files[file][field] for field in listed} for file in sorted(files)},
-        **cuts.merge({file: entry["parts"] for file, entry in files.items() if "parts" in entry}),
+        **arrays,
     }
     if key:
         manifest["save"] = save

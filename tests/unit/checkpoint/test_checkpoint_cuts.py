@@ -62,6 +62,15 @@ def test_stored_formats_are_read_and_their_damage_is_named(tmp_path: Path, versi
         reader.read(tmp_path / name, Solo())
 
 
+def test_complex128_has_a_format_that_earlier_releases_refuse(tmp_path: Path) -> None:
+    weight = WEIGHT.astype(np.complex128) + 1e-50j
+    save(Solo(), Folder(tmp_path), 7, {}, shards(Solo(), [Segment("model/a", weight.shape, 0, weight.ravel())]))
+    for folder in tmp_path, STORED.with_name("stored_complex"):
+        assert manifest.load(Folder(folder), "step-00000007")["format"] == 7
+        checkpoint = reader.read(folder / "step-00000007", Solo())
+        np.testing.assert_array_equal(checkpoint.read("model/a"), weight, strict=True)
+
+
 def test_formats_are_ordered_and_pruned_together(tmp_path: Path) -> None:
     storage = Folder(shutil.copytree(STORED, tmp_path / "checkpoints"))
     save_sharded(Solo(), storage, 1, keep=2)

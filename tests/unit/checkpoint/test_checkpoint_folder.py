@@ -259,8 +259,8 @@ def test_deep_json_is_told(tmp_path: Path, name: str) -> None:
 def test_a_format_of_the_future_is_told_as_such(tmp_path: Path) -> None:
     path = write(tmp_path, 1, shards(), STATE)
     content = json.loads((path / "manifest.json").read_text())
-    (path / "manifest.json").write_text(json.dumps({**content, "format": 7}))
-    with pytest.raises(CheckpointError, match=r"manifest.json has format 7, but this .* reads formats 1 to 6"):
+    (path / "manifest.json").write_text(json.dumps({**content, "format": 9}))
+    with pytest.raises(CheckpointError, match=r"manifest.json has format 9, but this .* reads formats 1 to 8"):
         read(path)
 
 
