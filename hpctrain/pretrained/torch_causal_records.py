@@ -130,9 +130,6 @@ class CausalRecords(TextTask):
                 f"{self._name} is a {config.model_type}, which sees the tokens that causal_lm is to predict: use a "
                 "model that generates text, or another task.kind"
             )
-        named = self._saved.get("chat_templates") if self._is_resumed else None
-        if named and self.preprocessor.chat_template == named.get("default"):
-            self.preprocessor.chat_template = named
         if self._data.chat_template:
             self.preprocessor.chat_template = self._data.chat_template
         return config
@@ -179,13 +176,6 @@ class CausalRecords(TextTask):
 
     def _split_keys(self, samples: Any) -> np.ndarray:
         return np.asarray(super()._split_keys(samples)[samples.kept[:]])
-
-    def describe_model(self) -> dict[str, Any]:
-        """The entry also has named chat templates: they lie in a subfolder, which copies of a frozen base lack."""
-        entry = super().describe_model()
-        if isinstance(self.preprocessor.chat_template, dict):
-            entry["chat_templates"] = self.preprocessor.chat_template
-        return entry
 
     def _fields(self, first: Collection[str]) -> tuple[str, str]:
         text = self._data.text or next((name for name in _TEXT_FIELDS if name in first), "text")
