@@ -41,7 +41,7 @@ _OF_ONE_START = (
     "data.cache_dir",
     "data.changed",
     "data.unseen_categories",  # the samples before a refusal had none
-    "data.missing",  # see `PredictionFolder.check`
+    "data.missing=",  # see `PredictionFolder.check`; not data.missing_marks
 )
 
 
