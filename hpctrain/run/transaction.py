@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from hpctrain.job.record import read_record
 from hpctrain.run.reporters.reporter import Reporter
 from hpctrain.run.run_state import RunState
+from hpctrain.run.start.decision import StartKind
 from hpctrain.run.start.request import OPENED
 from hpctrain.run_dir.identity import NO_STEP
 
@@ -79,15 +82,29 @@ class StartTransaction:
         if not self.is_pending:
             return
         start, starter = run.loaded.start, self.starter
-        facts = (starter.is_finished, starter.is_behind, run.loaded.is_same_job) if starter else (False,) * 3
-        is_finished, is_behind, is_same_job = run.world.comm.gather_objects(facts)[0]
+        facts = (False,) * 4
+        if starter:
+            facts = starter.is_finished, starter.is_behind, run.loaded.is_same_job, _is_job_of_checkpoint(run)
+        is_finished, is_behind, is_same_job, is_job_of_checkpoint = run.world.comm.gather_objects(facts)[0]
         is_in_place = start.resumes and not is_behind
         if not start.has_saved or (is_in_place and is_same_job and not is_finished):
             self.commit(run, keeps_record=start.has_saved)
             return
-        run.note("this start has made no step, so the files of the run stay as they are")
+        if is_in_place and is_job_of_checkpoint and not is_finished:
+            self.commit(run)  # job.json is that of a later start, which has ended before its first save
+            return
+        note = "this start has made no step, so the files of the run stay as they are"
+        if start.kind is StartKind.ROLL_BACK:
+            note += f". It is not rolled back: to use step {run.num_steps:,}, name that checkpoint in place of the run"
+        run.note(note)
         if starter and is_in_place and is_same_job:
             starter.repair()
         if starter and is_in_place and status == "completed":
             for service in run.services:
                 service.on_completed_again()
+
+
+def _is_job_of_checkpoint(run: RunState) -> bool:
+    """Whether this start has the settings with which the loaded checkpoint was written."""
+    record = run.checkpoint.state.get("run", {}).get("record") if run.checkpoint else None
+    return bool(record) and run.loaded.is_job_of(read_record(run.run_dir.job, json.dumps(record)))

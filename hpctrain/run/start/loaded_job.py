@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from hpctrain.base.url import without_credentials
+from hpctrain.job.inherit import OF_ONE_START
 from hpctrain.job.record import JobRecord
 from hpctrain.job.settings import Job
 from hpctrain.run.start.decision import Start
@@ -40,3 +41,13 @@ class LoadedJob:
         if self.has_other_arguments or "run.compat" in self.changes:
             return False
         return all(name.startswith(("run.", "comm.", "parallel.", "checkpoint.backup")) for name in self.changes)
+
+    def is_job_of(self, record: JobRecord) -> bool:
+        """The same for another record."""
+        now = {
+            f"{section}.{key}": value
+            for section, table in self.job.model_dump().items()
+            for key, value in table.items()
+        }
+        changed = {name for name, value in record.settings.items() if now.get(name, value) != value} - OF_ONE_START
+        return replace(self, record=record, changes=dict.fromkeys(changed, "")).is_same_job

@@ -36,6 +36,26 @@ def test_a_resumed_run_that_is_killed_is_not_completed(commands, script, after):
     assert status() == ""
 
 
+def test_the_settings_of_its_checkpoint_complete_a_run_whose_extension_was_killed(commands):
+    first = [*RUN, "training.max_steps=4", "optimizer.lr=0.1"]
+    commands.run(first)
+    final, lines = json.loads(SUMMARY.read_text())["final"], Path("r/metrics.jsonl").read_text().splitlines()
+    commands.run([*RUN, "training.max_steps=9", "optimizer.lr=0.3"], fate="kill", after=1)
+    commands.run([*RUN, "training.max_steps=4"])
+    assert status() == ""  # step 4 was not trained at 0.3
+    commands.run(first)
+    assert (status(), json.loads(SUMMARY.read_text())["final"]) == ("completed", final)
+    assert json.loads(Path("r/job.json").read_text())["optimizer"]["lr"] == 0.1
+    assert Path("r/metrics.jsonl").read_text().splitlines()[: len(lines) - 1] == lines[:-1]
+
+
+def test_a_roll_back_without_a_step_says_that_it_is_not_made(commands):
+    commands.run([*RUN, "training.max_steps=4"])
+    done = commands.run([*RUN, "run.resume=r/checkpoints/step-00000002", "training.max_steps=2"])
+    assert "It is not rolled back" in done.output
+    assert json.loads(SUMMARY.read_text())["steps"] == 4
+
+
 def test_a_resumed_run_that_its_supervisor_gives_up_has_failed(commands):
     commands.run([*RUN, "training.max_steps=4"])
     commands.run(["--restarts=0", *RUN, "training.max_steps=9"], is_supervised=True, fate="kill", after=3)
