@@ -32,6 +32,19 @@ def constructor_signature(kind: type) -> inspect.Signature:
     return inspect.signature(constructor.__get__(kind))
 
 
+def inherited_signature(kind: type) -> inspect.Signature:
+    """The arguments by name, with those of the base classes to which a constructor may pass its `**options`."""
+    parameters: dict[str, inspect.Parameter] = {}
+    for base in kind.__mro__:
+        own = constructor_signature(base).parameters.values()
+        for parameter in own:
+            if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+                parameters.setdefault(parameter.name, parameter.replace(kind=parameter.KEYWORD_ONLY))
+        if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in own):
+            break
+    return inspect.Signature([*parameters.values()])
+
+
 def describe_arguments(kind: type, arguments: Sequence[Any], options: Mapping[str, Any]) -> dict[str, str]:
     """By their names. Only numbers are readable, since a text may be a secret. Empty if they do not fit the class."""
     try:

@@ -13,7 +13,7 @@ from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.models.factory import find_function
 from hpctrain.security.signing import verify_signature
 from hpctrain.train.task import Task, arguments_of, overrides
-from hpctrain.train.task_arguments import constructor_signature
+from hpctrain.train.task_arguments import constructor_signature, inherited_signature
 
 _KINDS = {
     "causal_lm": "hpctrain.pretrained.torch_causal_lm:CausalLM",
@@ -35,7 +35,7 @@ def task_factory(settings: job.Task) -> Callable[..., Any]:
 
 def _options_for(factory: Callable[..., Any], settings: job.Task) -> dict[str, Any]:
     signature = constructor_signature(factory) if isinstance(factory, type) else inspect.signature(factory)
-    options = settings.options_for(signature)
+    options = settings.options_for(inherited_signature(factory) if isinstance(factory, type) else signature)
     try:
         signature.bind(**options)
     except TypeError as error:

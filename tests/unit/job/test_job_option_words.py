@@ -16,6 +16,7 @@ from hpctrain.job.load import job_of, load_job
 from hpctrain.job.option_words import typed_options
 from hpctrain.job.record import read_record, record_content
 from hpctrain.job.source import JobSource
+from hpctrain.train.task_arguments import inherited_signature
 
 NONE = inspect.Parameter.empty
 
@@ -76,6 +77,17 @@ def test_what_the_argument_gets(word, annotation, default, expected):
 def test_a_text_that_would_pass_for_another_value_is_refused(annotation, advice):
     with pytest.raises(SettingsError, match=rf'task\.options\.x is the text "flase", but its argument takes {advice}'):
         received(job_with("x=flase"), annotation)
+
+
+def test_options_that_a_subclass_passes_on_have_the_types_of_its_base():
+    class Base:
+        def __init__(self, augment: bool = True, version: str = "1", width: str = ""): ...
+
+    class Wide(Base):
+        def __init__(self, width: int, *arguments, **options): ...
+
+    task = job_with("augment=no", "version=1.10", "width=007").task
+    assert task.options_for(inherited_signature(Wide)) == {"augment": False, "version": "1.10", "width": 7}
 
 
 def test_tables_configs_and_job_files(tmp_path):
