@@ -79,6 +79,9 @@ def open_new(
         raise DataError(f"{stored.name} contains no samples")
     if has_targets and features and not target and kind == "csv":
         _check_guessed_target(stored)
+    if kind == "csv":
+        classes = saved["classes"].astype(np.str_).tolist() if has_targets else []
+        _check_spaces(stored, {**categories, target: classes})
     source = stored
     if not stored.is_tokens:
         source = AsTrained(stored, categories, saved["classes"], ignores_unseen=settings.unseen_categories == "ignore")
@@ -89,6 +92,18 @@ def open_new(
         target_shape = source.read_targets(np.empty(0, np.int64)).shape[1:]
         _check_shape(source, "target", target_shape, tuple(saved["target_shape"].tolist()))
     return NewData(stored, source, _preparation(settings, saved))
+
+
+def _check_spaces(table: Source, words: Mapping[str, Sequence[str]]) -> None:
+    """Parquet keeps the spaces around a word, and CSV does not. `words`: those of training, by their columns."""
+    for column, known in words.items():
+        by_stripped: dict[str, str] = {}
+        for word in known:
+            if (other := by_stripped.setdefault(word.strip(), word)) != word:
+                raise DataError(
+                    f'{table.name}: the model tells {other!r} from {word!r} in the column "{column}", but a CSV file '
+                    "is read without such spaces: give the table as Parquet"
+                )
 
 
 def _kind(settings: Data) -> str:

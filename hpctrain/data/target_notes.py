@@ -55,7 +55,8 @@ def _on_words(words: list[str], num_samples: int) -> list[str]:
     alike, gaps = spellings(words), [f'"{word}"' for word in words if is_missing(word)]
     notes = [f"these classes may be the same, with different spelling: {alike}"] if alike else []
     if gaps:
-        notes.append(f"a class is called {' and '.join(gaps)}: if this marks missing labels, leave them empty")
+        advice = "leave them empty, or set data.missing_marks=everywhere"
+        notes.append(f"a class is called {' and '.join(gaps)}: if this marks missing labels, {advice}")
     no_numbers = [word for word in words if not is_number(word)]
     with_unit = [word for word in no_numbers if _WITH_UNIT.fullmatch(word)]
     are_rare = _are_rare(len(words), num_samples)

@@ -26,6 +26,8 @@ def old_defaults(value_of: Callable[[str], Any]) -> dict[str, Any]:
         defaults["training.levers"] = []
     if value_of("task.kind") == "text_classification":
         defaults["training.loss"] = "cross_entropy"
+    if value_of("data.source") == "csv" and not value_of("task.kind"):
+        defaults["data.missing_marks"] = "everywhere"  # right for the files of R, and notes name what is lost
     if value_of("privacy.noise") or value_of("privacy.epsilon"):
         defaults["privacy.public_holdout"] = True
     return defaults

@@ -329,9 +329,12 @@ class Csv(Source):
             # Runs have been validated on such files, and must find the same samples when they resume.
             return numbers, f"{fact}; it has {count:,}, and the training data {len(trained):,}: check their order"
         names = names_by_position(options, counts, self.name)
-        if are_positions(names):
+        if names == numbers and len(names) == len(trained):
             return names, fact
-        return names, f"no header, so the columns are taken for those of the training data: {shown(names)}"
+        fact = f"no header, so the columns are taken for those of the training data: {shown(names)}"
+        if options.trained_target and options.trained_target not in names:
+            fact += f", without the target ({options.trained_target})"
+        return names, fact
 
     def _has_header(self, options: SourceOptions, first: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
         """Whether the first record contains names: as set, because it has a requested name, or detected."""

@@ -392,6 +392,19 @@ def test_a_file_without_a_header_has_the_columns_of_training(tmp_path, write, ki
         run.predict(write("A1,site\n1.5,x\n"))
 
 
+def test_a_note_says_if_no_column_is_taken_for_the_target(write):
+    run = Run(write("7,0.5,1.5,2.5\n8,1.5,3.5,4.5\n"), ignore=["0"])
+    assert "training data: 0, 1, 2, without the target (3)" in str(run.open(write("0.5,1.5,2.5\n")).data.report)
+
+
+def test_words_that_only_spaces_tell_apart_need_parquet(tmp_path):
+    table = {"a": [1.5, 2.5], "site": ["x", "x "], "label": ["p", "q"]}
+    run = Run(save(table, tmp_path / "train.parquet"), categories=["site"])
+    assert run.predict(tmp_path / "train.parquet") == run.samples[0]
+    with pytest.raises(InputError, match="tells 'x' from 'x ' in the column"):
+        run.predict(save(table, tmp_path / "new.csv"))
+
+
 def test_test_data_may_lack_the_header(write):
     run = Run(write("label,a\np,1.5\nq,2.5\n"), test_path=str(write("q,3.5\nq,4.5\n", "b.csv")))
     assert everything(run.data.test) == [[[3.5], [4.5]], [1, 1]]
