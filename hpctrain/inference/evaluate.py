@@ -43,6 +43,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _evaluate(given: argparse.Namespace, world: World) -> int:
     with importing():  # NumPy must wait until the ranks have chosen their threads
+        from hpctrain.inference.file_digest import files_digest
         from hpctrain.inference.progress import tell_supervisor
         from hpctrain.inference.restored_run import RestoredRun
         from hpctrain.train.scores.score import score
@@ -59,7 +60,9 @@ def _evaluate(given: argparse.Namespace, world: World) -> int:
         scores = score(run.divide(run.open_labelled()), run.job, run.note)
         _show(run, scores, without_credentials(given.data) or "the validation data")
         if given.out:
-            ranks.once(lambda: _write(run, scores, given))
+            is_file = given.data and ranks.once(Path(given.data).exists)  # a task may take any name for a path
+            digest = files_digest(given.data, ranks) if is_file else ""
+            ranks.once(lambda: _write(run, scores, given, digest))
     ranks.once(lambda: tell(status="completed"))
     return 0
 
@@ -89,7 +92,7 @@ def _show(run: RestoredRun, scores: Scores, data: str) -> None:
         run.say(line)
 
 
-def _write(run: RestoredRun, scores: Scores, given: argparse.Namespace) -> None:
+def _write(run: RestoredRun, scores: Scores, given: argparse.Namespace, data_digest: str) -> None:
     from hpctrain.run.reporters.picture import write_picture
 
     content: dict[str, object] = {**scores.figures, "samples": scores.samples, "step": run.checkpoint.step}
@@ -97,6 +100,7 @@ def _write(run: RestoredRun, scores: Scores, given: argparse.Namespace) -> None:
         "format": 1,
         "run": str(run.run_dir.path),
         "data": without_credentials(given.data),
+        "content": data_digest,
         "checkpoint": given.checkpoint,
         "digest": run.checkpoint.digest,
         "ema": given.ema,

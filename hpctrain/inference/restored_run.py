@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -86,7 +87,8 @@ class RestoredRun:
     def say(self, line: str) -> None:
         """Print a line on rank 0."""
         if self.world.group.rank == 0:
-            say(one_line(line))
+            with suppress(BrokenPipeError):  # `| head` has read enough, but the results are still to be written
+                say(one_line(line))
 
     def note(self, text: str) -> None:
         """Print a note on rank 0."""

@@ -29,6 +29,7 @@ def add_scores(runs: Sequence[RunResult], named: Sequence[Path]) -> list[str]:
 
     warnings = []
     sizes: dict[str, set[int]] = {}
+    digests: dict[str, set[str]] = {}
     for path, content in files.values():
         scored = [(run, checkpoint) for run in runs for checkpoint in _scored_checkpoints(run, path, content)]
         if not scored:
@@ -43,9 +44,12 @@ def add_scores(runs: Sequence[RunResult], named: Sequence[Path]) -> list[str]:
                 warnings.append(f"{path} replaces other scores of the same weights on {label}.")
             run.figures |= figures
             sizes.setdefault(label, set()).add(content["samples"])
+            digests.setdefault(label, set()).add(str(content["origin"].get("content", "")))
     for label, samples in sizes.items():
         if len(samples) > 1:
             warnings.append(f"The scores on {label} are of {min(samples):,} to {max(samples):,} samples.")
+        elif len(digests[label] - {""}) > 1:
+            warnings.append(f"The scores on {label} are of different files with that name: evaluate the runs again.")
     return warnings
 
 

@@ -114,6 +114,18 @@ def test_the_best_loss_is_of_the_present_validation_data(commands):
     assert row["best_test_loss"] == row["test_loss"]
 
 
+def test_scores_of_different_files_with_one_name_get_a_warning(commands):
+    def has_warning_after_evaluation(run):
+        commands.run([*JOB, f"run.dir=runs/{run}"])
+        commands.call("inference.evaluate", f"runs/{run}", "--data=other.csv", f"--out=runs/{run}/scores.json")
+        return "different files with that name" in commands.call("compare", "runs").output
+
+    assert not has_warning_after_evaluation("a")
+    assert not has_warning_after_evaluation("b")
+    Path("other.csv").write_text(Path("other.csv").read_text().replace("0.6", "0.7"))
+    assert has_warning_after_evaluation("c")
+
+
 def test_scores_are_shown_until_their_weights_are_replaced(commands):
     commands.run([*JOB, "run.dir=r", "optimizer.lr=0.1", "checkpoint.keep_best=loss"])
     for out, which in {"r/last.json": "last", "best.json": "best", "old.json": "last"}.items():
