@@ -37,7 +37,7 @@ def notes_on_targets(
     elif targets.outputs == 1:
         notes = [f'all targets are "{targets.classes[0]}": there is nothing to learn']
     elif targets.classes.dtype.kind == "U":
-        notes = _on_words(targets.classes.tolist(), num_samples)
+        notes = _on_words(targets.classes.tolist(), num_samples, is_table=share.source.marks is not None)
     else:
         most = min(MANY_CLASSES, max(len(train_rows) // 2, SOME_CLASSES))
         are_many = targets.outputs > most or (share.source.labels is None and _are_rare(targets.outputs, num_samples))
@@ -51,11 +51,11 @@ def _are_rare(num_classes: int, num_samples: int) -> bool:
     return num_samples >= _FEW_SAMPLES and num_classes > max(num_samples / 2, _FEW_SAMPLES - 1)
 
 
-def _on_words(words: list[str], num_samples: int) -> list[str]:
+def _on_words(words: list[str], num_samples: int, *, is_table: bool) -> list[str]:
     alike, gaps = spellings(words), [f'"{word}"' for word in words if is_missing(word)]
     notes = [f"these classes may be the same, with different spelling: {alike}"] if alike else []
     if gaps:
-        advice = "leave them empty, or set data.missing_marks=everywhere"
+        advice = "leave them empty, or set data.missing_marks=everywhere" if is_table else "leave them empty"
         notes.append(f"a class is called {' and '.join(gaps)}: if this marks missing labels, {advice}")
     no_numbers = [word for word in words if not is_number(word)]
     with_unit = [word for word in no_numbers if _WITH_UNIT.fullmatch(word)]

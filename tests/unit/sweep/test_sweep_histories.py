@@ -122,7 +122,7 @@ def test_scores_of_different_files_with_one_name_get_a_warning(commands):
 
     assert not has_warning_after_evaluation("a")
     assert not has_warning_after_evaluation("b")
-    Path("other.csv").write_text(Path("other.csv").read_text().replace("0.6", "0.7"))
+    Path("other.csv").write_text(Path("val.csv").read_text())
     assert has_warning_after_evaluation("c")
 
 
