@@ -24,6 +24,7 @@ from hpctrain.arrays.global_generators import global_generators, seed_generator
 from hpctrain.data.order import Indices
 from hpctrain.errors import DataError, HpctrainError, SettingsError
 from hpctrain.resilience.stop_request import SIGNALS
+from hpctrain.run.loading.inherited_files import reopen_inherited_files
 from hpctrain.torch_support import internals, patches
 
 Collate = Callable[[list[Any]], Any]
@@ -162,6 +163,8 @@ def _start_worker(of_user: Callable[[int], None] | None, number: int) -> None:
     info: Any = torch.utils.data.get_worker_info()
     values = {**{key: getattr(info, key) for key in ("id", "num_workers", "seed")}, "dataset": info.dataset.dataset}
     patches.set_worker_info(replace(info, **values) if hasattr(info, "__dataclass_fields__") else type(info)(**values))
+    if isinstance(info.dataset, _Batches):
+        reopen_inherited_files()
     if of_user:
         of_user(number)
 
