@@ -66,6 +66,7 @@ RESTRICTED: Mapping[str, SafeValues] = {
     "run.forecast": SafeValues(
         (False,), "its report has the sizes of a task's first samples; omit it", lambda job: not job.has_task
     ),
+    "model.sync_batch_norm": SafeValues((False,), f"{_STATISTICS}; omit it"),
     "task.kind": SafeValues(
         (
             "",
