@@ -19,12 +19,13 @@ _TEXT = "The 3 quick FOXES, 1024.5 km away:\n\n  déjà vu? 東京!  "
 _NUM_TOKENS = 2000  # of the vocabulary, which are tokenised again
 
 
-def meaning_of(model: Model, config: str, chat_template: Any) -> dict[str, Any]:
+def meaning_of(model: Model, folder: Path, config: str, chat_template: Any) -> dict[str, Any]:
     """Return entries for checkpoints. Those of older ones lack them, and are not compared."""
     return {
         "added_tokens": [*model.added_tokens],
         "lora_alpha": model.lora.get("alpha", model.lora.get("r", 8)) if model.lora else None,
         "config_checksum": crc32(config.encode()),
+        "end_tokens": (read_json_object(folder / "generation_config.json") or {}).get("eos_token_id"),
         FILES: {"config.json": config, "chat template": chat_template},
     }
 
@@ -63,4 +64,9 @@ def changes_since(saved: Mapping[str, Any], present: Mapping[str, Any]) -> list[
         notes.append("config.json of model.pretrained differs from the one with which the loaded weights were trained")
     if before[FILES]["chat template"] != present[FILES]["chat template"]:
         notes.append("model.pretrained has another chat template than that with which the loaded weights were trained")
+    if present["end_tokens"] not in (None, before["end_tokens"]):  # a kept base may lack the file
+        notes.append(
+            f"answers end at other tokens: eos_token_id in generation_config.json of model.pretrained has changed from "
+            f"{before['end_tokens']} to {present['end_tokens']}"
+        )
     return notes

@@ -8,6 +8,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
+from hpctrain.base.printable import shell_line
+
 TARGETS, INPUTS = "targets", "inputs"
 
 _MOST_COUNTERS = 1000  # a corpus in another script may have millions of unknown words
@@ -60,9 +62,10 @@ def unknown_notes(path: str, counts: Mapping[str, int]) -> Iterator[str]:
             continue
         keys = sorted((key for key in counts if key.startswith(f"{role}:")), key=lambda key: (-counts[key], key))
         texts = json.dumps([key.partition(":")[2] for key in keys[:_MOST_NAMED]], ensure_ascii=False)
+        setting = f"model.added_tokens={texts}"
         effect = "cannot learn to write them" if role == TARGETS else "cannot tell them apart"
         yield (
             f"{path}: {100 * num_unknown / counts[role]:.3g}% of the tokens of the {role} ({num_unknown:,} of "
             f"{counts[role]:,}) are unknown to the tokenizer, so the model {effect}. To add the most frequent ones, "
-            f"train with model.added_tokens={texts}"
+            f"train with {shell_line([setting])}"
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import shlex
 from pathlib import Path
 
 import numpy as np
@@ -251,11 +252,12 @@ def test_named_templates_survive_a_copy_of_the_base_without_subfolders(train, ba
     _, task, _ = train("causal_lm", "bytes", [{"text": "a"}])
     task.preprocessor.chat_template = named = {"default": "D", "tool_use": "T"}
     task.preprocessor.save_pretrained("copy")
-    Path("copy/additional_chat_templates/tool_use.jinja").unlink()
     for name in ("config.json", "model.safetensors"):
         Path("copy", name).symlink_to(bases / "bytes" / name)
     job = load_job(None, ["task.kind=causal_lm", "model.pretrained=copy", "data.path=a.jsonl"])
-    assert create_task(job, saved=task.describe_model(), is_resumed=True).preprocessor.chat_template == named
+    saved = create_task(job).describe_model()
+    Path("copy/additional_chat_templates/tool_use.jinja").unlink()
+    assert create_task(job, saved=saved, is_resumed=True).preprocessor.chat_template == named
 
 
 @pytest.mark.parametrize(
@@ -274,10 +276,10 @@ def test_unknown_tokens_are_named(train, kind, base, record, expected):
         _, task, later = train(kind, base, records)
         (note,) = [line for line in task.report if "unknown" in line]
         assert expected in note
-        assert note.endswith('model.added_tokens=["{", "}"]')
+        assert note.endswith("""'model.added_tokens=["{", "}"]'""")
     if "inputs" in expected:
         assert later.check_records(later.read_records("a.jsonl")) == (note,)
-    assert "unknown" not in str(train(kind, base, records, note.rpartition("with ")[2])[1].report)
+    assert "unknown" not in str(train(kind, base, records, shlex.split(note.rpartition("with ")[2])[0])[1].report)
     _, task, later = train(kind, base, records, "privacy.noise=1")
     later.datasets()
     assert "unknown" not in str(task.report + later.report)
@@ -288,7 +290,7 @@ def test_unknown_tokens_of_a_language_model(train, tmp_path):
     _, task, _ = train("causal_lm", base, [{"prompt": "w1 in ", "completion": "w2 out out w3"}])
     targets, inputs = [line for line in task.report if "unknown" in line]
     assert "targets (2 of 4)" in targets
-    assert targets.endswith('["out"]')
+    assert targets.endswith("""["out"]'""")
     assert "inputs (1 of 3)" in inputs
 
 
