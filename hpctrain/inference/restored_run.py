@@ -36,6 +36,7 @@ from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.security.keyring import Keyring
 from hpctrain.train.build_trainer import import_engine, job_task
 from hpctrain.train.canary.canary import ENTRY
+from hpctrain.train.canary.lost_attributes import restore_attributes
 from hpctrain.train.canary.of_job import canary_of
 from hpctrain.train.canary.verdicts import asks_for_change
 from hpctrain.train.job_task import TaskOnRank
@@ -117,9 +118,10 @@ class RestoredRun:
         trained = self.checkpoint.state.get("test_data")
         has_changed = not self._given.data and trained and data.test_fingerprint not in ("", trained)
         if has_changed and self.job.data.changed == "refuse":
+            or_tokens = " or their tokens" if self.job.task.kind else ""
             raise InputError(
-                f"the validation data differ from those of step {self.checkpoint.step}, and may now include training "
-                "samples: name test data with --data, or set data.changed=accept"
+                f"the validation data{or_tokens} differ from those of step {self.checkpoint.step}, and may now include "
+                "training samples: name test data with --data, or set data.changed=accept"
             )
         return data
 
@@ -179,9 +181,29 @@ class RestoredRun:
         if job.task.factory:
             data = self.task.training_data(self.mesh)
         canary = canary_of(part, data, job.task, job.model)
-        if verdict := canary.check(state, has_ema=bool(self._given.ema and self.checkpoint.names(EMA))):
-            is_asked = asks_for_change(self._given.settings, state.get(ENTRY, {}), canary.probe.arguments)
-            verdict.enforce(self._notes.append, is_accepted=is_asked or job.data.changed == "accept")
+        has_ema = bool(self._given.ema and self.checkpoint.names(EMA))
+        verdict = canary.check(state, has_ema=has_ema)
+        if not verdict:
+            return
+        is_asked = asks_for_change(self._changed_settings(), state.get(ENTRY, {}), canary.probe.arguments)
+        is_accepted = is_asked or job.data.changed == "accept"
+        restored = ""
+        if verdict.remedy and not is_accepted and job.task.factory:
+            restored = restore_attributes(canary, self.task.task, state, has_ema=has_ema)
+        if restored:
+            self._notes.append(restored)
+        else:
+            verdict.enforce(self._notes.append, is_accepted=is_accepted)
+
+    def _changed_settings(self) -> list[str]:
+        """Those of the command that do not repeat a recorded value."""
+        repeated = {
+            f"{section}.{key}"
+            for section, table in self.job.model_dump().items()
+            for key, value in table.items()
+            if self._record.settings.get(f"{section}.{key}") == value
+        }
+        return [setting for setting in self._given.settings if setting.partition("=")[0].strip() not in repeated]
 
     def check_prediction(self, part: TaskOnRank) -> None:
         """Raise ModelError if a task would predict something that it has not validated."""

@@ -49,6 +49,8 @@ class RestoredTask:
         create = partial(create_task, job, ranks, saved, is_resumed=True)
         self.task: Any = ranks.each(lambda: seeded(run.seed, create))
         self.notes = check_arguments(self.task, job, checkpoint.state, settings)
+        if checkpoint.state["tracked"]["objects"].get("task", {}).get("is_own"):
+            self.notes.append("in training, each rank had another state_dict() of the task: all get that of rank 0")
         self.job_task = UserTask(job, run, self.task)
         self._samples = partial(
             task_samples, seed=run.seed, rank=run.world.rank, workers=job.data.workers, prefetch=job.data.prefetch
@@ -89,7 +91,7 @@ class RestoredTask:
             self.load_state()
             files = task.read_records(path)
             survey = self._ranks.once(lambda: files.survey([*files.always_kept, *kept]))
-            notes = () if task.reads_images else task.check_records(files)
+            notes = (*task.report, *(() if task.reads_images else task.check_records(files)))
             data = TaskData(task, self._samples([task.example()] * 2, task.collate), None, path, notes)
             samples = self._samples(RecordCursor(files, survey.length), task.collate_records)
             return RecordInputs(data, samples, files, survey)

@@ -251,7 +251,7 @@ def load_model(
     load = _load_torch if job.model.engine == "torch" else _load_nn
     module, compute = load(job.model.model_copy(update={"noise": 0.0}), weights, sizes)
     if check and not (job.draws or job.model.noise):  # their evaluations add noise, which this model lacks
-        probe = NoiseProbe(shape, arrays, job.model.factory)
+        probe = NoiseProbe(shape, arrays, job.model.factory, module)
         canary = Canary(probe, module, lambda batch: [SampleOutputs(batch.ids, compute(batch.inputs), None)])
         if finding := canary.check(checkpoint.state, has_ema=has_ema):
             _warn([finding.text])

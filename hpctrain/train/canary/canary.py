@@ -8,7 +8,7 @@ The entry "canary" of a checkpoint's state has:
     given, outputs     sketches of these samples and of what the model computed for them
     rounding           the relative error of one operation
     ema                whether the model had the moving average of its weights
-    facts, arguments, origins    see `Probe`
+    facts, arguments, origins, attributes    see `Probe`
 """
 
 from __future__ import annotations
@@ -85,6 +85,7 @@ class Canary:
             "facts": probe.facts,
             "arguments": probe.arguments,
             "origins": probe.origins,
+            "attributes": probe.attributes(),
         }
         return self.ranks.once(lambda: entry)
 
@@ -177,7 +178,7 @@ class Canary:
 
         def compute() -> None:
             ids = batch.ids.tolist()
-            with self._leaving_no_trace(formats):
+            with self._leaving_no_trace(batch.epoch, formats):
                 for computed in self.compute(batch):
                     places = [*map(ids.index, computed.ids.tolist())]
                     arrays = self.probe.compared(computed.outputs, computed.targets)
@@ -196,12 +197,12 @@ class Canary:
                     outputs[name] = outputs[name] + sketch if name in outputs else sketch
         return outputs, rounding
 
-    def _leaving_no_trace(self, formats: set[str]) -> ExitStack:
+    def _leaving_no_trace(self, draw: int, formats: set[str]) -> ExitStack:
         """Training must not depend on when it was saved."""
         with ExitStack() as stack:
             stack.enter_context(generators_kept())
             stack.enter_context(CountedSamples(count=False))
-            stack.enter_context(self.probe.kept())
+            stack.enter_context(self.probe.kept(draw))
             if hasattr(self.module, "register_forward_hook"):
                 from hpctrain.train.canary.torch_trial import canary_pass
 

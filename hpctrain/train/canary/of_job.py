@@ -31,7 +31,7 @@ def canary_of(
         else:
             probe = TaskProbe(data.task, module, data, is_private=is_private)
     else:
-        probe = NoiseProbe(data.train.sample_shape, data.preparation, model.factory, part.domain)
+        probe = NoiseProbe(data.train.sample_shape, data.preparation, model.factory, module, part.domain)
     replica, num_replicas = plan.part_of_batch(plan.axes["data"])
 
     def compute(batch: Batch) -> list[SampleOutputs]:

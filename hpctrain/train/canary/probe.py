@@ -20,6 +20,7 @@ from hpctrain.data.batch import Batch
 from hpctrain.layout.slabs import WHOLE, DomainPart
 
 MADE_UP = "made-up"
+_OUTLIERS = 3  # some samples are this much wider, because an edit may only clip large values
 _NUM_BYTES = 256  # the tokens of a built-in model of text
 
 
@@ -53,8 +54,11 @@ class Probe(Protocol):
     def compared(self, outputs: Any, targets: Any) -> Any:
         """The nest of arrays to compare, from the fields of `SampleOutputs`."""
 
-    def kept(self) -> AbstractContextManager[object]:
-        """Context after which the user's objects are as before."""
+    def attributes(self) -> dict[str, float]:
+        """The plain numbers that a user's task has now, by their names."""
+
+    def kept(self, draw: int) -> AbstractContextManager[object]:
+        """Context after which the user's objects are as before. `draw` seeds their own generators."""
 
 
 class NoiseProbe:
@@ -63,12 +67,18 @@ class NoiseProbe:
     may_be_shuffled = False
 
     def __init__(
-        self, shape: tuple[int, ...], preparation: Mapping[str, np.ndarray], factory: str, domain: DomainPart = WHOLE
+        self,
+        shape: tuple[int, ...],
+        preparation: Mapping[str, np.ndarray],
+        factory: str,
+        module: Any,
+        domain: DomainPart = WHOLE,
     ) -> None:
         """`shape`: of a sample as the model takes it. `factory`: the setting of the section `model`."""
         self._shape = shape
         self._dtype = np.dtype(str(preparation["dtype"]))
         self._domain = domain
+        self._of_factory = module if factory and hasattr(module, "register_forward_hook") else None
         self._range = 0, 1  # a model for raw data may take their logarithm, or use them as indices
         if self._dtype.kind != "f":
             self._range = 1, _NUM_BYTES
@@ -88,6 +98,8 @@ class NoiseProbe:
         samples = np.empty((len(ids), *self._shape), self._dtype)
         for sample in samples:
             sample[...] = random.uniform(*self._range, self._shape)
+        if self._range[0] < 0:
+            samples[1::2] *= _OUTLIERS
         if self._dtype.kind != "f" and len(self._shape) == 2:  # trees, whose nodes name their parents
             samples[:, :, 1] = np.arange(self._shape[0]) // 2
         inputs, _ = self._domain.cut(samples, np.empty((len(ids), 0)))
@@ -107,9 +119,17 @@ class NoiseProbe:
         """See `Probe`."""
         return outputs
 
-    def kept(self) -> AbstractContextManager[object]:
-        """There are none besides the model."""
-        return nullcontext()
+    def attributes(self) -> dict[str, float]:
+        """There is no task."""
+        return {}
+
+    def kept(self, draw: int) -> AbstractContextManager[object]:
+        """Only the layers of a factory's model may have generators of the user."""
+        if self._of_factory is None:
+            return nullcontext()
+        from hpctrain.train.canary.torch_user_state import generators_seeded, own_generators
+
+        return generators_seeded(own_generators(self._of_factory.modules()), draw)
 
 
 def error_factors(shape: tuple[int, ...], size: float, draw: int) -> np.ndarray:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from math import inf
 from typing import Any, cast
 
 import numpy as np
@@ -18,13 +19,14 @@ from hpctrain.data.batch import Batch
 from hpctrain.errors import DataError
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor
 from hpctrain.train.canary.probe import MADE_UP, error_factors, origins_of
+from hpctrain.train.canary.torch_user_state import attributes_kept, generators_seeded, own_generators
 from hpctrain.train.task import Task, arguments_of
 from hpctrain.train.tasks.torch_task_data import TaskData, task_samples
 from hpctrain.train.tasks.torch_task_samples import TaskBatch, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
-from hpctrain.train.tasks.torch_task_workload import dataset_generators_kept
 
 _VALIDATION, _TRAINING = "validation", "training"
+_MOST_ATTRIBUTES = 64
 
 
 class TaskProbe:
@@ -33,6 +35,8 @@ class TaskProbe:
     def __init__(self, task: Task, module: torch.nn.Module, data: TaskData | None, *, is_private: bool = False) -> None:
         """`is_private`: nothing that may be derived from the training data is recorded."""
         self._task: Any = task
+        self._module = module
+        self._has_attributes = bool(data and not is_private)
         self._samples: dict[str, TaskSamples | None] = {}
         self.facts: dict[str, Any] = {}
         self.arguments: dict[str, str] = {}
@@ -62,7 +66,7 @@ class TaskProbe:
         samples = self._samples.get(kind)
         if samples is None or max(ids) >= len(samples):
             return None
-        with dataset_generators_kept(samples.reader.dataset):
+        with self.kept(draw):
             return samples.batch(np.array(ids), len(ids), draw)
 
     def given(self, batch: Batch) -> Any:
@@ -84,18 +88,23 @@ class TaskProbe:
         """With `Task.step`, they are the terms of the loss."""
         return outputs
 
+    def attributes(self) -> dict[str, float]:
+        """See `Probe`."""
+        if not self._has_attributes:
+            return {}
+        present: dict[str, Any] = {}
+        for holder in [*reversed(type(self._task).__mro__), self._task]:
+            present |= vars(holder)
+        numbers = [(name, value) for name, value in present.items() if isinstance(value, int | float)]
+        return {name: value for name, value in numbers[:_MOST_ATTRIBUTES] if abs(value) < inf}
+
     @contextmanager
-    def kept(self) -> Iterator[None]:
-        """A task may count its batches, or collect their results."""
-        attributes = vars(self._task)
-        before = attributes.copy()
-        lengths = [(value, len(value)) for value in before.values() if isinstance(value, list)]
-        try:
+    def kept(self, draw: int) -> Iterator[None]:
+        """See `Probe`."""
+        datasets = [samples.reader.dataset for samples in self._samples.values() if samples is not None]
+        generators = own_generators([self._task, *datasets, *self._module.modules()])
+        with attributes_kept(self._task), generators_seeded(generators, draw):
             yield
-        finally:
-            attributes.update(before)
-            for value, length in lengths:
-                del value[length:]
 
 
 class PretrainedProbe(TaskProbe):

@@ -87,7 +87,7 @@ class CanaryVerdicts:
     def _of_data(self, difference: str) -> CanaryVerdict:
         usual = "the files have changed, and perhaps the scaling or the classes with them"
         if self.entry["kind"] == MADE_UP:
-            usual = "the tokenizer or the image processor of model.pretrained has changed"
+            usual = "the tokenizer or the image processor of model.pretrained, or a setting of data, has changed"
         return self._difference(f"the data are not prepared as at step {self.step:,}: {difference}", usual)
 
     def _of_model(self, difference: str) -> CanaryVerdict:
@@ -95,6 +95,10 @@ class CanaryVerdicts:
         return self._difference(f"the model is not that of step {self.step:,}: {difference}", usual)
 
     def _difference(self, text: str, usual_cause: str) -> CanaryVerdict:
+        before, present = self.entry.get("attributes", {}), self.probe.attributes()
+        if lost := [name for name, value in present.items() if before.get(name, value) != value]:
+            others = listed(lost[:_MOST_CAUSES])
+            usual_cause += f" (the task has another {others}: keep such numbers in its state_dict())"
         remedy = "Undo the change"
         if names := self._changed_arguments():
             remedy += f", pass the earlier value as task.options.{names[0]}"

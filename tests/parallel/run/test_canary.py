@@ -145,6 +145,32 @@ def test_a_difference_may_be_accepted_asked_for_or_undone(world, project, capsys
     assert '"smoothing" has changed from 0.0 to 0.1; the outputs of the model are the same' in results[0].text
 
 
+def test_a_setting_that_repeats_the_record_asks_for_no_change(world, project):
+    train_task(world, project)
+    with edited(world, project / "rain.py", "ReLU()", "GELU()"), pytest.raises(hpctrain.ModelError):
+        command(world, "evaluate", "run", "training.precision=full")
+
+
+def test_a_task_gets_the_numbers_that_its_state_lacks(world, project, capsys):
+    annealed = """
+    warmth = 0.0
+
+    def callbacks(self):
+        return [type("Anneal", (hpctrain.Callback,), {"on_start": lambda *_: vars(self).update(warmth=0.5, busy=1)})()]
+
+    def inputs(self, batch):
+        return batch[0] + self.warmth * batch[0].abs()
+"""
+    code = TASK.replace("\n    def inputs(self, batch):\n        return batch[0]\n", annealed + "\n    busy = 0\n")
+    loss = train_task(world, project, code=code).summary["final"]["test_loss"]
+    capsys.readouterr()
+    assert command(world, "evaluate", "run", "--out", "scores.json") == 0
+    assert json.loads(Path("scores.json").read_text())["loss"] == pytest.approx(loss)
+    assert world.group.rank or "the task gets warmth=0.5, as at step 3" in capsys.readouterr().out
+    with edited(world, project / "rain.py", "ReLU()", "GELU()"), pytest.raises(hpctrain.ModelError):
+        command(world, "evaluate", "run")
+
+
 def test_a_resume_warns_and_its_checkpoints_are_of_the_new_model(world, project):
     train_task(world, project, "checkpoint.every_steps=2")
     with edited(world, project / "rain.py", "ReLU()", "Tanh()"):

@@ -1,8 +1,11 @@
 """The canary of an unchanged run agrees on other ranks, meshes and precisions, and after a move."""
 
+import random
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from support import tiny_pretrained as tiny
@@ -169,6 +172,56 @@ def test_random_samples_are_not_compared(world, folder):
     with verdicts() as results:
         restore(world, run)
     assert "they are random" in results[0].text
+
+
+class Jittered(torch.utils.data.Dataset):
+    def __init__(self):
+        self.transform = SimpleNamespace(steps=[np.random.default_rng(1)])
+
+    def __len__(self):
+        return 16
+
+    def __getitem__(self, index):
+        return {"x": torch.tensor(self.transform.steps[0].normal(size=6), dtype=torch.float32), "y": index % 3}
+
+
+class OwnGenerators(hpctrain.Task):
+    """It has no validation data, so only the canary computes between its steps."""
+
+    def __init__(self):
+        self.generator, self.scale = torch.Generator().manual_seed(1), torch.ones(())
+
+    def model(self):
+        layer = torch.nn.Linear(6, 3)
+        layer.random = random.Random(1)
+        layer.register_forward_hook(lambda layer, _, outputs: outputs + layer.random.random())
+        return layer
+
+    def datasets(self):
+        return Jittered(), None
+
+    def step(self, model, batch):
+        self.scale.mul_(0.99)
+        noise = torch.randn(batch["x"].shape, generator=self.generator)
+        return model(batch["x"] + noise * self.scale).square().mean(1)
+
+    def state_dict(self):
+        return {"scale": self.scale}
+
+    def load_state_dict(self, state):
+        self.scale = state["scale"]
+
+
+def test_saves_leave_a_task_with_its_own_generators_alone(world, folder):
+    hashes = set()
+    for every in (1, 100):
+        settings = f"run.dir={folder / str(every)}", f"checkpoint.every_steps={every}", "training.max_steps=4"
+        result = hpctrain.fit(OwnGenerators(), "run.curves=false", "training.batch_size=8", *settings)
+        hashes.add(result.summary["weights_sha256"])
+    assert len(hashes) == 1
+    with verdicts() as results:
+        hpctrain.load_model(result.dir)
+    assert results == [None]
 
 
 @slow

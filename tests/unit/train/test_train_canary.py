@@ -16,7 +16,7 @@ STORED = json.loads(Path(__file__).with_name("canary_1.json").read_text())
 
 def check_noise(case, state, factor=1.0):
     preparation = {name: np.array(case[name]) for name in ("dtype", "shift")}
-    probe = NoiseProbe(tuple(case["shape"]), preparation, "")
+    probe = NoiseProbe(tuple(case["shape"]), preparation, "", None)
     canary = Canary(probe, None, lambda batch: [SampleOutputs(batch.ids, batch.inputs * factor, None)])
     return canary.check(state, has_ema=False)
 
@@ -25,6 +25,15 @@ def check_noise(case, state, factor=1.0):
 def test_made_up_samples_are_those_of_format_1(case):
     assert check_noise(case, case) is None
     assert "the output differs" in check_noise(case, case, factor=1.01).text
+
+
+def test_noise_shows_an_edit_that_clips_only_outliers():
+    probe = NoiseProbe((6,), {"dtype": np.array("float32"), "shift": np.ones(6)}, "", None)
+
+    def canary(limit):
+        return Canary(probe, None, lambda batch: [SampleOutputs(batch.ids, batch.inputs.clip(-limit, limit), None)])
+
+    assert canary(3).check({"canary": canary(np.inf).record(4, has_ema=False)}, has_ema=False).remedy
 
 
 def test_a_task_computes_what_another_torch_has_recorded():
