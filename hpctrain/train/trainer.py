@@ -529,7 +529,8 @@ class Trainer:
             yield take_snapshot(comm, shards(comm, self.average.segments()))
 
     def _record_canary(self) -> dict[str, Any]:
-        micro_batch = self.batch_size // (self.plan.num_replicas * self.plan.accumulation.num_micro_batches)
+        num_passes = max(self.plan.accumulation.num_micro_batches, 1)  # an idle rank has none
+        micro_batch = self.batch_size // (self.plan.num_replicas * num_passes)
         with self._evaluated_weights():
             return self.canary.record(max(micro_batch, 1), has_ema=bool(self.average))
 
