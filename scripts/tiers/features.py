@@ -67,7 +67,7 @@ FEATURES = {
     ),
     "scripts": Feature(
         "unit/adopt/* system/adopt/*",
-        ("adopt/test_plain_scripts.py::test_a_restart_names_the_rank_that_failed_first[kill-rank 1 of 2-local]",),
+        ("adopt/test_plain_scripts.py::test_a_restart_names_the_rank_that_failed_first[kill-local]",),
     ),
     "lightning": Feature(
         "*lightning*", ("adopt/test_lightning_scripts.py::test_a_validation_loses_no_batch[accumulate-KILL-1-5]",)

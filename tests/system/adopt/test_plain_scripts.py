@@ -40,7 +40,13 @@ def test_a_script_is_a_run(supervise, tmp_path, program):
 
 @slow
 @pytest.mark.parametrize("launcher", ["local", "mpirun"])
-@pytest.mark.parametrize(("fault", "cause"), [("raise", "rank 1: ValueError: a bad sample"), ("kill", "rank 1 of 2")])
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [
+        ("raise", "rank 1: ValueError: a bad sample"),
+        pytest.param("kill", ("rank 1 of 2", "rank 1 was killed"), id="kill"),  # rank 0 or the launcher is first
+    ],
+)
 def test_a_restart_names_the_rank_that_failed_first(supervise, tmp_path, launcher, fault, cause):
     assert supervise(f"--fault {fault}", f"--launcher {launcher}").finish(SECONDS).returncode == 0
     result = summary(tmp_path)
