@@ -20,6 +20,7 @@ from hpctrain.job.settings import Checkpoint
 from hpctrain.launch.user_key import run_keys
 from hpctrain.layout.blocks import block
 from hpctrain.layout.shards import Shard
+from hpctrain.parallel.state import Segment, shards
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.security.cipher import SecretKey
 from hpctrain.security.keys import WRAPPED_KEY, KeySource, read_wrapped
@@ -156,3 +157,11 @@ def test_the_stored_format_opens():
     path = Path(__file__).with_name("stored_formats") / "checkpoints"
     checkpoint, _ = reader.newest(Folder(path, read_wrapped(path, KeySource(text="0" * 64))), Solo())
     assert (checkpoint.state, checkpoint.read("model/w").tolist()) == ({"seed": 3}, [0, 1, 2])
+
+
+def test_complex128_has_an_encrypted_format_too(tmp_path):
+    folder, weight = Folder(tmp_path, SecretKey.new()), np.arange(3) + 1e-50j
+    save(Solo(), folder, 1, {}, shards(Solo(), [Segment("model/a", weight.shape, 0, weight)]))
+    assert manifest.load(folder, "step-00000001")["format"] == 8
+    checkpoint = reader.read(tmp_path / "step-00000001", Solo(), folder.key)
+    np.testing.assert_array_equal(checkpoint.read("model/a"), weight, strict=True)

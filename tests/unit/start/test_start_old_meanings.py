@@ -68,3 +68,10 @@ def test_own_data_without_a_job_file_get_a_note_on_the_packaged_settings(table):
     Path("empty.toml").touch()
     assert load_continued("empty.toml", [*table, "model.kind=mlp"]).notes == ()
     assert load_continued(None, []).notes == ()
+
+
+@pytest.mark.parametrize(("compat", "marks"), [("0.1", "everywhere"), ("", "auto")])
+def test_na_among_the_labels_of_a_csv_file_is_missing_as_it_was(tmp_path, compat, marks):
+    (tmp_path / "a.csv").write_text("a,label\n1,NA\n")
+    settings = [f"run.compat={compat}", "data.source=csv", f"data.path={tmp_path / 'a.csv'}"]
+    assert load_continued(None, settings).job.data.missing_marks == marks
