@@ -24,6 +24,7 @@ from hpctrain.inference.file_inputs import open_unlabelled
 from hpctrain.inference.inputs import PredictionInputs
 from hpctrain.inference.settings import restored_job
 from hpctrain.inference.validation_inputs import ValidationInputs
+from hpctrain.job.describe import by_full_name
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.job.settings import Optimizer
 from hpctrain.launch.user_key import checkpoint_key, source_for
@@ -197,12 +198,8 @@ class RestoredRun:
 
     def _changed_settings(self) -> list[str]:
         """Those of the command that do not repeat a recorded value."""
-        repeated = {
-            f"{section}.{key}"
-            for section, table in self.job.model_dump().items()
-            for key, value in table.items()
-            if self._record.settings.get(f"{section}.{key}") == value
-        }
+        now = by_full_name(self.job.model_dump())
+        repeated = {name for name, value in now.items() if self._record.settings.get(name) == value}
         return [setting for setting in self._given.settings if setting.partition("=")[0].strip() not in repeated]
 
     def check_prediction(self, part: TaskOnRank) -> None:

@@ -22,6 +22,11 @@ def sections() -> Mapping[str, type[Section]]:
     return {name: _section_type(field) for name, field in Job.model_fields.items()}
 
 
+def by_full_name(tables: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+    """The values of these sections by "section.key"."""
+    return {f"{section}.{key}": value for section, table in tables.items() for key, value in table.items()}
+
+
 def settings() -> Iterator[tuple[str, str, FieldInfo]]:
     """Every setting: its section, its key, and its field in pydantic."""
     for section, kind in sections().items():

@@ -19,7 +19,7 @@ from typing import Any
 
 from hpctrain.base.url import without_credentials
 from hpctrain.errors import DataError, SettingsError
-from hpctrain.job.describe import sections
+from hpctrain.job.describe import by_full_name, sections
 from hpctrain.job.limits import too_large_to_show
 from hpctrain.job.option_words import FREE_OPTIONS, table_of
 from hpctrain.job.settings import Job
@@ -116,7 +116,7 @@ def read_record(path: Path, text: str = "") -> JobRecord:
         asked := origin.get("parallel", {}), dict
     ):
         raise DataError(f"{path} is damaged: it must contain the sections {', '.join(sections())}")
-    settings = {f"{section}.{key}": value for section, table in content.items() for key, value in table.items()}
+    settings = by_full_name(content)
     words = _words_in(origin)
     _restore_infinities(content, words)
     is_first = version is None and "data.source" in settings and "data.header" not in settings

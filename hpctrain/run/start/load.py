@@ -9,7 +9,7 @@ from pathlib import Path
 from hpctrain.base.url import has_hidden_credentials, without_credentials
 from hpctrain.errors import SettingsError
 from hpctrain.job import old_meanings
-from hpctrain.job.describe import written
+from hpctrain.job.describe import by_full_name, written
 from hpctrain.job.inherit import OF_ONE_START, inherit
 from hpctrain.job.load import job_of
 from hpctrain.job.record import JobRecord, read_record
@@ -154,7 +154,7 @@ def _check_same_kind(given: JobSource, record: JobRecord) -> None:
 
 def _changes(source: JobSource, job: Job, record: JobRecord) -> dict[str, str]:
     is_open = job.parallel.strategy == "auto"
-    now = {f"{section}.{key}": value for section, table in job.model_dump().items() for key, value in table.items()}
+    now = by_full_name(job.model_dump())
     given = source.given | source.overridden
     return {
         name: f"{name} was {written(value)} and is {written(now[name])}"

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from hpctrain.base.url import without_credentials
+from hpctrain.job.describe import by_full_name
 from hpctrain.job.inherit import OF_ONE_START
 from hpctrain.job.record import JobRecord
 from hpctrain.job.settings import Job
@@ -44,10 +45,6 @@ class LoadedJob:
 
     def is_job_of(self, record: JobRecord) -> bool:
         """The same for another record."""
-        now = {
-            f"{section}.{key}": value
-            for section, table in self.job.model_dump().items()
-            for key, value in table.items()
-        }
+        now = by_full_name(self.job.model_dump())
         changed = {name for name, value in record.settings.items() if now.get(name, value) != value} - OF_ONE_START
         return replace(self, record=record, changes=dict.fromkeys(changed, "")).is_same_job

@@ -14,7 +14,7 @@ from hpctrain.base.printable import shell_line
 from hpctrain.base.url import has_hidden_credentials, is_url
 from hpctrain.data.first_release import as_first_release
 from hpctrain.errors import DataError, SettingsError
-from hpctrain.job.describe import written
+from hpctrain.job.describe import by_full_name, written
 from hpctrain.job.inherit import OF_ONE_START, inherit
 from hpctrain.job.record import JobRecord, read_record
 from hpctrain.job.sections.parallel import OF_AUTO
@@ -192,7 +192,7 @@ def _differences(plan: StudyPlan, planned: PlannedRun, record: JobRecord) -> Ite
         if record.settings.get("parallel.order") == job.parallel.full_order:
             given.discard("order")
         tables["parallel"] = {key: value for key, value in job.parallel if key in given and value != "auto"}
-    now = {f"{section}.{key}": value for section, table in tables.items() for key, value in table.items()}
+    now = by_full_name(tables)
     for name, then in record.settings.items():
         if name in OF_ONE_START or now.get(name, then) == then or missing_kind(name, record.settings.get):
             continue
