@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
@@ -16,6 +15,7 @@ from hpctrain.errors import ModelError
 from hpctrain.model_parallel.pipeline.torch_other_stages import computing_with, stage_of
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.torch_eager import without_compiling
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import call_with
 
@@ -160,11 +160,6 @@ def _compiler_of(function: Any) -> Any:
 def _with_stance(stance: str, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     with torch.compiler.set_stance(stance):
         return function(*args, **kwargs)
-
-
-def without_compiling() -> AbstractContextManager[object]:
-    """Context in which compiled modules run as ordinary ones. It does not import the compiler, which takes a second."""
-    return torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
 
 
 @contextmanager

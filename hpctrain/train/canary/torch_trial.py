@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
 
+from hpctrain.torch_support.torch_eager import without_compiling
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged
 
 
@@ -29,8 +29,7 @@ def canary_pass(module: torch.nn.Module, formats: set[str]) -> Iterator[None]:
         for layer in module.modules():
             if not isinstance(layer, torch.jit.ScriptModule):  # it takes no hooks
                 stack.enter_context(layer.register_forward_hook(note_format))
-        if "torch._dynamo" in sys.modules:
-            stack.enter_context(torch.compiler.set_stance("force_eager"))  # or it would compile for this one batch
+        stack.enter_context(without_compiling())
         # The fast path of torch's transformer returns other values for padding, and a divided model never takes it.
         stack.callback(torch.backends.mha.set_fastpath_enabled, torch.backends.mha.get_fastpath_enabled())
         torch.backends.mha.set_fastpath_enabled(False)
