@@ -11,6 +11,7 @@ from typing import Literal
 
 import numpy as np
 
+from hpctrain.base.formatting import count
 from hpctrain.base.printable import one_line
 from hpctrain.data.sources.csv_cells import is_missing, is_word
 from hpctrain.data.targets import is_formatted_number, is_number
@@ -99,19 +100,16 @@ def notes_on_replaced(replaced: Replaced) -> list[str]:
         else:
             words_of_column[column][word] = number
     notes = [
-        f'"{mark}" is taken for a missing value (data.missing_marks) in {_cells(columns)} of {_listed(columns)}'
+        f'"{mark}" is taken for a missing value (data.missing_marks) in '
+        f"{count(columns.total(), 'cell')} of {_listed(columns)}"
         for mark, columns in columns_of_mark.items()
     ]
     notes += [
-        f'"{column}" has unseen categories in {_cells(words)}, which count as none of the known ones '
-        f"(data.unseen_categories): {_listed(words)}"
+        f'"{column}" has unseen categories in {count(words.total(), "cell")}, which count as none of the known '
+        f"ones (data.unseen_categories): {_listed(words)}"
         for column, words in words_of_column.items()
     ]
     return [*map(one_line, notes)]
-
-
-def _cells(counts: Counter[str]) -> str:
-    return "1 cell" if counts.total() == 1 else f"{counts.total():,} cells"
 
 
 def _listed(counts: Counter[str]) -> str:
