@@ -131,7 +131,7 @@ class PretrainedTask(Task):
             checksum = ranks.once(lambda: tokenizer_checksum(self.preprocessor))
             self.canary_facts["the tokenizer of model.pretrained"] = checksum
         self.config = ranks.each(self._config)
-        self._meaning = meaning_of(model, self.folder, config, template)
+        self._meaning = ranks.once(lambda: meaning_of(model, self.folder, config, template))
         self.report += ranks.once(lambda: changes_since(saved, self._meaning))
         self.model_notes: list[str] = []
         if model.added_tokens:
