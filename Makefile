@@ -62,7 +62,7 @@ check: $(CHECK_READY)  ## style, types, architecture rules, the site and its lin
 	$(IN_VENV) mkdocs build
 	$(IN_VENV) sh -c 'mypy & python -m pytest tests/architecture; ended=$$?; wait $$! && exit $$ended'
 
-test: $(CORE_READY)  ## the core, after a small installation: about five minutes
+test: $(CORE_READY)  ## the core, after a small installation: five to eight minutes
 	$(IN_VENV) python -m scripts.tiers core
 
 test-features: $(ALL_READY)  ## the quick tests and a story of every feature; or all tests of one: FEATURE=pipeline
