@@ -162,6 +162,9 @@ def test_the_stored_format_opens():
 def test_complex128_has_an_encrypted_format_too(tmp_path):
     folder, weight = Folder(tmp_path, SecretKey.new()), np.arange(3) + 1e-50j
     save(Solo(), folder, 1, {}, shards(Solo(), [Segment("model/a", weight.shape, 0, weight)]))
-    assert manifest.load(folder, "step-00000001")["format"] == 8
-    checkpoint = reader.read(tmp_path / "step-00000001", Solo(), folder.key)
-    np.testing.assert_array_equal(checkpoint.read("model/a"), weight, strict=True)
+    path = Path(__file__).with_name("stored_complex")
+    stored = Folder(path, read_wrapped(path, KeySource(text="0" * 64)))
+    for saved in folder, stored:
+        assert manifest.load(saved, "step-00000001")["format"] == 8
+        checkpoint = reader.read(saved.path / "step-00000001", Solo(), saved.key)
+        np.testing.assert_array_equal(checkpoint.read("model/a"), weight, strict=True)
