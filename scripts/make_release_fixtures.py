@@ -28,9 +28,10 @@ import h5py
 import numpy as np
 import pyarrow
 import pyarrow.parquet
+import xarray
 
 REPOSITORY = Path(__file__).resolve().parents[1]
-FIRST, SECOND, THIRD = "3835b1a", "ef529ebf", "161c021c"
+FIRST, SECOND, THIRD, FOURTH = "3835b1a", "ef529ebf", "161c021c", "bd6942ca"
 SMALL = "model.engine=numpy training.dtype=float64 training.batch_size=8 schedule.warmup_steps=2 optimizer.lr=0.05"
 MLP = f"{SMALL} model.kind=mlp model.hidden=[3]"
 HOUSES = "data.source=csv data.path=houses.csv"
@@ -60,6 +61,11 @@ SINCE_THIRD = {
     "private": f"{TORCH_MLP} privacy.noise=1 privacy.test_key=fixture data.normalize=none",
     "factory": f"{TORCH} {HOUSES} model.factory=own_code:network",
     "task": f"{TORCH} task.factory=own_code:Product",
+}
+SINCE_FIFTH = {
+    "chunks": f"{MLP} data.source=hdf5 data.path=chunks.h5 data.order=chunks data.shuffle_bytes=512",
+    "fields": f"{TORCH} task.kind=field_forecast data.path=waves.nc data.target=[height] data.features=[height,wind] "
+    "data.history=2 training.rollout=2 model.channels=[2,2]",
 }
 STUDY_JOB = """\
 [data]
@@ -96,6 +102,23 @@ def write_data(folder: Path) -> None:
         for name in ("depth", "label"):
             file[name].dims[0].attach_scale(file["time"])
     (folder / "job.toml").write_text(STUDY_JOB)
+
+
+def write_chunks_and_fields(folder: Path) -> None:
+    """The data of `SINCE_FIFTH`."""
+    random = np.random.default_rng(1)
+    with h5py.File(folder / "chunks.h5", "w") as file:
+        file.create_dataset("x", data=random.normal(size=(60, 3)), chunks=(4, 3), compression="gzip")
+        file["label"] = np.arange(60) % 3
+    height = np.sin(np.arange(4) - 0.4 * np.arange(30)[:, None, None]) + 0.1 * random.normal(size=(30, 4, 4))
+    height[:, 0, 0] = np.nan  # land
+    variables = {"height": (("time", "lat", "lon"), height), "wind": ("time", random.normal(size=30))}
+    coordinates = {
+        "time": ("time", np.arange(30), {"units": "days since 2001-01-01"}),
+        "lat": ("lat", [10.0, 30.0, 50.0, 70.0], {"units": "degrees_north"}),
+        "lon": ("lon", [0.0, 10.0, 20.0, 30.0], {"units": "degrees_east"}),
+    }
+    xarray.Dataset(variables, coordinates).to_netcdf(folder / "waves.nc")
 
 
 def make(commit: str, work: Path) -> None:
@@ -137,6 +160,9 @@ def make(commit: str, work: Path) -> None:
         shutil.copytree(project / "loop", project / "copy")
         python("-c", "import own_code; own_code.loop(8, 'run.dir=copy')")
         keep_weights(project / "copy", "loop")
+    if commit not in (FIRST, SECOND, THIRD, FOURTH):
+        write_chunks_and_fields(project)
+        jobs = SINCE_FIFTH | jobs
     for name, settings in jobs.items():
         train = ["-m", "hpctrain.train", *settings.split(), *([] if commit == FIRST else ["run.curves=false"])]
         python(*train, f"run.dir=run-{name}", "training.max_steps=4")
