@@ -235,6 +235,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         Pair("drop_ins/result", "MLP, FSDP2 on hpctrain's backend", ["fsdp2_gloo"], ours="fsdp2_hpctrain"),
     ),
     "hosts": partial(compare, Pair("hosts_step_time/result", "{link}", DDP)),
+    "without_mpi": partial(compare, Pair("hosts_step_time/result-without-mpi", "{model}", DDP)),
     "large": partial(
         compare,
         SHARDED,

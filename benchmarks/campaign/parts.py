@@ -38,6 +38,11 @@ PARTS = (
     Part("finetune --others trl", ("result", "result-memory")),
     Part("unchanged --repeats 30"),
     Part(f"hosts_step_time --ranks-per-host 1 --contenders {DDP},hpctrain --repeats 5"),
+    Part(
+        "hosts_step_time --hosts 2 --without-mpi --links 1gbit --ranks-per-host 1 --models cnn,gpt "
+        f"--contenders {DDP},hpctrain --repeats 11 --variant without-mpi",
+        ("result-without-mpi",),
+    ),
     Part("sharded_parameters --ranks 2 --models gpt,mlp"),
     Part("tensor --links memory,1gbit --ranks 2 --models gpt --contenders threads,dtensor,hpctrain"),
     Part(

@@ -11,10 +11,7 @@ from benchmarks.harness.result_files import KEPT, read_environment
 
 ROOT = Path(__file__).parents[2]
 OF_CAMPAIGN = [path for part in PARTS for path in part.paths]
-WITH_OWN_COMMIT = (
-    "choice/result-calibration",  # constants of the package are fitted to it
-    "hosts_step_time/result-without-mpi",  # docs/without_mpi.md names its commit and its command
-)
+WITH_OWN_COMMIT = ("choice/result-calibration",)  # constants of the package are fitted to it
 RESULTS = sorted(KEPT.glob("*/result*.md"))
 
 
