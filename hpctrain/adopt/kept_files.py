@@ -55,10 +55,12 @@ class KeptFiles:
             return hashlib.file_digest(present, "sha256").digest() == hashlib.file_digest(kept, "sha256").digest()
 
     def restore(self, name: str, file: Path) -> None:
-        """Create or replace `file`."""
+        """Create or replace `file`. If that fails, an earlier file stays."""
         file.parent.mkdir(parents=True, exist_ok=True)
-        file.unlink(missing_ok=True)
-        if not self._link(self._folder / name, file):
+        link = file.with_name(f".{file.name}.{os.getpid()}.partial")
+        if self._link(self._folder / name, link):
+            link.replace(file)
+        else:
             with self._open(name) as source, whole_file(file) as target:
                 shutil.copyfileobj(source, target)
 
