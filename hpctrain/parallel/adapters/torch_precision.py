@@ -91,7 +91,21 @@ def _to_weights(layer: torch.nn.Module, *given: Any) -> Any:
         return None
     # Read in each call, because a copy of the model may have got another dtype.
     narrow = [weight.dtype for weight in _own_weights(layer) if weight.dtype in _SIXTEEN_BITS]
-    return map_arrays(given, lambda x: x.to(narrow[0]), _is_float32) if narrow else None
+    return _converted(given, narrow[0]) if narrow else None
+
+
+def _converted(inputs: Any, dtype: torch.dtype) -> Any:
+    """A tensor that is passed several times stays one tensor: `MultiheadAttention` tells self-attention by that."""
+    done: list[tuple[torch.Tensor, torch.Tensor]] = []  # `torch.compile` would recompile for each `id`
+
+    def convert(tensor: torch.Tensor) -> torch.Tensor:
+        for before, after in done:
+            if before is tensor:
+                return after
+        done.append((tensor, tensor.to(dtype)))
+        return done[-1][1]
+
+    return map_arrays(inputs, convert, _is_float32)
 
 
 class Untrained:

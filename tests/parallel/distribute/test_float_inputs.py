@@ -40,6 +40,20 @@ def test_outputs_have_the_dtype_of_the_inputs(group: Group) -> None:
     assert not any(layer._forward_pre_hooks or layer._forward_hooks for layer in model.modules())
 
 
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+@pytest.mark.parametrize("is_training", [False, True])
+def test_an_encoder_takes_float32_with_padding(group: Group, is_training: bool) -> None:
+    """In evaluation torch removes the padding, and its attention then accepts only self-attention."""
+    torch.manual_seed(0)
+    model = nn.TransformerEncoder(nn.TransformerEncoderLayer(8, 2, 16, dropout=0.0, batch_first=True), 2)
+    x, is_padding = torch.randn(3, 5, 8), torch.arange(5) >= torch.tensor([[5], [3], [2]])
+    with torch.no_grad():
+        expected = model.train(is_training)(x, src_key_padding_mask=is_padding)
+    hpctrain.distribute(model, torch.optim.SGD(model.parameters()), group=group, precision="bf16_mixed")
+    with torch.no_grad():
+        torch.testing.assert_close(model(x, src_key_padding_mask=is_padding), expected, rtol=0.03, atol=0.03)
+
+
 @pytest.mark.parametrize("stages", [False, pytest.param(True, marks=pytest.mark.mpi(min_size=2))])
 def test_the_loss_gets_float32(group: Group, stages: bool) -> None:
     torch.manual_seed(0)
