@@ -24,7 +24,6 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from hpctrain.adopt.call_labels import train_label
 from hpctrain.adopt.call_numbers import CallNumbers
 from hpctrain.errors import SettingsError
-from hpctrain.run.start.decision import StartKind
 
 SCRIPT = Path(__file__).parents[1] / "programs" / "unchanged_folds.py"
 RESULTS = {"a": 3, "b": 30, "c": 300}
@@ -55,7 +54,8 @@ class StandIn:
         self._run = run = Mock(start_folder=Path.cwd(), dir=run_dir)
         run.session.world.ranks.once = lambda work: work()
         run.loaded.has_other_arguments = run.settings.run.match_by_order = False
-        run.loaded.start.kind = StartKind.FINISHED if self._state["code"] == 0 else StartKind.RESUME
+        run.world.size = 1
+        run.was_completed = self._state["code"] == 0
         self._numbers = CallNumbers(run, run.note)
 
     def launch(self, script):

@@ -47,7 +47,8 @@ def start(job, earlier=None):
 )
 def test_a_resume_reads_the_corpus_only_if_it_has_changed(bases, tmp_path, monkeypatch, kind, base, settings):
     monkeypatch.chdir(tmp_path)
-    corpus = [{"text": f"a b {'c' * row}", "label": row % 5, "tags": [*"ABA"], "x": "x" * 3000} for row in range(1, 99)]
+    # Each tokenizer knows one of the first two words, so swapping them changes its tokens.
+    corpus = [{"text": f"a w1 {'c' * n}", "label": n % 5, "tags": [*"ABA"], "x": "x" * 3000} for n in range(1, 99)]
     path = write_jsonl(Path("a.jsonl"), corpus)
     given = [f"task.kind={kind}", f"model.pretrained={bases / base}", f"data.path={path}", "data.cache_dir=cache"]
     job = load_job(None, [*given, *settings])
@@ -65,7 +66,7 @@ def test_a_resume_reads_the_corpus_only_if_it_has_changed(bases, tmp_path, monke
         assert start(job, first)[2] == first[2]
 
         before = path.stat()
-        path.write_text(path.read_text().replace("a b", "aab", 1))
+        path.write_text(path.read_text().replace("a w1", "w1 a", 1))
         os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
         assert start(job, first)[0].fingerprint["tokens"] != first[0].fingerprint["tokens"]
 
