@@ -69,8 +69,13 @@ def _write_report(asked: argparse.Namespace) -> list[str]:
         progress = Progress("", "nothing has run")
         unfinished = f"{heading}**This part is incomplete: the command has not ended.**\n\n"
         write_part(asked.out, target, unfinished)
-        for progress in steps:
-            write_part(asked.out, target, unfinished + progress.text)
+        try:
+            for progress in steps:
+                write_part(asked.out, target, unfinished + progress.text)
+        except KeyboardInterrupt:
+            interrupted = f"{heading}**This part is incomplete: the command was interrupted.**\n\n"
+            write_part(asked.out, target, interrupted + progress.text)
+            raise
         write_part(asked.out, target, heading + progress.text)
         if progress.problem:
             problems.append(progress.problem)

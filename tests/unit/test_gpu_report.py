@@ -105,7 +105,7 @@ def test_an_interrupted_part_keeps_what_it_has(report, monkeypatch):
     monkeypatch.setattr(command, "run_tests", interrupted)
     exit_code, text = report(1, "test-gpu")
     assert exit_code == 1
-    assert "incomplete" in text
+    assert "incomplete: the command was interrupted" in text
     assert "the first outcomes" in text
 
 
