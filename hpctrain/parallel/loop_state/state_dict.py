@@ -45,6 +45,9 @@ def state_dict(model: Any, optimizer: Any = None) -> dict[str, Any]:
     `consensus`), with the optimizer state of rank 0. For a model of `hpctrain.nn`, "model" has a NumPy array for each
     parameter.
 
+    The keys of a module from `torch.compile` begin with "_orig_mod.", as in torch. `load_state_dict` takes them with or
+    without that. For a plain module's own `load_state_dict`, pass the module that was compiled.
+
     The tensors are copies in host memory, which later steps do not change. Each rank needs memory for them.
 
     Args:

@@ -7,6 +7,7 @@ code for loading gets its real parameters instead, if this rank has all of them 
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
@@ -14,6 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
+from torch.nn.modules.utils import consume_prefix_in_state_dict_if_present
 
 from hpctrain.arrays.library import on_host
 from hpctrain.errors import ModelError
@@ -147,7 +149,7 @@ class TorchStateDict:
                 note = partial(self._extra_states.__setitem__, module)
                 stack.enter_context(_with_method(module, "set_extra_state", note))
             with _refusing("model"):
-                self._model.load_state_dict(state)
+                _load_model(self._model, state)
             # A hook may allow that some are missing. Changes through `.data` have no version.
             self._weights = {tensor: x.detach() for tensor, x in current().items() if x._version or x.any()}
 
@@ -241,6 +243,19 @@ class TorchStateDict:
             else:
                 place_state(optimizer, state)
         return states
+
+
+def _load_model(model: torch.nn.Module, state: Any) -> None:
+    """The wrapper of `torch.compile` prefixes all keys. A state fits whether or not it was saved from one."""
+    inner = model._modules.get("_orig_mod")
+    has_prefix = any(str(key).startswith("_orig_mod.") for key in state)
+    if inner is not None and not has_prefix:
+        model = inner
+    elif inner is None and has_prefix:
+        given, state = state, OrderedDict(state)
+        state._metadata = OrderedDict(getattr(given, "_metadata", {}))
+        consume_prefix_in_state_dict_if_present(state, "_orig_mod.")
+    model.load_state_dict(state)
 
 
 @contextmanager

@@ -146,6 +146,23 @@ def test_a_layer_and_a_module_around_the_model(apart: Group, mesh: str) -> None:
     same(hpctrain.state_dict(around[0])["model"], around[1].state_dict())
 
 
+@pytest.mark.filterwarnings("ignore:the whole model is compiled")
+@pytest.mark.many_cases
+@pytest.mark.parametrize("mesh", ["node_shared", "tensor", "pipeline", "shard_parameters"])
+def test_a_state_fits_with_and_without_the_wrapper_of_compile(apart: Group, mesh: str) -> None:
+    model, _ = distribute(*make(), apart, mesh)
+    seed = 0
+    for target in model, torch.compile(model, backend="eager"):
+        for is_compiled in False, True:
+            seed += 1
+            other = make(seed=seed)[0]
+            state = (torch.compile(other, backend="eager") if is_compiled else other).state_dict()
+            keys = [*state], [*state._metadata]
+            hpctrain.load_state_dict(target, None, {"model": state})
+            same(hpctrain.state_dict(model)["model"], other.state_dict())
+            assert ([*state], [*state._metadata]) == keys
+
+
 @pytest.mark.many_cases
 @pytest.mark.parametrize("mesh", [None, "node_shared", "tensor", "pipeline", "shard_parameters"])
 def test_a_wrong_state_is_refused_on_all_ranks_and_changes_nothing(nodes: Group, mesh: str | None) -> None:
