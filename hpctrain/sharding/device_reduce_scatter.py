@@ -27,7 +27,12 @@ from hpctrain.parallel.data.gradient_sync.device_bucket_queue import DeviceBucke
 from hpctrain.parallel.data.weight_partition import DisjointPartition
 from hpctrain.parallel.memory import private
 from hpctrain.sharding.hybrid_transport import HybridTransport
-from hpctrain.sharding.reduce_scatter import ShardedGradients, describe_shards, sum_over_shards
+from hpctrain.sharding.reduce_scatter import (
+    ReduceScatterBetweenGathers,
+    ShardedGradients,
+    describe_shards,
+    sum_over_shards,
+)
 
 _MOST_WAITING = 3  # full buffers that wait for a gather, in units of the longest
 
@@ -164,6 +169,7 @@ class DeviceReduceScatterBetweenGathers(DeviceBackwardReduceScatter):
         has_promises: whether there may be any.
     """
 
+    sharded = ReduceScatterBetweenGathers.sharded
     _FILLED, _GATHER, _END = range(3)
     _NUM_COMPARED = 12
     _MOST_QUEUED = 1  # the stream has waited for a later gather anyway

@@ -99,6 +99,7 @@ class ShardedGradients(StatelessGradientSync):
     overlaps_backward = True
     fewest_buckets = BUCKETS_IN_BACKWARD
     last_for_step = False
+    sharded = "gradients and optimizer state"
 
     def __init__(self, group: Group, shards: DisjointPartition) -> None:
         super().__init__(group)
@@ -112,7 +113,7 @@ class ShardedGradients(StatelessGradientSync):
         self._on_stream: Any = nullcontext  # the stream on which gradients are computed
         when = "once a step" if self.last_for_step else "in backward"
         parts = describe_shards(group, shards)
-        self.description = f"reduce_scatter {when} ({parts} of gradients and optimizer state)"
+        self.description = f"reduce_scatter {when} ({parts} of {self.sharded})"
 
     @property
     def temporary_buffers(self) -> TemporaryBuffers:
@@ -248,6 +249,7 @@ class ReduceScatterBetweenGathers(BackwardReduceScatter):
     ranks had filled the next buffer when they last met.
     """
 
+    sharded = "weights, gradients and optimizer state"
     _num_ready_everywhere = 0
 
     def largest(self, numbers: np.ndarray) -> np.ndarray:
