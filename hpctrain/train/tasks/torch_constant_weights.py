@@ -51,7 +51,10 @@ def _describe(task: Any, arrays: dict[str, Any], job: Job, run: Run) -> dict[str
         arrays = {name: array for name, array in arrays.items() if is_same and saved["arrays"].get(name) == array}
     if not arrays:
         unused = ", and checkpoint.keep_base has no effect" if job.checkpoint.keep_base else ""
-        run.note(f"checkpoints hold the frozen weights, which may differ from the files of model.pretrained{unused}")
+        reason = "which may differ from the files of model.pretrained"
+        if not task.unchanged_weights:
+            reason = "which are small, or converted when they are read"
+        run.note(f"checkpoints hold the frozen weights, {reason}{unused}")
     folders = [task.folder.resolve()]
     if job.checkpoint.keep_base:
         folders.append(run.dir.resolve() / copy_name(files))
