@@ -41,16 +41,18 @@ import hpctrain
 if sys.argv[1] == "before":
     dist.init_process_group("gloo")
 world = hpctrain.init()
-if sys.argv[1] == "after":
-    assert not dist.is_initialized()
-    dist.init_process_group("gloo")
-total = torch.ones(1)
-dist.all_reduce(total)
-dist.destroy_process_group()
-assert world.all_reduce(total).item() == 4
-if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0" and world.rank == 1 and sys.argv[1] == "after":
-    raise ValueError("the first attempt fails")
-world.barrier()
+# After a restart, torch's own group may read the addresses of the first attempt. hpctrain's must not.
+if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    if sys.argv[1] == "after":
+        assert not dist.is_initialized()
+        dist.init_process_group("gloo")
+    total = torch.ones(1)
+    dist.all_reduce(total)
+    dist.destroy_process_group()
+    assert world.all_reduce(total).item() == 4
+    if world.rank == 1 and sys.argv[1] == "after":
+        raise ValueError("the first attempt fails")
+assert world.all_reduce(torch.ones(1)).item() == 2
 print("done")
 """
 UNCHANGED = """
@@ -100,6 +102,7 @@ def test_a_script_has_a_process_group_of_its_own(launch: Callable, tmp_path: Pat
     restarts = "--max-restarts=1" if when == "after" else "--max-restarts=0"
     done = launch(*TORCHRUN, "--nproc-per-node=2", restarts, "own.py", when, cwd=tmp_path, timeout=SECONDS)
     assert (done.returncode, done.stdout.count("done")) == (0, 2)
+    assert ("ValueError: the first attempt fails" in done.stderr) == (when == "after")
 
 
 @pytest.mark.slow
