@@ -194,7 +194,8 @@ def test_a_record_of_a_file(group, folder, on_ranks, sums, capsys, settings):
             shutil.rmtree(folder / "run")
     assert 0.1 < moved(sums) <= 2.001
     for name in outputs[0] if outputs else ():
-        assert outputs[0][name] == outputs[1][name]
+        one, other = (output[name] for output in outputs)
+        assert one == other, f"{name}\n{one!s:.2000}\n{other!s:.2000}"  # pytest cuts its own comparison short
     assert not outputs or outputs[0]["header"]
 
 
