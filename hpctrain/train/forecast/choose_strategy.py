@@ -14,6 +14,7 @@ from functools import cached_property
 from itertools import chain
 from typing import Protocol
 
+from hpctrain.arrays.freed_memory import only_new_objects
 from hpctrain.assembly.axes import ModelAxes
 from hpctrain.assembly.divisible import Blocks
 from hpctrain.base.formatting import columns, duration, interval, percent, size
@@ -220,7 +221,8 @@ def choose_together(job: Job, workload: Workload, size_check: SizeCheck | None =
     free = min(group.comm.gather_objects(nodes.free_bytes()))
 
     def find() -> StrategyChoice:
-        return choose(job, group.size, nodes, TimedBlocks(job, workload, free, size_check), free)
+        with only_new_objects():  # garbage is collected after each block that is timed
+            return choose(job, group.size, nodes, TimedBlocks(job, workload, free, size_check), free)
 
     found = ranks.collect(lambda: find() if group.rank == 0 else None)[0]
     assert found is not None
