@@ -57,7 +57,8 @@ class KeptFiles:
     def restore(self, name: str, file: Path) -> None:
         """Create or replace `file`. If that fails, an earlier file stays."""
         file.parent.mkdir(parents=True, exist_ok=True)
-        link = file.with_name(f".{file.name}.{os.getpid()}.partial")
+        # Not the name that `whole_file` fills: it would empty the kept file through a link that a kill has left.
+        link = file.with_name(f".{file.name}.{os.getpid()}.link")
         if self._link(self._folder / name, link):
             link.replace(file)
         else:
