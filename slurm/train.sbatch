@@ -88,6 +88,7 @@ requeue() {
 (trap '' USR1 && exec "${supervisor[@]}" "$@" run.dir="$run_dir") &
 pid=$!
 [ -n "$asked" ] && ask_to_stop
+[ -n "$ended_by_slurm" ] && requeue_if_due
 wait $pid
 while kill -0 $pid 2>/dev/null; do wait $pid; done # a signal interrupts `wait`, but not the process
 wait $pid

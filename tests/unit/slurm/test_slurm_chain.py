@@ -90,6 +90,16 @@ def test_only_a_stopped_run_goes_on(supervisor, state, goes_on):
     assert len(lines("starts")) == 1 + goes_on
 
 
+@pytest.mark.parametrize(("reason", "goes_on"), [("TimeLimit", True), ("None", False)])
+@pytest.mark.parametrize("supervisor", ["exit 75", "exit 143"])
+def test_slurm_may_end_a_job_before_its_supervisor_exists(reason, goes_on, supervisor):
+    Path("site.toml").write_text('setup = ["kill $$"]')
+    assert submit("--site", "site.toml") == 0
+    run(11, supervisor, f"JobState=COMPLETING Reason={reason}")
+    assert lines("cancelled") == ([] if goes_on else ["12 13"])
+    assert FILE.exists() == goes_on
+
+
 def test_a_job_that_is_cancelled_while_it_waits_ends_the_chain_there():
     submit(length=4)
     early = Path("script-13").read_text().replace("$SLURM_JOB_ID", "13")  # Slurm starts it once 12 is cancelled

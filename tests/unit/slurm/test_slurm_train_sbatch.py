@@ -260,6 +260,14 @@ def test_at_its_time_limit_a_job_is_requeued_before_its_ranks_have_saved(cluster
     assert cluster.requeued == ["12"]
 
 
+def test_a_time_limit_before_the_supervisor_exists_requeues_the_job(cluster):
+    slurm_says(cluster, "JobState=COMPLETING Reason=TimeLimit")
+    cluster.script = cluster.folder / "site.sbatch"
+    cluster.script.write_text(render(SlurmResources(), Site(setup=["kill $$"])))
+    assert cluster.run("exit 143") == 143
+    assert cluster.requeued == ["12"]
+
+
 def test_a_cancelled_job_whose_ranks_end_before_the_script_is_told_is_not_requeued(cluster: Cluster) -> None:
     slurm_says(cluster, "JobState=COMPLETING Reason=None")
     assert cluster.run("exit 75") == 75

@@ -16,7 +16,7 @@
 # supervisor exists.
 asked='' ended_by_slurm='' asking='' pid='' code='' decided=''
 trap 'asked=1; ask_to_stop' USR1
-trap 'asked=1; ended_by_slurm=1; ask_to_stop; [ -z "$pid" ] || requeue_if_due; end_chain' TERM
+trap 'asked=1; ended_by_slurm=1; ask_to_stop; [ -z "$pid" ] || requeue_if_due; is_time_limit_in_setup || end_chain' TERM
 # The signal is repeated: the supervisor ignores it while it starts.
 ask_to_stop() {
     [ -z "$pid" ] || [ -n "$asking" ] && return
@@ -47,6 +47,10 @@ end_chain() {
     [ $((position + 1)) -eq "$length" ] || scancel "${jobs[@]:position+1}"
 }
 trap end_chain EXIT
+# In this case requeue_if_due decides about the chain, as soon as the supervisor exists.
+is_time_limit_in_setup() {
+    [[ -z $pid && $(scontrol show job --oneliner "$SLURM_JOB_ID") = *' Reason=TimeLimit '* ]]
+}
 if [ -e "$chain" ]; then
     # Each job that starts adds a line. Slurm also starts a job after one that was cancelled while it waited.
     echo >>"$chain"
@@ -123,6 +127,7 @@ requeue() {
 (trap '' USR1 && exec "${supervisor[@]}" "$@" run.dir="$run_dir") &
 pid=$!
 [ -n "$asked" ] && ask_to_stop
+[ -n "$ended_by_slurm" ] && requeue_if_due
 wait $pid
 while kill -0 $pid 2>/dev/null; do wait $pid; done # a signal interrupts `wait`, but not the process
 wait $pid
