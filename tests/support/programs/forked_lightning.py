@@ -4,6 +4,7 @@ import gc
 import json
 import multiprocessing
 import os
+import signal
 import sys
 import time
 from itertools import count
@@ -34,6 +35,7 @@ def launch(log, folder, ranks, is_adopted, variables, words):
 modules = ["torch", "torch._dynamo", "lightning.pytorch", "pytorch_lightning", "omegaconf", "hpctrain.adopt.adoption"]
 assert preload_for_fork([*modules, *os.environ.get("MORE_MODULES", "").split()], 2, threads=1)
 gc.freeze()  # or each collection in a rank would copy all memory
+signal.signal(signal.SIGHUP, signal.SIG_DFL)  # a test sends it, and nohup has it ignored
 parent = os.getppid()
 for number in count():
     request = Path(sys.argv[1], f"{number}.request")
