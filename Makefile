@@ -96,11 +96,13 @@ test-oldest test-newest: test-%: .venv-%/.ready
 test-system-mpi: .venv-system-mpi/.ready .venv-system-mpi/cupy-wheel/.ready .venv-mpich/.ready  ## make test-features with the Open MPI of this machine
 	$(call IN,$(<D)) python -m scripts.tiers features $(FEATURE)
 
-# Unlike pip, uv resolves for another Python without downloading the wheels. Only make fuzz needs atheris.
+# Unlike pip, uv resolves for another Python without downloading the wheels. Only make fuzz needs atheris. The
+# version of ANTLR that Hydra needs has no wheel, but is pure Python.
 check-pins: .venv/.made  ## whether constraints.txt has consistent wheels for each supported Python; asks the package index
 	.venv/bin/python -m pip install -c constraints.txt uv
 	for python in $(PINNED_PYTHONS); do \
-	    grep -v ^atheris constraints.txt | .venv/bin/uv pip compile - -q --only-binary :all: --python-version $$python.0 >/dev/null || exit; \
+	    grep -v ^atheris constraints.txt | .venv/bin/uv pip compile - -q --python-version $$python.0 \
+	        --only-binary :all: --no-binary antlr4-python3-runtime >/dev/null || exit; \
 	done
 
 soak: $(TEST_READY)  ## 30 minutes of kills, stops and full disks: ARGS="--minutes 5 --launcher mpirun"; needs unshare
