@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from itertools import count
 
+from hpctrain.comm.background import Condition
 from hpctrain.comm.communicator import Steps
 
 
@@ -25,7 +27,7 @@ class DeviceLock:
         """Call `queue` on all ranks of the set with this number at the same time: it may block until they meet."""
         try:
             while "no" in (yield from all_gather("yes" if self._try(number) else "no")):
-                pass
+                yield _next_poll()  # the all-gather of a single rank does not yield to the set that goes first
             queue()
         finally:
             with self._mutex:
@@ -39,6 +41,12 @@ class DeviceLock:
             if self._holder in (None, number):
                 self._holder = number if number == min(self._waiting) else None
             return self._holder == number
+
+
+def _next_poll() -> Condition:
+    """Is not fulfilled at its first poll, so that the thread turns to its other tasks."""
+    polls = count()
+    return Condition(lambda: next(polls) > 0)
 
 
 DEVICE_LOCK = DeviceLock()
