@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import gzip
 import hashlib
-import io
 import json
 import zlib
 from base64 import b64decode, b64encode
@@ -41,12 +40,13 @@ MOST_BYTES = 64 * 2**20
 FEWEST_BYTES = 256 * 2**10
 """Smaller data are surveyed at each start, which notices every change and costs nothing."""
 _BYTES_PER_FILE = 4096  # opening a file costs as much as reading these
+_GZIP_WINDOW = 16 + zlib.MAX_WBITS  # selects the header and checksum of gzip
 # Settings that change no finding. What the paths lead to is in the stamp.
 _WITHOUT_EFFECT = {
     "path", "test_path", "mix", "changed", "partition", "prefetch", "workers", "cache_dir",
     "retries", "timeout_seconds", "decoded_copy",
 }  # fmt: skip
-_DAMAGE = (OSError, EOFError, zlib.error, ValueError, TypeError, LookupError, AttributeError, RecursionError)
+_DAMAGE = (zlib.error, ValueError, TypeError, LookupError, AttributeError, RecursionError)
 _CURRENT: ContextVar[SurveyRecord | None] = ContextVar("survey_record", default=None)
 
 
@@ -173,9 +173,10 @@ def findings_about(
 
 
 def _parse(content: bytes) -> tuple[dict[str, tuple[FileStamp, str]], dict[str, Any]]:
-    with suppress(*_DAMAGE), gzip.open(io.BytesIO(content)) as file:
-        stored = json.loads(file.read(2 * MOST_BYTES))
-        if stored["format"] == FORMAT:
+    stream = zlib.decompressobj(_GZIP_WINDOW)  # `gzip` would allocate the whole limit, even for an empty record
+    with suppress(*_DAMAGE):
+        stored = json.loads(stream.decompress(content, 2 * MOST_BYTES))
+        if stream.eof and stored["format"] == FORMAT:
             files = {digest: (FileStamp(*stamp), str(name)) for digest, (stamp, name) in stored["files"].items()}
             return files, {**stored["findings"]}
     return {}, {}

@@ -4,6 +4,7 @@ import gc
 import gzip
 import os
 import shutil
+import tracemalloc
 from collections import Counter
 from contextlib import ExitStack
 from functools import partial, reduce
@@ -320,6 +321,18 @@ def test_a_damaged_or_newer_record_costs_only_a_survey(small, monkeypatch):
     bounded = start(small)
     assert len(gzip.decompress(bounded[1].content())) < 5000
     assert_same(start(small, bounded)[0], first[0])
+
+
+def test_a_small_record_is_read_in_little_memory(small):
+    contents = b"", start(small)[1].content()
+    tracemalloc.start()
+    try:
+        for content in contents:
+            SurveyRecord(content)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < 2**20
 
 
 @pytest.mark.parametrize("units", ["none", "standard"])
