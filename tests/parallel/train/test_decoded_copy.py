@@ -152,7 +152,7 @@ def test_losses_keep_their_bits(trainer, group, setting):
 
 def test_the_copy_gives_way_to_a_model_that_needs_its_memory(trainer, group, monkeypatch):
     expected = losses(trainer("roomy"))
-    monkeypatch.setattr(built_in_task, "agreed_room", lambda *_: Room(1e9, group.local_size, 150e3))
+    monkeypatch.setattr(built_in_task, "agreed_room", lambda *_: Room(1e9, group.local_size, 250e3))
     tight = trainer("tight")
     assert not tight.data.decoded_copy.spare_bytes
     assert any("the model needs the memory" in note for note in tight.run.reports.notes)
