@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any, cast
@@ -10,6 +10,7 @@ from typing import Any, cast
 import torch
 from torch.overrides import TorchFunctionMode
 
+from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.data.batch import Batch
@@ -90,8 +91,10 @@ def canary_alone(trained: TrainedTask, data: TaskData | None, settings: job.Task
     def outputs_for(collated: Any) -> Any:
         if has_step:
             return task.step(module, collated)
-        with _ReadingWeights() if without_memory(module) else nullcontext():
-            return call_with(module, task.inputs(collated))
+        if without_memory(module):
+            with returning_freed_memory(), _ReadingWeights():
+                return call_with(module, task.inputs(collated))
+        return call_with(module, task.inputs(collated))
 
     def compute(batch: Batch) -> list[SampleOutputs]:
         collated = trained.prepared(cast(CollatedBatch, batch).collated)

@@ -16,8 +16,9 @@ NAMES = "loop", "pretrained", "built-in"
 
 @pytest.mark.slow
 def test_results_are_those_of_one_process_without_a_limit(launch, repository, tmp_path):
-    # glibc may reserve 64 MiB of addresses for a new thread, which the limit counts although they take no memory.
-    env = {"PYTHONPATH": str(repository / "tests"), "MALLOC_ARENA_MAX": "1"}
+    # glibc may reserve 64 MiB of addresses for a new thread, which the limit counts although they take no memory. So do
+    # the stacks of torch's threads, whose number depends on the machine.
+    env = {"PYTHONPATH": str(repository / "tests"), "MALLOC_ARENA_MAX": "1", "OMP_NUM_THREADS": "1"}
 
     def run(action, ranks=0):
         launcher = ["-m", "hpctrain.local", "-n", str(ranks)] * bool(ranks)
