@@ -194,6 +194,7 @@ def test_load_model_goes_on_without_data_and_names_state_that_it_lacks(world, pr
     code = TASK.replace("return batch[0]", 'return batch[0].clamp(max=getattr(self, "mean", [0])[0])')
     train_task(world, project, code=code)
     assert "until its datasets() has run" in warning_of_load_model(capsys, monkeypatch, "run")
+    world.comm.idle_barrier()  # all have read it
     world.ranks.once(lambda: Path("rows.txt").unlink())
     assert "was not compared" in warning_of_load_model(capsys, monkeypatch, "run")
 
@@ -319,6 +320,7 @@ def test_a_private_run_records_nothing_of_its_training_data(world, project):
     entry = entry_of(project / "run")
     assert (entry["kind"], entry["facts"], entry["arguments"]) == ("validation", {}, {})
 
+    world.comm.idle_barrier()  # all have read it
     world.ranks.once(lambda: shutil.rmtree("run"))
     train_task(world, project, *settings, code=TASK.replace("self.samples(rows[:8])", "None"))
     assert entry_of(project / "run").keys() == {"format", "omitted"}

@@ -189,6 +189,7 @@ def test_a_kept_copy_is_backed_up_and_replaces_the_original(world, folder):
     project.once(lambda: [*map(shutil.rmtree, [project.model, run])])
     project.train("run", 3, *settings)
     assert len([*folder.glob("backup/*/*/base-*")]) == len([*folder.glob("backup/*/*/index.json")])
+    world.comm.idle_barrier()
     run = project.once(lambda: run.rename(folder / "moved"))
     assert_same(hpctrain.load_model(run).module.state_dict(), project.weights("whole"))
     assert project.checkpoint("export", run, folder / "tuned", "--format=pretrained") == 0

@@ -62,6 +62,7 @@ def omit_from_checkpoints(patch, entry):
 def test_a_checkpoint_alone_has_the_meaning_of_its_weights(group, folder):
     train(folder / "run", TABLE, 1)
     expected = meaning(folder / "run")
+    group.comm.idle_barrier()  # all have read it
     once(lambda: ((folder / "run/preparation.npz").unlink(), shutil.copytree(folder / FIRST, folder / "copy")))
     train(folder / "branch", OTHER, 2, f"run.resume={folder / 'copy'}", "data.changed=accept")
     train(folder / "tuned", OTHER, 1, f"training.initial_weights={folder / 'copy'}")
@@ -93,6 +94,7 @@ def test_a_released_run_has_it_in_its_file(group, folder, monkeypatch, is_encryp
     train(folder / "branch", OTHER, 2, f"run.resume={folder / FIRST}", "data.changed=accept")
     train(folder / "tuned", OTHER, 1, f"training.initial_weights={folder / 'run'}", *secret)
     assert meaning(folder / "run") == meaning(folder / "branch") == meaning(folder / "tuned")
+    group.comm.idle_barrier()
     once((folder / "run/preparation.npz").unlink)
     with pytest.raises(DataError, match=r"classes.* differ, and the preparation.npz of .* is lost"):
         train(folder / "run", {**TABLE, "y": [*"opq"] * 8}, 2, "run.resume=auto", "data.changed=accept")
