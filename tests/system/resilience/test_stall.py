@@ -233,7 +233,8 @@ def test_a_training_run_that_stalls_ends_and_says_why(start: Callable, launch: C
     os.kill(process_of(launch, run_dir, 2), signal.SIGSTOP)
     done = running.finish(timeout=60)
     assert done.returncode == 1
-    assert "and rank 2 is not in it" in done.stderr.rpartition("hpctrain: ")[2]
+    # Another rank may have left the call, if rank 2 is stopped in the middle of it.
+    assert re.search(r"and (rank 2 is|ranks [^.]*2 are) not in it", done.stderr.rpartition("hpctrain: ")[2])
     report = (run_dir / "logs" / "stalls.txt").read_text()
     assert (
         "  rank 2: no answer: it is stopped, dead, or in code that holds the interpreter lock; last message "
