@@ -18,6 +18,12 @@ def sgd(parameters: Iterator[nn.Parameter]) -> torch.optim.Optimizer:
     return torch.optim.SGD(parameters, lr=0.01, momentum=0.9)
 
 
+def slow_sgd(parameters: Iterator[nn.Parameter]) -> torch.optim.Optimizer:
+    """For a model that makes a hundred steps. Once it begins to fit its batch, a difference in the last bit of a weight
+    grows to the fifth digit of the loss, and contenders could not be held to the same loss."""
+    return torch.optim.SGD(parameters, lr=0.001, momentum=0.9)
+
+
 def adam(parameters: Iterator[nn.Parameter]) -> torch.optim.Optimizer:
     """The usual one. Steps are small, since it makes a step of full length out of a gradient that is rounding alone:
     contenders that sum in another order would drift apart, and could not be held to the same loss."""
@@ -69,7 +75,8 @@ def cnn(rank: int) -> Workload:
         layers += [nn.Conv2d(after, after, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2)]
     model = nn.Sequential(*layers, nn.Flatten(), nn.Linear(2048, 256), nn.ReLU(), nn.Linear(256, 10))
     data = torch.Generator().manual_seed(rank)
-    return Workload(model, torch.randn(16, 3, 32, 32, generator=data), torch.randint(10, (16,), generator=data))
+    images, labels = torch.randn(16, 3, 32, 32, generator=data), torch.randint(10, (16,), generator=data)
+    return Workload(model, images, labels, slow_sgd)
 
 
 class Block(nn.Module):

@@ -10,6 +10,7 @@ from mpi4py import MPI
 
 from benchmarks.harness.contenders import Training
 
+# Sums of float32 in another order differ in the last of about 7 digits, and steps make differences grow.
 LOSS_TOLERANCE = 1e-5
 
 

@@ -17,7 +17,6 @@ from benchmarks.harness.samples import Sample, append_samples
 from benchmarks.step_time import levers
 
 STEPS_PER_SAMPLE = {"cnn": 10, "mlp": 3, "gpt": 2, "mlp_adam": 3}
-# Sums of float32 in another order differ in the last of about 7 digits, and steps make differences grow.
 
 
 def main() -> None:
