@@ -12,7 +12,15 @@
 # supervisor exists.
 asked='' ended_by_slurm='' asking='' pid='' code='' decided=''
 trap 'asked=1; ask_to_stop' USR1
-trap 'asked=1; ended_by_slurm=1; ask_to_stop; [ -z "$pid" ] || requeue_if_due' TERM
+trap 'asked=1; ended_by_slurm=1; ask_to_stop; on_term' TERM
+on_term() {
+    if [ -n "$pid" ]; then
+        requeue_if_due
+    else # the script may not live to decide about a requeue
+        echo "train.sbatch: Slurm ends this job before its training has started." \
+            "If that was the time limit, modules and setup need a longer one" >&2
+    fi
+}
 # The signal is repeated: the supervisor ignores it while it starts.
 ask_to_stop() {
     [ -z "$pid" ] || [ -n "$asking" ] && return

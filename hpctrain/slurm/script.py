@@ -142,7 +142,7 @@ def render(batch: SlurmResources, site: Site) -> str:
         "@RUNS@": quoted(str(_runs(site))),
         "@JOB@": "$first_job" if batch.chain else "${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}",
         "@FIRST_JOB@": "$first_job" if batch.chain else "$job",
-        "@END_CHAIN@": "; is_time_limit_in_setup || end_chain" if batch.chain else "",
+        "@END_CHAIN@": "; end_chain" if batch.chain else "",
         "@SUPERVISOR@": " ".join(_supervisor(batch, site)),
         "@SCRIPT@": f" -- python {_script(batch)}" if batch.script else "",
         "@JOB_FILE@": "" if batch.script else "[JOB.toml] ",

@@ -91,9 +91,12 @@ def test_only_a_stopped_run_goes_on(supervisor, state, goes_on):
 
 
 @pytest.mark.parametrize(("reason", "goes_on"), [("TimeLimit", True), ("None", False)])
-@pytest.mark.parametrize("supervisor", ["exit 75", "exit 143"])
-def test_slurm_may_end_a_job_before_its_supervisor_exists(reason, goes_on, supervisor):
-    Path("site.toml").write_text('setup = ["kill $$"]')
+@pytest.mark.parametrize(
+    ("setup", "supervisor"),
+    [("kill $$", "exit 75"), ("kill $$", "exit 143"), ("kill $$; exit 1", ""), ("kill $$; kill -KILL $$", "")],
+)
+def test_slurm_may_end_a_job_before_its_supervisor_exists(reason, goes_on, setup, supervisor):
+    Path("site.toml").write_text(f'setup = ["{setup}"]')
     assert submit("--site", "site.toml") == 0
     run(11, supervisor, f"JobState=COMPLETING Reason={reason}")
     assert lines("cancelled") == ([] if goes_on else ["12 13"])

@@ -268,6 +268,15 @@ def test_a_time_limit_before_the_supervisor_exists_requeues_the_job(cluster):
     assert cluster.requeued == ["12"]
 
 
+@pytest.mark.parametrize("end", ["exit 1", "kill -KILL $$"])
+def test_a_job_that_ends_inside_its_setup_says_so(cluster, end):
+    slurm_says(cluster, "JobState=COMPLETING Reason=TimeLimit")
+    cluster.script = cluster.folder / "site.sbatch"
+    cluster.script.write_text(render(SlurmResources(), Site(setup=["kill $$", end])))
+    assert cluster.run("") != 0
+    assert "before its training has started" in cluster.said("log")[0]
+
+
 def test_a_cancelled_job_whose_ranks_end_before_the_script_is_told_is_not_requeued(cluster: Cluster) -> None:
     slurm_says(cluster, "JobState=COMPLETING Reason=None")
     assert cluster.run("exit 75") == 75

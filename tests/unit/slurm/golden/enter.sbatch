@@ -16,7 +16,15 @@
 # supervisor exists.
 asked='' ended_by_slurm='' asking='' pid='' code='' decided=''
 trap 'asked=1; ask_to_stop' USR1
-trap 'asked=1; ended_by_slurm=1; ask_to_stop; [ -z "$pid" ] || requeue_if_due; is_time_limit_in_setup || end_chain' TERM
+trap 'asked=1; ended_by_slurm=1; ask_to_stop; on_term; end_chain' TERM
+on_term() {
+    if [ -n "$pid" ]; then
+        requeue_if_due
+    else # the script may not live to decide about a requeue
+        echo "train.sbatch: Slurm ends this job before its training has started." \
+            "If that was the time limit, modules and setup need a longer one" >&2
+    fi
+}
 # The signal is repeated: the supervisor ignores it while it starts.
 ask_to_stop() {
     [ -z "$pid" ] || [ -n "$asking" ] && return
@@ -41,16 +49,16 @@ start_again() {
 # The run is complete, has failed or is cancelled, unless this job was stopped or preempted.
 end_chain() {
     [ -z "$is_continued" ] && [ -e "$chain" ] || return 0
-    [[ $(scontrol show job --oneliner "$SLURM_JOB_ID") = *' PreemptTime='[0-9]* ]] && start_again 'by preemption' && return
+    case $(scontrol show job --oneliner "$SLURM_JOB_ID") in
+    *' PreemptTime='[0-9]*) start_again 'by preemption' && return ;;
+    # Once the supervisor exists, requeue_if_due decides about a time limit.
+    *' Reason=TimeLimit '*) [ -z "$pid" ] && start_again 'at its time limit' && decided=1 && return ;;
+    esac
     read -ra jobs <"$chain"
     rm -f -- "$chain"
     [ $((position + 1)) -eq "$length" ] || scancel "${jobs[@]:position+1}"
 }
 trap end_chain EXIT
-# In this case requeue_if_due decides about the chain, as soon as the supervisor exists.
-is_time_limit_in_setup() {
-    [[ -z $pid && $(scontrol show job --oneliner "$SLURM_JOB_ID") = *' Reason=TimeLimit '* ]]
-}
 if [ -e "$chain" ]; then
     # Each job that starts adds a line. Slurm also starts a job after one that was cancelled while it waited.
     echo >>"$chain"
