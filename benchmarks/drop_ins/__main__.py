@@ -1,19 +1,16 @@
 """Is a script that was written for torch.distributed or for Horovod faster on hpctrain than what people have?
 
-The same model of 25.2 M weights, data and optimizer (SGD with momentum) on one thread a rank, trained by torch's
-DistributedDataParallel and by its FSDP2 (`fully_shard`), each as it comes, over Gloo and over hpctrain; by Horovod's
-DistributedOptimizer on hpctrain (horovod), and by the loop that people write in its place, a blocking MPI_Allreduce for
-each parameter (mpi_param); by DDP whose ranks exchange nothing (ddp_silent), which shows what a backend can gain at
-most; and without any communication (alone). The fewer samples a rank has in each step (batch), the larger is the share
-of communication. Either on one machine (link: none), or on four hosts made of network namespaces on this machine, each
-with a link of that speed.
+The same model of 25.2 M weights, data and optimizer (fused SGD with momentum) on one thread a rank, trained by torch's
+DistributedDataParallel with gradient_as_bucket_view and by its FSDP2 (`fully_shard`), each over Gloo and over hpctrain;
+by Horovod's DistributedOptimizer on hpctrain (horovod), and by the loop that people write in its place, a blocking
+MPI_Allreduce for each parameter (mpi_param); by DDP whose ranks exchange nothing (ddp_silent), which shows what a
+backend can gain at most; and without any communication (alone). All keep freed memory. The fewer samples a rank has in
+each step (batch), the larger is the share of communication. Either on one machine (link: none), or on four hosts made
+of network namespaces on this machine, each with a link of that speed.
 
 Horovod itself (horovod_original) only runs with an old torch, in an environment of its own, after the others. So its
 steps are compared with the same steps in that environment without communication (alone_original), and those of its API
 on hpctrain with alone.
-
-Each allocates memory as in a script of its own. On hpctrain the C library keeps what is freed, as it could for others:
-so it does for one more loop with MPI_Allreduce (mpi_param_keep).
 
 Milliseconds of one step on the slowest rank. Contenders take turns, and ratios are taken inside a turn; all ranks train
 at the same time, alone too. After the last step all who communicate, except Horovod itself, have the same loss to 1e-5:
@@ -47,13 +44,11 @@ CONTENDERS = (
     "fsdp2_hpctrain",
     "horovod",
     "mpi_param",
-    "mpi_param_keep",
     "horovod_original",
 )
 COMPARISONS = {
     "times Gloo": {"ddp_hpctrain": ["ddp_gloo"], "ddp_silent": ["ddp_gloo"], "fsdp2_hpctrain": ["fsdp2_gloo"]},
     "times mpi_param": {"horovod": ["mpi_param"]},
-    "times mpi_param_keep": {"horovod": ["mpi_param_keep"]},
     "times alone": {"horovod": ["alone"], "horovod_original": ["alone_original"]},
 }
 LONGEST_SECONDS = 1800.0  # of one world: what takes longer hangs

@@ -25,12 +25,12 @@ def main() -> None:
     asked = parser.parse_args()
     torch.set_num_threads(1)
     workload = mlp(MPI.COMM_WORLD.rank, asked.batch)
-    seconds = {"alone_original": measure(workload, workload.optimizer(), asked)}
+    seconds = {"alone_original": measure(workload, unfused_sgd(workload), asked)}
     import horovod.torch as hvd
 
     hvd.init()  # not earlier: its thread uses the processor even if nothing is sent
     workload = mlp(hvd.rank(), asked.batch)
-    optimizer = hvd.DistributedOptimizer(workload.optimizer(), workload.model.named_parameters())
+    optimizer = hvd.DistributedOptimizer(unfused_sgd(workload), workload.model.named_parameters())
     seconds["horovod_original"] = measure(workload, optimizer, asked)
     if hvd.rank() == 0:
         case = {"model": "mlp", "ranks": hvd.size(), "batch": asked.batch}
@@ -39,6 +39,11 @@ def main() -> None:
                 for repeat, value in enumerate(values):
                     sample = {"case": case, "contender": name, "repeat": repeat, "value": value}
                     file.write(f"{json.dumps(sample)}\n")
+
+
+def unfused_sgd(workload: Workload) -> torch.optim.Optimizer:
+    """This torch has no fused optimizers for CPUs."""
+    return torch.optim.SGD(workload.model.parameters(), lr=0.01, momentum=0.9)
 
 
 def measure(workload: Workload, optimizer: torch.optim.Optimizer, asked: argparse.Namespace) -> list[float]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import ctypes
 from pathlib import Path
 
 import torch
@@ -21,9 +20,7 @@ from benchmarks.harness.same_loss import check_losses, mean_loss
 from benchmarks.harness.samples import Sample, append_samples
 from hpctrain.arrays.freed_memory import keep_freed_memory
 
-KEEPING = ("ddp_hpctrain", "ddp_silent", "fsdp2_hpctrain", "horovod", "mpi_param_keep")  # freed memory
 APART = ("alone", "ddp_silent")  # each rank learns by itself
-MALLOC_DEFAULTS = {-4: 65536, -3: 32 << 20, -1: 64 << 20}  # M_MMAP_MAX, and the thresholds that large arrays lead to
 
 
 def main() -> None:
@@ -38,6 +35,7 @@ def main() -> None:
     asked = parser.parse_args()
     hvd.init()
     torch.set_num_threads(1)
+    keep_freed_memory()
     comm = MPI.COMM_WORLD
     with gloo(asked.address):
         groups = {name: distributed.new_group(backend=name) for name in ("gloo", "hpctrain")}
@@ -46,7 +44,6 @@ def main() -> None:
             contender.step()
         samples = []
         for repeat, name in in_turns(trainings, asked.repeats):
-            allocate_as(name)
             seconds = slowest_rank_seconds(comm, trainings[name].step, asked.steps)
             samples.append(Sample({"model": "mlp", "ranks": comm.size, "batch": asked.batch}, name, repeat, seconds))
         check_losses({name: mean_loss(of) for name, of in trainings.items() if name not in APART})
@@ -54,28 +51,19 @@ def main() -> None:
         append_samples(asked.out, samples)
 
 
-def allocate_as(name: str) -> None:
-    """Contenders share processes, and hpctrain has the C library keep freed memory: others get its defaults back."""
-    if name in KEEPING:
-        keep_freed_memory()
-        return
-    library = ctypes.CDLL(None)
-    for parameter, value in MALLOC_DEFAULTS.items():
-        library.mallopt(parameter, value)
-    library.malloc_trim(0)
-
-
 def training(name: str, groups: dict[str, distributed.ProcessGroup], batch: int) -> Training:
     """The contender of that name: a way to train, and a backend."""
     workload = mlp(MPI.COMM_WORLD.rank, batch)
-    if name == "alone" or name.startswith("mpi_param"):
+    if name == "alone" or name == "mpi_param":
         return alone(workload) if name == "alone" else mpi_param(workload)
     if name == "horovod":
         optimizer = hvd.DistributedOptimizer(workload.optimizer(), workload.model.named_parameters())
         return Training(workload, workload.model, optimizer)
     way, _, backend = name.partition("_")
     if way == "ddp":
-        wrapped = nn.parallel.DistributedDataParallel(workload.model, process_group=groups.get(backend))
+        wrapped = nn.parallel.DistributedDataParallel(
+            workload.model, process_group=groups.get(backend), gradient_as_bucket_view=True
+        )
         if name == "ddp_silent":
             wrapped.register_comm_hook(None, lambda _, bucket: done(bucket.buffer()))  # torch mistakes annotations
         return Training(workload, wrapped, workload.optimizer())

@@ -10,7 +10,8 @@ is the Trainer of transformers with its defaults. trl is the SFTTrainer of TRL (
 padding, its chunked loss, fused AdamW, no gradient checkpointing, gradients as views of the buckets, no search for
 unused parameters, no broadcast of buffers. It gets the two changes that the job makes to the model: no dropout inside
 attention, and GELU as one operation. Its loss is also patched where it has no setting: it skips the tokens that are not
-learned, as it does on a GPU, and has chunks that suit a CPU. `--others` can add trl_unpatched and trl_padded.
+learned, as it does on a GPU, and has chunks that suit a CPU. Like the job, it keeps freed memory; trl_returning does
+not, and so needs less. `--others` can add trl_unpatched and trl_padded.
 
 Time is that of one step on the slowest rank, after two that are not counted. Memory is the peak of each rank's
 proportional memory (Pss, without mapped files) in one more step, summed over the ranks. Contenders take turns, launch
@@ -28,19 +29,20 @@ from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.harness.arguments import parser, positive, some_of
-from benchmarks.harness.launch import finish, start, tuned
+from benchmarks.harness.launch import KEEPING_FREED_MEMORY, finish, start, tuned
 from benchmarks.harness.measure import in_turns
 from benchmarks.harness.result import Report, publish
 from benchmarks.harness.samples import Sample
 
-OTHERS = ("trainer", "trl", "trl_unpatched", "trl_padded")
+OTHERS = ("trainer", "trl", "trl_returning", "trl_unpatched", "trl_padded")
+WITHOUT_ALLOCATOR_SETTINGS = ("hpctrain", "trainer", "trl_returning")
 COMPARISONS = {f"times {name}": {"hpctrain": [name]} for name in OTHERS}
 LONGEST_SECONDS = 1800.0  # of one launch: what takes longer hangs
 
 
 def main() -> None:
     """Publish the times, and then the memory of the same launches."""
-    made = parser(__doc__, repeats=3)
+    made = parser(__doc__, repeats=5)
     made.add_argument("--model", default="distilbert/distilgpt2", help="a GPT-2, by its name on the hub or its folder")
     made.add_argument("--ranks", type=positive, default=2)
     made.add_argument("--batch", type=positive, default=8, help="chats of a rank in a step")
@@ -63,7 +65,8 @@ def measure(asked: argparse.Namespace, memory: list[Sample]) -> Iterator[Sample]
         for repeat, name in in_turns(["hpctrain", *asked.others], asked.repeats):
             command = [str(Path(__file__).with_name("rank.py")), name, folder]
             command += [f"--{key}={getattr(asked, key)}" for key in ("model", "batch", "median", "steps")]
-            finish(start(command, asked.ranks, environment), LONGEST_SECONDS)
+            allocator = {} if name in WITHOUT_ALLOCATOR_SETTINGS else KEEPING_FREED_MEMORY
+            finish(start(command, asked.ranks, environment | allocator), LONGEST_SECONDS)
             found = json.loads(Path(folder, "measured.json").read_text())
             losses.append(found["losses"])
             if not all(math.isclose(*pair, rel_tol=1e-5) for pair in zip(losses[0], losses[-1], strict=True)):

@@ -1,10 +1,10 @@
 """How much of the time is useful if a rank is killed once a minute?
 
-A GPT of 10.9 M weights with Adam, on 2 ranks of one thread. `hpctrain` is the supervisor with all defaults, and
-`hpctrain_mpirun` the same with mpirun. `torchrun` is `torchrun --max-restarts` with DDP over Gloo, and `torch.save`
-without a sync at the interval of Young and Daly for its measured cost. All get SIGKILL at the same random moments, and
-are measured by the same lines that rank 0 writes after each step. The contenders `lightning_...` run one Lightning
-script, which saves by itself only under torchrun.
+A GPT of 10.9 M weights with fused Adam, on 2 ranks of one thread that keep freed memory. `hpctrain` is the supervisor
+with all defaults, and `hpctrain_mpirun` the same with mpirun. `torchrun` is `torchrun --max-restarts` with DDP over
+Gloo. It saves a copy in the background, without a sync, at the interval of Young and Daly for its measured cost. All
+get SIGKILL at the same random moments, and are measured by the same lines that rank 0 writes after each step. The
+contenders `lightning_...` run one Lightning script, which saves by itself only under torchrun.
 
 Goodput is the time of the steps that count, divided by the time since the launch. Strict goodput gives each of these
 steps only the median time, so work in the background lowers it, and so does the noise of the machine. Detection lasts
@@ -27,6 +27,7 @@ from typing import Any
 
 from benchmarks.goodput.lost_time import PARTS, Kill, TimedStep, lost_time
 from benchmarks.harness.arguments import parser, positive, some_of
+from benchmarks.harness.launch import KEEPING_FREED_MEMORY
 from benchmarks.harness.measure import in_turns
 from benchmarks.harness.page import aligned, page
 from benchmarks.harness.result_files import ROOT, read_environment, read_measurements, result_files
@@ -42,6 +43,7 @@ LAUNCHERS = {
 }
 LAUNCHERS |= {f"lightning_{name}": LAUNCHERS[name] for name in ("hpctrain", "torchrun")}
 SETTINGS = {
+    **KEEPING_FREED_MEMORY,
     "OMP_NUM_THREADS": "1",
     "GLOO_SOCKET_IFNAME": "lo",
     "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",  # a new store for each start, without the addresses of killed ranks

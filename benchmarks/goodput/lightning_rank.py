@@ -12,6 +12,7 @@ from typing import Any
 
 import lightning
 import torch
+from lightning.pytorch.plugins.io import AsyncCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy
 
 from benchmarks.harness.models import adam, gpt
@@ -68,7 +69,7 @@ class YoungDaly(lightning.Callback):
 
 
 def main(contender: str, folder: Path, seconds_between_kills: float) -> None:
-    checkpoint = folder / "last.ckpt"
+    checkpoint, saves_itself = folder / "last.ckpt", "torchrun" in contender
     trainer = lightning.Trainer(
         accelerator="cpu",
         devices=int(os.environ["WORLD_SIZE"]),
@@ -77,7 +78,8 @@ def main(contender: str, folder: Path, seconds_between_kills: float) -> None:
         logger=False,
         enable_checkpointing=False,
         enable_progress_bar=False,
-        callbacks=[YoungDaly(checkpoint, seconds_between_kills)] if "torchrun" in contender else [],
+        callbacks=[YoungDaly(checkpoint, seconds_between_kills)] if saves_itself else [],
+        plugins=[AsyncCheckpointIO()] if saves_itself else [],
     )
     batches = torch.utils.data.DataLoader(range(10_000))
     trainer.fit(TimedGpt(folder), batches, ckpt_path=checkpoint if checkpoint.exists() else None)

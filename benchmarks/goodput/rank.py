@@ -5,10 +5,13 @@ from __future__ import annotations
 import os
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
+from copy import deepcopy
 from itertools import count
 from math import sqrt
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 import torch
 from torch import distributed, nn
@@ -51,18 +54,26 @@ def with_ddp(folder: Path, seconds_between_kills: float) -> None:
         work.model.load_state_dict(weights)
         optimizer.load_state_dict(moments)
     model, due = nn.parallel.DistributedDataParallel(work.model, gradient_as_bucket_view=True), first + interval
+    writer = ThreadPoolExecutor(1)
     for step in count(first):
         steps.append(timed_step(step, work, model, optimizer, folder / f"steps-{rank}"))
         if step + 1 < due:
             continue
         if rank == 0:
             began = time.monotonic()
-            torch.save((work.model.state_dict(), optimizer.state_dict(), step + 1, interval, costs), folder / "new.pt")
-            os.replace(folder / "new.pt", checkpoint)
+            state = deepcopy((work.model.state_dict(), optimizer.state_dict(), step + 1, interval, costs))
+            writer.submit(write, state, checkpoint)
             costs.append(time.monotonic() - began)
             interval = max(1, round((sqrt(2 * median(costs) * seconds_between_kills) - median(costs)) / median(steps)))
         distributed.broadcast(told := torch.tensor(interval), 0)
         due += int(told)
+
+
+def write(state: Any, checkpoint: Path) -> None:
+    """A kill leaves the last checkpoint whole."""
+    draft = checkpoint.with_suffix(".new")
+    torch.save(state, draft)
+    os.replace(draft, checkpoint)
 
 
 if __name__ == "__main__":

@@ -93,6 +93,16 @@ def ddp_tuned(workload: Workload) -> Training:
     return Training(workload, model, workload.optimizer())
 
 
+def ddp_zero(workload: Workload) -> Training:
+    """The same with ZeroRedundancyOptimizer: as in hpctrain, each rank updates only a part of the weights."""
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    tuned = ddp_tuned(workload)
+    kind, options = type(tuned.optimizer), tuned.optimizer.defaults
+    optimizer = ZeroRedundancyOptimizer(workload.model.parameters(), kind, parameters_as_bucket_view=True, **options)
+    return Training(workload, tuned.model, optimizer)
+
+
 def hpctrain_default(workload: Workload) -> Training:
     """hpctrain as it comes."""
     model, optimizer = hpctrain.distribute(workload.model, workload.optimizer())
@@ -111,6 +121,7 @@ CONTENDERS: Mapping[str, Callable[[Workload], Training]] = {
     "mpi_flat": mpi_flat,
     "ddp": ddp,
     "ddp_tuned": ddp_tuned,
+    "ddp_zero": ddp_zero,
     "hpctrain": hpctrain_default,
     "hpctrain_unread": hpctrain_unread,
 }

@@ -19,6 +19,8 @@ ENVIRONMENT = {
     "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
 }
 PYTHON = Path(sys.executable)
+# What hpctrain's `keep_freed_memory` asks of glibc, for peers that have processes of their own.
+KEEPING_FREED_MEMORY = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**31 - 1)}
 
 
 def tuned(ranks: int, ranks_per_host: int | None = None) -> dict[str, str]:

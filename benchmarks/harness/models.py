@@ -1,6 +1,7 @@
 """The models that are trained, each with its data: random numbers of a fixed seed, since only time is asked.
 
-Batches are small, as on one CPU core: the less there is to compute, the more communication shows.
+Batches are small, as on one CPU core: the less there is to compute, the more communication shows. Optimizers are
+fused for everybody, because hpctrain fuses them unasked.
 """
 
 from __future__ import annotations
@@ -15,19 +16,19 @@ from torch.nn.functional import cross_entropy, scaled_dot_product_attention
 
 def sgd(parameters: Iterator[nn.Parameter]) -> torch.optim.Optimizer:
     """The cheapest optimizer that people train with: what a dearer one costs would hide what communication costs."""
-    return torch.optim.SGD(parameters, lr=0.01, momentum=0.9)
+    return torch.optim.SGD(parameters, lr=0.01, momentum=0.9, fused=True)
 
 
 def slow_sgd(parameters: Iterator[nn.Parameter]) -> torch.optim.Optimizer:
     """For a model that makes a hundred steps. Once it begins to fit its batch, a difference in the last bit of a weight
     grows to the fifth digit of the loss, and contenders could not be held to the same loss."""
-    return torch.optim.SGD(parameters, lr=0.001, momentum=0.9)
+    return torch.optim.SGD(parameters, lr=0.001, momentum=0.9, fused=True)
 
 
 def adam(parameters: Iterator[nn.Parameter]) -> torch.optim.Optimizer:
     """The usual one. Steps are small, since it makes a step of full length out of a gradient that is rounding alone:
     contenders that sum in another order would drift apart, and could not be held to the same loss."""
-    return torch.optim.Adam(parameters, lr=1e-5)
+    return torch.optim.Adam(parameters, lr=1e-5, fused=True)
 
 
 @dataclass(frozen=True)

@@ -96,8 +96,11 @@ def _in_stages(model: Any) -> Step:
     rank = dist.get_rank()
     part = _LlamaStage(model, is_last=rank == 1)
     stage = PipelineStage(part, rank, 2, torch.device("cpu"))
-    schedule = Schedule1F1B(stage, MICRO_BATCHES, lambda logits, tokens: _losses(logits, tokens).sum())
-    passes = partial(schedule.step, target=TEXTS) if rank else partial(schedule.step, TEXTS)
+    schedule = Schedule1F1B(
+        stage, MICRO_BATCHES, lambda logits, tokens: _losses(logits, tokens).sum(), scale_grads=False
+    )
+    step = partial(schedule.step, return_outputs=False)
+    passes = partial(step, target=TEXTS) if rank else partial(step, TEXTS)
     return partial(_step, _adamw(part), passes)
 
 

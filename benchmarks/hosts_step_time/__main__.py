@@ -1,6 +1,6 @@
 """How long does a training step take between hosts, where gradients have to cross a network?
 
-The GPT of 10.9 M weights with SGD and momentum, on four hosts made of network namespaces on this machine, each with a
+The GPT of 10.9 M weights with fused SGD, on four hosts made of network namespaces on this machine, each with a
 link of 1 Gbit/s or of 100 Mbit/s, both ways at once: without any communication (alone), with one blocking MPI_Allreduce
 of all gradients (mpi_flat), with torch's DistributedDataParallel over Gloo (ddp), also with gradient_as_bucket_view and
 static_graph (ddp_tuned), and with hpctrain as it comes. `--hosts` sets another number of hosts. With `--without-mpi`,

@@ -6,11 +6,14 @@ these. DataLoader is stopped after some seconds, once it has read as many bytes 
 samples are counted at the rate of its last second. "read" is the bytes that a contender asked of files, over the
 size of the files.
 
-HDF5 has rows of 8 kB: contiguous, in chunks of 128 rows, or compressed in the chunks that h5py chooses. With "all
-chunks cached", HDF5's chunk cache holds the whole file, which every worker of every rank would need for itself.
+HDF5 has rows of 8 kB: contiguous, in chunks of 128 rows, or compressed in the chunks that h5py chooses. hpctrain keeps
+a copy of the file in memory, and reads whole batches. With "all chunks cached", HDF5's own cache holds the file. With
+"in memory", the data set reads the file into an array at its start, and takes whole batches from that. Every rank would
+need either for itself.
 
-JPEGs have 500 x 375 pixels, and get a random crop of 224 x 224. "first" is twice a first epoch, which fills the decoded
-copy; "later" is two epochs after it. With "shrunk", hpctrain has `data.shrink_to=256`, which changes its pixels.
+JPEGs have 500 x 375 pixels, and get a random crop of 224 x 224. "first" is twice a first epoch, in which hpctrain fills
+its decoded copy; "later" is two epochs after it, for which "cached" has a decoded copy too. With "shrunk", both crop by
+torch's kernel, and their copies have a shorter side of 256 pixels (`data.shrink_to`). All keep freed memory.
 """
 
 from __future__ import annotations
@@ -33,18 +36,20 @@ from benchmarks.harness.samples import Sample
 from benchmarks.harness.summary import Row
 from benchmarks.input import hdf5, jpeg
 from benchmarks.input.case import NUM_EPOCHS, Contender, Files
+from hpctrain.arrays.freed_memory import keep_freed_memory
 
 CASES: dict[str, Callable[[Path, int | None], Files]] = {**hdf5.CASES, **jpeg.CASES}
 """Each writes its files into a folder; with None as many samples as it needs to be realistic."""
 
 
 def main() -> None:
-    options = parser(__doc__, repeats=3, in_parts=False)
+    options = parser(__doc__, repeats=5, in_parts=False)
     options.add_argument("--cases", type=some_of(CASES), default=",".join(CASES), help="comma-separated")
     options.add_argument("--samples", type=positive, help="in the files of each case")
     options.add_argument("--seconds", type=positive, default=2, help="after which DataLoader is stopped")
     asked = options.parse_args()
     torch.set_num_threads(1)
+    keep_freed_memory()  # as in a job
     times_read: dict[tuple[str | int, str], float] = {}
 
     def samples() -> Iterator[Sample]:
@@ -61,7 +66,7 @@ def main() -> None:
         return f"{NUM_EPOCHS * int(row.case['samples']) / row.value.median:,.0f}"
 
     columns = {"samples/s": rate, "read": lambda row: digits(times_read[row.case["data"], row.contender])}
-    peers = ("DataLoader", "DataLoader, all chunks cached")
+    peers = ("DataLoader", "DataLoader, all chunks cached", "DataLoader, in memory", "DataLoader, cached")
     comparisons = {"times hpctrain": {peer: ["hpctrain"] for peer in peers}}
     publish(samples(), Report("input", (__doc__ or "").strip(), "s", comparisons, columns=columns), asked)
 

@@ -38,9 +38,9 @@ def of_job(**settings: Any) -> Iterator[Sized]:
             yield batch.inputs
 
 
-def of_data_loader(dataset: Any) -> Iterator[Sized]:
+def of_data_loader(dataset: Any, **options: Any) -> Iterator[Sized]:
     """`dataset` returns pairs of inputs and a target."""
-    loader = DataLoader(dataset, BATCH_SIZE, shuffle=True)
+    loader = DataLoader(dataset, BATCH_SIZE, shuffle=True, **options)
     for _ in range(NUM_EPOCHS):
         for inputs, _ in loader:
             yield inputs

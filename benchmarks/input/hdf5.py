@@ -10,6 +10,7 @@ from typing import Any
 
 import h5py
 import numpy as np
+from torch.utils.data import default_convert
 
 from benchmarks.input.case import Contender, Files, of_data_loader, of_job
 
@@ -29,6 +30,27 @@ class Rows:
 
     def __getitem__(self, row: int) -> tuple[np.ndarray, int]:
         return (self._inputs[row] - 0.1) / 1.1, self._labels[row]
+
+
+class Batches:
+    """The same with all rows in memory. It makes whole batches."""
+
+    def __init__(self, file: Any) -> None:
+        self._inputs, self._labels = file["x"][:], file["label"][:]
+
+    def __len__(self) -> int:
+        return len(self._labels)
+
+    def __getitems__(self, rows: list[int]) -> tuple[np.ndarray, np.ndarray]:
+        inputs = self._inputs[rows]
+        inputs -= 0.1
+        inputs /= 1.1
+        return inputs, self._labels[rows]
+
+
+def in_memory(path: Path) -> Iterator[Sized]:
+    with h5py.File(path, "r", locking=False) as file:
+        yield from of_data_loader(Batches(file), collate_fn=default_convert)
 
 
 def by_rows(path: Path, **chunk_cache: int) -> Iterator[Sized]:
@@ -55,6 +77,7 @@ def write(folder: Path, num_rows: int | None, **storage: Any) -> Files:
         "hpctrain": partial(of_job, source="hdf5", path=str(path)),
         "hpctrain, order=chunks": partial(of_job, source="hdf5", path=str(path), order="chunks"),
         "DataLoader": partial(by_rows, path),
+        "DataLoader, in memory": partial(in_memory, path),
     }
     if storage:
         whole_file = {"rdcc_nbytes": 2 * num_rows * WIDTH * 4, "rdcc_nslots": CHUNK_SLOTS}

@@ -6,6 +6,7 @@ import io
 from collections.abc import Iterator, Sized
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -13,12 +14,11 @@ from PIL import Image
 
 import hpctrain
 from benchmarks.input.case import BATCH_SIZE, NUM_EPOCHS, Contender, Files, of_data_loader
-from hpctrain.arrays.freed_memory import keep_freed_memory
 from hpctrain.data.decoded_copy import DecodedCopy
 from hpctrain.data.sources.catalog import PackedList
 from hpctrain.layout.rank_group import ALONE
 from hpctrain.pretrained.torch_image_classification import LabelledImages
-from hpctrain.pretrained.torch_image_inputs import ImageInputs, _random_box
+from hpctrain.pretrained.torch_image_inputs import ImageInputs, _interpolated, _random_box, _whole_box, shrunk_size
 from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
 from hpctrain.train.node_storage import NodeStorage
 
@@ -29,17 +29,35 @@ NUM_IMAGES = 256
 class Photos:
     """A data set for DataLoader. Unlike ours, it does not mirror, and ignores EXIF."""
 
-    def __init__(self, paths: list[Path]) -> None:
-        self._paths = paths
+    def __init__(self, paths: list[Path], shrink_to: int, *, is_cached: bool = False) -> None:
+        self._paths, self._shrink_to = paths, shrink_to
+        self._cache = [self._shrunk(path) for path in paths] if is_cached else []
+
+    def _shrunk(self, path: Path) -> np.ndarray:
+        with Image.open(path) as image:
+            size = shrunk_size(image.size, self._shrink_to)
+            return np.array(image) if size == image.size else _interpolated(np.array(image), size)
 
     def __len__(self) -> int:
         return len(self._paths)
 
     def __getitem__(self, row: int) -> tuple[torch.Tensor, int]:
-        with Image.open(self._paths[row]) as image:
-            crop = image.resize(CROP, Image.Resampling.BILINEAR, _random_box(*image.size))
-        pixels = torch.from_numpy(np.array(crop)).permute(2, 0, 1).contiguous()
+        if self._cache:
+            crop = self._cropped(self._cache[row])
+        else:
+            with Image.open(self._paths[row]) as image:
+                crop = self._cropped(image)
+        pixels = torch.from_numpy(crop).permute(2, 0, 1).contiguous()
         return pixels.float().div_(255).sub_(0.45).div_(0.22), 0
+
+    def _cropped(self, image: Any) -> np.ndarray:
+        if self._shrink_to:
+            pixels = image if isinstance(image, np.ndarray) else np.array(image)
+            left, top, right, bottom = _whole_box(pixels.shape[1], pixels.shape[0])
+            return _interpolated(pixels[top:bottom, left:right], CROP)
+        if isinstance(image, np.ndarray):
+            image = Image.fromarray(image)
+        return np.array(image.resize(CROP, Image.Resampling.BILINEAR, _random_box(*image.size)))
 
 
 def opened(paths: list[Path], inputs: ImageInputs) -> SampleReader:
@@ -77,7 +95,6 @@ def write(folder: Path, num_images: int | None, *, shrink_to: int, is_first: boo
     """Smooth shapes with grain, which compress about as photographs do."""
     from transformers import ConvNextImageProcessorPil
 
-    keep_freed_memory()  # as in a job; DataLoader gains as much
     random, contents = np.random.default_rng(0), []
     for _ in range(16):
         smooth = Image.fromarray(random.integers(0, 256, (24, 24, 3), np.uint8)).resize(SIZE)
@@ -95,9 +112,11 @@ def write(folder: Path, num_images: int | None, *, shrink_to: int, is_first: boo
         for _ in epoch(reader, 0):
             pass
         contenders["hpctrain"] = partial(later_epochs, reader)
+        contenders["DataLoader, cached"] = partial(of_data_loader, Photos(paths, shrink_to, is_cached=True))
     elif not shrink_to:
         contenders["hpctrain, no copy"] = partial(first_epochs, paths, inputs, "none")
-    return Files(len(paths), num_bytes, {**contenders, "DataLoader": partial(of_data_loader, Photos(paths))})
+    contenders["DataLoader"] = partial(of_data_loader, Photos(paths, shrink_to))
+    return Files(len(paths), num_bytes, contenders)
 
 
 CASES = {

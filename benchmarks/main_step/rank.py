@@ -43,8 +43,9 @@ def plain_model() -> nn.Module:
 def loop_seconds(world: Group, steps: int, contender: str) -> float:
     """The median step of a plain loop."""
     model = plain_model()
-    if contender == "ddp":
-        model = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
+    if contender.startswith("ddp"):
+        is_static = contender == "ddp_tuned"
+        model = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True, static_graph=is_static)
     optimizer = torch.optim.Adam(model.parameters(), 0.005, fused=True)
     inputs, labels = torch.rand(NUM_SAMPLES, 1, 8, 8), torch.randint(10, (NUM_SAMPLES,))
     meet = world.nodes.barrier if contender == "barriers" else lambda: None
@@ -71,7 +72,7 @@ def main(steps: str, repeats: str, folder: str) -> None:
     """Rank 0 writes the samples."""
     world = hpctrain.init()
     dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=world.rank, world_size=world.size)
-    for repeat, contender in in_turns(["hpctrain", "ddp", "barriers", "alone"], int(repeats)):
+    for repeat, contender in in_turns(["hpctrain", "ddp", "ddp_tuned", "barriers", "alone"], int(repeats)):
         if contender == "hpctrain":
             seconds = job_seconds(world, int(steps), Path(folder, f"run-{repeat}"))
         else:

@@ -61,7 +61,8 @@ def measure(contender: str) -> dict[str, float]:
 
 
 def _state(training: Training) -> Iterator[torch.Tensor]:
-    for entries in training.optimizer.state.values():
+    optimizer = getattr(training.optimizer, "optim", training.optimizer)  # ZeroRedundancyOptimizer wraps one
+    for entries in optimizer.state.values():
         yield from (entry for entry in entries.values() if isinstance(entry, torch.Tensor))
 
 

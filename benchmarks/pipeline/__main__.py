@@ -1,28 +1,27 @@
 """How long does a training step of a model in stages take, beside torch's pipelining and beside data parallel?
 
-The same model, batch of all ranks and optimizer (SGD with momentum), on one thread a rank, 2 and 4 ranks, on this
+The same model, batch of all ranks and optimizer (fused SGD with momentum), on one thread a rank, 2 and 4 ranks, on this
 machine and on hosts made of network namespaces with links of 1 Gbit/s or 100 Mbit/s: one rank with all of it (serial),
-torch's DistributedDataParallel over Gloo (ddp), torch.distributed.pipelining over Gloo (torch_1f1b), and hpctrain with
+torch's DistributedDataParallel over Gloo with gradient_as_bucket_view and static_graph (ddp),
+torch.distributed.pipelining over Gloo, which neither scales gradients nor keeps outputs (torch_1f1b), and hpctrain with
 the same cut and the same 8 micro-batches: 1F1B (hpctrain_1f1b), 1F1B that runs ahead (hpctrain_ahead), and ZB-H1
-(hpctrain_zero_bubble).
+(hpctrain_zero_bubble). All keep freed memory.
 
 Ranks share the cores of this machine, so that one that waits leaves its core to others, and nobody's bubble costs much
 where there are more ranks than cores. With --cores each has so much of a core to itself (root), as where there is one
 for each rank.
 
-Milliseconds of one step on the slowest rank. Contenders take turns of three steps, each in processes of its own, and
-ratios are taken inside a turn. All have the same loss in the end to 1e-5: the run fails otherwise.
+Milliseconds of one step on the slowest rank. Contenders take turns in the same processes, and ratios are taken inside a
+turn. All have the same loss in the end to 1e-5: the run fails otherwise.
 """
 
 from __future__ import annotations
 
 import argparse
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
-from math import isclose
 from pathlib import Path
 
 from benchmarks.harness.arguments import parser, positive_numbers, some_of
@@ -41,8 +40,6 @@ COMPARISONS = {
     f"times {base}": {name: [base] for name in COMPETING if name != base} for base in ("serial", "ddp", "torch_1f1b")
 }
 LONGEST_SECONDS = 1800.0  # of one model on one world: what takes longer hangs
-REPEATS_OF_A_LAUNCH = 3
-LOSS_TOLERANCE = 1e-5
 
 
 def main() -> None:
@@ -78,21 +75,15 @@ def measure(asked: argparse.Namespace) -> Iterator[Sample]:
                         groups = stack.enter_context(control_groups(ranks))
                         limit(groups, [asked.cores] * ranks)
                         limits = ["--control-groups", str(groups[0]).removesuffix("-0")]
-                    for first in range(0, asked.repeats, REPEATS_OF_A_LAUNCH):
-                        for contender in asked.contenders:
-                            _launch(link, ranks, [*_command(model, contender, first, folder), *limits])
-                    losses = [*map(float, (folder / "losses").read_text().split())]
-                    if not isclose(min(losses), max(losses), rel_tol=LOSS_TOLERANCE):
-                        sys.exit(f"contenders have different losses: {losses}")
+                    _launch(link, ranks, [*_command(model, asked, folder), *limits])
                     where = {"link": link, "cores": f"{asked.cores:g} each" if asked.cores else "shared"}
                     yield from (replace(its, case=where | its.case) for its in read_samples(folder / "samples"))
 
 
-def _command(model: str, contender: str, first: int, folder: Path) -> list[str]:
-    """Of one rank; what it finds out is added to files in `folder`."""
-    options = ["--model", model, "--contender", contender, "--first", str(first)]
-    options += ["--repeats", str(REPEATS_OF_A_LAUNCH), "--out", f"{folder / 'samples'}", "--losses"]
-    return [str(Path(__file__).with_name("rank.py")), *options, f"{folder / 'losses'}"]
+def _command(model: str, asked: argparse.Namespace, folder: Path) -> list[str]:
+    """Of one rank; its samples are added to a file in `folder`."""
+    options = ["--model", model, "--contenders", ",".join(asked.contenders), "--repeats", str(asked.repeats)]
+    return [str(Path(__file__).with_name("rank.py")), *options, "--out", str(folder / "samples")]
 
 
 def _launch(link: str, ranks: int, command: list[str]) -> None:

@@ -1,4 +1,4 @@
-"""One rank of `pipeline`, which starts it through mpirun: measures a contender on a model in stages."""
+"""One rank of `pipeline`, which starts it through mpirun: measures contenders on a model in stages."""
 
 from __future__ import annotations
 
@@ -9,17 +9,19 @@ from pathlib import Path
 
 import torch
 from mpi4py import MPI
-from torch import nn
 from torch.distributed import pipelining
 from torch.nn.functional import cross_entropy
 
 import hpctrain
-from benchmarks.harness.contenders import gloo
-from benchmarks.harness.measure import slowest_rank_seconds
+from benchmarks.harness.contenders import ddp_tuned, gloo
+from benchmarks.harness.measure import in_turns, slowest_rank_seconds
 from benchmarks.harness.models import CHAINS, Workload, sgd
+from benchmarks.harness.same_loss import check_losses
 from benchmarks.harness.samples import Sample, append_samples
+from hpctrain.arrays.freed_memory import keep_freed_memory
 
 MICRO_BATCHES = 8
+WARM_UP = 2  # turns: DDP makes its buckets anew after the first
 Step = Callable[[], float]
 """Train on the batch of all ranks; returns its mean loss, on rank 0 at least."""
 
@@ -55,7 +57,8 @@ def ddp(workload: Workload, cut: list[int]) -> Step:
     """Every rank has the model, and its part of the batch."""
     comm = MPI.COMM_WORLD
     inputs, targets = (its[comm.rank :: comm.size] for its in (workload.inputs, workload.targets))
-    model, optimizer = nn.parallel.DistributedDataParallel(workload.model), workload.optimizer()
+    training = ddp_tuned(workload)
+    model, optimizer = training.model, training.optimizer
 
     def step() -> float:
         optimizer.zero_grad()
@@ -74,7 +77,11 @@ def torch_1f1b(workload: Workload, cut: list[int]) -> Step:
     edges = [0, *cut, len(workload.model)]  # type: ignore[arg-type]
     own = workload.model[edges[comm.rank] : edges[comm.rank + 1]]  # type: ignore[index]
     stage = pipelining.PipelineStage(own, comm.rank, comm.size, torch.device("cpu"))
-    schedule = pipelining.Schedule1F1B(stage, MICRO_BATCHES, loss_fn=mean_loss)
+
+    def share_of_loss(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        return mean_loss(outputs, targets) / MICRO_BATCHES  # cheaper than dividing all gradients
+
+    schedule = pipelining.Schedule1F1B(stage, MICRO_BATCHES, loss_fn=share_of_loss, scale_grads=False)
     optimizer = sgd(own.parameters())
 
     def step() -> float:
@@ -83,11 +90,11 @@ def torch_1f1b(workload: Workload, cut: list[int]) -> Step:
         if comm.rank == 0:
             schedule.step(workload.inputs)
         elif comm.rank == comm.size - 1:
-            schedule.step(target=workload.targets, losses=losses)
+            schedule.step(target=workload.targets, losses=losses, return_outputs=False)
         else:
             schedule.step()
         optimizer.step()
-        loss: float = comm.bcast(float(torch.stack(losses).detach().mean()) if losses else None, comm.size - 1)
+        loss: float = comm.bcast(float(torch.stack(losses).detach().sum()) if losses else None, comm.size - 1)
         return loss
 
     return step
@@ -119,36 +126,34 @@ CONTENDERS: Mapping[str, Callable[[Workload, list[int]], Step]] = {
 
 
 def main() -> None:
-    """Measure, and append the samples and the last loss to files on rank 0."""
+    """Measure, append the samples to the file on rank 0, and check that all learned the same."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--model", required=True, choices=CHAINS)
-    parser.add_argument("--contender", required=True, choices=CONTENDERS)
+    parser.add_argument("--contenders", required=True, help="comma-separated")
     parser.add_argument("--repeats", type=int, required=True)
-    parser.add_argument("--first", type=int, default=0, help="number of the first repeat")
     parser.add_argument("--address", default="127.0.0.1", help="of rank 0, for Gloo")
     parser.add_argument("--control-groups", help="the name of each without its -RANK; default: none")
     parser.add_argument("--out", type=Path, required=True)
-    parser.add_argument("--losses", type=Path, required=True, help="to which the last loss is added")
     asked = parser.parse_args()
     hpctrain.init()
     torch.set_num_threads(1)
+    keep_freed_memory()
     comm = MPI.COMM_WORLD
     if asked.control_groups:
         Path(f"{asked.control_groups}-{comm.rank}", "cgroup.procs").write_text("0")  # this process
     make, cuts = CHAINS[asked.model]
     with gloo(asked.address):
-        step = CONTENDERS[asked.contender](make(), cuts[comm.size])
-        step()
+        steps = {name: CONTENDERS[name](make(), cuts[comm.size]) for name in asked.contenders.split(",")}
+        for _, step in in_turns(steps.values(), WARM_UP):
+            step()
         case = {"model": asked.model, "ranks": comm.size}
         samples = [
-            Sample(case, asked.contender, asked.first + repeat, slowest_rank_seconds(comm, step, calls=1, warm_up=1))
-            for repeat in range(asked.repeats)
+            Sample(case, name, repeat, slowest_rank_seconds(comm, steps[name], calls=1, warm_up=0))
+            for repeat, name in in_turns(steps, asked.repeats)
         ]
-        loss = comm.bcast(step())
+        check_losses({name: comm.bcast(step()) for name, step in steps.items()})
         if comm.rank == 0:
             append_samples(asked.out, samples)
-            with asked.losses.open("a", encoding="utf-8") as file:
-                file.write(f"{loss!r}\n")
 
 
 if __name__ == "__main__":

@@ -2,7 +2,8 @@
 
 An MLP with two hidden layers of 256 classifies rows of 20 numbers. Both write the same columns as Parquet, including a
 kept id, and their results must agree. A time is that of the whole launch; memory is the resident peak of the largest
-rank. The bare loop knows the types of the columns, checks nothing, and cannot resume.
+rank. The bare loop knows the types of the columns, checks nothing, and cannot resume. Like the command, it keeps freed
+memory, collects no garbage while it imports, and ends without the interpreter's clean-up.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from pyarrow import csv, parquet
 
 import hpctrain
 from benchmarks.harness.arguments import parser, positive, positive_numbers, some_of
-from benchmarks.harness.launch import finish, start, tuned
+from benchmarks.harness.launch import KEEPING_FREED_MEMORY, finish, start, tuned
 from benchmarks.harness.measure import in_turns
 from benchmarks.harness.result import Report, publish
 from benchmarks.harness.samples import Sample
@@ -106,6 +107,8 @@ def launch(name: str, folder: Path, data: Path, ranks: int) -> tuple[float, int]
     command = ["-m", *map(str, commands[name])]
     wrapper = [sys.executable, "-c", WITH_PEAK, str(folder / "peak")]
     environment = tuned(ranks)
+    if name == "bare":
+        environment |= KEEPING_FREED_MEMORY
     began = time.perf_counter()
     finish(start(command, ranks, environment, stdout=subprocess.DEVNULL, wrapper=wrapper), LONGEST_SECONDS)
     return time.perf_counter() - began, int((folder / "peak").read_text())

@@ -6,10 +6,14 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import numpy as np
-import pyarrow as pa
-import torch
-from pyarrow import csv, parquet
+from hpctrain.base.importing import importing
+from hpctrain.launch.fast_exit import fast_exit
+
+with importing():
+    import numpy as np
+    import pyarrow as pa
+    import torch
+    from pyarrow import csv, parquet
 
 HIDDEN = 256
 BATCH_SIZE = 1024
@@ -44,7 +48,7 @@ def csv_part(path: Path, rank: int, size: int) -> tuple[int, Iterator[pa.Table]]
 
 @torch.inference_mode()
 def main(folder: Path, data: Path, out: Path) -> None:
-    from mpi4py.MPI import COMM_WORLD
+    from mpi4py.MPI import COMM_WORLD, Finalize
 
     saved = dict(np.load(folder / "run/preparation.npz"))
     features, classes = saved["features"].tolist(), saved["classes"].tolist()
@@ -77,7 +81,9 @@ def main(folder: Path, data: Path, out: Path) -> None:
         first += len(table)
     if writer:
         writer.close()
+    Finalize()
 
 
 if __name__ == "__main__":
     main(*map(Path, sys.argv[1:]))
+    fast_exit(0)

@@ -3,7 +3,7 @@
 A whole step with Poisson batches of 128 samples over all ranks, in memory, on one thread a rank: a loop with `Run` and
 `distribute` (hpctrain), and `PrivacyEngine.make_private` with per-sample gradients (opacus) and with ghost clipping
 (opacus_ghost). On several ranks Opacus has its own DDP over Gloo. Its noise is that of torch's fast generator, which is
-not cryptographic. The ratio is to the faster of the two.
+not cryptographic. The ratio is to the faster of the two. All fuse their SGD, and keep freed memory.
 
 Milliseconds of one step on the slowest rank. Contenders take turns, and ratios are taken inside a turn.
 """

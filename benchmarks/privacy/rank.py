@@ -41,7 +41,7 @@ def of_opacus(model: nn.Module, data: TensorDataset, mode: str) -> Callable[[], 
 
     model, optimizer, *criteria, loader = PrivacyEngine().make_private(
         module=DifferentiallyPrivateDistributedDataParallel(model) if MPI.COMM_WORLD.size > 1 else model,
-        optimizer=torch.optim.SGD(model.parameters(), 0.01),
+        optimizer=torch.optim.SGD(model.parameters(), 0.01, fused=True),
         criterion=nn.CrossEntropyLoss(),
         data_loader=DataLoader(data, BATCH),
         noise_multiplier=1.0,

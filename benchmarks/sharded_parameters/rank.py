@@ -1,4 +1,4 @@
-"""One rank of `sharded_parameters`, which starts it through mpirun: measures both contenders on one model."""
+"""One rank of `sharded_parameters`, which starts it through mpirun: measures one contender on one model."""
 
 from __future__ import annotations
 
@@ -15,14 +15,13 @@ from torch.distributed.fsdp import fully_shard
 import hpctrain
 import hpctrain.compat.torch_distributed
 from benchmarks.harness.contenders import Training
-from benchmarks.harness.measure import in_turns, slowest_rank_seconds
+from benchmarks.harness.measure import slowest_rank_seconds
 from benchmarks.harness.models import WORKLOADS, Gpt, Workload
-from benchmarks.harness.same_loss import check_losses, mean_loss
+from benchmarks.harness.same_loss import mean_loss
 from benchmarks.harness.samples import Sample, append_samples
-from hpctrain.arrays.freed_memory import keep_freed_memory
 from hpctrain.comm.traffic_counter import MeteredCommunicator, TrafficCounter
 
-STEPS = 2  # in a sample
+WARM_UP, STEPS = 2, 3
 
 
 class SeparateNodes(MeteredCommunicator):
@@ -51,32 +50,36 @@ def torchs(workload: Workload) -> Training:
     return Training(workload, model, workload.optimizer())
 
 
+CONTENDERS = {"fully_shard": torchs, "hpctrain": ours}
+
+
 def main() -> None:
-    """Measure, and append the samples to a file on rank 0."""
+    """Measure, and append the samples and the last loss to files on rank 0."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--model", required=True, choices=WORKLOADS)
-    parser.add_argument("--repeats", type=int, required=True)
+    parser.add_argument("--contender", required=True, choices=CONTENDERS)
     parser.add_argument("--out", type=Path, required=True)
+    parser.add_argument("--losses", type=Path, required=True)
     asked = parser.parse_args()
     hpctrain.init()
     torch.set_num_threads(1)
-    keep_freed_memory()
-    comm, workload = MPI.COMM_WORLD, WORKLOADS[asked.model]
+    comm = MPI.COMM_WORLD
     distributed.init_process_group("hpctrain")
-    trainings = {"fully_shard": torchs(workload(comm.rank)), "hpctrain": ours(workload(comm.rank))}
-    samples = []
-    for repeat, name in in_turns(trainings, asked.repeats):
-        trainings[name].step()
-        comm.Barrier()
-        start = time.process_time()
-        wall = slowest_rank_seconds(comm, trainings[name].step, STEPS, warm_up=0)
-        cpu = comm.allreduce(time.process_time() - start) / comm.size / STEPS
-        for clock, seconds in (("wall", wall), ("cpu", cpu)):
-            samples.append(Sample({"clock": clock, "model": asked.model, "ranks": comm.size}, name, repeat, seconds))
-    check_losses({name: mean_loss(training) for name, training in trainings.items()})
+    training = CONTENDERS[asked.contender](WORKLOADS[asked.model](comm.rank))
+    for _ in range(WARM_UP):
+        training.step()
+    comm.Barrier()
+    start = time.process_time()
+    wall = slowest_rank_seconds(comm, training.step, STEPS, warm_up=0)
+    cpu = comm.allreduce(time.process_time() - start) / comm.size / STEPS
+    loss = mean_loss(training)
     distributed.destroy_process_group()
     if comm.rank == 0:
-        append_samples(asked.out, samples)
+        for clock, seconds in ("wall", wall), ("cpu", cpu):
+            case = {"clock": clock, "model": asked.model, "ranks": comm.size}
+            append_samples(asked.out, [Sample(case, asked.contender, 0, seconds)])
+        with asked.losses.open("a", encoding="utf-8") as file:
+            file.write(f"{loss!r}\n")
 
 
 if __name__ == "__main__":

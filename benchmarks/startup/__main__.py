@@ -4,8 +4,8 @@ Seconds from the moment before mpirun is started to the first line in the job's 
 the NumPy engine and on torch. Compared with programs that only come together at an MPI barrier: mpi4py alone, mpi4py
 and the imports that the NumPy job cannot do without, mpi4py and torch; and, since hpctrain makes settings for MPI and
 NumPy before it loads them, which those programs are given too, mpi4py without them (untuned). The local torch job has
-run.local_ranks in place of mpirun, and is also compared with itself on one rank. Launches take turns, and ratios are
-taken inside a turn.
+run.local_ranks in place of mpirun. It is compared with a program that also imports torch once and forks, and with
+itself on one rank. Nobody collects garbage while importing. Launches take turns, and ratios are taken inside a turn.
 """
 
 from __future__ import annotations
@@ -34,7 +34,11 @@ NUMPY_JOB_IMPORTS = "import numpy, pydantic, safetensors.numpy, threadpoolctl"
 
 COMPARISONS = {
     "times mpi4py": {name: ["mpi4py"] for name in ("untuned mpi4py", "mpi4py + imports", "numpy job")},
-    "times its imports": {"numpy job": ["mpi4py + imports"], "torch job": ["mpi4py + torch"]},
+    "times its imports": {
+        "numpy job": ["mpi4py + imports"],
+        "torch job": ["mpi4py + torch"],
+        "local torch job": ["forked torch"],
+    },
     "times mpirun": {"local torch job": ["torch job"]},
     "times one rank": {"local torch job": ["local torch job, one rank"]},
 }
@@ -62,14 +66,30 @@ def untuned(ranks: int) -> dict[str, str]:
 
 def barrier(imports: str = "", settings: Callable[[int], dict[str, str]] = tuned) -> Launch:
     """A program that only meets the other ranks."""
-    program = f"""import sys
+    program = f"""import gc, sys
+gc.disable()
 {imports}
 from mpi4py import MPI
 MPI.COMM_WORLD.Barrier()
 if MPI.COMM_WORLD.rank == 0:
-    print("all here", file=open(sys.argv[1], "w"))
+    print("all here", file=open(sys.argv[1], "w"), flush=True)
 """
     return Launch(["-c", program, "{sign}"], settings)
+
+
+def forked(imports: str) -> Launch:
+    """A program that imports once and forks its ranks, as `run.local_ranks` does."""
+    program = f"""import gc, multiprocessing, sys
+gc.disable()
+{imports}
+context = multiprocessing.get_context("fork")
+barrier = context.Barrier(int(sys.argv[2]) + 1)
+for _ in range(int(sys.argv[2])):
+    context.Process(target=barrier.wait).start()
+barrier.wait()
+print("all here", file=open(sys.argv[1], "w"), flush=True)
+"""
+    return Launch(["-c", program, "{sign}", "{ranks}"], untuned, is_local=True)
 
 
 def one_step(engine: str, local_ranks: str = "0") -> Launch:
@@ -85,6 +105,7 @@ LAUNCHES: Mapping[str, Launch] = {
     "numpy job": one_step("numpy"),
     "mpi4py + torch": barrier("import torch"),
     "torch job": one_step("torch"),
+    "forked torch": forked("import torch"),
     "local torch job": one_step("torch", "{ranks}"),
     "local torch job, one rank": one_step("torch", "1"),
 }

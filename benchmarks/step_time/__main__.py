@@ -2,9 +2,9 @@
 
 The same model, data and optimizer on one thread a rank: without any communication (alone), with one blocking
 MPI_Allreduce for each parameter (mpi_param) or for all of them together (mpi_flat), with torch's
-DistributedDataParallel over Gloo (ddp), also with gradient_as_bucket_view and static_graph (ddp_tuned), with hpctrain
-as it comes (hpctrain), and told that nobody reads gradients (hpctrain_unread). The optimizer is SGD with momentum,
-and Adam for mlp_adam.
+DistributedDataParallel over Gloo (ddp), also with gradient_as_bucket_view and static_graph (ddp_tuned), and with
+ZeroRedundancyOptimizer on top (ddp_zero); with hpctrain as it comes (hpctrain), and told that nobody reads gradients
+(hpctrain_unread). The optimizer is SGD with momentum, and Adam for mlp_adam. All fuse it, and keep freed memory.
 
 Milliseconds of one step on the slowest rank. Contenders take turns, and ratios are taken inside a turn; all ranks train
 at the same time, alone too. After the last step all who communicate have the same loss to 1e-5: the run fails

@@ -15,6 +15,7 @@ from benchmarks.harness.models import WORKLOADS
 from benchmarks.harness.same_loss import LOSS_TOLERANCE, check_losses, mean_loss
 from benchmarks.harness.samples import Sample, append_samples
 from benchmarks.step_time import levers
+from hpctrain.arrays.freed_memory import keep_freed_memory
 
 STEPS_PER_SAMPLE = {"cnn": 10, "mlp": 3, "gpt": 2, "mlp_adam": 3}
 
@@ -33,6 +34,7 @@ def main() -> None:
     asked = parser.parse_args()
     hpctrain.init()
     torch.set_num_threads(1)
+    keep_freed_memory()
     comm = MPI.COMM_WORLD
     contenders, tolerance = (levers.CONTENDERS, levers.LOSS_TOLERANCE) if asked.levers else (CONTENDERS, LOSS_TOLERANCE)
     with gloo(asked.address):

@@ -147,9 +147,17 @@ def ours(model: str) -> Step:
     return lambda: train_step(engine, synchronizer, batch, 0.01, timer, Votes()).sums.means()["loss"]
 
 
+def by_type(module: torch.nn.Module) -> Any:
+    """Groups of parameters: a fused step cannot mix DTensors with other weights."""
+    groups: dict[type, list[torch.nn.Parameter]] = {}
+    for parameter in module.parameters():
+        groups.setdefault(type(parameter), []).append(parameter)
+    return [{"params": parameters} for parameters in groups.values()]
+
+
 def _loop(model: str, module: torch.nn.Module, given: torch.optim.Optimizer | None = None) -> Step:
     inputs, targets = map(torch.from_numpy, batch_of(model))
-    optimizer = given or sgd(module.parameters())
+    optimizer = given or sgd(by_type(module))
 
     def step() -> float:
         optimizer.zero_grad()
