@@ -42,16 +42,20 @@ NAMES = {
     "short": "the short series",
     "ddp": "DDP",
     "ddp_tuned": "DDP",
+    "ddp_zero": "DDP with ZeRO",
     "ddp_gloo": "Gloo",
     "fsdp2_gloo": "Gloo",
     "mpi_flat": "mpi4py",
     "trl": "TRL",
+    "trl_returning": "TRL",
     "torch_1f1b": "torch's 1F1B",
     "dtensor": "DTensor",
     "threads": "2 threads",
     "fully_shard": "FSDP2",
     "mpi4py + torch": "imports",
     "mpi4py + imports": "imports",
+    "forked torch": "imports",
+    "DataLoader": "DataLoader, no cache",
     "together": "plain save",
     "opacus": "Opacus",
     "opacus_ghost": "Opacus",
@@ -96,7 +100,7 @@ class Pair:
                 self.title.format(**case),
                 self._cell(row.value, with_quartiles),
                 f"{NAMES.get(peer.contender, peer.contender)}: {self._cell(peer.value, with_quartiles)}",
-                verdict(row.value.median, peer.value.median, words, row.ratios["peer"]),
+                verdict(row.turns["peer"], words),
             ]
 
     def _cell(self, value: Spread, with_quartiles: bool) -> str:
@@ -162,7 +166,7 @@ def _lost_seconds(result: str) -> list[dict[str, float]]:
 
 def _lost_line(result: str, title: str) -> list[str]:
     ours, theirs = (sum(lost.values()) for lost in _lost_seconds(result))
-    against = verdict(ours, theirs, ("less time lost", "more time lost"))
+    against = verdict([ours / theirs], ("less time lost", "more time lost"))
     return [title, f"{ours:.0f} s", f"torchrun: {theirs:.0f} s", against]
 
 
@@ -175,21 +179,28 @@ def goodput() -> str:
     return f"{markdown([HEADER, *totals])}\n\n{markdown(causes)}\n\n{commands(*KILLED)}"
 
 
-DDP = ["ddp", "ddp_tuned"]
+DDP = ["ddp", "ddp_tuned", "ddp_zero"]
+TRL = ["trl", "trl_returning"]
+DATA_LOADERS = ["DataLoader", "DataLoader, all chunks cached", "DataLoader, in memory", "DataLoader, cached"]
 MPIS = [*(name for name in NAMES if name.endswith((" in place", " out"))), "Gloo"]
 STEP = Pair("step_time/result", "{model}", DDP)
-MAIN_STEP = Pair("main_step/result", "{ranks}", ["ddp"])
-INPUT = Pair("input/result", "{data}", ["DataLoader"], unit="s")
-TUNING = Pair("finetune/result", "distilgpt2", ["trl"])
+MAIN_STEP = Pair("main_step/result", "{ranks}", DDP)
+INPUT = Pair("input/result", "{data}", DATA_LOADERS, unit="s")
+TUNING = Pair("finetune/result", "distilgpt2", TRL)
 SHARDED = Pair("sharded_parameters/result", "sharded {model}", ["fully_shard"], {"clock": ["wall"]})
 HOST = Pair("host_overhead/result", "{mesh}", ["ddp", "fully_shard", "dtensor", "torch_1f1b"])
 ALL_REDUCE = Pair("all_reduce/result", "{size}", MPIS, ours="hpctrain auto", unit="us")
+RING = Pair("hosts_all_reduce/result", "{size}, {link}", ["Open MPI", "Open MPI ring", "Gloo"], ours="hpctrain auto")
+HOSTS = Pair("hosts_step_time/result", "{link}", DDP)
+PIPELINE = Pair("pipeline/result", "GPT in a pipeline, {link}", ["torch_1f1b"], ours="hpctrain_1f1b")
+START = Pair("startup/result", "torch, `mpirun`", ["mpi4py + torch"], ours="torch job", unit="s")
+RESUME = Pair("saving/result-load", "replicas", ["dcp"], ours="replicas")
 LONG_SIZES = ["64 KiB", "1 MiB", "16 MiB"]
 PAUSE = Pair("saving/result-pause", "pause of training", ["async_save", "async_save_cached"], ours="background")
 
 
 def headlines() -> str:
-    """Rows of the manual's tables, for README."""
+    """Rows of the manual's tables, for README: what most users do, in the order of a job. The outcome has no say."""
 
     def line(pair: Pair, title: str, section: str, **case: str) -> list[str]:
         only = {**pair.only, **{key: [value] for key, value in case.items()}}
@@ -197,19 +208,21 @@ def headlines() -> str:
         (only_line,) = linked.lines(with_quartiles=False)
         return only_line
 
-    killed = "[Lightning, killed once a minute for 5 minutes: time lost](docs/performance.md#saves-and-failures)"
     lines = [
+        line(START, "start of a job on 4 ranks", "start-up"),
+        line(INPUT, "reading two epochs of chunked HDF5, in one process", "reading-data", data="hdf5-chunks"),
         line(MAIN_STEP, "step of the job of `make train`, on 8 ranks", "steps-on-one-node"),
+        line(STEP, "step of a CNN", "steps-on-one-node", model="cnn"),
         line(STEP, "step of an MLP with Adam", "steps-on-one-node", model="mlp_adam"),
         line(STEP, "step of a GPT", "steps-on-one-node", model="gpt"),
         line(TUNING, "step of tuning distilgpt2 on chats", "tuning-a-language-model"),
         line(SHARDED, "step of a sharded GPT", "large-models", model="gpt"),
-        line(INPUT, "reading two epochs of contiguous HDF5, in one process", "reading-data", data="hdf5-contiguous"),
-        line(INPUT, "the same, stored in chunks", "reading-data", data="hdf5-chunks"),
-        _lost_line("goodput/result-lightning", killed),
-        line(PAUSE, "pause for a checkpoint of 302 MB", "saves-and-failures"),
         line(HOST, "CPU time of a data-parallel step for GPUs", "the-code-for-gpus", mesh="replicas"),
-        line(ALL_REDUCE, "all-reduce of 4 bytes", "collectives", size="4 B"),
+        line(HOSTS, "step of a GPT on 4 hosts, 1 Gbit/s", "between-nodes", link="1gbit"),
+        line(RING, "ring all-reduce of 16 MiB on 4 hosts, 1 Gbit/s", "between-nodes"),
+        line(PIPELINE, "step of a pipeline between 2 hosts, 100 Mbit/s", "large-models", link="100mbit"),
+        line(PAUSE, "pause for a checkpoint of 302 MB", "saves-and-failures"),
+        line(RESUME, "resume of 4 replicas from 151 MB", "saves-and-failures"),
     ]
     return markdown([HEADER, *lines])
 
@@ -227,22 +240,23 @@ TABLES: Mapping[str, Callable[[], str]] = {
         ),
     ),
     "main_step": partial(compare, MAIN_STEP, Pair("main_step/result", "{ranks}", ["barriers"])),
-    "tuning": partial(compare, TUNING, Pair("finetune/result-memory", "memory of both ranks", ["trl"], unit="MiB")),
+    "tuning": partial(compare, TUNING, Pair("finetune/result-memory", "memory of both ranks", TRL, unit="MiB")),
     "unchanged": partial(
         compare,
         Pair("unchanged/result", "CNN, {script}, under the supervisor", ["torchrun"]),
         Pair("drop_ins/result", "MLP, DDP on hpctrain's backend", ["ddp_gloo"], ours="ddp_hpctrain"),
         Pair("drop_ins/result", "MLP, FSDP2 on hpctrain's backend", ["fsdp2_gloo"], ours="fsdp2_hpctrain"),
     ),
-    "hosts": partial(compare, Pair("hosts_step_time/result", "{link}", DDP)),
+    "hosts": partial(compare, HOSTS),
+    "ring": partial(compare, RING),
     "without_mpi": partial(compare, Pair("hosts_step_time/result-without-mpi", "{model}", DDP)),
     "large": partial(
         compare,
         SHARDED,
         Pair("tensor/result", "tensor-parallel GPT, {link}", ["dtensor"]),
         Pair("tensor/result", "tensor-parallel GPT, {link}", ["threads"]),
-        Pair("pipeline/result", "GPT in a pipeline, {link}", ["torch_1f1b"], ours="hpctrain_1f1b"),
-        Pair("pipeline/result", "GPT in a pipeline, {link}", ["ddp"], ours="hpctrain_1f1b"),
+        PIPELINE,
+        replace(PIPELINE, peers=["ddp"]),
     ),
     "shards": partial(
         excerpt,
@@ -268,10 +282,10 @@ TABLES: Mapping[str, Callable[[], str]] = {
         Pair("all_reduce/result", "{size}, {ranks}", ["native"], {"size": LONG_SIZES}, "hpctrain auto", "us"),
         Pair("all_reduce/result-crowded", "{size}, {ranks}", ["native"], {"ranks": [8]}, "hpctrain auto", "us"),
     ),
-    "jpeg": partial(compare, Pair("input/result-jpeg", "{data}", ["DataLoader"], unit="s")),
+    "jpeg": partial(compare, Pair("input/result-jpeg", "{data}", DATA_LOADERS, unit="s")),
     "loading": partial(
         compare,
-        Pair("saving/result-load", "replicas", ["dcp"], ours="replicas"),
+        RESUME,
         Pair("saving/result-load", "one copy for the node", ["dcp"], ours="node_shared"),
         Pair("saving/result-load", "replicas", ["sha256"], ours="replicas"),
     ),
@@ -282,8 +296,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "startup": partial(
         compare,
-        Pair("startup/result", "torch, `mpirun`", ["mpi4py + torch"], ours="torch job", unit="s"),
-        Pair("startup/result", "torch, `run.local_ranks`", ["mpi4py + torch"], ours="local torch job", unit="s"),
+        START,
+        Pair("startup/result", "torch, `run.local_ranks`", ["forked torch"], ours="local torch job", unit="s"),
         Pair("startup/result", "NumPy, `mpirun`", ["mpi4py + imports"], ours="numpy job", unit="s"),
     ),
     "saving": partial(
@@ -292,20 +306,9 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "input": partial(
         compare,
         INPUT,
-        Pair(
-            "input/result",
-            "{data}",
-            ["DataLoader, all chunks cached"],
-            {"data": ["hdf5-chunks", "hdf5-gzip"]},
-            unit="s",
-        ),
-        Pair(
-            "input/result",
-            '{data}, `data.order="chunks"`',
-            ["DataLoader"],
-            {"data": ["hdf5-gzip"]},
-            ours="hpctrain, order=chunks",
-            unit="s",
+        replace(INPUT, peers=["DataLoader, all chunks cached"], only={"data": ["hdf5-chunks", "hdf5-gzip"]}),
+        replace(
+            INPUT, title='{data}, `data.order="chunks"`', only={"data": ["hdf5-gzip"]}, ours="hpctrain, order=chunks"
         ),
     ),
     "order": partial(

@@ -33,9 +33,9 @@ class Part:
 
 DDP = "ddp,ddp_tuned"
 PARTS = (
-    Part(f"step_time --ranks 2 --models cnn,gpt,mlp_adam --contenders mpi_flat,{DDP},hpctrain"),
+    Part(f"step_time --ranks 2 --models cnn,gpt,mlp_adam --contenders mpi_flat,{DDP},ddp_zero,hpctrain"),
     Part("drop_ins --ranks 2 --contenders ddp_gloo,ddp_hpctrain,fsdp2_gloo,fsdp2_hpctrain"),
-    Part("finetune --others trl", ("result", "result-memory")),
+    Part("finetune --others trl,trl_returning", ("result", "result-memory")),
     Part("unchanged --repeats 30"),
     Part(f"hosts_step_time --ranks-per-host 1 --contenders {DDP},hpctrain --repeats 5"),
     Part(
@@ -43,22 +43,23 @@ PARTS = (
         f"--contenders {DDP},hpctrain --repeats 11 --variant without-mpi",
         ("result-without-mpi",),
     ),
+    Part("hosts_all_reduce --links 1gbit --ranks-per-host 1 --sizes 16MiB --repeats 5"),
     Part("sharded_parameters --ranks 2 --models gpt,mlp"),
     Part("tensor --links memory,1gbit --ranks 2 --models gpt --contenders threads,dtensor,hpctrain"),
     Part(
-        "pipeline --links memory,100mbit --ranks 2 --models gpt --contenders ddp,torch_1f1b,hpctrain_1f1b --repeats 6"
+        "pipeline --links memory,100mbit --ranks 2 --models gpt --contenders ddp,torch_1f1b,hpctrain_1f1b --repeats 8"
     ),
     Part("host_overhead --meshes replicas,shards,tensor,pipeline"),
-    Part("main_step --ranks 8 --repeats 3"),
+    Part("main_step --ranks 8"),
     Part("all_reduce --ranks 2 --sizes 4,64KiB,256KiB,1MiB,4MiB,16MiB,64MiB --repeats 5"),
     Part(
-        "all_reduce --ranks 4,8 --sizes 64KiB,1MiB,16MiB --programs hpctrain --repeats 3 --variant crowded",
+        "all_reduce --ranks 4,8 --sizes 64KiB,1MiB,16MiB --programs hpctrain --repeats 5 --variant crowded",
         ("result-crowded",),
     ),
     Part("input --cases hdf5-contiguous,hdf5-chunks,hdf5-gzip"),
     Part("input --cases jpeg-first,jpeg-later,jpeg-shrunk-first,jpeg-shrunk-later --variant jpeg", ("result-jpeg",)),
     Part("fields"),
-    Part("startup --ranks 4 --repeats 3"),
+    Part("startup --ranks 4 --repeats 5"),
     Part("saving --ranks 2"),
     Part("saving --pause", ("result-pause",)),
     Part("saving --load", ("result-load",)),
@@ -68,10 +69,10 @@ PARTS = (
         ("result-lightning",),
     ),
     Part("predict --formats parquet --repeats 5"),
-    Part("predict --generate --contenders hpctrain,hpctrain_4,transformers_64 --repeats 2", ("result-generate",)),
+    Part("predict --generate --contenders hpctrain,hpctrain_4,transformers_64 --repeats 5", ("result-generate",)),
     Part("privacy --ranks 2"),
-    Part(f"memory --ranks 1,4 --contenders {DDP},hpctrain", is_timed=False),
-    Part("fields --memory --repeats 2", ("result-memory",), is_timed=False),
+    Part(f"memory --ranks 1,4 --contenders {DDP},ddp_zero,hpctrain", is_timed=False),
+    Part("fields --memory --repeats 5", ("result-memory",), is_timed=False),
     Part("order", is_timed=False),
     Part("sharded_memory --ranks 4", is_timed=False),
     Part("gpu_memory --cases all_weights,lora,sharded_lora", is_timed=False),

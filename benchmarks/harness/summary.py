@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from statistics import median, quantiles
 
 from benchmarks.harness.samples import Case, Sample
@@ -38,6 +38,7 @@ class Row:
         ratios: title of a comparison -> how many times the baseline's value this took. A ratio is taken inside a
             repeat, and the spread is that of the ratios: what slows the whole machine for a while cancels.
         place: "best" or "worst" of the contenders of a case that compete, else "".
+        turns: title of a comparison -> those ratios themselves.
     """
 
     case: Case
@@ -45,6 +46,7 @@ class Row:
     value: Spread
     ratios: Mapping[str, Spread]
     place: str
+    turns: Mapping[str, Sequence[float]] = field(default_factory=dict)
 
 
 def summarise(samples: Iterable[Sample], comparisons: Comparisons, competing: Collection[str]) -> list[Row]:
@@ -63,7 +65,7 @@ def summarise(samples: Iterable[Sample], comparisons: Comparisons, competing: Co
             baselines = {title: _best(baseline.get(name, ()), middles) for title, baseline in comparisons.items()}
             ratios = {title: _ratios(repeats, contenders[best]) for title, best in baselines.items() if best}
             spreads = {title: Spread.of(numbers) for title, numbers in ratios.items() if numbers}
-            rows.append(Row(case, name, Spread.of(list(repeats.values())), spreads, places.get(name, "")))
+            rows.append(Row(case, name, Spread.of(list(repeats.values())), spreads, places.get(name, ""), ratios))
     return rows
 
 

@@ -3,11 +3,13 @@
 import re
 import runpy
 
+import numpy as np
 import pytest
 
 from benchmarks.campaign.parts import PARTS
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.samples import Sample, append_samples
+from benchmarks.harness.verdict import verdict
 
 SCRIPT = runpy.run_path(str(ROOT / "scripts" / "make_performance.py"))
 PAGES = {path.name: path.read_text() for path in SCRIPT["PAGES"]}
@@ -26,35 +28,45 @@ def test_every_table_and_every_part_of_the_campaign_is_shown():
     assert [command for command in commands if command not in PAGES["performance.md"]] == []
 
 
-def pair_of(tmp_path, ours, **options):
-    for name, values in {"hpctrain": ours, "slow": [9, 9, 9], "ddp": [2, 2, 2]}.items():
+def pair_of(tmp_path, ours, theirs=None, **options):
+    peers = {"slow": [9] * len(ours), "ddp": theirs or [2] * len(ours)}
+    for name, values in {"hpctrain": ours, **peers}.items():
         append_samples(tmp_path / "result.jsonl", [Sample({"ranks": 2}, name, *pair) for pair in enumerate(values)])
     return SCRIPT["Pair"](str(tmp_path / "result"), "{ranks}", ["slow", "ddp"], **options)
 
 
 @pytest.mark.parametrize(
-    ("ours", "verdict"),
+    ("ours", "expected"),
     [
-        ([1, 1, 1], f"2.00{TIMES} faster"),
-        ([3, 3, 3], f"**1.50{TIMES} slower**"),
-        ([1, 2.2, 3], f"within noise (1.10{TIMES} slower)"),
-        ([1, 1.6, 3], f"within noise (1.25{TIMES} faster)"),
+        ([1] * 5, f"2.00{TIMES} faster"),
+        ([3] * 5, f"**1.50{TIMES} slower**"),
+        ([1] * 4, f"too few turns (2.00{TIMES} faster)"),
+        ([1] * 6 + [3], f"within noise (2.00{TIMES} faster)"),
+        ([3] * 6 + [1], f"within noise (1.50{TIMES} slower)"),
+        ([1] * 7 + [3], f"2.00{TIMES} faster"),
+        ([2] * 9, f"within noise (1.00{TIMES} slower)"),
     ],
 )
-def test_the_verdict_follows_from_the_best_peer(tmp_path, ours, verdict):
+def test_the_verdict_follows_from_the_best_peer(tmp_path, ours, expected):
     [line] = pair_of(tmp_path, ours).lines()
-    assert line[2:] == ["DDP: 2000 ms", verdict]
+    assert line[2:] == ["DDP: 2000 ms", expected]
 
 
 def test_a_drift_of_the_machine_is_no_win(tmp_path):
-    for name, values in {"hpctrain": [1.1, 1.1, 1.1, 3.3, 3.3], "ddp": [1, 1, 3, 3, 3]}.items():
-        append_samples(tmp_path / "result.jsonl", [Sample({}, name, *pair) for pair in enumerate(values)])
-    [line] = SCRIPT["Pair"](str(tmp_path / "result"), "", ["ddp"]).lines()
-    assert line[3] == f"within noise (2.73{TIMES} faster)"
+    """Our median is far below theirs, although we lose four turns of five."""
+    [line] = pair_of(tmp_path, [1.1, 1.1, 1.1, 3.3, 3.3], theirs=[1, 1, 3, 3, 3]).lines()
+    assert line[3] == f"within noise (1.10{TIMES} slower)"
+
+
+@pytest.mark.parametrize("num_turns", [5, 7, 8, 11, 30])
+def test_equal_programs_rarely_get_a_verdict(num_turns):
+    ratios = np.random.default_rng(0).lognormal(sigma=0.2, size=(2000, num_turns))
+    verdicts = [said for turns in ratios.tolist() if not (said := verdict(turns)).startswith("within noise")]
+    assert 0 < len(verdicts) < 0.12 * len(ratios)
 
 
 def test_memory_is_larger_and_not_slower(tmp_path):
-    [line] = pair_of(tmp_path, [3, 3, 3], unit="MiB").lines()
+    [line] = pair_of(tmp_path, [3] * 5, unit="MiB").lines()
     assert line[3] == f"**1.50{TIMES} larger**"
 
 
