@@ -63,9 +63,9 @@ PARTS = (
     Part("saving --ranks 2"),
     Part("saving --pause", ("result-pause",)),
     Part("saving --load", ("result-load",)),
-    Part("goodput --minutes 5"),
+    Part("goodput --minutes 3"),
     Part(
-        "goodput --minutes 5 --contenders lightning_hpctrain,lightning_torchrun --variant lightning",
+        "goodput --minutes 3 --contenders lightning_hpctrain,lightning_torchrun --variant lightning",
         ("result-lightning",),
     ),
     Part("predict --formats parquet --repeats 5"),

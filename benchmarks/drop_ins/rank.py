@@ -14,6 +14,7 @@ from torch.distributed.fsdp import fully_shard
 import hpctrain.compat.horovod as hvd
 import hpctrain.compat.torch_distributed  # noqa: F401 - registers the backend
 from benchmarks.harness.contenders import Training, alone, gloo, mpi_param
+from benchmarks.harness.local_shards import on_local_shards
 from benchmarks.harness.measure import in_turns, slowest_rank_seconds
 from benchmarks.harness.models import mlp
 from benchmarks.harness.same_loss import check_losses, mean_loss
@@ -71,7 +72,7 @@ def training(name: str, groups: dict[str, distributed.ProcessGroup], batch: int)
     for module in (*workload.model, workload.model):
         if any(True for _ in module.parameters()):
             fully_shard(module, mesh=mesh)
-    return Training(workload, workload.model, workload.optimizer())
+    return Training(workload, workload.model, on_local_shards(workload.model, workload.optimizer_of))
 
 
 def done(tensor: torch.Tensor) -> torch.futures.Future[torch.Tensor]:

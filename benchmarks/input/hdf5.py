@@ -76,12 +76,13 @@ def write(folder: Path, num_rows: int | None, **storage: Any) -> Files:
     contenders: dict[str, Contender] = {
         "hpctrain": partial(of_job, source="hdf5", path=str(path)),
         "hpctrain, order=chunks": partial(of_job, source="hdf5", path=str(path), order="chunks"),
-        "DataLoader": partial(by_rows, path),
         "DataLoader, in memory": partial(in_memory, path),
     }
     if storage:
         whole_file = {"rdcc_nbytes": 2 * num_rows * WIDTH * 4, "rdcc_nslots": CHUNK_SLOTS}
         contenders["DataLoader, all chunks cached"] = partial(by_rows, path, **whole_file)
+    else:
+        contenders["DataLoader"] = partial(by_rows, path)
     return Files(num_rows, path.stat().st_size, contenders)
 
 

@@ -15,6 +15,7 @@ from torch.distributed.fsdp import fully_shard
 import hpctrain
 import hpctrain.compat.torch_distributed
 from benchmarks.harness.contenders import Training
+from benchmarks.harness.local_shards import on_local_shards
 from benchmarks.harness.measure import slowest_rank_seconds
 from benchmarks.harness.models import WORKLOADS, Gpt, Workload
 from benchmarks.harness.same_loss import mean_loss
@@ -47,7 +48,7 @@ def torchs(workload: Workload) -> Training:
     for module in (*blocks.children(), model):
         if any(True for _ in module.parameters()):
             fully_shard(module, mesh=mesh)
-    return Training(workload, model, workload.optimizer())
+    return Training(workload, model, on_local_shards(model, workload.optimizer_of))
 
 
 CONTENDERS = {"fully_shard": torchs, "hpctrain": ours}

@@ -14,6 +14,7 @@ from mpi4py import MPI
 
 import hpctrain
 from benchmarks.harness.contenders import gloo
+from benchmarks.harness.local_shards import on_local_shards
 from benchmarks.harness.measure import in_turns, slowest_rank_seconds
 from benchmarks.harness.models import sgd
 from benchmarks.harness.peak_memory import warm_up
@@ -92,7 +93,8 @@ def dtensor(model: str) -> Step:
         elif name.endswith("attention"):
             layer.heads //= comm.size
             layer.kv_heads //= comm.size
-    return _loop(model, parallelize_module(module, init_device_mesh("cpu", (comm.size,)), plan))
+    parallelize_module(module, init_device_mesh("cpu", (comm.size,)), plan)
+    return _loop(model, module, on_local_shards(module, sgd))
 
 
 def own_loop(model: str) -> Step:
@@ -147,17 +149,9 @@ def ours(model: str) -> Step:
     return lambda: train_step(engine, synchronizer, batch, 0.01, timer, Votes()).sums.means()["loss"]
 
 
-def by_type(module: torch.nn.Module) -> Any:
-    """Groups of parameters: a fused step cannot mix DTensors with other weights."""
-    groups: dict[type, list[torch.nn.Parameter]] = {}
-    for parameter in module.parameters():
-        groups.setdefault(type(parameter), []).append(parameter)
-    return [{"params": parameters} for parameters in groups.values()]
-
-
 def _loop(model: str, module: torch.nn.Module, given: torch.optim.Optimizer | None = None) -> Step:
     inputs, targets = map(torch.from_numpy, batch_of(model))
-    optimizer = given or sgd(by_type(module))
+    optimizer = given or sgd(module.parameters())
 
     def step() -> float:
         optimizer.zero_grad()
