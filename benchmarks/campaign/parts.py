@@ -35,7 +35,7 @@ DDP = "ddp,ddp_tuned"
 PARTS = (
     Part(f"step_time --ranks 2 --models cnn,gpt,mlp_adam --contenders mpi_flat,{DDP},ddp_zero,hpctrain"),
     Part("drop_ins --ranks 2 --contenders ddp_gloo,ddp_hpctrain,fsdp2_gloo,fsdp2_hpctrain"),
-    Part("finetune --others trl,trl_returning", ("result", "result-memory")),
+    Part("finetune --others trl,trl_returning --steps 1", ("result", "result-memory")),
     Part("unchanged --repeats 30"),
     Part(f"hosts_step_time --ranks-per-host 1 --contenders {DDP},hpctrain --repeats 5"),
     Part(
@@ -71,7 +71,7 @@ PARTS = (
     Part("predict --formats parquet --repeats 5"),
     Part("predict --generate --contenders hpctrain,hpctrain_4,transformers_64 --repeats 5", ("result-generate",)),
     Part("privacy --ranks 2"),
-    Part(f"memory --ranks 1,4 --contenders {DDP},ddp_zero,hpctrain", is_timed=False),
+    Part(f"memory --ranks 1,4 --contenders ddp_tuned,ddp_zero,hpctrain", is_timed=False),
     Part("fields --memory --repeats 5", ("result-memory",), is_timed=False),
     Part("order", is_timed=False),
     Part("sharded_memory --ranks 4", is_timed=False),
