@@ -193,6 +193,7 @@ ALL_REDUCE = Pair("all_reduce/result", "{size}", MPIS, ours="hpctrain auto", uni
 RING = Pair("hosts_all_reduce/result", "{size}, {link}", ["Open MPI", "Open MPI ring", "Gloo"], ours="hpctrain auto")
 HOSTS = Pair("hosts_step_time/result", "{link}", DDP)
 PIPELINE = Pair("pipeline/result", "GPT in a pipeline, {link}", ["torch_1f1b"], ours="hpctrain_1f1b")
+IMPORTS = ["mpi4py + torch", "forked torch"]
 START = Pair("startup/result", "torch, `mpirun`", ["mpi4py + torch"], ours="torch job", unit="s")
 RESUME = Pair("saving/result-load", "replicas", ["dcp"], ours="replicas")
 LONG_SIZES = ["64 KiB", "1 MiB", "16 MiB"]
@@ -297,7 +298,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "startup": partial(
         compare,
         START,
-        Pair("startup/result", "torch, `run.local_ranks`", ["forked torch"], ours="local torch job", unit="s"),
+        Pair("startup/result", "torch, `run.local_ranks`", IMPORTS, ours="local torch job", unit="s"),
         Pair("startup/result", "NumPy, `mpirun`", ["mpi4py + imports"], ours="numpy job", unit="s"),
     ),
     "saving": partial(
