@@ -53,9 +53,10 @@ def _hashes(samples: np.ndarray) -> np.ndarray:
     samples = samples.reshape(len(samples), -1)
     hashes = np.zeros(len(samples), np.uint64)
     for start in range(0, samples.shape[1], _WIDEST):
-        values = samples[:, start : start + _WIDEST].astype(np.float32)
-        values += 0  # zero and NaN have several spellings in bits
-        values[np.isnan(values)] = nan
+        # Zero and NaN have several spellings in bits.
+        values = np.add(samples[:, start : start + _WIDEST], 0, dtype=np.float32, casting="unsafe")
+        if np.isnan(values.min(initial=0)):
+            values[np.isnan(values)] = nan
         weights = hashed(start + np.arange(values.shape[1]), 0, _MODULUS) | 1
         hashes += np.einsum("ij,j->i", values.view(np.uint32), weights.view(np.uint64))
     return hashes

@@ -182,11 +182,12 @@ def _scan_span(share: Share, plan: ScanPlan, span: Rows, first_rows: Rows) -> _S
         part.checksums += checksums_at(rows, {"inputs": inputs, "targets": targets}, plan.rows)
 
         is_measured = _are_among(rows, plan.rows)
+        measured = slice(None) if is_measured.all() else is_measured  # a slice copies nothing
         if plan.shape is not None:
-            part.inputs.add(inputs.reshape(len(rows), *plan.shape)[is_measured])
+            part.inputs.add(inputs.reshape(len(rows), *plan.shape)[measured])
         part.has_words |= targets.dtype.kind == "U"
         if plan.measures_targets and not part.has_words:
-            part.targets.add(targets.reshape(len(rows), -1)[is_measured])
+            part.targets.add(targets.reshape(len(rows), -1)[measured])
 
         is_kept = _are_among(rows, plan.kept_rows)
         if is_kept.any() and len(plan.kept_rows) * (inputs[0].size + targets[0].size) <= _MOST_SAMPLE_VALUES:

@@ -59,17 +59,22 @@ class Moments:
     @classmethod
     def _of_block(cls, samples: np.ndarray) -> Moments:
         values = np.asarray(samples, dtype=np.float64)
-        seen = np.isfinite(values)
-        has_gaps = not seen.all()
+        with np.errstate(over="ignore", invalid="ignore"):
+            total = values.sum(axis=0)
+        has_gaps = not np.isfinite(total).all()  # which saves a pass; a sum that overflows is only computed again
+        seen = np.isfinite(values) if has_gaps else np.True_
 
         def without_gaps(array: np.ndarray) -> np.ndarray:
             return np.where(seen, array, 0.0) if has_gaps else array
 
-        values = without_gaps(values)
-        count = seen.sum(axis=0) if has_gaps else np.full(values.shape[1:], len(values), np.int64)
+        count = np.full(values.shape[1:], len(values), np.int64)
+        if has_gaps:
+            values = without_gaps(values)
+            count, total = seen.sum(axis=0), values.sum(axis=0)
         divisor = np.maximum(count, 1)
-        mean = values.sum(axis=0) / divisor
-        rest = without_gaps(values - mean)
+        mean = total / divisor
+        is_copy = samples.dtype != np.float64
+        rest = without_gaps(np.subtract(values, mean, out=values if is_copy else None))
         mean_rest = rest.sum(axis=0) / divisor
         rest -= mean_rest
         m2 = np.square(without_gaps(rest), out=rest).sum(axis=0)

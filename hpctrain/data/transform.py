@@ -79,10 +79,14 @@ class Transform:
     def _converted(self, values: np.ndarray) -> np.ndarray:
         if self.fill is not None:
             values = np.where(np.isfinite(values), values, self.fill)
+        out = None
+        # A conversion of its own is faster. For other layouts NumPy chooses that of the result, which kernels notice.
+        if values.flags.c_contiguous and (self.shift is not None or self.divisor is not None):
+            values = out = values.astype(np.float64)
         if self.shift is not None:
-            values = np.subtract(values, self.shift, dtype=np.float64)
+            values = out = np.subtract(values, self.shift, dtype=np.float64, out=out)
         if self.divisor is not None:
-            values = np.divide(values, self.divisor, dtype=np.float64, out=None if self.shift is None else values)
+            values = np.divide(values, self.divisor, dtype=np.float64, out=out)
         try:
             with np.errstate(over="raise"):
                 return values.astype(self.dtype, copy=False)

@@ -29,6 +29,7 @@ from hpctrain.data.sources.source import RowArray, SourceOptions, StoredLayout, 
 from hpctrain.errors import DataError
 
 _DENSE = 8  # rows with a smaller mean distance are read as one slab: HDF5 selects single rows very slowly
+_MOST_KEPT_BYTES = 2**24  # of targets: selecting the labels of a shuffled batch takes HDF5 as long as all other work
 _CALL = threading.RLock()  # h5py also allows only one thread at a time
 _FILES_IN_BLOCK = 16
 _OPEN_BLOCKS = 4
@@ -64,6 +65,7 @@ class HdfRows:
 
     grid: SampleGrid | None = None
     decoded: DecodedArray | None = None
+    _kept: np.ndarray | None = None  # all rows of small targets, from their first shuffled read on
 
     def __init__(
         self,
@@ -91,6 +93,8 @@ class HdfRows:
         self._coding = Coding.of(dataset, conventions) if self.dtype.kind in "iuf" else None
         self.has_gaps = bool(self._coding and self._coding.has_gaps)
         self._is_text = is_text and not self._are_letters
+        is_plain = not (is_text or dataset.is_virtual or dataset.chunks)  # chunks have the decoded copy
+        self._may_keep = is_target and is_plain and dataset.nbytes <= _MOST_KEPT_BYTES
         if self._coding:
             self.dtype = np.dtype(np.float64) if self._coding.is_packed else self._coding.dtype
         if self.has_gaps and not is_target:
@@ -161,6 +165,11 @@ class HdfRows:
     def _read(self, rows: Indices) -> np.ndarray:
         if self.decoded and self.decoded.has_copy:
             return self.decoded[rows]
+        if self._kept is None and self._may_keep and (rows[1:] < rows[:-1]).any():
+            self._kept = self._read(np.arange(self.shape[0]))
+        if self._kept is not None:
+            kept: np.ndarray = self._kept[rows]
+            return kept
         wanted, places = np.unique(rows, return_inverse=True)
         first, stop = int(wanted[0]), int(wanted[-1]) + 1
         with reading(f"{self._path}: rows {first} to {stop - 1}"), _nothing_collected():

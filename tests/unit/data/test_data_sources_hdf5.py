@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from hpctrain.data.sources import hdf5
 from hpctrain.data.sources.hdf5 import open_source
 from hpctrain.data.sources.source import SourceOptions
 from hpctrain.errors import DataError
@@ -38,6 +39,25 @@ def test_rows_in_any_order(file: Path, rows: list[int]) -> None:
     np.testing.assert_array_equal(inputs, X[rows])
     np.testing.assert_array_equal(targets, np.arange(500)[rows] % 3)
     assert inputs.shape == (len(rows), 4)
+
+
+@pytest.mark.parametrize(("most_bytes", "expected"), [(4000, [500]), (3999, [2, 2, 2])])
+def test_small_targets_are_read_once_for_all_shuffled_batches(file, monkeypatch, most_bytes, expected):
+    lengths, rows_of = [], hdf5._rows_of
+
+    def counting(dataset, rows, axis):
+        lengths.append(len(rows))
+        return rows_of(dataset, rows, axis)
+
+    monkeypatch.setattr(hdf5, "_rows_of", counting)
+    monkeypatch.setattr(hdf5, "_MOST_KEPT_BYTES", most_bytes)
+    source = open_source(SourceOptions(str(file), features=("scans/x",)))
+    lengths.clear()
+    for rows in np.array([[499, 2], [499, 2], [301, 300]]):
+        targets = source.read_targets(rows)
+        np.testing.assert_array_equal(targets, rows % 3)
+        targets[:] = -1
+    assert lengths == expected
 
 
 def test_words_are_classes(open_ranks: Open, everything: Open, file: Path) -> None:

@@ -113,3 +113,13 @@ def test_blocks_of_columns_keep_the_bits(shape, monkeypatch):
     in_blocks = Moments.of(values)
     monkeypatch.setattr("hpctrain.data.statistics._BLOCK_VALUES", 2**40)
     np.testing.assert_equal(vars(in_blocks), vars(Moments.of(values)))
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize("gaps", [[], [np.nan], [np.inf], [np.inf, -np.inf]])
+def test_gaps_are_left_out_and_the_samples_stay(dtype, gaps):
+    samples = np.array([1, 2, 6, *gaps], dtype)[:, None]
+    original = samples.copy()
+    moments = Moments.of(samples)
+    assert [moments.count.item(), moments.mean.item(), moments.m2.item()] == [3, 3, 14]
+    np.testing.assert_array_equal(samples, original)

@@ -90,3 +90,14 @@ def test_blocks_of_samples_keep_the_bits():
     transform, original = Transform((1000,), np.dtype(np.float32), None, shift, divisor), raw.copy()
     np.testing.assert_array_equal(transform(raw), ((original - shift) / divisor).astype(np.float32))
     np.testing.assert_array_equal(raw, original)
+
+
+@pytest.mark.parametrize("order", ["C", "F"])
+def test_the_result_has_the_layout_of_the_formula(order):
+    """Convolutions choose their kernels by it, and so their rounding."""
+    random = np.random.default_rng(0)
+    raw, shift = np.asarray(random.normal(size=(4, 3, 9, 11)), np.float32, order), random.normal(size=(3, 9, 11))
+    inputs = Transform(shift.shape, np.dtype(np.float32), None, shift, 2.0)(raw)
+    expected = ((raw - shift) / 2).astype(np.float32)
+    np.testing.assert_array_equal(inputs, expected)
+    assert inputs.strides == expected.strides
