@@ -152,7 +152,7 @@ class NnTrainable:
     def _move_state(self, number: int, kind: str, memory: StateMemory) -> None:
         """Move the optimizer state of a bucket to `memory`."""
         slots, kept = self._cuts[number], memory.kept[number]
-        flat = memory.allocate(self._parameters[slots[0].index].value, kept.stop - kept.start)
+        (flat,) = memory.allocate(self._parameters[slots[0].index].value, [kept.stop - kept.start])
         for slot in slots:
             part = _owned_part(slot, kept)
             move = partial(_moved, flat=flat, start=slot.start + part.start - kept.start, part=part)

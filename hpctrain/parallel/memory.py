@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
 
 from hpctrain.arrays.library import dtype_name, gpu_arrays_of, library_of
 from hpctrain.collectives.group import Group
-from hpctrain.comm.shared_memory import Mapping, joined, map_shared, shared_segments, whole_pages
+from hpctrain.comm.shared_memory import Mapping, claim_at_once, joined, map_shared, shared_segments, whole_pages
 from hpctrain.parallel.data.weight_partition import NodeSlices
 from hpctrain.parallel.trainable import one_or_more
 
@@ -21,6 +23,11 @@ def private(like: Any, length: int) -> Any:
     array = library_of(like).empty(like, length)
     array[...] = 0
     return array
+
+
+def private_arrays(like: Any, lengths: Sequence[int]) -> Iterator[Any]:
+    """Each is allocated when it is taken, so it can have the memory of an array that the previous one has replaced."""
+    return (private(like, length) for length in lengths)
 
 
 class NodeMemory:
@@ -33,18 +40,29 @@ class NodeMemory:
         self._group = group
         self._slices = slices
 
-    def per_node(self, like: Any, length: int, mapping: Mapping = map_shared) -> Any:
-        """One 1-D array for the node, with the dtype of `like`; a page is claimed by the owner of its first byte.
+    def per_node(self, like: Any, lengths: Sequence[int], mapping: Mapping = map_shared) -> list[Any]:
+        """1-D arrays for the node, with the dtype of `like`; a page is claimed by the owner of its first byte.
 
-        `mapping`: of `shared_segments`.
+        They lie in one file, because ranks meet several times for each. `mapping`: of `shared_segments`.
         """
         dtype = host_dtype(like)
-        parts = self._slices.all_owned(length, dtype.itemsize)
-        mine = parts[self._group.local_rank]
-        num_bytes = whole_pages(mine.stop * dtype.itemsize) - whole_pages(mine.start * dtype.itemsize)
+        starts = [0, *accumulate(whole_pages(length * dtype.itemsize) for length in lengths)][:-1]
+        own_pages = []
+        for start, length in zip(starts, lengths, strict=True):
+            owned = self._slices.all_owned(length, dtype.itemsize)[self._group.local_rank]
+            first, end = (start + whole_pages(edge * dtype.itemsize) for edge in (owned.start, owned.stop))
+            own_pages.append((first, end))
+
+        def claim(descriptor: int, *_: int) -> str:
+            failures = (claim_at_once(descriptor, first, end) for first, end in own_pages)
+            return next(filter(None, failures), "")
+
+        num_bytes = sum(end - first for first, end in own_pages)
         node, purpose = self._group.node_comm, "weights and optimizer state"
-        segments = self._group.nodes.on_all_nodes(lambda: shared_segments(node, num_bytes, purpose, mapping=mapping))
-        return wrap_like(like, joined(segments).view(dtype)[:length])
+        share = partial(shared_segments, node, num_bytes, purpose, mapping=mapping, claim=claim)
+        memory = joined(self._group.nodes.on_all_nodes(share))
+        arrays = (memory[start:].view(dtype)[:length] for start, length in zip(starts, lengths, strict=True))
+        return [wrap_like(like, array) for array in arrays]
 
     def per_rank(self, like: Any, length: int) -> tuple[Any, list[np.ndarray]]:
         """A 1-D array for each rank of the node, with the dtype of `like`.
@@ -64,19 +82,19 @@ class StateMemory:
     Attributes:
         kept: for each bucket, the elements whose state this rank can access.
         is_whole: whether this is the state of all parameters; an optimizer then shows it.
-        allocate: (like, length) returns 1-D zeros like `like`. All ranks that access them.
+        allocate: (like, lengths) yields 1-D zeros like `like`. All ranks that access them.
         gather: collects a value from each of these ranks.
     """
 
     kept: Sequence[slice]
     is_whole: bool
-    allocate: Callable[[Any, int], Any]
+    allocate: Callable[[Any, Sequence[int]], Iterator[Any]]
     gather: Callable[[Any], list[Any]]
 
     @classmethod
     def of_rank(cls, kept: Sequence[slice]) -> StateMemory:
         """Memory for this rank alone."""
-        return cls(kept, False, private, lambda value: [value])
+        return cls(kept, False, private_arrays, lambda value: [value])
 
 
 def host_dtype(like: Any) -> np.dtype[Any]:

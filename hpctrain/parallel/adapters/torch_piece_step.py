@@ -42,6 +42,7 @@ from hpctrain.torch_support.torch_part import plain
 
 Found = Mapping[Name, str]
 """The names of the arrays of an optimizer's state in a checkpoint."""
+_Key = tuple[int, str, torch.dtype]  # of a flat array of state: its bucket, or -1 for single numbers, and its kind
 
 
 def find_state(source: StateSource, names: Sequence[str]) -> Found:
@@ -137,7 +138,7 @@ class PieceStep:
         self.pieces = pieces
         self._pieces_by_id = {id(place.parameter): own for place, own in zip(places, pieces, strict=True)}
         self._piece_state: defaultdict[torch.Tensor, dict[str, Any]] = defaultdict(dict)
-        self._flat: dict[tuple[int, str, torch.dtype], torch.Tensor] = {}  # kept also while unused
+        self._flat: dict[_Key, torch.Tensor] = {}  # kept also while unused
         self._kept: set[Name] = set()  # states stored there
         self._shown: dict[Name, torch.Tensor] = {}  # states shown in the optimizer outside of steps
         self._hidden: dict[torch.Tensor, dict[str, Any]] = {}  # what is shown if not all of the state is here
@@ -366,11 +367,13 @@ class PieceStep:
         `likes`: for each state, a tensor with the same dtype and device. All ranks that see that memory, with equal
         arguments.
         """
-        for (index, kind), like in sorted(likes.items(), key=lambda item: item[0]):
+        likes = {name: likes[name] for name in sorted(likes) if self.pieces[name[0]] or self._memory.is_whole}
+        new_memory = self._allocate(likes)
+        for (index, kind), like in likes.items():
             place, pieces, is_number = self._places[index], self.pieces[index], kind in NUMBERS
-            if not pieces and not self._memory.is_whole:
-                continue
             self._kept.add((index, kind))
+            if (key := self._key(index, kind, like)) not in self._flat:
+                self._flat[key] = next(new_memory[kind, like.dtype, like.device])
             flat, offset = self._room(index, kind, like)
             if self._memory.is_whole:
                 view = flat[index] if is_number else place.view(flat)
@@ -385,17 +388,29 @@ class PieceStep:
                     target = value.clone()
                 self._piece_state[piece.weights][kind] = target.copy_(value)
 
-    def _room(self, index: int, kind: str, like: torch.Tensor) -> tuple[torch.Tensor, int]:
-        """The memory of a state, and the first element of this rank's part.
+    def _key(self, index: int, kind: str, like: torch.Tensor) -> _Key:
+        """Each bucket has its own place; single numbers of all parameters are together."""
+        return -1 if kind in NUMBERS else self._places[index].bucket, kind, like.dtype
 
-        Each bucket has its own place; single numbers of all parameters are together.
-        """
-        bucket = -1 if kind in NUMBERS else self._places[index].bucket
-        kept = slice(0, len(self._places)) if bucket < 0 else self._memory.kept[bucket]
-        key = (bucket, kind, like.dtype)
-        if key not in self._flat:
-            self._flat[key] = self._memory.allocate(like.new_empty(0), kept.stop - kept.start)
-        return self._flat[key], 0 if bucket < 0 else self._parts[bucket].start - kept.start
+    def _allocate(self, likes: Mapping[Name, torch.Tensor]) -> dict[object, Iterator[torch.Tensor]]:
+        """The flat arrays that these states still lack, in their order, for each kind, dtype and device."""
+        lacking: defaultdict[tuple[str, torch.dtype, torch.device], dict[int, int]] = defaultdict(dict)
+        for (index, kind), like in likes.items():
+            bucket, *_ = key = self._key(index, kind, like)
+            if key not in self._flat:
+                kept = slice(0, len(self._places)) if bucket < 0 else self._memory.kept[bucket]
+                lacking[kind, like.dtype, like.device][bucket] = kept.stop - kept.start
+        return {
+            (kind, dtype, device): self._memory.allocate(
+                torch.empty(0, dtype=dtype, device=device), [*lengths.values()]
+            )
+            for (kind, dtype, device), lengths in lacking.items()
+        }
+
+    def _room(self, index: int, kind: str, like: torch.Tensor) -> tuple[torch.Tensor, int]:
+        """The memory of a state, and the first element of this rank's part."""
+        bucket, *_ = key = self._key(index, kind, like)
+        return self._flat[key], 0 if bucket < 0 else self._parts[bucket].start - self._memory.kept[bucket].start
 
     def _before_state_dict(self, _: torch.optim.Optimizer) -> None:
         """Show the complete state of all ranks in the optimizer, in host memory. All ranks."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ from support.several_nodes import SeveralNodes
 
 import hpctrain
 from hpctrain import Group
+from hpctrain.parallel import memory
 
 STRATEGIES: dict[str, dict[str, Any]] = {
     "node_shared": {"gradient_sync": "node_shared"},
@@ -52,6 +54,22 @@ def test_buckets_hold_no_files(group: Group, strategy: dict[str, Any], num_nodes
     few, many = (open_in_training(nodes, num_buckets, strategy) for num_buckets in (2, NUM_BUCKETS))
     nodes.close()
     assert many - few < NUM_BUCKETS // 4  # MPI may open a few of its own
+
+
+@pytest.mark.mpi(min_size=2)
+def test_the_shared_state_of_several_buckets_is_allocated_together(group, monkeypatch):
+    """Ranks meet several times for each allocation."""
+    models = [torch.nn.ParameterList(torch.zeros(length) for length in (5000, 1, 1024, 70_000) * 5) for _ in range(2)]
+    optimizers = [torch.optim.Adam(model.parameters(), fused=True) for model in models]
+    hpctrain.distribute(models[0], optimizers[0], group=group, bucket_bytes=4, gradient_sync="node_shared")
+    shared_segments = Mock(wraps=memory.shared_segments)
+    monkeypatch.setattr(memory, "shared_segments", shared_segments)
+    for model, optimizer in zip(models, optimizers, strict=True):
+        sum((number + 1) * weights.sum() for number, weights in enumerate(model)).backward()
+        optimizer.step()
+    assert shared_segments.call_count == 1 + 2 * 2  # the step counts, and two moments for 16 and for 4 buckets
+    torch.testing.assert_close(*(optimizer.state_dict()["state"] for optimizer in optimizers))
+    hpctrain.close(models[0])
 
 
 @pytest.mark.parametrize("per", ["rank", "node"])

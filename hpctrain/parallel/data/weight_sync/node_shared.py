@@ -34,6 +34,7 @@ from hpctrain.parallel.memory import NodeMemory, host_dtype, wrap_like
 
 T = TypeVar("T")
 
+_BUCKETS_IN_FILE = 16  # of optimizer state; one file for all could exceed `ulimit -f`
 _ROUNDING = 64  # tolerance in units of the dtype's precision, because the order of sums may differ
 _FLIPPED = 0.01  # fraction of 16-bit numbers that such differences may round the other way
 
@@ -60,9 +61,10 @@ class NodeWeights(OneModel):
         self._changed: list[np.ndarray] = []  # for each rank of the node, whether it has changed any weights
         self._pagemap = -1
 
-    def allocate(self, like: Any, length: int) -> Any:
+    def allocate(self, like: Any, lengths: Sequence[int]) -> Iterator[Any]:
         """Allocates shared memory of the node."""
-        return self._memory.per_node(like, length)
+        for first in range(0, len(lengths), _BUCKETS_IN_FILE):
+            yield from self._memory.per_node(like, lengths[first : first + _BUCKETS_IN_FILE])
 
     def allocate_weights(self, like: Any, length: int) -> tuple[Any, Any]:
         """Shared memory of the node, and this rank's copy-on-write view of it."""
@@ -79,7 +81,7 @@ class NodeWeights(OneModel):
 
     def _allocate_seen(self, like: Any, length: int, kept: list[_Seen]) -> tuple[Any, Any]:
         if not length:  # an empty file cannot be mapped
-            weights = self.allocate(like, length)
+            (weights,) = self.allocate(like, [length])
             return weights, weights
         if not self._seen:
             segments = self._group.nodes.shared_memory(8, "changes of weights")
@@ -92,7 +94,7 @@ class NodeWeights(OneModel):
             views.append(CopyOnWrite(descriptor, num_bytes))
             return map_shared(descriptor, num_bytes)
 
-        weights = self._memory.per_node(like, length, map_twice)
+        (weights,) = self._memory.per_node(like, [length], map_twice)
         shared = on_host(bits_of(weights)).view(host_dtype(like))
         here = views[-1].array.view(shared.dtype)[:length]
         kept.append(_Seen(shared, here, views[-1]))

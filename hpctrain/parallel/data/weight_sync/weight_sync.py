@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol, TypeVar
 
-from hpctrain.parallel.memory import private
+from hpctrain.parallel.memory import private, private_arrays
 from hpctrain.parallel.state import Segment, StateArrays, StateSource
 from hpctrain.parallel.trainable import Bucket
 
@@ -59,8 +59,8 @@ class WeightSync(Protocol):
     def materialized(self) -> AbstractContextManager[object]:
         """Context in which each rank has all current weights, and may make its own passes. All ranks."""
 
-    def allocate(self, like: Any, length: int) -> Any:
-        """Memory for the optimizer state of weights: a 1-D array of zeros like `like`. All ranks."""
+    def allocate(self, like: Any, lengths: Sequence[int]) -> Iterator[Any]:
+        """Memory for the optimizer state of weights: 1-D arrays of zeros like `like`. All ranks."""
 
     def allocate_weights(self, like: Any, length: int) -> tuple[Any, Any]:
         """Memory for the weights of the next bucket, and the view of it that the model uses. All ranks.
@@ -215,9 +215,9 @@ class StatelessWeightSync:
 class PrivateWeights:
     """Base of every `WeightSync` with weights in private memory."""
 
-    def allocate(self, like: Any, length: int) -> Any:
+    def allocate(self, like: Any, lengths: Sequence[int]) -> Iterator[Any]:
         """Allocates private memory."""
-        return private(like, length)
+        return private_arrays(like, lengths)
 
     def allocate_weights(self, like: Any, length: int) -> tuple[Any, Any]:
         """Allocates private memory, and returns it twice."""
