@@ -162,9 +162,10 @@ clean:  ## remove the created files, except runs/
 
 # pip would compile every module on one core, which takes longer than the rest of an installation with torch. Tests of
 # packages are left out, as are large folders of which little is used. Some packages bring files that do not compile.
+# With PYTHONDONTWRITEBYTECODE, which containers often set, each rank would compile at each start what is left out here.
 .venv/.ready-%: .venv/.made $(PACKAGE)
 	.venv/bin/python -m pip install --no-compile -c constraints.txt -e '.[$*]'
-	.venv/bin/python -m compileall -qq -j 0 -x '/(tests?|moto|transformers/models|torch/testing)/' .venv/lib || true
+	.venv/bin/python -m compileall -qq -j 0 -x '/(tests?|moto|transformers/models|torch/testing/_internal)/' .venv/lib hpctrain || true
 	@touch $@
 
 # The real CuPy, which tests compare calls with. In a folder of its own, where `import cupy` does not find it.
