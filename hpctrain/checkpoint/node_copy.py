@@ -32,14 +32,14 @@ from hpctrain.base.system_calls import FileMapping
 from hpctrain.checkpoint.span_routes import FileSpan, Ranges, Transfers, rounds_of
 from hpctrain.comm.available_memory import free_memory
 from hpctrain.comm.communicator import Communicator
-from hpctrain.comm.shared_memory import common_file, map_shared, map_untouched, whole_pages
+from hpctrain.comm.shared_memory import common_file, map_untouched, whole_pages
 from hpctrain.errors import SharedMemoryError
 from hpctrain.layout.rank_group import RankGroup
 
 _SHARE_OF_MEMORY = 0.25  # of what is free: the model is still to be created
 _SMALLEST_BLOCK_BYTES = 2**16
 _MOST_BLOCKS = 2**17  # beyond this they grow, so that the table stays small
-_PIECE_BYTES = 2**22  # that are mapped or sent at a time
+_PIECE_BYTES = 2**22  # that are read or sent at a time
 
 
 class NodeCopy:
@@ -207,7 +207,7 @@ class NodeCopy:
 
 
 class _CopiedFile(io.RawIOBase):
-    """Maps one piece at a time, so that the copy counts neither for `ulimit -v` nor for the size of the process."""
+    """Reads, since a mapping takes longer, and would count for `ulimit -v` and for the size of the process."""
 
     def __init__(self, descriptor: int, offset: int, num_bytes: int) -> None:
         self._descriptor, self._offset, self._size = descriptor, offset, num_bytes
@@ -220,12 +220,9 @@ class _CopiedFile(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         wanted = np.frombuffer(buffer, np.uint8)[: max(0, self._size - self._position)]
         for start in range(0, len(wanted), _PIECE_BYTES):
-            piece, offset = wanted[start : start + _PIECE_BYTES], self._offset + self._position + start
-            skipped = offset % mmap.PAGESIZE
-            try:
-                piece[:] = map_shared(self._descriptor, skipped + len(piece), offset - skipped)[skipped:]
-            except OSError:  # the process has reached a limit of its mappings
-                os.preadv(self._descriptor, [piece.data], offset)
+            os.preadv(
+                self._descriptor, [wanted[start : start + _PIECE_BYTES].data], self._offset + self._position + start
+            )
         self._position += len(wanted)
         return len(wanted)
 

@@ -323,7 +323,7 @@ class NodeSnapshot(Checkpoint):
         self._boxes[name].append((box, self._fetched, self._fetched_bytes))
         self._fetched_bytes += self._cipher.stored_bytes(values.nbytes)
 
-    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
+    def read(self, name: str, slices: Slices | None = None, out: np.ndarray | None = None) -> np.ndarray:
         """See `Checkpoint.read`."""
         if self.base and name in self.base.arrays:
             return self.base.read(name, slices)

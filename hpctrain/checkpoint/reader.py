@@ -121,10 +121,11 @@ class Checkpoint:
         """The names of the arrays of one kind, "model" for instance, without the kind."""
         return [name.removeprefix(f"{kind}/") for name in self.arrays if name.startswith(f"{kind}/")]
 
-    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
+    def read(self, name: str, slices: Slices | None = None, out: np.ndarray | None = None) -> np.ndarray:
         """A new array with a part of the array `name`, or all of it, with the dtype in which it was written.
 
         Its shape is given by `slices`. Raises CheckpointError if a file cannot be read or differs from the manifest.
+        `out`: see `StateSource`.
         """
         if self.base and name in self.base.arrays:
             return self.base.read(name, slices)
@@ -132,7 +133,8 @@ class Checkpoint:
         wanted = whole(stored.shape) if slices is None else slices
         if name in self._small:
             return np.array(self._small[name][wanted or ...])
-        result = np.empty([cut.stop - cut.start for cut in wanted], np.dtype(stored.dtype).newbyteorder("<"))
+        shape, dtype = tuple(cut.stop - cut.start for cut in wanted), np.dtype(stored.dtype).newbyteorder("<")
+        result = out if out is not None and (out.shape, out.dtype) == (shape, dtype) else np.empty(shape, dtype)
         filled = []
         for part in stored.parts_for(wanted):
             if (common := overlap(wanted, part.slices)) is not None:

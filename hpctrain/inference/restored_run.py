@@ -254,8 +254,8 @@ class _ChosenWeights:
         self._stored_names = {f"model/{name}": array for name, array in arrays.items()}
         self.arrays = {name: checkpoint.arrays[array] for name, array in self._stored_names.items()}
 
-    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
-        return self._checkpoint.read(self._stored_names[name], slices)
+    def read(self, name: str, slices: Slices | None = None, out: np.ndarray | None = None) -> np.ndarray:
+        return self._checkpoint.read(self._stored_names[name], slices, out)
 
     def prefetch(self, boxes: Iterable[tuple[str, Slices]]) -> None:
         self._checkpoint.prefetch((self._stored_names[name], box) for name, box in boxes)

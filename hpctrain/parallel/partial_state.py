@@ -61,10 +61,10 @@ class StateOfParts:
         }
         self.arrays = {**source.arrays, **shared}
 
-    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
+    def read(self, name: str, slices: Slices | None = None, out: np.ndarray | None = None) -> np.ndarray:
         """For the part of this rank."""
         if name not in self._parts:
-            return self._source.read(name, slices)
+            return self._source.read(name, slices, out)
         return read_part(partial(self._source.read, name), self._parts[name], slices)
 
 
@@ -88,9 +88,9 @@ class StateOfStage:
         self._source = source
         self.arrays = {name: its for name, its in source.arrays.items() if not is_of(elsewhere, name)}
 
-    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
+    def read(self, name: str, slices: Slices | None = None, out: np.ndarray | None = None) -> np.ndarray:
         """For the part of this stage."""
-        return self._source.read(name, slices)
+        return self._source.read(name, slices, out)
 
 
 def of_rank(source: StateSource, parts: PartsByName, pipeline: Group, trainable: Trainable) -> StateSource:

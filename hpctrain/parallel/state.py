@@ -112,8 +112,11 @@ class StateSource(Protocol):
     def arrays(self) -> Mapping[str, Described]:
         """All arrays by name."""
 
-    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
-        """A new array with the dtype in `arrays`: the part given by `slices`, or the whole array."""
+    def read(self, name: str, slices: Slices | None = None, out: np.ndarray | None = None) -> np.ndarray:
+        """A new array with the dtype in `arrays`: the part given by `slices`, or the whole array.
+
+        A source may fill and return `out` instead, if that has the same shape and dtype, which saves the caller a copy.
+        """
 
 
 class State(Protocol):
@@ -141,10 +144,19 @@ def segments_of(name: str, global_shape: tuple[int, ...], elements: Sequence[sli
         offset += its.stop - its.start
 
 
-def read_elements(source: StateSource, name: str, elements: Sequence[slice], order: Sequence[int] = ()) -> np.ndarray:
-    """These elements of an array that is flattened in `order` (see `Segment`), concatenated: a new 1-D array."""
+def read_elements(
+    source: StateSource, name: str, elements: Sequence[slice], order: Sequence[int] = (), out: np.ndarray | None = None
+) -> np.ndarray:
+    """These elements of an array that is flattened in `order` (see `Segment`), concatenated: a new 1-D array.
+
+    The result may be `out` instead: see `StateSource.read`.
+    """
     shape = source.arrays[name].shape
     boxes = [box for cut in elements for box in boxes_in_order(shape, order, cut.start, cut.stop)]
+    if out is not None and len(boxes) == 1 and not order:
+        shaped = out.reshape([cut.stop - cut.start for cut in boxes[0]])
+        values = source.read(name, boxes[0], shaped)
+        return out if values is shaped else values.reshape(-1)
     parts = [source.read(name, box).transpose(order or range(len(shape))).reshape(-1) for box in boxes]
     if len(parts) == 1:
         return parts[0]
@@ -373,7 +385,7 @@ class GivenState:
         self.values = values
         self.arrays: Mapping[str, ArrayKind] = {name: ArrayKind(x.shape, x.dtype.name) for name, x in values.items()}
 
-    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
+    def read(self, name: str, slices: Slices | None = None, out: np.ndarray | None = None) -> np.ndarray:
         """Returns a copy."""
         return np.array(self.values[name][slices or ...], order="C")
 

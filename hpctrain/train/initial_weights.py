@@ -108,7 +108,7 @@ class _Converted:
         self._given = given
         self.arrays = {f"model/{name}": kind for name, kind in expected.items()}
 
-    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
+    def read(self, name: str, slices: Slices | None = None, out: np.ndarray | None = None) -> np.ndarray:
         return self._given[name.removeprefix("model/")].read(slices).astype(self.arrays[name].dtype, copy=False)
 
 

@@ -31,5 +31,5 @@ class SavedState:
             values = {name: np.array(array) for name, array in full_state(group.comm, segments)}
         return cls(group.comm.gather_objects(values)[0])
 
-    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
+    def read(self, name: str, slices: Slices | None = None, out: np.ndarray | None = None) -> np.ndarray:
         return np.array(self.values[name] if slices is None else self.values[name][slices])

@@ -7,7 +7,7 @@ ranks, such as compression errors, only in the same.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import reduce
 from math import prod
@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpctrain.arrays.library import bits_of, dtype_name
+from hpctrain.arrays.library import bits_of, dtype_name, library_of
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.torch_support.tracing.torch_deferred_init import is_deferred, leave_without_memory, materialize
@@ -198,6 +198,18 @@ def from_host(array: np.ndarray, like: torch.Tensor) -> torch.Tensor:
     if like.dtype == torch.bfloat16 and tensor.dtype == torch.uint16:  # bits: see `dtypes_of`
         tensor = tensor.view(torch.bfloat16)
     return tensor.to(like)
+
+
+def read_into(target: torch.Tensor, read: Callable[[np.ndarray | None], np.ndarray]) -> np.ndarray:
+    """Give `target` the result of `read`, which is offered its memory as `out`; see `StateSource.read`. Returns it."""
+    library = library_of(target)
+    out = library.view(target)
+    values = read(out)
+    if values is out:
+        library.mark_changed(target)
+    else:
+        target.copy_(from_host(values, target))
+    return values
 
 
 @torch.no_grad()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import torch
@@ -19,6 +20,7 @@ from hpctrain.parallel.adapters.torch_parameters import (
     from_host,
     in_own_storage,
     persistent_tensors,
+    read_into,
     take_over_changes,
 )
 from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep, find_state, state_segment
@@ -230,10 +232,9 @@ class TorchState:
         target = OwnedPart(weights[share], share.start) if self._has_all_weights else part
         elements = target.within(place)
         wanted = slice(elements.start - place.start, elements.stop - place.start)
-        read = OwnedPart(from_host(read_elements(source, name, [wanted], place.order), part.weights), elements.start)
-        target.of(elements).copy_(read.weights)
+        values = read_into(target.of(elements), partial(read_elements, source, name, [wanted], place.order))
         if part.is_apart and target is not part:
-            own = part.within(place)
+            read, own = OwnedPart(from_host(values, part.weights), elements.start), part.within(place)
             part.of(own).copy_(read.of(own))
 
     def _named(self, *, skips_objects: bool = True) -> Iterator[Named]:

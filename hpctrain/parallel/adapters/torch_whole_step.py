@@ -6,6 +6,7 @@ If the model uses 16 bits, it updates float32 master weights of the same shapes.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -19,8 +20,8 @@ from hpctrain.parallel.adapters.torch_parameters import (
     Name,
     OwnedPart,
     ParameterPlace,
-    from_host,
     options_of,
+    read_into,
     take_over_changes,
 )
 from hpctrain.parallel.state import StateSource
@@ -101,11 +102,11 @@ class WholeStep:
             place = self._places[index]
             if (parameter := place.parameter) in options:
                 like = like_state(source, name, self._masters.get(parameter, parameter), options[parameter])
-                value = from_host(source.read(name), like)
-                # A copy in memory of torch. Fused kernels need the strides of the parameter.
-                has_order = place.order and value.shape == place.shape
-                value = place.shaped(place.flattened(value)) if has_order else value
-                self._optimizer.state[parameter][kind] = value.clone()
+                value = like.new_empty(source.arrays[name].shape)
+                if place.order and value.shape == place.shape:  # fused kernels need the strides of the parameter
+                    value = torch.empty_like(place.shaped(value.view(-1)))
+                read_into(value, partial(source.read, name, None))
+                self._optimizer.state[parameter][kind] = value
 
 
 def load_in_full(optimizer: torch.optim.Optimizer) -> list[RemovableHandle]:

@@ -175,9 +175,9 @@ class ArraysBelow:
         names = (name for name in checkpoint.arrays if name.startswith(prefix) or name in others)
         self.arrays = {name.removeprefix(prefix): checkpoint.arrays[name] for name in names}
 
-    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
+    def read(self, name: str, slices: Slices | None = None, out: np.ndarray | None = None) -> np.ndarray:
         """Reads from the checkpoint."""
-        return self._checkpoint.read(self.stored_name(name), slices)
+        return self._checkpoint.read(self.stored_name(name), slices, out)
 
     def expect_second_read(self, start: str) -> None:
         """See `Checkpoint.expect_second_read`: for the arrays whose names have this start."""

@@ -158,8 +158,8 @@ def test_ranks_that_share_weights_read_each_one_once(world, folder, monkeypatch,
     settings = "model.kind=mlp", f"model.hidden=[{WIDTH},{WIDTH}]", DIGITS, "training.max_steps=1", setting
     first, sizes, read = train(world, folder, *settings), [], Checkpoint.read
 
-    def counting(self, name, slices=None):
-        values = read(self, name, slices)
+    def counting(self, name, slices=None, out=None):
+        values = read(self, name, slices, out)
         sizes.append(prod(values.shape) * name.startswith("model/"))
         return values
 
