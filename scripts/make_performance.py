@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
+from statistics import mode
 
 from benchmarks.campaign.parts import PARTS
 from benchmarks.goodput import lost_time
@@ -117,18 +118,28 @@ def compare(*pairs: Pair) -> str:
 
 
 def commands(*results: str) -> str:
-    """What the campaign runs to get these results, and where those were measured that are newer than the campaign."""
+    """What the campaign runs to get these results, and where they were measured, unless that is usual."""
     lines = []
     for part in PARTS:
         if shown := [path for path in part.paths if path in results]:
             place = measured_on(shown[0])
             command = f"`python -m benchmarks.{part.command}`"
-            lines.append(command if place == measured_on(PARTS[0].paths[0]) else f"{command}; {place}")
+            lines.append(command if place == usual_place() else f"{command}; {place}")
     return f"<small>{'<br>'.join(lines)}</small>"
 
 
 def machine() -> str:
-    return f"Figures are of {measured_on(PARTS[0].paths[0])}, unless their table in the manual names another commit."
+    return f"Figures are of {usual_place()}, unless their table in the manual names another commit."
+
+
+def usual_place() -> str:
+    """Between two campaigns, some parts are measured again."""
+    return mode(measured_on(part.paths[0]) for part in PARTS if part.benchmark != "reproduce")
+
+
+def reproduced_place() -> str:
+    places = dict.fromkeys(measured_on(part.paths[0]) for part in PARTS if part.benchmark == "reproduce")
+    return f"Ours are of {'; '.join(places)}."
 
 
 def measured_on(result: str) -> str:
@@ -232,6 +243,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "machine": machine,
     "headlines": headlines,
     "reproduced": lambda: markdown(reproduced.table(KEPT / "reproduce")),
+    "reproduced_place": reproduced_place,
     "steps": partial(
         compare,
         STEP,

@@ -1,4 +1,4 @@
-"""Published measurements name a clean commit of this history, and the manual's figures all name the same one."""
+"""Published measurements name a clean commit of this history, and the manual names it for each figure."""
 
 import subprocess
 from pathlib import Path
@@ -8,6 +8,7 @@ import pytest
 from benchmarks.campaign.parts import PARTS
 from benchmarks.campaign.stamps import fault_of, stamps_of
 from benchmarks.harness.result_files import KEPT, read_environment
+from scripts.make_performance import measured_on
 
 ROOT = Path(__file__).parents[2]
 OF_CAMPAIGN = [path for part in PARTS for path in part.paths]
@@ -30,13 +31,17 @@ def test_stamps_are_clean_and_in_the_history():
 
 def test_the_manual_names_the_commit_and_the_machine_of_every_figure():
     page = (ROOT / "docs/performance.md").read_text(encoding="utf-8")
-    of_campaign = read_environment(KEPT / f"{OF_CAMPAIGN[0]}.jsonl")
+    reproduced = (ROOT / "docs/reproduced.md").read_text(encoding="utf-8")
     for part in PARTS:
         for path in part.paths:
             facts = read_environment(KEPT / f"{path}.jsonl")
             assert set(stamps_of(KEPT / f"{path}.md")) == {facts["git"]}
-            if any(facts[key] != of_campaign[key] for key in ("git", "CPU", "cores", "torch")):
-                assert f"{part.command}`; commit `{facts['git']}`" in page, "run make docs, or make campaign"
+            place = measured_on(path)
+            assert f"`{facts['git']}`" in place
+            if part.benchmark == "reproduce":
+                assert place in reproduced, "run make docs"
+            elif f"Figures are of {place}," not in page:
+                assert f"{part.command}`; {place}" in page, "run make docs, or make campaign"
 
 
 def test_no_result_is_kept_that_the_campaign_does_not_renew():
