@@ -7,6 +7,7 @@ import math
 import random
 from pathlib import Path
 from statistics import NormalDist
+from typing import Any
 
 SIGMA = 0.7
 TEMPLATE = (
@@ -34,3 +35,19 @@ def write_chats(path: Path, steps: int, global_batch: int, median: int) -> None:
                 question = message("user", length - length // 2 - _GIVEN_MARKS)
                 answer = message("assistant", length // 2 - _LEARNED_MARKS)
                 print(json.dumps({"messages": [question, answer]}), file=file)
+
+
+def balanced(rows: list[Any], num_ranks: int, batch: int) -> list[Any]:
+    """The same global batches, ordered so that each rank's `batch` rows have about as many tokens, as in the job."""
+    ordered = []
+    for start in range(0, len(rows), num_ranks * batch):
+        shares: list[list[Any]] = [[] for _ in range(num_ranks)]
+        for row in sorted(rows[start : start + num_ranks * batch], key=lambda row: -_num_tokens([row])):
+            min((share for share in shares if len(share) < batch), key=_num_tokens).append(row)
+        for share in shares:
+            ordered += share
+    return ordered
+
+
+def _num_tokens(rows: list[Any]) -> int:
+    return sum(len(row["input_ids"]) for row in rows)

@@ -18,7 +18,7 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from benchmarks.finetune.chats import TEMPLATE, write_chats
+from benchmarks.finetune.chats import TEMPLATE, balanced, write_chats
 
 WARM_UP, RATE = 2, 5e-5
 TRL_CHUNK = 1024  # words of the vocabulary: the logits of so many stay in the cache
@@ -148,6 +148,8 @@ def with_peer(asked: argparse.Namespace, meter: Meter) -> list[float]:
     tokenizer = transformers.AutoTokenizer.from_pretrained(asked.model)
     tokenizer.pad_token = tokenizer.eos_token
     rows = json.loads((asked.folder / "rows.json").read_text())
+    if asked.contender != "trainer":
+        rows = balanced(rows, comm.size, asked.batch)
     options = {
         "output_dir": str(asked.folder / "run"),
         "per_device_train_batch_size": asked.batch,
