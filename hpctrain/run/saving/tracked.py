@@ -76,8 +76,10 @@ class TrackedState:
         self._as_tracked: dict[str, NestedObjects] = {}
         self._loading_themselves: set[str] = set()
         self._loader: TrackedLoader | None = None  # until training goes on
+        self._saved_models: Collection[str] = ()
         if checkpoint:
             self._loader = TrackedLoader(world, checkpoint, self.objects, self._models, self._stateful, note)
+            self._saved_models = self._loader.model_names
 
     @property
     def saved_generators(self) -> SavedGenerators | None:
@@ -191,10 +193,13 @@ class TrackedState:
         return diverged
 
     def _is_part_of_model(self, name: str) -> bool:
-        """Whether it is saved with a model that is tracked under an earlier name."""
+        """Whether it is saved with a model that has another name: that in the checkpoint, or else an earlier one."""
         model = self._models.get(name)
-        first = next((other for other, known in self._models.items() if model and known.module is model.module), name)
-        return first != name
+        if model is None:
+            return False
+        names = [other for other, known in self._models.items() if known.module is model.module]
+        saved_names = [other for other in names if other in self._saved_models]
+        return (saved_names or names)[0] != name
 
     def _stateful(self, name: str) -> Stateful:
         model = self._models.get(name)
@@ -220,6 +225,7 @@ class TrackedState:
             )
         if self._loader:
             self._loader.check_all_tracked()
+            self._loader.note_missing(name for name in self._models if not self._is_part_of_model(name))
         self._loader = None
 
     def collect(

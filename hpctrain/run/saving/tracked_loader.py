@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any, Protocol
@@ -62,7 +62,7 @@ class TrackedLoader:
     """Exists from the start of a resumed run until training goes on. All ranks call each method.
 
     Attributes:
-        generators: those of the checkpoint.
+        generators, model_names: those of the checkpoint.
     """
 
     def __init__(
@@ -94,6 +94,7 @@ class TrackedLoader:
                 f"reads format {FORMAT}: install a newer one"
             )
         self._saved: Mapping[str, Any] = before.get("objects", {})
+        self.model_names = {name for name, entry in self._saved.items() if "is_model" in entry}
         self._size_before: int = before.get("world_size", world.size)
         self.generators = self._generators_in(before.get("draws"))
         self._as_loaded: dict[str, tuple[bytes, NestedObjects]] = {}  # with the digest of the state
@@ -128,6 +129,12 @@ class TrackedLoader:
                 "run.track() before the first step, or start again in another directory"
             )
 
+    def note_missing(self, names: Iterable[str]) -> None:
+        """Tell the user of those among these objects that the checkpoint lacks."""
+        for name in names:
+            if name not in self._saved:
+                self._note(f"{name} is not in the checkpoint, so it keeps its present state")
+
     def _load_state(self, name: str, *, may_differ: bool, is_unchanged: bool) -> None:
         if name in self._as_loaded:
             if is_unchanged and not hasattr(self._objects[name], "param_groups"):
@@ -154,7 +161,8 @@ class TrackedLoader:
     def _restore(self, name: str, *, is_unchanged: bool) -> None:
         entry, model = self._saved.get(name), self._models.get(name)
         if entry is None:
-            self._note(f"{name} is not in the checkpoint, so it keeps its present state")
+            if not model or self.model_names <= self._objects.keys():  # else its optimizer may still bring the state
+                self.note_missing([name])
             return
         if ("is_model" in entry) != bool(model):
             was, now = ("", " not") if model is None else (" not", "")
