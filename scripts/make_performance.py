@@ -20,7 +20,7 @@ from benchmarks.reproduce import summary as reproduced
 
 PAGES = [ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "reproduced.md"]
 BLOCK = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
-HEADER = ["case", "hpctrain", "peer", "hpctrain against the peer"]
+HEADER = ["case", "hpctrain", "peer", "hpctrain against the peer (turns)"]
 # How the pages call the cases and peers of the results.
 NAMES = {
     "cnn": "CNN",
@@ -132,6 +132,13 @@ def machine() -> str:
     return f"Figures are of {usual_place()}, unless their table in the manual names another commit."
 
 
+def readme_machine() -> str:
+    """Its rows may be of several commits."""
+    pairs = START, INPUT, MAIN_STEP, STEP, TUNING, SHARDED, HOST, HOSTS, RING, PIPELINE, PAUSE, RESUME
+    machines = dict.fromkeys(measured_on(pair.result).partition(", ")[2] for pair in pairs)
+    return f"Measured {'; and '.join(machines)}. The manual names the commit of each figure."
+
+
 def usual_place() -> str:
     """Between two campaigns, some parts are measured again."""
     return mode(measured_on(part.paths[0]) for part in PARTS if part.benchmark != "reproduce")
@@ -204,7 +211,6 @@ ALL_REDUCE = Pair("all_reduce/result", "{size}", MPIS, ours="hpctrain auto", uni
 RING = Pair("hosts_all_reduce/result", "{size}, {link}", ["Open MPI", "Open MPI ring", "Gloo"], ours="hpctrain auto")
 HOSTS = Pair("hosts_step_time/result", "{link}", DDP)
 PIPELINE = Pair("pipeline/result", "GPT in a pipeline, {link}", ["torch_1f1b"], ours="hpctrain_1f1b")
-IMPORTS = ["mpi4py + torch", "forked torch"]
 START = Pair("startup/result", "torch, `mpirun`", ["mpi4py + torch"], ours="torch job", unit="s")
 RESUME = Pair("saving/result-load", "replicas", ["dcp"], ours="replicas")
 LONG_SIZES = ["64 KiB", "1 MiB", "16 MiB"]
@@ -229,6 +235,7 @@ def headlines() -> str:
         line(STEP, "step of a GPT", "steps-on-one-node", model="gpt"),
         line(TUNING, "step of tuning distilgpt2 on chats", "tuning-a-language-model"),
         line(SHARDED, "step of a sharded GPT", "large-models", model="gpt"),
+        line(SHARDED, "step of a sharded MLP", "large-models", model="mlp"),
         line(HOST, "CPU time of a data-parallel step for GPUs", "the-code-for-gpus", mesh="replicas"),
         line(HOSTS, "step of a GPT on 4 hosts, 1 Gbit/s", "between-nodes", link="1gbit"),
         line(RING, "ring all-reduce of 16 MiB on 4 hosts, 1 Gbit/s", "between-nodes"),
@@ -241,13 +248,14 @@ def headlines() -> str:
 
 TABLES: Mapping[str, Callable[[], str]] = {
     "machine": machine,
+    "readme_machine": readme_machine,
     "headlines": headlines,
     "reproduced": lambda: markdown(reproduced.table(KEPT / "reproduce")),
     "reproduced_place": reproduced_place,
     "steps": partial(
         compare,
         STEP,
-        Pair("step_time/result", "{model}", ["mpi_flat"], {"model": ["gpt"]}),
+        Pair("step_time/result", "{model}", ["mpi_flat"]),
         Pair(
             "memory/result", "{model}, memory per rank, {ranks}", DDP, {"measured": ["all, between steps"]}, unit="MiB"
         ),
@@ -310,7 +318,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "startup": partial(
         compare,
         START,
-        Pair("startup/result", "torch, `run.local_ranks`", IMPORTS, ours="local torch job", unit="s"),
+        Pair("startup/result", "torch, `run.local_ranks`", ["forked torch"], ours="local torch job", unit="s"),
         Pair("startup/result", "NumPy, `mpirun`", ["mpi4py + imports"], ours="numpy job", unit="s"),
     ),
     "saving": partial(

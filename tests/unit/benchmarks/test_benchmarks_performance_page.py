@@ -38,13 +38,13 @@ def pair_of(tmp_path, ours, theirs=None, **options):
 @pytest.mark.parametrize(
     ("ours", "expected"),
     [
-        ([1] * 5, f"2.00{TIMES} faster"),
-        ([3] * 5, f"**1.50{TIMES} slower**"),
-        ([1] * 4, f"too few turns (2.00{TIMES} faster)"),
-        ([1] * 6 + [3], f"within noise (2.00{TIMES} faster)"),
-        ([3] * 6 + [1], f"within noise (1.50{TIMES} slower)"),
-        ([1] * 7 + [3], f"2.00{TIMES} faster"),
-        ([2] * 9, f"within noise (1.00{TIMES} slower)"),
+        ([1] * 5, f"2.00{TIMES} faster (5 of 5)"),
+        ([3] * 5, f"**1.50{TIMES} slower** (5 of 5)"),
+        ([1] * 4, f"too few turns (2.00{TIMES} faster, 4 of 4)"),
+        ([1] * 6 + [3], f"within noise (2.00{TIMES} faster, 6 of 7)"),
+        ([3] * 6 + [1], f"within noise (1.50{TIMES} slower, 6 of 7)"),
+        ([1] * 7 + [3], f"2.00{TIMES} faster (7 of 8)"),
+        ([2] * 9, f"within noise (1.00{TIMES} slower, 0 of 9)"),
     ],
 )
 def test_the_verdict_follows_from_the_best_peer(tmp_path, ours, expected):
@@ -55,7 +55,7 @@ def test_the_verdict_follows_from_the_best_peer(tmp_path, ours, expected):
 def test_a_drift_of_the_machine_is_no_win(tmp_path):
     """Our median is far below theirs, although we lose four turns of five."""
     [line] = pair_of(tmp_path, [1.1, 1.1, 1.1, 3.3, 3.3], theirs=[1, 1, 3, 3, 3]).lines()
-    assert line[3] == f"within noise (1.10{TIMES} slower)"
+    assert line[3] == f"within noise (1.10{TIMES} slower, 4 of 5)"
 
 
 @pytest.mark.parametrize("num_turns", [5, 7, 8, 11, 30])
@@ -67,7 +67,7 @@ def test_equal_programs_rarely_get_a_verdict(num_turns):
 
 def test_memory_is_larger_and_not_slower(tmp_path):
     [line] = pair_of(tmp_path, [3] * 5, unit="MiB").lines()
-    assert line[3] == f"**1.50{TIMES} larger**"
+    assert line[3] == f"**1.50{TIMES} larger** (5 of 5)"
 
 
 def test_a_row_without_samples_is_refused(tmp_path):
