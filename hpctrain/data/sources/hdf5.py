@@ -29,7 +29,7 @@ from hpctrain.data.sources.source import RowArray, SourceOptions, StoredLayout, 
 from hpctrain.errors import DataError
 
 _DENSE = 8  # rows with a smaller mean distance are read as one slab: HDF5 selects single rows very slowly
-_MOST_KEPT_BYTES = 2**24  # of targets: selecting the labels of a shuffled batch takes HDF5 as long as all other work
+_MOST_KEPT_BYTES = 2**24  # of targets: HDF5 takes about a millisecond to select the labels of a shuffled batch
 _CALL = threading.RLock()  # h5py also allows only one thread at a time
 _FILES_IN_BLOCK = 16
 _OPEN_BLOCKS = 4
