@@ -118,6 +118,7 @@ setup(
             "neuraloperator",
             "optuna",
             "scikit-learn",
+            "submitit",
             "torchmetrics",
             "wandb",
             "webdataset",

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from hpctrain.base.printable import say
 from hpctrain.base.whole_file import read_json_object
-from hpctrain.doctor.job import as_doctor_job, run_doctor_job
+from hpctrain.doctor.job import as_doctor_job, run_doctor_job, with_sizes
 from hpctrain.errors import EnvironmentProblem, HpctrainError, InputError
 from hpctrain.job.arguments import Parser, count, positive
 from hpctrain.job.command_line import parse, refuse_credentials
@@ -28,33 +28,29 @@ from hpctrain.run.start.request import Command, StartRequest
 from hpctrain.run.start.search import RunSearch
 from hpctrain.run_dir.run_dir import RUNS, RunDir
 from hpctrain.slurm import queue
+from hpctrain.slurm.account import Account
 from hpctrain.slurm.container import check_image, folders_to_bind, named_paths
-from hpctrain.slurm.gpu_needs import with_gpu_needs
 from hpctrain.slurm.job_text import text_for_script
 from hpctrain.slurm.ranks_python import (
     check_key,
     check_script,
-    container_may_hold,
+    conda_programs,
     has_these_packages,
     is_this_python,
+    note_on_unseen,
+    only_job_may_see,
     sets_model_cache,
     warn_of_other_environment,
 )
-from hpctrain.slurm.resources import (
-    SlurmResources,
-    check,
-    cores_per_rank,
-    early_signal_warning,
-    first_element,
-    num_gpus,
-    this_python,
-)
+from hpctrain.slurm.resources import SlurmResources, check, early_signal_warning, first_element, this_python
 from hpctrain.slurm.script import log_pattern, render
 from hpctrain.slurm.site import Site, add_site_flags, site_of
+from hpctrain.slurm.sizing import cores_per_rank, show_account, with_gpu_needs, with_gpus_and_ranks
 from hpctrain.slurm.submission import enqueue, submit_and_follow
 from hpctrain.sweep.grid import Grid, add_sweep_flags
 from hpctrain.sweep.submission import as_sweep, one_run
 
+_DATA_PATHS = ("path", "test_path")
 _DESCRIPTION = """\
 Check a job, show its batch script, and put it into Slurm's queue:
 
@@ -79,13 +75,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
         given = _parser().parse_intermixed_args(own)
         site = _site(given)
         if given.doctor:
-            site, user_script = as_doctor_job(given, site, user_script)
-        batch = _with_job_text(_batch(given, site, user_script))
-        batch = with_gpu_needs(batch, site, asks_slurm=not given.dry_run)
+            user_script = as_doctor_job(given, site, user_script)
+        batch, job = _batch(given, site, user_script)
+        if given.doctor:
+            batch = with_sizes(batch, site)
+        batch = with_gpu_needs(_with_job_text(batch), site, asks_slurm=not given.dry_run)
         batch = replace(batch, opens_log=not given.dry_run and queue.needs_log_folder())
         script = render(batch, site)
         if given.dry_run or not given.doctor:
             say(script, end="")
+        show_account(batch, site, job.cpu_setting, f"each start of {'an element' if batch.array else 'this job'} holds")
         _warn(early_signal_warning(batch))
         _warn(user_script.warning() if user_script and not given.doctor else "")
         if any(option.startswith("--signal") for option in site.options):
@@ -120,7 +119,7 @@ def _parser() -> Parser:
         "--cores-per-rank",
         type=positive,
         metavar="N",
-        help="default: an equal share of the site's cores_per_node, else run.threads, else 4 for each GPU",
+        help="default: a share of the site's cores_per_node, as of its GPUs; else run.threads, else 4 for each GPU",
     )
     size.add_argument("--gpus-per-node", type=count, metavar="N", help="default: the site's, for a job on GPUs")
     size.add_argument("--time", default="", help="time limit in Slurm's notation: 2:00:00, 1-12; 0: none")
@@ -178,8 +177,8 @@ def _site(given: argparse.Namespace) -> Site:
     return site.model_copy(update={"enter": ""})
 
 
-def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> SlurmResources:
-    """The checked resources of the job. Raises InputError."""
+def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> tuple[SlurmResources, Job]:
+    """The checked resources of the job, and its settings; of a sweep, those that need the most. Raises InputError."""
     if given.follow and given.array:
         raise InputError("--follow shows one job, but --array starts several: omit one of them")
     if given.chain and given.array:
@@ -191,14 +190,12 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
     element = first_element(given.array) if given.array else ""
     grid = None
     if given.over or given.out or given.ranks_per_run:
-        grid = Grid(given, script, lambda path: container_may_hold(path, given.container, site))
-        job = max((point.job for point in grid.points), key=lambda job: (job.needs_gpus, job.run.threads))
+        grid = Grid(given, script, lambda path: only_job_may_see(path, given.container, site))
+        job = max((point.job for point in grid.points), key=_needs)
     else:
         job = _job(request.job, first, script, element, given.container, site)
     refuse_credentials(request.overrides, "a batch script")
     _ = job.run.access.gid  # refuses a wrong group
-    gpus = num_gpus(given.gpus_per_node, job.needs_gpus, site)
-    ranks = given.ranks_per_node or gpus or 1
     overrides = [setting for setting in request.overrides if not setting.startswith("run.dir=")]
     has_own_python = bool(given.container) or site.names_python
     batch = SlurmResources(
@@ -206,9 +203,7 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
         job=request.job or "",
         overrides=(*overrides, *([f"run.dir={job.run.dir}"] if job.run.dir else [])),
         nodes=given.nodes,
-        ranks_per_node=ranks,
-        cores_per_rank=given.cores_per_rank or cores_per_rank(ranks, site, job.run.threads),
-        gpus_per_node=gpus,
+        ranks_per_node=given.ranks_per_node or 0,
         time=given.time,
         warn_seconds=given.warn_seconds,
         array=given.array,
@@ -216,6 +211,7 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
         mail=given.mail,
         container=given.container,
         python="python" if has_own_python else this_python(),
+        conda_programs="" if has_own_python else conda_programs(site),
         log=str(log_pattern(job.run.name, given.array, site)),
         snapshot=given.snapshot,
         script=script,
@@ -227,6 +223,10 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
         chain=given.chain,
         access=job.run.access,
     )
+    batch = with_gpus_and_ranks(
+        batch, site, given.gpus_per_node, job.parallel, needs_gpus=job.needs_gpus, cpu_setting=job.cpu_setting
+    )
+    batch = replace(batch, cores_per_rank=given.cores_per_rank or cores_per_rank(batch, site, job.run.threads))
     if given.container:
         jobs = [point.job for point in grid.points] if grid else [job]
         # An element of an array has other paths than the first, below the same folder.
@@ -238,16 +238,20 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
         batch = replace(batch, binds=tuple(folders_to_bind(named_paths(settings, [data, arguments], script))))
     warn_of_other_environment(batch, site)
     if grid:
-        return _checked_sweep(as_sweep(batch, grid, given), grid, site)
+        return _checked_sweep(as_sweep(batch, grid, given), grid, site), job
     if script is None:
         check(batch, job.run, job.parallel)
         _ask_as_ranks_do(job, batch, site)
-        return batch
+        return batch, job
     check(batch, job.run, job.parallel.model_copy(update={"data": 0}))  # the script may set further axes
     check_script(script, batch, site)
     check_key(job.checkpoint, has_this_python=is_this_python(batch, site))
     check_installed(job.run.metrics_to if has_these_packages(batch, site) else ())
-    return batch
+    return batch, job
+
+
+def _needs(job: Job) -> tuple[bool, bool, int]:
+    return job.needs_gpus, not job.cpu_setting, job.run.threads
 
 
 def _checked_sweep(batch: SlurmResources, grid: Grid, site: Site) -> SlurmResources:
@@ -284,11 +288,13 @@ def _job(
     directory = request.run.dir
     if not directory and request.run.resume == "auto":
         directory = _newest_job_dir(request, Path(site.scratch) / RUNS, element)
+    paths = {key: source.value(f"data.{key}") for key in _DATA_PATHS}
     if script:
         job = script.partial_job(settings)
-    elif container_may_hold(path := source.value("data.path"), image, site):
-        _warn(f"{path} is not found here, so the job is checked only in part: the container must have it")
+    elif unseen := {key: path for key, path in paths.items() if only_job_may_see(path, image, site)}:
+        _warn(note_on_unseen(str(next(iter(unseen.values())))))
         job = job_of(source, is_complete=False)
+        job = job.model_copy(update={"data": job.data.model_copy(update=unseen)})  # variables have other values here
     elif directory:
         decided = [*settings, f"run.dir={Path(directory, element)}"]
         load = partial(load_continued, file, decided, by_mpi=True, orders=Orders())
@@ -326,13 +332,13 @@ def _ask_as_ranks_do(job: Job, batch: SlurmResources, site: Site) -> None:
 
     is_that_of_the_job = is_this_python(batch, site)
     try:
-        if not container_may_hold(job.data.path, batch.container, site):
+        if not any(only_job_may_see(getattr(job.data, key), batch.container, site) for key in _DATA_PATHS):
             check_files(job, batch.nodes * batch.ranks_per_node, batch.nodes)
     except EnvironmentProblem:
         if is_that_of_the_job:
             raise
     if is_that_of_the_job:
-        check_packages(job, on_gpus=batch.gpus_per_node > 0)
+        check_packages(job, on_gpus=Account.of(batch, site).has_gpus)
     if job.task.is_tuning and not (job.checkpoint.keep_base and RunDir(Path(job.run.dir)).kept_bases()):
         from hpctrain.pretrained.hub import fetch_before_job
 

@@ -23,11 +23,18 @@ class Status(Enum):
 
 @dataclass(frozen=True)
 class Finding:
-    """The result of one check."""
+    """The result of one check.
+
+    Attributes:
+        evidence: lines of a log, shown after the `words`.
+        advice: shown after these.
+    """
 
     name: str
     status: Status
     words: str
+    evidence: Sequence[str] = ()
+    advice: str = ""
 
 
 def show(findings: Sequence[Finding]) -> int:
@@ -45,6 +52,8 @@ def report(findings: Sequence[Finding], width: int) -> str:
         indent = " " * len(left)
         wrapper = TextWrapper(max(width, 60), initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)
         lines.append(left + wrapper.fill(entry.words).lstrip())
+        lines += [f"{indent}| {line}" for line in entry.evidence]  # unwrapped, so that they can be searched for
+        lines += wrapper.wrap(entry.advice)
     counts = {status: sum(entry.status is status for entry in findings) for status in Status}
     verdict = "something here will not work" if counts[Status.PROBLEM] else "ready"
     numbers = [

@@ -8,6 +8,7 @@ import shutil
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from hpctrain.base.printable import say, shell_line
@@ -18,33 +19,42 @@ from hpctrain.launch.environment import SETTINGS, given_settings
 from hpctrain.launch.user_script import UserScript
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.slurm import queue
+from hpctrain.slurm.account import Account
 from hpctrain.slurm.chain import ChainProgress
 from hpctrain.slurm.follow import Lines, follow
-from hpctrain.slurm.script import log_pattern, quoted
+from hpctrain.slurm.resources import SlurmResources
 from hpctrain.slurm.site import Site
 
 _NAME = "doctor"
 _MINUTES = "15"
 _NOT_FOR_THE_DOCTOR = ("array", "snapshot", "standby", "spare_nodes", "min_ranks", "over", "ranks_per_run", "out")
-_SETUP = """\
-# The doctor starts at most twice. When its ranks ask for it, this shell gets the signal of a near time limit.
-[ "${{SLURM_RESTART_COUNT:-0}}" -le 1 ] || exit 1
-(while sleep 1 && kill -0 $$; do rm -- {runs}/slurm-"$SLURM_JOB_ID"/{file} && kill -USR1 $$; done &>/dev/null &)"""
+_BEFORE_SETUP = (
+    "# The doctor starts at most twice. When its ranks ask for it, this shell gets the signal of a near time limit.",
+    '[ "${SLURM_RESTART_COUNT:-0}" -le 1 ] || exit 1',
+    f'(while sleep 1 && kill -0 $$; do rm -- "$run_dir"/{STOP_FILE} && kill -USR1 $$; done &>/dev/null &)',
+)
 
 
-def as_doctor_job(given: argparse.Namespace, site: Site, script: UserScript | None) -> tuple[Site, UserScript]:
-    """Fill in the options of `submit`; returns the profile and the script of the job. Raises InputError."""
+def as_doctor_job(given: argparse.Namespace, site: Site, script: UserScript | None) -> UserScript:
+    """Fill in the options of `submit`; returns the script of the job, which needs `with_sizes`. Raises InputError."""
     _check_options(given, script)
     given.job = [f"run.name={_NAME}", "run.curves=false"]
     given.time = given.time or _MINUTES
     given.restarts = 0  # the ranks would only fail again
-    if given.gpus_per_node is None:
+    requested = Account.of(SlurmResources(nodes=given.nodes), site)
+    if given.gpus_per_node is None and requested.gpus_per_node and not requested.gpus_follow_ranks:
+        given.ranks_per_node = given.ranks_per_node or requested.gpus_per_node
+    elif given.gpus_per_node is None:
         given.gpus_per_node = site.gpus_per_node or 0
-    num_ranks = given.nodes * (given.ranks_per_node or given.gpus_per_node or 1)
-    arguments = tuple(map(str, (given.nodes, num_ranks, given.gpus_per_node)))
-    setup = _SETUP.format(runs=quoted(str(log_pattern(_NAME, "", site).parent)), file=STOP_FILE)
-    site = site.model_copy(update={"setup": [*site.setup, setup]})
-    return site, UserScript("hpctrain.doctor.job_ranks", arguments, is_module=True)
+    return UserScript("hpctrain.doctor.job_ranks", is_module=True)
+
+
+def with_sizes(batch: SlurmResources, site: Site) -> SlurmResources:
+    """The job, whose ranks are told what they must find."""
+    assert batch.script
+    account = Account.of(batch, site)
+    sizes = (account.nodes, account.ranks, account.gpus_per_node or int(account.has_gpus))
+    return replace(batch, script=replace(batch.script, arguments=tuple(map(str, sizes))), before_setup=_BEFORE_SETUP)
 
 
 def _check_options(given: argparse.Namespace, script: UserScript | None) -> None:

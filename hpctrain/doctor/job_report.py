@@ -1,7 +1,8 @@
 """The report of `submit --doctor`: the lines that its ranks write to the log of the job, and what they mean.
 
 The log is the only channel that works if the ranks do not see the run directory. It also has the errors of the shell,
-the launcher and the container. The first stage without a line is the one in which the job has ended.
+the launcher and the container. The first stage without a line is the one in which the job has ended. The report shows
+what the log has from there on, and guesses no cause: each site has other tools, with other messages.
 """
 
 from __future__ import annotations
@@ -9,7 +10,6 @@ from __future__ import annotations
 import platform
 import re
 import signal
-from collections.abc import Mapping
 
 from hpctrain.base.printable import say
 from hpctrain.doctor.findings import Finding, Status
@@ -22,12 +22,18 @@ STOP_FILE = "stop-me"
 _PREFIX = "hpctrain doctor: "
 _FINDING = re.compile(rf"{_PREFIX}(ok|warning|problem): ([\w ]+): (.*)")
 _FAILURE = re.compile(rf"{_PREFIX}failed (.*)")
-_ERROR = re.compile(r"(?im)^.*(?:error|fatal|failed|not found|supervisor:).*")
+_SETUP_FAILURE = re.compile(
+    r"train\.sbatch: the set-up (has ended the job|goes on after a failure), (.*?), in: (.*)"
+    r"(?:\ntrain\.sbatch: (this has failed.*))?"
+)
+_OWN_LINE = re.compile(rf"(?m)^({_PREFIX}(ok|warning|problem):|train\.sbatch: (the set-up|requeuing|this job has)).*")
+_CHANGE_THE_LINE = "Change that line of `modules`, `setup`, `enter` or `python`"
+_FIRST_LINES, _LAST_LINES = 10, 10  # of long output: tools name the cause at either end
 _BAD_EXIT = re.compile(r"(?m)^.*(?:srun: error|exited on signal|non-zero|supervisor:).*")
 
 # The stages in their order, and what to change if one fails.
 _STAGES = {
-    "python": "Check `python`, `enter`, `modules`, `setup` and `launcher`",
+    "python": "Check `python`, `enter`, `modules`, `setup` and `launcher`: the ranks need torch and this hpctrain",
     "files": "Set `scratch` to a folder that all nodes can write; in a container, bind it in `enter`",
     "ranks": "Check `launcher`, and set `interface` to the network between the nodes",
     "nodes": "Check `launcher` and `options`",
@@ -37,23 +43,6 @@ _STAGES = {
     "stop signal": "Check that `launcher` and `enter` pass SIGUSR1 on to the ranks",
     "save": "Check `scratch` and its quota",
     "requeue": "Check that `setup` can run a second time",
-}
-# The batch shell goes on after most of these.
-_SHELL_ERRORS = {
-    r"Lmod has detected|Unable to locate a modulefile|module: .*not found|neither apptainer": "Change `modules`",
-    r"unbound variable": "Set it in `setup`, or change `enter` or `python`",
-    r"slurm_script: line \d+": "Change `setup`",
-}
-# Of a start that does not reach the ranks. A cause comes before its consequences.
-_START_ERRORS = {
-    **_SHELL_ERRORS,
-    r"the supervisor cannot create": _STAGES["files"],
-    r"No module named '?(hpctrain|torch|numpy|pydantic|safetensors)": (
-        "Install torch and this version of hpctrain for the ranks, or change `python`, `enter`, `modules` or `setup`"
-    ),
-    r"exec: .*(not found|Permission denied)": "Change `python`, or the `modules`, `setup` or `enter` that provide it",
-    r"execve\(\)|^FATAL|unable to (find|launch) the specified|the environment: remove": "Change `enter` or --container",
-    r"cannot be started|srun: (unrecognized|invalid)|srun: error: .*(MPI|mpi|create step)": "Change `launcher`",
 }
 _SBATCH_ERRORS = {
     r"(?i)gres|gpu": "Change `gpu_request`, `gpu_type` or `gpus_per_node`",
@@ -91,8 +80,8 @@ def refusal(message: str) -> Finding:
     """Of a job that Slurm does not take, or will never start."""
     message = re.sub(r"sbatch failed: |sbatch: (error: )?", "", message)
     message = "; ".join(line.strip().rstrip(".") for line in message.splitlines())
-    _, advice = _known_error(message, _SBATCH_ERRORS)
-    return problem("sbatch", message, advice or "Check `partition`, `account` and `options`")
+    advice = (text for pattern, text in _SBATCH_ERRORS.items() if re.search(pattern, message))
+    return problem("sbatch", message, next(advice, "Check `partition`, `account` and `options`"))
 
 
 def is_requeued_early(log: str) -> bool:
@@ -112,14 +101,17 @@ def read_findings(log: str, end: str) -> list[Finding]:
             findings[name] = Finding(name, Status(status), words.strip())
     if unbound := re.search(r"the container does not see .*(?=: bind it)", log):  # said before Python starts
         findings["files"] = problem("files", unbound[0])
+    for failure in _SETUP_FAILURE.finditer(log):
+        status = Status.PROBLEM if failure[1] == "has ended the job" else Status.WARNING
+        output = _excerpt(_OWN_LINE.split(log[: failure.start()])[-1])
+        if "setup" not in findings or severity(status) > severity(findings["setup"].status):
+            words, evidence = f"it {failure[1]}, {failure[2]}", [f"$ {failure[3]}", *output]
+            findings["setup"] = Finding("setup", status, words, evidence, failure[4] or _CHANGE_THE_LINE)
     missing = [stage for stage in _STAGES if stage not in findings]
-    lacks_files = "files" in findings and findings["files"].status is Status.PROBLEM  # this ends the ranks
-    if missing and not lacks_files:
+    has_ended_early = any(findings[name].status is Status.PROBLEM for name in {"setup", "files"} & {*findings})
+    if missing and not has_ended_early:
         stage = missing.pop(0)
         findings[stage] = _why_unfinished(stage, log, end)
-    line, advice = _known_error(log, _SHELL_ERRORS)
-    if line and f"{_PREFIX}ok: python" in log:
-        findings["shell"] = Finding("shell", Status.WARNING, f"{line}. {advice}")
     if bad_exit := _BAD_EXIT.search(log.partition(f"{_PREFIX}ok: requeue")[2]):
         findings["exit"] = problem("exit", bad_exit[0], "Check `launcher` and `enter`")
     if missing:
@@ -128,27 +120,24 @@ def read_findings(log: str, end: str) -> list[Finding]:
 
 
 def _why_unfinished(stage: str, log: str, end: str) -> Finding:
+    """With what the job has written since its last result."""
     if stage == "requeue":
         log = log.rpartition(f"{_PREFIX}ok: save")[2]
         if "refuses to requeue" in log:
             return problem(stage, "Slurm has refused it", "Use --chain N, here and for your jobs")
+    words = f"the job is {end}"
     if failure := _FAILURE.search(log):
-        return problem(stage, failure[1], _known_error(failure[1], _START_ERRORS)[1])
-    if re.search("Alarm clock|exit code 142", log):  # SIGALRM, as launchers and shells report it
-        return problem(stage, f"no answer in {STAGE_SECONDS} s")
-    line, advice = _known_error(log, _START_ERRORS)
-    if line and stage in ("python", "files", "ranks", "requeue"):
-        return problem(stage, line, advice)
-    if is_requeued_early(log) and stage not in ("stop signal", "save"):
-        return problem(stage, "no answer until the job was stopped, as by its time limit")
-    error = _ERROR.search(_FINDING.sub("", log))
-    return problem(stage, error[0].strip() if error else f"the job is {end}")
+        words = failure[1]
+    elif re.search("Alarm clock|exit code 142", log):  # SIGALRM, as launchers and shells report it
+        words = f"no answer in {STAGE_SECONDS} s"
+    elif is_requeued_early(log) and stage not in ("stop signal", "save", "requeue"):
+        words = "no answer until the job was stopped, as by its time limit"
+    return Finding(stage, Status.PROBLEM, words, _excerpt(_FINDING.split(log)[-1]), _STAGES[stage])
 
 
-def _known_error(text: str, advice_by_pattern: Mapping[str, str]) -> tuple[str, str]:
-    """The line that matches the first possible pattern, and its advice; empty if there is none."""
-    for pattern, advice in advice_by_pattern.items():
-        for line in text.splitlines():
-            if re.search(pattern, line):
-                return line.strip(), advice
-    return "", ""
+def _excerpt(output: str) -> list[str]:
+    """Its lines, without empty ones and those that other ranks repeat."""
+    lines = [*dict.fromkeys(filter(None, map(str.rstrip, output.splitlines())))]
+    if len(lines) > _FIRST_LINES + _LAST_LINES + 1:
+        lines[_FIRST_LINES:-_LAST_LINES] = [f"... {len(lines) - _FIRST_LINES - _LAST_LINES} more lines"]
+    return lines

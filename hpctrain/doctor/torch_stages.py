@@ -27,7 +27,7 @@ _SIGNAL_SECONDS = 60
 def check_gpus(world: Group, gpus_per_node: int) -> torch.device:
     """Returns the device for the further stages: the CPU, unless all ranks have a GPU."""
     if not gpus_per_node and not any(world.comm.gather_objects(torch.cuda.is_available())):
-        tell(Finding("gpus", Status.OK, "none requested"))
+        tell(Finding("gpus", Status.OK, "none requested; --gpus-per-node N tests them"))
         return torch.device("cpu")
     obstacle = ""
     try:

@@ -18,7 +18,8 @@ usage: python -m hpctrain.train [JOB.toml] [section.key=value ...]
 Trains the model described in JOB.toml, or by default a small network on handwritten digits.
 
   mpirun -n 8 python -m hpctrain.train job.toml     on this machine, 8 ranks
-  srun python -m hpctrain.train job.toml            inside a Slurm job
+  srun python -m hpctrain.train job.toml run.dir=runs/$SLURM_JOB_ID run.resume=auto
+                                                    inside a Slurm job, which may be requeued
   python -m hpctrain.train job.toml                 a single rank
   python -m hpctrain.train run.local_ranks=4        on this machine, 4 ranks, without MPI
 

@@ -120,6 +120,13 @@ class Job(Section):
         return self.run.device == "cuda" or self.model.engine == "cupy"
 
     @property
+    def cpu_setting(self) -> str:
+        """The setting by which it computes on the CPU even beside a GPU; empty if there is none."""
+        if self.model.engine == "numpy":
+            return "model.engine=numpy"
+        return "" if self.needs_gpus or self.run.device != "cpu" else "run.device=cpu"
+
+    @property
     def reads_text(self) -> bool:
         """Whether samples are rows of tokens, each with the next byte of a text as its target."""
         is_tagger = self.task.kind == "token_classification"  # `evaluate` may get a CoNLL file that is called test.txt

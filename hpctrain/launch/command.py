@@ -22,6 +22,9 @@ OVERSUBSCRIBE = f"env {MAPPING_POLICY}=:oversubscribe OMPI_MCA_rmaps_base_oversu
 ROOT_REFUSED = "mpirun refuses to run as root: set OMPI_ALLOW_RUN_AS_ROOT=1 and OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1"
 
 _BINDING = re.compile("--?(bind-to|map-by)")
+_MOST_EVALUATIONS = 2
+_OWN_NAME = "name=${0##*[!eval]*}"  # empty, unless the shell is called eval
+_SPECIAL = re.compile(r"[^\w\\./=:,+\x80-\U0010ffff-]")
 _PLAIN = re.compile(r"(?!-.*mca)[\w./=,+-]+")
 
 
@@ -100,3 +103,22 @@ def needs_shell(arguments: Sequence[str]) -> bool:
 def in_shell(command: str, before: Sequence[str] = ()) -> list[str]:
     """A rank's command as one word, which no launcher interprets. The lines `before` run first, on the rank's node."""
     return ["sh", "-c", "; ".join([*before, f"exec {command}"])]
+
+
+def in_container(command: str, before: Sequence[str] = ()) -> list[str]:
+    """`in_shell`, in words that mean the same after `enter` has handed them to a shell once or twice more.
+
+    `singularity run` does so in an image that was made from Docker, and so does a wrapper with `eval "$@"`. No quoting
+    suits both that and `exec "$@"`. So the script is a call of printf without spaces, which gives the real one. If a
+    shell on the way makes that call, `sh` gets the result. Otherwise `sh` makes it, knows that by its name, and
+    evaluates the result. Further words reach `command` as "$@".
+    """
+    script = f"eval$IFS\"$(printf$IFS'{_for_printf(in_shell(command, before)[-1])}')\""
+    for _ in range(_MOST_EVALUATIONS):
+        script = f"$({_OWN_NAME};printf$IFS${{name:+'eval\\040'}}'{_for_printf(script)}')"
+    return ["sh", "-c", script, "eval"]
+
+
+def _for_printf(text: str) -> str:
+    """A format that gives this text, and has none of its special characters."""
+    return _SPECIAL.sub(lambda found: f"\\{ord(found[0]):03o}", text.replace("\\", "\\\\"))

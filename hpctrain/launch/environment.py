@@ -119,6 +119,7 @@ PARTS = "HPCTRAIN_PARTS"
 _COMPAT = "HPCTRAIN_COMPAT"
 POLL_SECONDS = "HPCTRAIN_POLL_SECONDS"
 WARN_SECONDS = "HPCTRAIN_WARN_SECONDS"
+JOB_GPUS = "HPCTRAIN_JOB_HAS_GPUS"
 RENDEZVOUS = "HPCTRAIN_RENDEZVOUS"
 GLOO_INTERFACE = "GLOO_SOCKET_IFNAME"
 _THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
@@ -603,9 +604,26 @@ def allocated_cores(environ: Mapping[str, str] = os.environ) -> int | None:
 
 
 def slurm_memory_bytes(environ: Mapping[str, str] = os.environ) -> float:
-    """The memory that Slurm has given to the job on this node, by --mem or --mem-per-cpu; infinite if unknown."""
+    """The memory that Slurm has given to the job on this node, by any option for it; infinite if unknown."""
     by_cpus = (_number(environ.get("SLURM_MEM_PER_CPU")) or 0) * (_number(environ.get("SLURM_CPUS_ON_NODE")) or 0)
-    return (_number(environ.get("SLURM_MEM_PER_NODE")) or by_cpus or float("inf")) * 2**20
+    by_gpus = (_number(environ.get("SLURM_MEM_PER_GPU")) or 0) * (_number(environ.get("SLURM_GPUS_ON_NODE")) or 0)
+    return (by_gpus or _number(environ.get("SLURM_MEM_PER_NODE")) or by_cpus or float("inf")) * 2**20
+
+
+def job_has_gpus(environ: Mapping[str, str] = os.environ) -> bool:
+    """Whether this process is part of a Slurm job that pays for GPUs: by its batch script, or else by Slurm.
+
+    Outside of `submit`, a user who hides all GPUs has chosen CPUs.
+    """
+    if JOB_GPUS in environ:
+        return environ[JOB_GPUS] == "1"
+    is_hidden = environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1")
+    return bool(_number(environ.get("SLURM_GPUS_ON_NODE"))) and not is_hidden
+
+
+def job_gpus_variable(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """What the batch script says of that, for a launch that may not pass it on."""
+    return {JOB_GPUS: environ[JOB_GPUS]} if JOB_GPUS in environ else {}
 
 
 def without_launcher(environ: Mapping[str, str] = os.environ, *, transports: bool = False) -> dict[str, str]:

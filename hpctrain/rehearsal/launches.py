@@ -19,6 +19,7 @@ from hpctrain.errors import Preempted
 from hpctrain.launch.command import (
     OVERSUBSCRIBE,
     find_mpirun,
+    in_container,
     in_shell,
     is_srun,
     launch_command,
@@ -91,11 +92,14 @@ class RehearsedProgram:
         start = ["env", *(f"{name}={value}" for name, value in variables.items())]
         start += [*python, *plan_options(ranks, REHEARSAL)]
         words = [*self.options, *_RANK, *self.words]
-        if self.launcher[0] == LOCAL:
-            return [*enter, *start, *local_arguments(ranks), *options, *words]
-        of_rank = [*start, *options, *words]
-        if needs_shell(of_rank):
+        is_local = self.launcher[0] == LOCAL
+        of_rank = [*start, *(local_arguments(ranks) if is_local else ()), *options, *words]
+        if enter:
+            of_rank = [*enter, *in_container(shlex.join(of_rank))]
+        elif needs_shell(of_rank) and not is_local:
             of_rank = in_shell(shell_line(of_rank))
+        if is_local:
+            return of_rank
         nodes = slurm_nodes()
         gpus = StepGpus.of(self.launcher)
         launcher = launch_command(
@@ -103,7 +107,7 @@ class RehearsedProgram:
         )
         if len(nodes) < 2 and not is_srun(self.launcher):
             launcher = [*shlex.split(OVERSUBSCRIBE), *launcher]
-        return [*gpus.env, *launcher, *enter, *of_rank]
+        return [*gpus.env, *launcher, *of_rank]
 
     def launch(self, ranks: int, orders: RehearsalOrders) -> LaunchResult:
         """Run it to its end."""

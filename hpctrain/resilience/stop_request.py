@@ -10,6 +10,11 @@ from types import FrameType
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
 
 
+def is_of_submitit(handler: object) -> bool:
+    """Whether this signal handler is submitit's, which requeues the job and exits."""
+    return str(getattr(handler, "__module__", "")).startswith("submitit.")
+
+
 class StopRequest:
     """Whether, and by which signal, this rank was asked to stop.
 
@@ -32,6 +37,13 @@ class StopRequest:
         for number, handler in self._before.items():
             again = signal.SIG_IGN if self and number != signal.SIGINT else handler
             signal.signal(number, again)  # type: ignore[arg-type]
+
+    def foreign_handlers(self) -> dict[signal.Signals, object]:
+        """Those of the program that may be another launcher's, and that must therefore wait for a save."""
+        handlers: dict[signal.Signals, object] = {signal.SIGUSR2: signal.getsignal(signal.SIGUSR2)}
+        if is_of_submitit(before := self._before.get(signal.SIGUSR1)):  # which can be told to warn with this signal
+            handlers[signal.SIGUSR1] = before
+        return {number: handler for number, handler in handlers.items() if callable(handler)}
 
     def _on_signal(self, number: int, _: FrameType | None) -> None:
         if self.signal is signal.SIGINT and number == signal.SIGINT:

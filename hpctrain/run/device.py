@@ -6,14 +6,15 @@ from typing import Any
 
 from hpctrain.collectives.group import Group
 from hpctrain.errors import EnvironmentProblem
+from hpctrain.run.missing_gpu import refuse_cpu
 
 
 def use_torch_device(asked: str, group: Group) -> str:
     """The device of this rank for torch, e.g. "cuda:1", by `run.device`; "cuda" then also means this GPU."""
     import torch
 
-    if asked == "cuda" and not torch.cuda.is_available():
-        raise EnvironmentProblem('run.device is "cuda", but torch does not find a GPU: use run.device=auto or cpu')
+    if asked != "cpu" and not torch.cuda.is_available():
+        refuse_cpu(asked)
     return "cpu" if asked == "cpu" else str(group.device)
 
 

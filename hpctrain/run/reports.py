@@ -22,6 +22,7 @@ from hpctrain.launch.environment_json import environment_facts
 from hpctrain.launch.startup import words
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.gpu import Gpu
+from hpctrain.run.missing_gpu import notes_on_idle_gpus
 from hpctrain.run.reporters.curves import Curves
 from hpctrain.run.reporters.reporter import Reporter, RunInfo
 from hpctrain.run.run_state import RunState
@@ -90,6 +91,8 @@ class RunReports:
         self.usage.begin_training()
         request, starter = run.loaded.start.request, self._transaction.starter
         notes = (*run.session.world.notes, *info.notes, *self.notes)
+        if self.gpu is None:
+            notes += (*notes_on_idle_gpus(run.settings.run.device, is_adopted=run.is_adopted),)
         info = run.info = replace(
             info,
             device=info.device + self._device_path,

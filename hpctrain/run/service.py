@@ -49,6 +49,9 @@ class Service:
         """Return its entries in the state of a checkpoint. All ranks."""
         return {}
 
+    def on_published(self, step: int) -> None:
+        """The checkpoint of this step is complete. All ranks."""
+
     def on_snapshot(self, step: int) -> None:
         """The memory of the nodes holds this step. All ranks."""
 

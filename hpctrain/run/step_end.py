@@ -277,6 +277,8 @@ class StepEnd:
             self._reports.report(lambda reporter: reporter.on_best_checkpoint(step, location))
         else:
             self._reports.report(lambda reporter: reporter.on_checkpoint(step, location))
+        for service in self._run.services:
+            service.on_published(step)
 
     def _collect(self, state: Mapping[str, Any], more: Sequence[Snapshots]) -> tuple[Mapping[str, Any], Snapshots]:
         run = self._run

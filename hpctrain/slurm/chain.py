@@ -2,6 +2,7 @@
 
 All are submitted at once, because such sites rarely let a compute node submit. Each waits for the end of the one before
 it. A file beside the log lists them as long as the run goes on; the job that ends the run cancels the others.
+If the run is complete and another job waits for the success of the last one, that one starts, and succeeds at once.
 """
 
 from __future__ import annotations
@@ -13,8 +14,9 @@ from pathlib import Path
 from hpctrain.base.whole_file import write_whole
 from hpctrain.errors import Preempted
 from hpctrain.slurm import queue
+from hpctrain.slurm.options import sbatch_arguments
 from hpctrain.slurm.resources import SlurmResources
-from hpctrain.slurm.script import chain_file, render, sbatch_arguments
+from hpctrain.slurm.script import chain_file, render
 from hpctrain.slurm.site import Site
 
 

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from hpctrain.base.path_variables import has_variable, with_variables
 from hpctrain.base.patterns import matches_a_file
 from hpctrain.base.printable import say
 from hpctrain.errors import EnvironmentProblem
@@ -74,12 +75,27 @@ def warn_of_other_environment(batch: SlurmResources, site: Site) -> None:
         say(f"hpctrain: the ranks run {sys.executable}, from which you submit. {_USE_SETUP}", file=sys.stderr)
 
 
-def container_may_hold(path: object, image: str, site: Site) -> bool:
-    """Whether a path that is missing here may lie in the image, or in a folder or an overlay that is bound into it."""
+def conda_programs(site: Site) -> str:
+    """The folder `bin` of this Python, if it is that of a conda environment, and setup activates no other."""
+    if sys.prefix != sys.base_prefix or not Path(sys.prefix, "conda-meta").is_dir() or _activates_another(site):
+        return ""
+    return "" if is_in_container("", site) else str(Path(sys.executable).parent)
+
+
+def only_job_may_see(path: object, image: str, site: Site) -> bool:
+    """Whether a path that is missing here may depend on a variable of the job, or lie in its container."""
+    if isinstance(path, str) and has_variable(path):
+        return not matches_a_file(with_variables(path))
     if not (isinstance(path, str) and os.path.isabs(path) and is_in_container(image, site)) or matches_a_file(path):
         return False
     top = str(Path(*Path(path).parts[:2]))
     return top == "/opt" or not os.path.exists(top) or f":{top}" in " ".join([site.enter, *site.setup])
+
+
+def note_on_unseen(path: str) -> str:
+    """For a path that `only_job_may_see`."""
+    provider = "the job must have it when its set-up has run" if has_variable(path) else "the container must have it"
+    return f"{path} is not found here, so the job is checked only in part: {provider}"
 
 
 def sets_model_cache(site: Site) -> bool:

@@ -40,6 +40,8 @@ class SlurmResources:
     container: str = ""  # image for Apptainer
     binds: tuple[str, ...] = ()  # folders that it sees besides the working directory, that of the job, and caches
     python: str = "python"  # if it has a folder, this folder comes first in PATH
+    conda_programs: str = ""  # the folder `bin` of the conda environment that has checked the job
+    before_setup: tuple[str, ...] = ()  # further lines for the script's own shell
     log: str = ""  # its name with Slurm's %j, %A and %a
     opens_log: bool = False  # the script does, instead of Slurm
     snapshot: bool = False  # run the code and the job file that lie in the job's own directory
@@ -91,19 +93,6 @@ def num_gpus(asked: int | None, needs_gpus: bool, site: Site) -> int:
     if has is not None and gpus > has:
         raise EnvironmentProblem(f"--gpus-per-node {gpus} is more than the {has} of a node of the site")
     return gpus
-
-
-def cores_per_rank(ranks_per_node: int, site: Site, threads: int) -> int:
-    """Cores of a rank: its share of a node, or `threads` if the site profile does not give the number of cores.
-
-    `threads` is run.threads of the job, 0 if it is not set. Raises EnvironmentProblem for more ranks than cores.
-    """
-    cores = site.cores_per_node
-    if cores and ranks_per_node > cores:
-        raise EnvironmentProblem(
-            f"--ranks-per-node {ranks_per_node} is more than the {cores} cores of a node of the site"
-        )
-    return cores // ranks_per_node or threads
 
 
 def check(batch: SlurmResources, run: Run, parallel: Parallel) -> None:

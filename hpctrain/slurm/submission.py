@@ -13,8 +13,9 @@ from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.slurm import queue
 from hpctrain.slurm.chain import ChainProgress, submit_rest
 from hpctrain.slurm.follow import follow, screen_for
+from hpctrain.slurm.options import last_option, sbatch_arguments
 from hpctrain.slurm.resources import SlurmResources
-from hpctrain.slurm.script import chain_file, code_dir, job_dir, last_option, sbatch_arguments
+from hpctrain.slurm.script import chain_file, code_dir, job_dir
 from hpctrain.slurm.site import Site
 from hpctrain.slurm.snapshot import take_snapshot
 
@@ -45,6 +46,7 @@ def enqueue(batch: SlurmResources, site: Site, script: str) -> tuple[list[queue.
     say(f"\nsubmitted as job {job}\n  run directory {directory}\n  log           {log}")
     if jobs[1:]:
         say(f"  continued by  {' '.join(later.number for later in jobs[1:])}")
+        say(f"  to wait for   the complete run: --dependency=afterok:{jobs[-1].number}")
     return jobs, log
 
 

@@ -14,6 +14,7 @@ from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 
+from hpctrain.base.path_variables import with_variables
 from hpctrain.base.printable import say
 from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.arguments import Parser, count, positive
@@ -22,7 +23,7 @@ from hpctrain.job.load import validate
 from hpctrain.job.settings import Data
 from hpctrain.job.source import JobSource
 from hpctrain.launch.command import find_mpirun
-from hpctrain.launch.environment import LOCAL, SETTINGS, detect_launcher, slurm_nodes, submitted_job_text
+from hpctrain.launch.environment import LOCAL, SETTINGS, detect_launcher, slurm_job_id, slurm_nodes, submitted_job_text
 from hpctrain.launch.interpreter import Interpreter
 from hpctrain.launch.user_script import UserScript, split_script
 from hpctrain.slurm.interpreter_flags import add_interpreter_flags, interpreter_of, launcher_of
@@ -100,6 +101,8 @@ def _default_launcher(num_nodes: int, given: argparse.Namespace, interpreter: In
 
 
 def _supervisor(given: argparse.Namespace, script: UserScript | None) -> Supervisor:
+    if script and slurm_job_id():
+        script = replace(script, arguments=tuple(map(with_variables, script.arguments)))
     nodes = slurm_nodes()
     interpreter = interpreter_of(given)
     launcher = launcher_of(given) or [_default_launcher(len(nodes), given, interpreter)]

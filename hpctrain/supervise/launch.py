@@ -13,11 +13,28 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hpctrain.errors import EnvironmentProblem
-from hpctrain.launch.command import MAPPING_POLICY, in_shell, is_srun, launch_command, local_arguments, node_variables
-from hpctrain.launch.environment import LAUNCH, LOCAL, compat_variable, for_launcher, slurm_cores_per_rank, supervised
+from hpctrain.launch.command import (
+    MAPPING_POLICY,
+    in_container,
+    in_shell,
+    is_srun,
+    launch_command,
+    local_arguments,
+    node_variables,
+)
+from hpctrain.launch.environment import (
+    LAUNCH,
+    LOCAL,
+    compat_variable,
+    for_launcher,
+    job_gpus_variable,
+    slurm_cores_per_rank,
+    supervised,
+)
 from hpctrain.launch.interpreter import Interpreter, plan_options
 from hpctrain.launch.step_gpus import StepGpus
 from hpctrain.launch.supervision import Supervision
+from hpctrain.slurm.ranks_python import starts_container
 from hpctrain.supervise.sweep import memory_of, sweep
 
 # Where Open MPI 5 and 4 keep the files of their shared memory, which stay if the launcher is killed.
@@ -54,6 +71,12 @@ class Program:
     options: Sequence[str] = ()
     checks: Sequence[str] = ()
 
+    def rank_command(self, command: Sequence[str], before: Sequence[str] = ()) -> list[str]:
+        """What the launcher starts for this command, after the lines of shell `before`."""
+        if self.interpreter.enter or starts_container(self.launcher):
+            return [*self.interpreter.enter, *in_container(shlex.join(command), before)]
+        return in_shell(shlex.join(command), before)
+
 
 @dataclass(frozen=True)
 class RankPlacement:
@@ -78,6 +101,7 @@ class Launch:
         variables = {
             **program.variables,
             **compat_variable(),
+            **job_gpus_variable(),
             **supervised(name, files.folder, files.launch, files.memory),
         }
         self._first_launch = files.launch
@@ -104,7 +128,7 @@ class Launch:
         lines = [*program.checks, *_lines_before_python(variables, memory_of(self._name, self.files.launch))]
         launcher = [] if self._is_local else _launcher(program, self.placement)
         # As one word: mpirun passes no variables to other hosts, and would take an argument ":" for its own.
-        return [*launcher, *interpreter.enter, *in_shell(shlex.join(command), lines)]
+        return [*launcher, *program.rank_command(command, lines)]
 
     def exit_code(self, seconds: float = 0.0) -> int | None:
         """That of the launcher, or the negative number of its signal; None if it is still running after `seconds`."""
@@ -176,10 +200,10 @@ def lacks_hpctrain(program: Program, placement: RankPlacement) -> bool:
     """Whether the Python of some rank does not exist, or cannot import hpctrain. A launch finds that out."""
     interpreter = program.interpreter
     launcher = [] if program.launcher[0] == LOCAL else _launcher(program, placement)
-    test = in_shell(shlex.join([*interpreter.command, "-c", _IMPORT_TEST]))
+    test = program.rank_command([*interpreter.command, "-c", _IMPORT_TEST])
     with suppress(OSError, subprocess.TimeoutExpired):
         done = subprocess.run(
-            [*launcher, *interpreter.enter, *test],
+            [*launcher, *test],
             stdin=subprocess.DEVNULL,
             capture_output=True,
             env=_environment(program, placement),

@@ -16,7 +16,7 @@ from hpctrain.job.load import job_of
 from hpctrain.job.settings import Job
 from hpctrain.job.source import JobSource
 from hpctrain.launch.user_script import UserScript
-from hpctrain.slurm.ranks_python import check_key
+from hpctrain.slurm.ranks_python import check_key, note_on_unseen
 from hpctrain.study.runs.variants import variants_of
 from hpctrain.sweep.values import PLACEHOLDER, Values, describe, fill, flatten, is_among, number_or_text
 
@@ -156,7 +156,7 @@ class Grid:
     def warnings(self) -> Iterator[str]:
         """What the user should know before the runs start."""
         for path in sorted(filter(self._is_in_image, {point.job.data.path for point in self.points})):
-            yield f"{path} is not found here, so its runs are checked only in part: the container must have it"
+            yield note_on_unseen(path)
         if self.script and self.script.is_adopted and "run_dir" not in self._placeholders:
             yield "if the script writes files, give it {run_dir} for them, or its runs will use each other's"
         if any(point.job.privacy.is_on for point in self.points):

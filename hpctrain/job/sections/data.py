@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field, PlainSerializer
 
+from hpctrain.base.path_variables import with_variables
 from hpctrain.base.url import without_credentials
 from hpctrain.job.sections.section import FilePath, Section, Width, Words
 
@@ -19,7 +20,7 @@ Delimiter = Annotated[
 ]
 DataPath = Annotated[
     str,
-    AfterValidator(lambda text: expanduser(text.removeprefix("file://"))),
+    AfterValidator(lambda text: expanduser(with_variables(text.removeprefix("file://")))),
     PlainSerializer(without_credentials),  # job.json is readable for everybody
 ]
 

@@ -5,10 +5,27 @@ from __future__ import annotations
 from pathlib import Path
 
 from hpctrain.base.printable import shell_line
-from hpctrain.launch.environment import SETTINGS, slurm_array_element, slurm_job_id
+from hpctrain.launch.environment import SETTINGS, slurm_array_element, slurm_job_id, slurm_restarts
+from hpctrain.run.start.decision import Start, StartKind
 from hpctrain.run.start.request import StartRequest
 
 SAME_COMMAND = "the same command"
+
+
+def notes_on_requeue(start: Start) -> list[str]:
+    """If Slurm has started the job again, and the run is about to begin at step 0."""
+    request, run = start.request, start.run
+    if not slurm_restarts() or start.checkpoint or (run and (run.has_checkpoint or run.has_backup)):
+        return []
+    begins = "warning: Slurm has requeued this job, and its run begins again at step 0"
+    if start.kind is StartKind.NEW and request.run.resume == "no":
+        settings = "run.resume=auto" if request.run.dir else "run.resume=auto and run.dir=runs/$SLURM_JOB_ID"
+        where = f", for a script in {SETTINGS}" if request.is_script else ""
+        return [f"{begins}. To resume after a requeue, set {settings}{where}"]
+    # An unchanged script may resume from its own files, and a later run of a script or a sweep begins in its turn.
+    if start.resumes and run and not run.recorded("origin", "script"):
+        return [f"{begins}, because it had no checkpoint: see checkpoint.every_minutes"]
+    return []
 
 
 def how_to_resume(request: StartRequest, directory: Path) -> str:

@@ -51,7 +51,11 @@ def directories_with_backup(folder: Path, place: str) -> set[str]:
 
 
 def services_before_checkpoint(run: RunState) -> Iterator[Service]:
-    """Open the services that take part in finding the checkpoint. All ranks."""
+    """Open the services that take part in finding the checkpoint, and the one that must close last. All ranks."""
+    if not run.is_adopted and (handlers := run.stop_request.foreign_handlers()):
+        from hpctrain.services.foreign_handlers import ForeignHandlers
+
+        yield ForeignHandlers(run, handlers)
     if run.settings.checkpoint.backup:
         from hpctrain.services.backup.run_backup import BackupService
 

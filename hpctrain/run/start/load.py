@@ -19,6 +19,7 @@ from hpctrain.job.settings import Job
 from hpctrain.job.source import JobSource
 from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.supervision import Orders
+from hpctrain.run.start.advice import notes_on_requeue
 from hpctrain.run.start.decision import Start
 from hpctrain.run.start.evidence import check_has_credentials
 from hpctrain.run.start.loaded_job import LoadedJob
@@ -70,9 +71,8 @@ def load_command(
     if job.privacy.is_on:
         start = replace(start, request=start.request.without_data())
     changes = _changes(source, job, record) if record else {}
-    return LoadedJob(
-        job, start, record, (*search.notes, *_notes(source, start, changes), *_notes_on_defaults(source, job)), changes
-    )
+    notes = (*search.notes, *notes_on_requeue(start), *_notes(source, start, changes), *_notes_on_defaults(source, job))
+    return LoadedJob(job, start, record, notes, changes)
 
 
 def _record_replaces_file(start: Start, record: JobRecord | None) -> bool:

@@ -13,13 +13,14 @@ from pathlib import Path
 from hpctrain.base.printable import say, shell_line
 from hpctrain.errors import DataError, EnvironmentProblem, HpctrainError, Preempted
 from hpctrain.job.settings import Run
+from hpctrain.launch.command import find_mpirun
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.environment import detect_launcher, slurm_job_id
 from hpctrain.run_dir.trust import check_writers
 from hpctrain.security.access import Access
-from hpctrain.slurm.gpu_needs import with_gpu_needs
 from hpctrain.slurm.ranks_python import check_script, warn_of_other_environment
 from hpctrain.slurm.resources import this_python
+from hpctrain.slurm.sizing import show_account, with_gpu_needs
 from hpctrain.study.results import StudyRun
 from hpctrain.study.runs.adopted_runs import OPENING
 from hpctrain.study.runs.arguments import ExistingStudy, NewStudy
@@ -62,24 +63,26 @@ def run_new(new: NewStudy, start: Launch = launch) -> int:
 def submit_new(new: NewStudy) -> int:
     """Put a study into Slurm's queue."""
     assert new.slurm is not None
+    site = new.slurm.site
+    if site.has_default_launcher and not (site.modules or site.setup or find_mpirun()):
+        site = site.model_copy(update={"launcher": "srun"})  # torch connects the ranks
     variants = [new.asked.load_job(variant) for variant in new.asked.variants]
     job = max(variants, key=lambda job: job.run.threads)  # the variant whose ranks need the most cores
     base = base_batch(new.slurm, job, max(new.asked.ranks), new.asked.ranks_per_node, this_python())
-    warn_of_other_environment(base, new.slurm.site)
+    warn_of_other_environment(base, site)
     if new.asked.script:
-        check_script(new.asked.script, base, new.slurm.site)
+        check_script(new.asked.script, base, site)
     _check_script(new.asked, has_this_python=False)
-    base = with_gpu_needs(base, new.slurm.site, asks_slurm=not new.dry_run)
+    base = with_gpu_needs(base, site, asks_slurm=not new.dry_run)
+    show_account(base, site, job.cpu_setting, "the largest job of this study holds")
     asked = replace(new.asked, ranks_per_node=base.ranks_per_node)
     each_run = (f"run.threads={job.run.threads or base.cores_per_rank}",)  # the same in all worlds
-    as_asked = make_plan(asked, launcher_of(base, new.slurm.site), python_of(base, new.slurm.site), each_run)
+    as_asked = make_plan(asked, launcher_of(base, site), python_of(base, site), each_run)
     _check_writers(job.run, asked.out)
     plan = continued(as_asked, asked.out)
     rows = read_all(plan, asked.out)
     missing = [planned for planned, row in zip(plan.runs, rows, strict=True) if row.status != "completed"]
-    jobs = [
-        replace(each, trust_dir=job.run.trust_dir) for each in jobs_of(plan, missing, base, new.slurm.site, asked.out)
-    ]
+    jobs = [replace(each, trust_dir=job.run.trust_dir) for each in jobs_of(plan, missing, base, site, asked.out)]
     if new.dry_run:
         say("\n".join(job.text() for job in jobs), end="")
         return 0

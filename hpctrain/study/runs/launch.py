@@ -22,6 +22,7 @@ from hpctrain.launch.command import (
     OVERSUBSCRIBE,
     ROOT_REFUSED,
     find_mpirun,
+    in_container,
     in_shell,
     launch_command,
     local_arguments,
@@ -32,7 +33,7 @@ from hpctrain.launch.environment import SETTINGS, allocated_cores, for_launcher
 from hpctrain.launch.interpreter import plan_options
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.study.runs.options import StudyOptions
-from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
+from hpctrain.study.runs.study_plan import OTHER_PYTHON, PlannedRun, StudyPlan
 from hpctrain.study.runs.variants import Settings
 
 _SECONDS_TO_STOP = 30.0  # time from the request to stop until the run is killed; meanwhile it writes a checkpoint
@@ -83,7 +84,16 @@ def command_of(plan: StudyPlan, planned: PlannedRun, out: Path) -> str:
     training = ["-m", "hpctrain.train", *job, *planned.settings, f"run.dir={out / planned.directory}"]
     if not launcher:
         return f"{plan.python} {shell_line(training)}"
-    return f"{launcher} {plan.python} {shell_line([*plan_options(planned.ranks), *training])}"
+    words = [*plan_options(planned.ranks), *training]
+    if plan.python.startswith(OTHER_PYTHON):
+        return _with_other_python(plan, launcher, [], words)
+    return f"{launcher} {plan.python} {shell_line(words)}"
+
+
+def _with_other_python(plan: StudyPlan, launcher: str, variables: list[str], words: list[str]) -> str:
+    """The launcher may end with `enter`. The words of the Python stay outside, where this shell expands them."""
+    command = f'{shlex.join(["env", *variables])} "$@" {shlex.join(words)}'
+    return f"{launcher} {shell_line(in_container(command))} {plan.python}"
 
 
 def _command_of_script(plan: StudyPlan, launcher: str, settings: Settings, planned: PlannedRun) -> str:
@@ -91,8 +101,10 @@ def _command_of_script(plan: StudyPlan, launcher: str, settings: Settings, plann
     sizes = {"ranks": planned.ranks, "nodes": planned.nodes, "ranks_per_node": planned.ranks // planned.nodes}
     words = [_SIZE.sub(lambda match: str(sizes[match[1]]), word) for word in plan.rank_words] or plan.script
     options = plan_options(planned.ranks, SETTINGS) if launcher else local_arguments(planned.ranks)
-    variable = shell_line([f"{SETTINGS}={shlex.join(settings)}"])
-    command = f"env {variable} {plan.python} {shell_line([*options, *words])}"
+    variable = f"{SETTINGS}={shlex.join(settings)}"
+    if plan.python.startswith(OTHER_PYTHON):
+        return _with_other_python(plan, launcher, [variable], [*options, *words])
+    command = f"env {shell_line([variable])} {plan.python} {shell_line([*options, *words])}"
     if launcher and needs_shell(plan.script):
         command = shell_line(in_shell(command))
     return f"{launcher} {command}".lstrip()

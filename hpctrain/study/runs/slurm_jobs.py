@@ -20,10 +20,15 @@ from hpctrain.costs.traffic import Allocation
 from hpctrain.errors import EnvironmentProblem, InputError
 from hpctrain.job.settings import Job
 from hpctrain.slurm import queue
-from hpctrain.slurm.resources import SlurmResources, check, cores_per_rank, num_gpus
-from hpctrain.slurm.script import directives, environment, launcher, quoted, sbatch_arguments
+from hpctrain.slurm.options import directives, sbatch_arguments
+from hpctrain.slurm.ranks_python import conda_programs
+from hpctrain.slurm.resources import SlurmResources, check, num_gpus
+from hpctrain.slurm.script import environment, launcher
 from hpctrain.slurm.site import Site
-from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
+from hpctrain.slurm.sizing import cores_per_rank
+from hpctrain.slurm.template import quoted
+from hpctrain.slurm.user_shell import OWN_SHELL, in_place_of_this_shell
+from hpctrain.study.runs.study_plan import OTHER_PYTHON, PlannedRun, StudyPlan
 
 _JOBS = "slurm.json"
 
@@ -62,12 +67,13 @@ class StudyJob:
         command += ["--trust-dir"] * self.trust_dir
         return "\n".join(
             [
-                f"#!/bin/bash{' -l' if self.site.modules else ''}",
+                "#!/bin/bash -p",
                 f"# The runs with {self.ranks} ranks of a scaling study. Completed runs are not repeated, so this",
                 "# script may be stopped at any time and started again.",
                 *directives(batch, self.site),
                 "",
-                *(["set -a # the runs expand the variables of setup"] if self.site.names_python else []),
+                *OWN_SHELL,
+                *in_place_of_this_shell(batch, self.site),
                 *environment(batch, self.site),
                 f"exec {quoted(batch.host_python or PurePath(batch.python).name, *command)}",
                 "",
@@ -90,18 +96,20 @@ def base_batch(asked: SlurmOptions, job: Job, largest: int, ranks_per_node: int,
         raise InputError(
             f"{largest} ranks with {ranks_per_node} on each node need {nodes} nodes, but --nodes is {asked.nodes}"
         )
-    return SlurmResources(
+    batch = SlurmResources(
         name=job.run.name,
         nodes=nodes,
         ranks_per_node=ranks_per_node,
-        cores_per_rank=asked.cores_per_rank or cores_per_rank(ranks_per_node, asked.site, job.run.threads) or 1,
         gpus_per_node=gpus,
         time=asked.time,
         mail=asked.mail,
         python="python" if asked.site.names_python else python,
+        conda_programs="" if asked.site.names_python else conda_programs(asked.site),
         host_python=sys.executable if asked.site.names_python else "",
         is_supervised=False,
     )
+    cores = asked.cores_per_rank or cores_per_rank(batch, asked.site, job.run.threads)
+    return replace(batch, cores_per_rank=cores or 1)
 
 
 def launcher_of(batch: SlurmResources, site: Site) -> str:
@@ -111,8 +119,8 @@ def launcher_of(batch: SlurmResources, site: Site) -> str:
 
 def python_of(batch: SlurmResources, site: Site) -> str:
     """The words of shell that start the Python of a rank."""
-    if site.python:
-        return f"env {site.python}"  # an absolute path by itself stands for whichever Python continues the study
+    if site.names_python:
+        return f"{OTHER_PYTHON}{site.python or 'python'}"
     return PurePath(batch.python).name
 
 

@@ -41,6 +41,8 @@ _NO_AUTOMATIC_SAVES = "checkpoint.automatic=false"  # their thread would slow th
 _COUNT_FLOPS = "run.count_flops=true"
 
 STUDY = "study.json"
+OTHER_PYTHON = "env "
+"""Before the Python that a site profile names. An absolute path by itself stands for whichever continues the study."""
 
 
 @dataclass(frozen=True)

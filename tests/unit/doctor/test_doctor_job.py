@@ -8,13 +8,15 @@ import pytest
 from hpctrain import submit
 from hpctrain.doctor import __main__ as doctor
 from hpctrain.doctor import job
-from hpctrain.doctor.findings import Status
+from hpctrain.doctor.findings import Status, report
 from hpctrain.doctor.job_report import read_findings, refusal
 from hpctrain.launch.directory_lock import hold, is_locked
 from hpctrain.slurm import queue
 
 STAGES = ["python", "files", "ranks", "nodes", "gpus", "transport", "steps", "stop signal", "save", "requeue"]
 REQUEUING = "train.sbatch: requeuing the job after a stop\n"
+ENDED = "train.sbatch: the set-up has ended the job, with exit code 1, in: "
+WENT_ON = "train.sbatch: the set-up goes on after a failure, with exit code 1, in: "
 
 
 def passed(last):
@@ -25,7 +27,8 @@ GOOD = passed("save") + "srun: error: n1: task 0: Exited with exit code 75\n" + 
 
 
 def problems(log):
-    return {entry.name: entry.words for entry in read_findings(log, "failed") if entry.status is Status.PROBLEM}
+    findings = [entry for entry in read_findings(log, "failed") if entry.status is Status.PROBLEM]
+    return {entry.name: "\n".join([entry.words, *entry.evidence, entry.advice]) for entry in findings}
 
 
 @pytest.fixture(autouse=True)
@@ -43,26 +46,25 @@ def test_two_good_starts_give_one_row_for_each_stage():
     ("log", "stage", "words"),
     [
         ("", "files", "has left no log that this node can see. Set `scratch`"),
-        ("Lmod has detected the following error\nsh: 1: exec: python: not found", "python", "Change `modules`"),
-        ("/var/slurm_script: line 30: env/bin/activate: No such file or directory", "python", "Change `setup`"),
-        ("/var/slurm_script: line 61: SIF: unbound variable", "python", "Set it in `setup`"),
-        ("/usr/bin/sh: 1: exec: /no/python: not found", "python", "not found. Change `python`"),
-        ("FATAL:   could not open image", "python", "Change `enter`"),
-        ("python: Error while finding (ModuleNotFoundError: No module named 'hpctrain')", "python", "Install torch"),
-        ("hpctrain doctor: failed on n1: No module named 'torch'", "python", "on n1: No module named 'torch'. Install"),
-        ("srun: error: Invalid MPI type 'pmix'", "python", "Change `launcher`"),
-        ("hpctrain: the supervisor cannot create /x: Permission denied", "python", "Set `scratch`"),
+        ("FATAL:   could not open image", "python", "FATAL:   could not open image\nCheck `python`, `enter`"),
+        ("a tool that nobody knows\n\nsays this", "python", "a tool that nobody knows\nsays this\nCheck"),
+        ("hpctrain doctor: failed on n1: No module named 'torch'", "python", "on n1: No module named 'torch'"),
+        ("cp: no file\n" + ENDED + "cp a b || exit 1", "setup", "$ cp a b || exit 1\ncp: no file\nChange that line"),
+        ("harmless\n" + WENT_ON + "mkdir a\nfatal\n" + ENDED + "cd b", "setup", "code 1\n$ cd b\nfatal\nChange"),
         (REQUEUING, "python", "no answer until the job was stopped"),
-        ("Welcome", "python", "the job is failed. Check `python`"),
         (passed("files") + "hpctrain doctor: problem: files: not on n2", "files", "not on n2"),
         (
             "hpctrain: the container does not see /x: bind it in `enter`\n" + passed("files"),
             "files",
             "/x. Set `scratch`",
         ),
-        (passed("files") + "sh: 1: exec: /tmp/python: not found", "ranks", "Change `python`"),
-        (passed("files") + "srun: error: n1: task 0: Alarm clock", "ranks", "180 s. Check `launcher`, and set `interf"),
-        (passed("gpus") + "srun: error: n2: task 1: Segmentation fault", "transport", "fault. Set `interface`"),
+        (
+            passed("files") + "sh: 1: exec: /tmp/python: not found",
+            "ranks",
+            "the job is failed\nsh: 1: exec: /tmp/python: not found\n",
+        ),
+        (passed("files") + "srun: error: n1: task 0: Alarm clock", "ranks", "no answer in 180 s"),
+        (passed("gpus") + "srun: error: n2: task 1: Segmentation fault", "transport", "fault\nSet `interface`"),
         (passed("steps") + "srun: error: n1: task 0: User defined signal 1\n" + REQUEUING, "stop signal", "SIGUSR1"),
         (passed("save") + "train.sbatch: Slurm refuses to requeue the job", "requeue", "Use --chain N"),
         (passed("save") + REQUEUING + "hpctrain doctor: failed on n1: other weights", "requeue", "other weights"),
@@ -83,9 +85,16 @@ def test_later_stages_are_listed_as_not_tested():
     assert read_findings(passed("steps"), "failed")[-1].words == "save, requeue"
 
 
-def test_a_missing_module_is_shown_although_the_job_works():
-    last = read_findings("ERROR: Unable to locate a modulefile for 'nccl'\n" + GOOD, "completed")[-1]
-    assert (last.status, last.words.endswith("'nccl'. Change `modules`")) == (Status.WARNING, True)
+def test_a_failed_line_is_shown_although_the_job_works():
+    last = read_findings(f"cp: no file\n{WENT_ON}cp a b\n{GOOD}", "completed")[-1]
+    assert (last.status, last.evidence) == (Status.WARNING, ["$ cp a b", "cp: no file"])
+
+
+def test_long_output_keeps_both_ends_and_precedes_the_advice():
+    log = "".join(f"line {number}\n" * 2 for number in range(100))
+    shown = report(read_findings(log, "failed"), 80)
+    places = [shown.index(text) for text in ("| line 0\n", "| ... 80 more lines", "| line 99\n", "Check `python`")]
+    assert places == sorted(places)
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,7 @@ class Recipe:
 
 RECIPES = {
     "alliance": Recipe(
-        "--account=PROJECT --ntasks-per-node=1 --cpus-per-task=12 --gres=gpu:1",
+        "--account=PROJECT --ntasks-per-node=1 --cpus-per-task=12 --gpus-per-node=a100:1",
         "srun -n 2 --wait=30 --cpus-per-task=12",
         [
             "module load StdEnv/2023 python/3.12",
@@ -74,7 +74,7 @@ RECIPES = {
         "~/node/env/bin/python",
         OFFLINE,
         "/scratch/%u/",
-        "--gpus-per-node 1 --cores-per-rank 12",
+        "--gpus-per-node 1",
     ),
     "alps": Recipe(
         "--account=PROJECT --ntasks-per-node=4 --cpus-per-task=72 --gpus-per-node=4",
@@ -146,7 +146,7 @@ RECIPES = {
         "--account=PROJECT --ntasks-per-node=4 --cpus-per-task=32 --gpus-per-node=4 --constraint=gpu --qos=regular "
         "--image=nersc/pytorch:25.06.01 --module=gpu,nccl-plugin",
         "srun -n 8 --wait=30 --cpus-per-task=32 shifter --env PYTHONUSERBASE=~/image-user",
-        variables={"FI_MR_CACHE_MONITOR": "userfaultfd", **WITHOUT_MPI},
+        variables={"FI_MR_CACHE_MONITOR": "userfaultfd", "CUDA_VISIBLE_DEVICES": "3,2,1,0", **WITHOUT_MPI},
     ),
     "princeton": Recipe(
         "--ntasks-per-node=2 --cpus-per-task=8 --gres=gpu:2",
@@ -184,6 +184,7 @@ def _login_node(tmp_path, monkeypatch):
         path.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(tmp_path / "bin" / "python"))
     Path("rain.py").touch()
+    Path(".bash_profile").write_text(f"unset -f module; unset BASH_ENV; PATH={tmp_path}/bin:{os.defpath}\n")
 
 
 def batch_script(capsys, *arguments):
@@ -206,6 +207,7 @@ def run_job(script, recipe):
         "SLURM_JOB_ID": "7",
         "SLURM_JOB_NAME": "rain",
         "SLURM_JOB_NUM_NODES": "2",
+        "SLURM_GPUS_ON_NODE": options["ntasks-per-node"],
         "SLURM_TMPDIR": f"{home}/node",
         "SLURM_NTASKS": str(2 * int(options["ntasks-per-node"])),
         "SLURM_CPUS_PER_TASK": options.get("cpus-per-task", ""),
@@ -215,11 +217,11 @@ def run_job(script, recipe):
         ["bash", "job.sbatch", "run.dir=run"], env=environment, capture_output=True, text=True, timeout=60
     )
     assert job.returncode == 2, job.stderr
-    assert "job.sbatch:" not in job.stderr  # bash's own complaints
+    assert not re.search(r"job.sbatch:|/dev/fd/|the set-up", job.stderr)  # complaints of bash, or of a line
 
     calls = [" ".join(shlex.split(line)).replace(home, "~") for line in Path("calls").read_text().splitlines()]
     before = [call for call in calls if call.startswith(("module", "conda", "virtualenv", "pip", "mkdir"))]
-    assert before == recipe.before
+    assert [call for call in before if call != "conda shell.bash hook"] == recipe.before
     launch = next(call for call in calls if "rain.py" in call)
     assert launch.partition(" sh -c ")[0] == recipe.launch
     command, variables = json.loads(Path("rank.json").read_text())

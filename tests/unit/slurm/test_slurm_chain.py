@@ -18,6 +18,8 @@ number=$((11 + $(ls | grep -c ^script-)))
 cat >script-$number; echo "$@" >options-$number; echo $number""",
     "sinfo": "",
     "scontrol": 'echo "$@" >>calls; cat state-${@: -1} 2>/dev/null || echo "JobId=1 JobState=RUNNING "',
+    "squeue": "cat dependencies 2>/dev/null",
+    "sacct": "cat accounting 2>/dev/null",
     "scancel": 'echo "$@" >>cancelled',
     "host": 'echo "$SLURM_RESTART_COUNT ${@: -1}" >>starts; eval "$SUPERVISOR"',
 }
@@ -43,7 +45,9 @@ def run(number, supervisor, state=""):
     script = Path(f"script-{number}").read_text().replace(f"supervisor=({sys.executable}", "supervisor=(host")
     job = {"SLURM_JOB_ID": str(number), "SLURM_JOB_NAME": "digits_cnn", "SLURM_JOB_NUM_NODES": "1"}
     environment = {**os.environ, **job, "SUPERVISOR": supervisor}
-    return subprocess.run(["bash", "-c", script], env=environment, capture_output=True, text=True, timeout=60)
+    return subprocess.run(
+        ["bash", "-c", script], env=environment, capture_output=True, text=True, timeout=60, start_new_session=True
+    )
 
 
 def lines(name):
@@ -86,14 +90,14 @@ def test_only_a_stopped_run_goes_on(supervisor, state, goes_on):
     submit()
     run(11, supervisor, state)
     assert lines("cancelled") == ([] if goes_on else ["12 13"])
-    assert run(12, "exit 0").returncode == 0  # where it could not be cancelled
+    assert run(12, "exit 0").returncode == (0 if goes_on else 1)  # it must not pass for a complete run
     assert len(lines("starts")) == 1 + goes_on
 
 
 @pytest.mark.parametrize(("reason", "goes_on"), [("TimeLimit", True), ("None", False)])
 @pytest.mark.parametrize(
     ("setup", "supervisor"),
-    [("kill $$", "exit 75"), ("kill $$", "exit 143"), ("kill $$; exit 1", ""), ("kill $$; kill -KILL $$", "")],
+    [("kill 0", "exit 75"), ("kill $$", ""), ("trap '' TERM; kill 0", "exit 75"), ("trap '' TERM; kill 0; exit 1", "")],
 )
 def test_slurm_may_end_a_job_before_its_supervisor_exists(reason, goes_on, setup, supervisor):
     Path("site.toml").write_text(f'setup = ["{setup}"]')
@@ -101,12 +105,56 @@ def test_slurm_may_end_a_job_before_its_supervisor_exists(reason, goes_on, setup
     run(11, supervisor, f"JobState=COMPLETING Reason={reason}")
     assert lines("cancelled") == ([] if goes_on else ["12 13"])
     assert FILE.exists() == goes_on
+    assert not lines("starts")
+
+
+@pytest.mark.parametrize("dependency", ["afterok:13(unfulfilled)", "afterany:2(unfulfilled),afterok:5:13"])
+def test_the_last_job_succeeds_for_one_that_waits_for_a_run_that_is_complete_early(dependency, capsys):
+    submit()
+    assert "--dependency=afterok:13" in capsys.readouterr().out
+    Path("dependencies").write_text(f"afterany:12\n{dependency}\n")
+    assert run(11, "exit 0").returncode == 0
+    assert lines("cancelled") == ["12"]
+    assert run(13, "exit 1").returncode == 0
+    assert len(lines("starts")) == 1
+    assert not FILE.exists()
+
+
+@pytest.mark.parametrize(("dependency", "supervisor"), [("afterok:130", "exit 0"), ("afterok:13", "exit 1")])
+def test_the_last_job_is_cancelled_if_nothing_waits_for_it_or_the_run_has_failed(dependency, supervisor):
+    submit()
+    Path("dependencies").write_text(dependency)
+    run(11, supervisor)
+    assert lines("cancelled") == ["12 13"]
+
+
+def test_jobs_that_cannot_be_cancelled_succeed_after_a_complete_run():
+    submit()
+    Path("scancel").write_text("#!/bin/sh\nexit 1\n")
+    assert [run(number, "exit 0").returncode for number in (11, 12, 13)] == [0, 0, 0]
+    assert len(lines("starts")) == 1
+    assert not FILE.exists()
+
+
+@pytest.mark.parametrize(
+    ("file", "text"), [("state-12", "JobId=12 JobState=FAILED NodeList=n1 "), ("accounting", "n1")]
+)
+def test_the_next_job_takes_the_place_of_one_that_slurm_has_failed_to_launch(file, text):
+    submit(length=4)
+    run(11, "exit 75")
+    Path(file).write_text(text)
+    assert "failed to launch job 12" in run(13, "exit 75").stderr
+    assert run(14, "exit 0").returncode == 0
+    assert [start[0] for start in lines("starts")] == ["0", "2", "3"]
+    assert not lines("cancelled")
 
 
 def test_a_job_that_is_cancelled_while_it_waits_ends_the_chain_there():
     submit(length=4)
     early = Path("script-13").read_text().replace("$SLURM_JOB_ID", "13")  # Slurm starts it once 12 is cancelled
     Path("early").write_text(early)
+    Path("state-12").write_text("JobId=12 JobState=CANCELLED ReqNodeList=n1 NodeList=(null) ")
+    Path("accounting").write_text("None assigned")
     first = run(11, "bash early; exit 75")
     assert "has never started" in first.stderr
     assert "submit the same job with run.dir=runs/digits_cnn/slurm-11" in first.stderr

@@ -35,12 +35,13 @@ def project(tmp_path, monkeypatch):
 
 @pytest.fixture
 def dry_run(capsys):
-    """Returns the exit code, the batch script and the notes."""
+    """Returns the exit code, the batch script and the notes other than its resources."""
 
     def dry_run(profile, *words):
         Path("centre.toml").write_text(profile)
         code = submit.main(["--dry-run", "--site", "centre", *words])
-        return code, *capsys.readouterr()
+        script, notes = capsys.readouterr()
+        return code, script, re.sub(r"hpctrain: each start of this job holds\n(  .*\n)+", "", notes)
 
     return dry_run
 
@@ -258,4 +259,8 @@ def test_a_study_keeps_the_python_of_its_ranks(capsys):
     plan = as_it_is_here(read_plan(Path("study")), Path("study"))
     command = command_of(plan, plan.runs[0], Path("study"))
     assert command.startswith("srun ")
-    assert " singularity run $SIF env /env/bin/python -X hpctrain_ranks=2 -m hpctrain.train " in command
+    program("bin/srun", 'while [[ $1 = -* ]]; do shift; done; exec "$@"')
+    program("bin/singularity", 'shift 2; eval "exec $*"')
+    program("bin/env", '[ "$1" = env ] && exec /usr/bin/env "$@"; printf "%s\\0" "$@"')
+    told = subprocess.check_output(command, shell=True, text=True, env={"PATH": f"bin:{os.defpath}", "SIF": "a.sif"})
+    assert told.split("\0")[:5] == ["/env/bin/python", "-X", "hpctrain_ranks=2", "-m", "hpctrain.train"]

@@ -6,13 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpctrain.errors import EnvironmentProblem, HpctrainError, InputError, MeshError, SettingsError
+from hpctrain.errors import HpctrainError, InputError, MeshError, SettingsError
 from hpctrain.job.load import load_job
 from hpctrain.job.settings import Job
 from hpctrain.slurm.resources import (
     SlurmResources,
     check,
-    cores_per_rank,
     early_signal_warning,
     first_element,
     num_gpus,
@@ -105,16 +104,6 @@ def test_gpus_of_a_node(asked: int | None, job: Job, has: int | None, gpus: int)
 def test_gpus_that_are_not_there(asked: int | None, job: Job, has: int | None, message: str) -> None:
     with pytest.raises(InputError, match=message):
         num_gpus(asked, job.needs_gpus, Site(gpus_per_node=has))
-
-
-@pytest.mark.parametrize(("cores", "ranks", "each"), [(64, 8, 8), (64, 3, 21), (4, 4, 1), (0, 100, 0)])
-def test_a_rank_gets_its_share_of_the_cores(cores: int, ranks: int, each: int) -> None:
-    assert cores_per_rank(ranks, Site(cores_per_node=cores), 0) == each
-
-
-def test_more_ranks_than_cores_are_refused() -> None:
-    with pytest.raises(EnvironmentProblem, match="--ranks-per-node 5 is more than the 4 cores"):
-        cores_per_rank(5, Site(cores_per_node=4), 0)
 
 
 @pytest.mark.parametrize("mesh", [["parallel.data=8"], ["parallel.data=2", "parallel.pipeline=4"]])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import shutil
 import subprocess
@@ -16,8 +17,9 @@ from hypothesis import strategies as st
 
 from hpctrain import submit
 from hpctrain.errors import InputError
+from hpctrain.slurm.options import last_option, sbatch_arguments
 from hpctrain.slurm.resources import SlurmResources
-from hpctrain.slurm.script import code_dir, job_dir, last_option, launcher, log_pattern, render, sbatch_arguments
+from hpctrain.slurm.script import code_dir, job_dir, launcher, log_pattern, render
 from hpctrain.slurm.site import Site
 
 ROOT = Path(__file__).parents[3]
@@ -93,7 +95,7 @@ def test_ranks_see_all_gpus_of_their_node_unless_the_site_binds_them(site: Site,
 @pytest.mark.parametrize(("devices", "flag"), [("nvidiactl", "--nv"), ("kfd", "--rocm"), ("kfd nvidiactl", "--nv")])
 def test_a_container_gets_the_gpus_that_the_node_has(tmp_path: Path, devices: str, flag: str) -> None:
     script = render(replace(DIGITS, container="a.sif"), Site(options=["--gpus=4"]))
-    line = next(line for line in script.splitlines() if line.startswith("enter=")).replace("/dev/", "")
+    line = next(line for line in script.splitlines() if line.startswith("    enter=")).replace("/dev/", "")
     shell = f"touch {devices}; container=apptainer; {line}; echo ${{enter[@]}}"
     assert f"apptainer exec {flag} --bind" in subprocess.check_output([BASH, "-c", shell], cwd=tmp_path, text=True)
 
@@ -106,9 +108,7 @@ def test_the_script_in_the_repository_is_that_of_a_plain_slurm() -> None:
 def test_the_script_is_shell_that_a_person_can_read(script: Path) -> None:
     text = script.read_text()
     subprocess.run(["bash", "-n"], input=text, text=True, check=True)
-    assert "@" not in text.replace("$@", "").replace('"${@//', "").replace("[@]", "").replace("USR1@", "").replace(
-        "ada@example.org", ""
-    )
+    assert not re.search("@[A-Z_]+@", text)
     assert "\n\n\n" not in text
     assert text.endswith("\nexit $code\n")
     directives = [number for number, line in enumerate(text.splitlines()) if line.startswith("#SBATCH")]
@@ -134,9 +134,10 @@ TEXT = st.lists(LINE | st.sampled_from(["\n", "\n#PBS -N a", "\n#SBATCH --wait\n
 def programs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with all programs that a job finds. The one that starts the ranks writes down what it is told."""
     folder = tmp_path_factory.mktemp("bin")
-    for name in ("stat", "touch", "realpath"):
+    for name in ("stat", "touch", "realpath", "id"):
         (folder / name).symlink_to(shutil.which(name) or "")
     (folder / "python").write_text(f"""#!{BASH}\nprintf '%s\\0' "$@" >told\nexit 2\n""")
+    (folder / ".bash_profile").write_text(f"unset -f module; unset BASH_ENV; PATH={folder}\n")
     (folder / "module").write_text(f"""#!{BASH}\nprintf '%s\\0' "$@" >loaded\n""")
     for name in ("mpirun", "apptainer"):
         (folder / name).touch()
@@ -201,7 +202,13 @@ def test_nothing_that_is_filled_in_is_shell(programs: Path, batch: SlurmResource
         folder = Path(name)
         done = subprocess.run(
             [BASH, "-c", script],
-            env={"PATH": str(programs), "SLURM_JOB_ID": "12", "SLURM_JOB_NAME": "job", "SLURM_NTASKS": "2"},
+            env={
+                "PATH": str(programs),
+                "HOME": str(programs),
+                "SLURM_JOB_ID": "12",
+                "SLURM_JOB_NAME": "job",
+                "SLURM_NTASKS": "2",
+            },
             cwd=folder,
             stdin=subprocess.DEVNULL,
             capture_output=True,

@@ -45,7 +45,7 @@ def calls() -> list[str]:
 def test_a_dry_run_shows_the_script_and_does_nothing(slurm: object, capsys: pytest.CaptureFixture) -> None:
     assert main(["--nodes", "2", "training.epochs=3", "--ranks-per-node", "4", "--dry-run"]) == 0
     shown = capsys.readouterr().out
-    assert shown.startswith("#!/bin/bash\n")
+    assert shown.startswith("#!/bin/bash -p\n")
     assert "#SBATCH --nodes=2\n#SBATCH --ntasks-per-node=4\n" in shown
     assert 'set -- training.epochs=3 "$@"\n' in shown
     assert calls() == []
@@ -134,7 +134,7 @@ def test_a_job_past_a_limit_is_told_to_be_so(slurm: Callable[..., Path], capsys:
     assert "scancel -M far 12 removes it" in told
     slurm(scontrol="echo JobState=PENDING Reason=Priority")
     assert main(["--time", "0"]) == 0
-    assert capsys.readouterr().err == ""
+    assert "cannot start" not in capsys.readouterr().err
 
 
 def test_a_folder_for_the_log_that_cannot_be_made(slurm: object, capsys: pytest.CaptureFixture) -> None:

@@ -48,7 +48,12 @@ class Cluster:
         }
         with open(self.folder / "log", "ab") as log:
             return subprocess.Popen(
-                ["bash", str(self.script), *arguments], env=environment, cwd=self.folder, stdout=log, stderr=log
+                ["bash", str(self.script), *arguments],
+                env=environment,
+                cwd=self.folder,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
             )
 
     def run(self, supervisor: str, *arguments: str, **slurm: str) -> int:
@@ -260,19 +265,22 @@ def test_at_its_time_limit_a_job_is_requeued_before_its_ranks_have_saved(cluster
     assert cluster.requeued == ["12"]
 
 
-def test_a_time_limit_before_the_supervisor_exists_requeues_the_job(cluster):
+@pytest.mark.parametrize("setup", ["kill 0", "kill $$", "trap '' TERM; kill 0; exit 1", "kill -KILL $$"])
+def test_a_time_limit_before_the_supervisor_exists_requeues_the_job(cluster, setup):
     slurm_says(cluster, "JobState=COMPLETING Reason=TimeLimit")
     cluster.script = cluster.folder / "site.sbatch"
-    cluster.script.write_text(render(SlurmResources(), Site(setup=["kill $$"])))
-    assert cluster.run("exit 143") == 143
-    assert cluster.requeued == ["12"]
+    cluster.script.write_text(render(SlurmResources(), Site(setup=[setup])))
+    (cluster.folder / "run").mkdir()
+    for _ in range(3):
+        assert cluster.run("exit 0", "run.dir=run", SLURM_RESTART_COUNT="7") != 0
+    assert cluster.requeued == ["12", "12"]
+    assert not (cluster.folder / "called").exists()
 
 
-@pytest.mark.parametrize("end", ["exit 1", "kill -KILL $$"])
-def test_a_job_that_ends_inside_its_setup_says_so(cluster, end):
+def test_a_job_that_ends_inside_its_setup_says_so(cluster):
     slurm_says(cluster, "JobState=COMPLETING Reason=TimeLimit")
     cluster.script = cluster.folder / "site.sbatch"
-    cluster.script.write_text(render(SlurmResources(), Site(setup=["kill $$", end])))
+    cluster.script.write_text(render(SlurmResources(), Site(setup=["trap '' TERM; kill 0"])))
     assert cluster.run("") != 0
     assert "before its training has started" in cluster.said("log")[0]
 

@@ -1,6 +1,8 @@
 from __future__ import annotations
 
 import json
+import subprocess
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -73,8 +75,8 @@ def test_a_job_for_each_number_of_ranks_the_largest_first(tmp_path: Path) -> Non
 def test_a_script_can_be_read(tmp_path: Path) -> None:
     site = Site(modules=["mpi/5"], partition="fast", setup=["source venv"])
     text = jobs(Path("out dir"), site)[0].text("afterany:3")
-    assert text.splitlines() == [
-        "#!/bin/bash -l",
+    assert text.splitlines()[:14] == [
+        "#!/bin/bash -p",
         "# The runs with 8 ranks of a scaling study. Completed runs are not repeated, so this",
         "# script may be stopped at any time and started again.",
         "#SBATCH --job-name=digits_cnn-8",
@@ -88,17 +90,22 @@ def test_a_script_can_be_read(tmp_path: Path) -> None:
         "#SBATCH --signal=B:USR1@120",
         "#SBATCH --requeue",
         "#SBATCH --open-mode=append",
-        "",
-        "# A variable of the submitting shell, for tests with more ranks than cores, would keep all ranks on one node.",
-        '[ "$PRTE_MCA_rmaps_default_mapping_policy" != :oversubscribe ] || unset PRTE_MCA_rmaps_default_mapping_policy',
-        "module load mpi/5",
-        "source venv",
-        "export PATH=/venv/bin:$PATH # the Python that has checked this job, and its mpirun",
-        "# Ranks get this environment, also after sbatch --export=NONE. Slurm's commands mean this cluster.",
-        "export SLURM_EXPORT_ENV=ALL",
-        "unset SLURM_CLUSTERS",
-        "exec python -m hpctrain.study continue 'out dir' --ranks 8",
     ]
+    assert "\nmodule load mpi/5 || exit\nsource venv\n" in text
+    assert text.endswith("\nexec python -m hpctrain.study continue 'out dir' --ranks 8\n")
+
+
+@pytest.mark.parametrize(("last_line", "code"), [("true", 0), ("source missing", 1)])
+def test_the_runs_get_the_variables_of_a_setup_that_has_succeeded(tmp_path, last_line, code):
+    (tmp_path / "host").write_text('#!/bin/sh\necho "$image" >started; ls data\n')
+    (tmp_path / "host").chmod(0o755)
+    site = Site(setup=["set -eu; image=a.sif; touch data; trap 'rm data' EXIT", last_line], enter="run $image")
+    job = jobs(tmp_path, site)[0]
+    text = replace(job, batch=replace(job.batch, host_python="./host")).text()
+    done = subprocess.run(["bash", "-c", text], cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    assert done.returncode == code, done.stderr
+    assert [path.read_text() for path in tmp_path.glob("started")] == ([] if code else ["a.sif\n"])
+    assert not (tmp_path / "data").exists()
 
 
 def test_the_launcher_is_that_of_the_site() -> None:

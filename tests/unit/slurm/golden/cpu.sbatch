@@ -1,4 +1,4 @@
-#!/bin/bash -l
+#!/bin/bash -p
 # hpctrain as a Slurm job:  sbatch [OPTION ...] THIS_FILE [JOB.toml] [section.key=value ...]
 # After a failure a supervisor starts the ranks again, inside this job. Before a time limit or a preemption the job
 # saves a checkpoint and is requeued. Then it continues in the same run directory from the newest checkpoint.
@@ -17,59 +17,17 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 
-# Stop requests: USR1, before a time limit or from a user; TERM, when Slurm ends the job. Both may arrive before the
-# supervisor exists.
-asked='' ended_by_slurm='' asking='' pid='' code='' decided=''
-trap 'asked=1; ask_to_stop' USR1
-trap 'asked=1; ended_by_slurm=1; ask_to_stop; on_term' TERM
-on_term() {
-    if [ -n "$pid" ]; then
-        requeue_if_due
-    else # the script may not live to decide about a requeue
-        echo "train.sbatch: Slurm ends this job before its training has started." \
-            "If that was the time limit, modules and setup need a longer one" >&2
-    fi
-}
-# The signal is repeated: the supervisor ignores it while it starts.
-ask_to_stop() {
-    [ -z "$pid" ] || [ -n "$asking" ] && return
-    while sleep 0.2 && kill -USR1 "$pid"; do sleep 1; done &>/dev/null &
-    asking=$!
-}
-
-start_again() {
-    echo "train.sbatch: requeuing the job $1" >&2
-    scontrol requeue "$job" && return
-    echo "train.sbatch: Slurm refuses to requeue the job; where a site forbids that, submit with --chain N" >&2
-    false
-}
-
-module load python/3.12 mpich/4.2
-source .venv/bin/activate
-export OMPI_MCA_btl_tcp_if_include=ib0
-export FI_TCP_IFACE=ib0
-export NCCL_SOCKET_IFNAME=ib0
-export GLOO_SOCKET_IFNAME=ib0
-# Ranks get this environment, also after sbatch --export=NONE. Slurm's commands mean this cluster.
-export SLURM_EXPORT_ENV=ALL
-unset SLURM_CLUSTERS
-# Slurm's pmi2 plugin cuts lines after 1024 bytes. With UCX, unlike libfabric, MPICH may send longer ones.
-if [ "$SLURM_JOB_NUM_NODES" -gt 1 ] && [ -z "$MPIR_CVAR_CH4_NETMOD" ] &&
-    mpichversion 2>/dev/null | grep -q '^MPICH Device:.*ucx.*ofi'; then
-    export MPIR_CVAR_CH4_NETMOD=ofi FI_PROVIDER=${FI_PROVIDER:-^sockets}
-fi
-# Intel MPI needs Slurm's PMI-2 library under srun. Other MPIs ignore the variable.
-slurm_root=$(dirname -- "$(realpath -- "$(command -v srun)")")/..
-for library in "$slurm_root"/{lib64,lib,lib/*-linux-gnu}/{,slurm/,slurmpmi/}libpmi2.so{,.0}; do
-    [ -z "$I_MPI_PMI_LIBRARY" ] && [ -e "$library" ] && export I_MPI_PMI_LIBRARY=$library
-done
+# With -p above, options, functions and BASH_ENV of the submitting shell do not reach this one.
+set +eup
+unset TMOUT
 
 unset HPCTRAIN_JOB_TEXT # of another job, from which this one may have been submitted
 set -- jobs/digits_cnn.toml "$@"
 
 # The directory of this job, the same after each restart. The elements of an array have their own below it, and %a in a
 # setting is the number of the element.
-job_dir=/scratch/ada/runs/$SLURM_JOB_NAME/slurm-${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}
+own_dir=/scratch/ada/runs/$SLURM_JOB_NAME/slurm-${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}
+job_dir=$own_dir
 for argument; do
     case $argument in
     run.dir='~'/*) job_dir=$HOME/${argument#run.dir=?/} ;;
@@ -84,12 +42,6 @@ else
     run_dir=$job_dir
     job=$SLURM_JOB_ID
 fi
-
-launcher=(srun --mpi=pmi2 --wait=30 ${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK})
-ranks=${SLURM_NTASKS:-$((SLURM_JOB_NUM_NODES * ${SLURM_NTASKS_PER_NODE:-1}))}
-apostrophe="'\"'\"'"
-quote() { for word; do printf "'%s' " "${word//\'/$apostrophe}"; done; }
-supervisor=(python -m hpctrain.supervise --ranks "$ranks" --launcher "$(quote "${launcher[@]}")" --python python)
 
 # A cancelled job is over, and Slurm itself requeues a preempted one. At the time limit the job cannot wait for its
 # ranks to save: Slurm may kill this shell together with them.
@@ -115,11 +67,198 @@ requeue() {
     fi
     echo "train.sbatch: to continue, submit the same job with run.dir=$job_dir" >&2
 }
+start_again() {
+    echo "train.sbatch: requeuing the job $1" >&2
+    scontrol requeue "$job" && return
+    echo "train.sbatch: Slurm refuses to requeue the job; where a site forbids that, submit with --chain N" >&2
+    false
+}
 
-(trap '' USR1 && exec "${supervisor[@]}" "$@" run.dir="$run_dir") &
+# Stop requests: USR1, before a time limit or from a user; TERM, when Slurm ends the job. Both may arrive before the
+# supervisor exists.
+on_term() {
+    [ -n "$pid" ] || echo "train.sbatch: Slurm ends this job before its training has started." \
+        "If that was the time limit, modules and setup need a longer one" >&2
+    requeue_if_due
+}
+# The signal is repeated: the supervisor ignores it while it starts.
+ask_to_stop() {
+    [ -z "$pid" ] || [ -n "$asking" ] && return
+    while sleep 0.2 && kill -USR1 "$pid"; do sleep 1; done &>/dev/null &
+    asking=$!
+}
+asked='' ended_by_slurm='' asking='' pid='' code='' decided=''
+trap 'asked=1; ask_to_stop' USR1
+trap 'asked=1; ended_by_slurm=1; ask_to_stop; on_term; [ -n "$pid" ] || exit 143' TERM
+
+# Login files, modules and setup run in a shell of their own, whose options and traps cannot reach this one. It reports
+# each command on descriptor 240, and goes on if the answer on 241 is an empty line. It lives as long as the job,
+# because its EXIT trap may remove what the ranks need.
+mapfile -t user_script <<'END_OF_SETUP'
+set +aeu; trap : USR1; builtin cd -- "$HPCTRAIN_FOLDER" || exit; unset HPCTRAIN_FOLDER # whatever login files did
+if [ "${HPCTRAIN_CONDA:-$CONDA_PREFIX}" != "$CONDA_PREFIX" ]; then conda activate "$HPCTRAIN_CONDA" 2>/dev/null; fi
+hpctrain_python_at_login=$(command -v python); unset HPCTRAIN_CONDA
+hpctrain_report() { # EVENT STATUS "$_", which thus keeps its value
+    [ "$BASHPID" = $$ ] || return 0
+    printf '%s\0' "$1" "$2" "$PWD" "${BASH_SOURCE[1]#"$0"}" "${BASH_LINENO[0]}" "$BASH_COMMAND" "$3" >&240
+    if [[ $BASH_COMMAND = 'conda activate'* ]] && ! declare -F conda >/dev/null; then # a module may only set PATH
+        eval "$(conda shell.bash hook)"
+    fi
+    read -ru 241 hpctrain_answer && [ -z "$hpctrain_answer" ] && return 0
+    trap '' DEBUG ERR
+    return 1
+}
+trap '{ hpctrain_report failed $? "$_"; } 2>/dev/null || exit 1' ERR
+trap '{ hpctrain_report command $? "$_"; } 2>/dev/null || exit 1' DEBUG
+
+module load python/3.12 mpich/4.2 || exit
+source .venv/bin/activate
+
+{ trap - DEBUG ERR; set +aeuvx; trap '' TERM USR1; hpctrain_report ready 0 '' || exit 1; } 2>/dev/null
+(
+    IFS=$'\n'
+    for hpctrain_word in $(compgen -e -X 'hpctrain_*'); do
+        printf 'export %s=%q\n' "$hpctrain_word" "${!hpctrain_word}"
+    done
+    for hpctrain_word in c d f l m n s t u v; do echo "ulimit -S$hpctrain_word $(ulimit -S$hpctrain_word)"; done
+    umask -p
+    printf '\0%s\0%s\0' "$(declare -p "${!hpctrain_@}")" "$(declare -fx)"
+) >&240
+until read -ru 241 hpctrain_answer || [ $? -le 128 ]; do :; done # TMOUT may limit each wait
+exit "${hpctrain_answer:-1}"
+END_OF_SETUP
+# Returns 1 if the job must end, with its exit code in $code.
+run_setup() {
+    local event status folder file number command word reports answers
+    local first='' current='' line='the login files' last_command='' command_before='' remedy=''
+    exec 242>&1
+    coproc user_shell {
+        trap : TERM USR1
+        export HPCTRAIN_FOLDER=$PWD HPCTRAIN_CONDA=$CONDA_PREFIX
+        "$BASH" -l <(printf '%s\n' "${user_script[@]}") "$@" 240>&1 241<&0 >&242 </dev/null
+        printf '%s\0' ended $? '' '' '' '' ''
+        read -r # bash closes the pipes of a process that has ended
+    }
+    user_pid=$! reports=${user_shell[0]} answers=${user_shell[1]}
+    exec 240<&"$reports" 241>&"$answers" {reports}<&- {answers}>&- 242>&-
+    while read_fields event status folder file number command word; do
+        case $event in
+        command) follow_command || break ;;
+        failed) may_go_on || break ;;
+        ended) break ;;
+        esac
+        echo >&241
+        if [ "$event" = ready ]; then
+            user_folder=$folder
+            read_fields user_environment user_variables user_functions && return
+            status=1
+            break
+        fi
+    done
+    [[ -n $event && ($status != 0 || -n $first) ]] && code=$status || code=1
+    echo "train.sbatch: the set-up has ended the job, with exit code $code, in: $(without_secrets "$line")" >&2
+    [ -z "$remedy" ] || echo "train.sbatch: $remedy. If that may fail, end the line of the set-up with || true" >&2
+    return 1
+}
+read_fields() {
+    local name
+    for name; do IFS= read -rd '' -u 240 "${name?}" || return; done
+}
+follow_command() {
+    [[ -z $file && $number -ge ${first:=$number} ]] || return 0 # else it is part of a trap
+    # The ERR trap does not see the first part of `source conda.sh && conda activate`.
+    if [[ $status != 0 && $number != "$current" && $line = *'&&'* && ! $line =~ \|\||(if|while|until)\  ]]; then
+        remedy="this has failed: $(without_secrets "$last_command")"
+        loads_environment "$last_command" || [[ $last_command = @(source|.)' '* ]] && return 1
+    fi
+    current=$number line=${user_script[number - 1]} command_before=$last_command last_command=$command remedy=''
+}
+# A job must not go on in another environment or folder than it has asked for. Other commands may fail in a right
+# script, as mkdir does at the second start.
+may_go_on() {
+    local failed=$command_before next_line=${user_script[number]} # the last command was that of the ERR trap
+    if [ -n "$file" ]; then
+        { read -r failed && read -r next_line; } < <(cd -- "$folder" && sed -n "$number,+1p" <"$file") 2>/dev/null
+    fi
+    last_command='' remedy="this has failed${file:+ in line $number of $file}: $(without_secrets "$failed")"
+    [[ $next_line = *'$?'* ]] && return 0
+    loads_environment "$failed" && return 1
+    [ -z "$file" ] || return 0
+    [[ $failed = @(cd|pushd)' '* ]] && return 1
+    # A file that exists may just end with a test. Its name is the last word, unless it has arguments.
+    if [[ $failed = @(source|.)' '* && ($word = [!-]*[./]* || $word = [./]* || $failed = "${failed%% *} $word") ]]; then
+        (cd -- "$folder" && [ -e "$word" ]) || return 1
+    fi
+    echo "train.sbatch: the set-up goes on after a failure, with exit code $status, in: $(without_secrets "$line")" >&2
+}
+loads_environment() {
+    local start='(^|[;&{] *|then +|do +)' queries='ml +(-|is-|av|help|key|list|purge|show|spider|unload|whatis)'
+    local loads='(module( +-[^ ]+)* +(load|add|swap|switch|restore)|ml|spack +load|(conda|(micro)?mamba|source) +activate)'
+    [[ $1 =~ $start$loads\  && ! $1 =~ $start$queries ]]
+}
+without_secrets() {
+    local secret='(token|secret|passw[a-z]*|key|auth[a-z]*)["'\'']?[=: ]|login [^f]|://.*@'
+    if [[ ${1,,} =~ $secret ]]; then echo "${1%%[ =]*} ..."; else echo "$1"; fi
+}
+# Only for the process that starts the ranks, so that the user's variables replace none of this shell.
+import_environment() {
+    local +x IFS=$'\n'
+    set -- "$user_environment"
+    unset -v $(compgen -e)
+    eval "$1"
+} 2>/dev/null
+# end_setup EXIT_CODE
+end_setup() {
+    trap '' PIPE TERM # the user's EXIT trap may signal the whole process group
+    printf '%s\n' "$1" "$1" >&241
+    wait "$user_pid"
+} 2>/dev/null
+trap 'ended=$?; end_setup $ended' EXIT
+run_setup "$@" || { requeue_if_due; exit "$code"; }
+PATH+=:$(import_environment; echo "$PATH") # a module may provide Slurm's commands
+# A relative run directory lies in the folder that setup has chosen. By the link, the next start knows it earlier.
+if [[ $job_dir = "$own_dir" && $job_dir != /* && ! -e $job_dir ]] &&
+    [ "$(realpath -m -- "${job_dir%/*}")" != "$(realpath -m -- "$user_folder/${job_dir%/*}")" ]; then
+    ln -sfT -- "$user_folder/$job_dir" "$job_dir" 2>/dev/null
+fi
+cd -- "$user_folder" || exit
+
+apostrophe="'\"'\"'"
+quote() { for word; do printf "'%s' " "${word//\'/$apostrophe}"; done; }
+# start_supervisor JOB_DIR SETTING...
+start_supervisor() {
+    import_environment
+    eval "$user_variables"
+    local +x job_dir=$1 enter python launcher ranks supervisor
+    shift
+    export HPCTRAIN_JOB_HAS_GPUS=0 # even if its nodes have some
+    export OMPI_MCA_btl_tcp_if_include=ib0
+    export FI_TCP_IFACE=ib0
+    export NCCL_SOCKET_IFNAME=ib0
+    export GLOO_SOCKET_IFNAME=ib0
+    # Ranks get this environment, also after sbatch --export=NONE. Slurm's commands mean this cluster.
+    export SLURM_EXPORT_ENV=ALL
+    unset SLURM_CLUSTERS
+    # Slurm's pmi2 plugin cuts lines after 1024 bytes. With UCX, unlike libfabric, MPICH may send longer ones.
+    if [ "$SLURM_JOB_NUM_NODES" -gt 1 ] && [ -z "$MPIR_CVAR_CH4_NETMOD" ] &&
+        mpichversion 2>/dev/null | grep -q '^MPICH Device:.*ucx.*ofi'; then
+        export MPIR_CVAR_CH4_NETMOD=ofi FI_PROVIDER=${FI_PROVIDER:-^sockets}
+    fi
+    # Intel MPI needs Slurm's PMI-2 library under srun. Other MPIs ignore the variable.
+    slurm_root=$(dirname -- "$(realpath -- "$(command -v srun)")")/..
+    for library in "$slurm_root"/{lib64,lib,lib/*-linux-gnu}/{,slurm/,slurmpmi/}libpmi2.so{,.0}; do
+        [ -z "$I_MPI_PMI_LIBRARY" ] && [ -e "$library" ] && export I_MPI_PMI_LIBRARY=$library
+    done
+    launcher=(srun --mpi=pmi2 --wait=30 ${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK})
+    ranks=${SLURM_NTASKS:-$((SLURM_JOB_NUM_NODES * ${SLURM_NTASKS_PER_NODE:-1}))}
+    supervisor=(python -m hpctrain.supervise --ranks "$ranks" --launcher "$(quote "${launcher[@]}")" --python python)
+    eval "$user_functions" 2>/dev/null
+    exec "${supervisor[@]}" "$@"
+}
+
+(trap '' USR1 && start_supervisor "$job_dir" "$@" run.dir="$run_dir") &
 pid=$!
 [ -n "$asked" ] && ask_to_stop
-[ -n "$ended_by_slurm" ] && requeue_if_due
 wait $pid
 while kill -0 $pid 2>/dev/null; do wait $pid; done # a signal interrupts `wait`, but not the process
 wait $pid

@@ -1,4 +1,4 @@
-#!/bin/bash
+#!/bin/bash -p
 # hpctrain as a Slurm job:  sbatch [OPTION ...] THIS_FILE [JOB.toml] [section.key=value ...]
 # After a failure a supervisor starts the ranks again, inside this job. Before a time limit or a preemption the job
 # saves a checkpoint and is requeued. Then it continues in the same run directory from the newest checkpoint.
@@ -12,76 +12,21 @@
 #SBATCH --no-requeue
 #SBATCH --open-mode=append
 
-# Stop requests: USR1, before a time limit or from a user; TERM, when Slurm ends the job. Both may arrive before the
-# supervisor exists.
-asked='' ended_by_slurm='' asking='' pid='' code='' decided=''
-trap 'asked=1; ask_to_stop' USR1
-trap 'asked=1; ended_by_slurm=1; ask_to_stop; on_term; end_chain' TERM
-on_term() {
-    if [ -n "$pid" ]; then
-        requeue_if_due
-    else # the script may not live to decide about a requeue
-        echo "train.sbatch: Slurm ends this job before its training has started." \
-            "If that was the time limit, modules and setup need a longer one" >&2
-    fi
-}
-# The signal is repeated: the supervisor ignores it while it starts.
-ask_to_stop() {
-    [ -z "$pid" ] || [ -n "$asking" ] && return
-    while sleep 0.2 && kill -USR1 "$pid"; do sleep 1; done &>/dev/null &
-    asking=$!
-}
-
-# Job 1 of a chain of 3, each of which continues the one before it.
-first_job=$SLURM_JOB_ID position=0 length=3
-chain=runs/digits_cnn/.chain-$first_job
-chain=$(realpath -ms -- "$chain") # setup may change the directory
-export SLURM_RESTART_COUNT=$position # as if it had been requeued so often
-is_continued=''
-start_again() {
-    if [ $((position + 1)) -eq "$length" ] || [ ! -e "$chain" ]; then
-        echo "train.sbatch: the last job of the chain has ended $1, and the run is not complete" >&2
-        return 1
-    fi
-    echo "train.sbatch: this job has ended $1, and the next job of the chain continues the run" >&2
-    is_continued=1
-}
-# The run is complete, has failed or is cancelled, unless this job was stopped or preempted.
-end_chain() {
-    [ -z "$is_continued" ] && [ -e "$chain" ] || return 0
-    case $(scontrol show job --oneliner "$SLURM_JOB_ID") in
-    *' PreemptTime='[0-9]*) start_again 'by preemption' && return ;;
-    # Once the supervisor exists, requeue_if_due decides about a time limit.
-    *' Reason=TimeLimit '*) [ -z "$pid" ] && start_again 'at its time limit' && decided=1 && return ;;
-    esac
-    read -ra jobs <"$chain"
-    rm -f -- "$chain"
-    [ $((position + 1)) -eq "$length" ] || scancel "${jobs[@]:position+1}"
-}
-trap end_chain EXIT
-if [ -e "$chain" ]; then
-    # Each job that starts adds a line. Slurm also starts a job after one that was cancelled while it waited.
-    echo >>"$chain"
-    if [ "$(grep -c '' -- "$chain")" != $((position + 2)) ]; then
-        echo "train.sbatch: the chain ends here, because the job before this one has never started" >&2
-        exit 1
-    fi
-elif [ "$position" -gt 0 ]; then
-    echo "train.sbatch: an earlier job has ended the chain" >&2
-    exit 0
-fi
-
-export HPCTRAIN_POLL_SECONDS=60
-# Ranks get this environment, also after sbatch --export=NONE. Slurm's commands mean this cluster.
-export SLURM_EXPORT_ENV=ALL
-unset SLURM_CLUSTERS
+# With -p above, options, functions and BASH_ENV of the submitting shell do not reach this one.
+set +eup
+unset TMOUT
 
 unset HPCTRAIN_JOB_TEXT # of another job, from which this one may have been submitted
 set -- jobs/digits_cnn.toml "$@"
 
+# Job 1 of a chain of 3, each of which continues the one before it.
+first_job=$SLURM_JOB_ID position=0 length=3
+chain=runs/digits_cnn/.chain-$first_job is_continued=''
+
 # The directory of this job, the same after each restart. The elements of an array have their own below it, and %a in a
 # setting is the number of the element.
-job_dir=runs/$SLURM_JOB_NAME/slurm-$first_job
+own_dir=runs/$SLURM_JOB_NAME/slurm-$first_job
+job_dir=$own_dir
 for argument; do
     case $argument in
     run.dir='~'/*) job_dir=$HOME/${argument#run.dir=?/} ;;
@@ -96,16 +41,6 @@ else
     run_dir=$job_dir
     job=$SLURM_JOB_ID
 fi
-
-set -u # a variable that is not set would drop a word
-enter=(singularity run "$SIF")
-python=(env/bin/python)
-set +u
-launcher=(srun --wait=30 ${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK})
-ranks=${SLURM_NTASKS:-$((SLURM_JOB_NUM_NODES * ${SLURM_NTASKS_PER_NODE:-1}))}
-apostrophe="'\"'\"'"
-quote() { for word; do printf "'%s' " "${word//\'/$apostrophe}"; done; }
-supervisor=(/home/ada/.venv/bin/python -m hpctrain.supervise --ranks "$ranks" --launcher "$(quote "${launcher[@]}")" --enter "$(quote "${enter[@]}")" --python "$(quote "${python[@]}")")
 
 # A cancelled job is over, and Slurm itself requeues a preempted one. At the time limit the job cannot wait for its
 # ranks to save: Slurm may kill this shell together with them.
@@ -131,11 +66,245 @@ requeue() {
     fi
     echo "train.sbatch: to continue, submit the same job with run.dir=$job_dir" >&2
 }
+chain=$(realpath -ms -- "$chain") # setup may change the directory
+export SLURM_RESTART_COUNT=$position # as if it had been requeued so often
+start_again() {
+    if [ $((position + 1)) -eq "$length" ] || [ ! -e "$chain" ]; then
+        echo "train.sbatch: the last job of the chain has ended $1, and the run is not complete" >&2
+        return 1
+    fi
+    echo "train.sbatch: this job has ended $1, and the next job of the chain continues the run" >&2
+    is_continued=1
+}
+# The run is complete, has failed or is cancelled, unless this job was stopped or preempted.
+end_chain() {
+    [ -z "$is_continued" ] && [ -e "$chain" ] || return 0
+    case $(scontrol show job --oneliner "$SLURM_JOB_ID") in
+    *' PreemptTime='[0-9]*) [ "$code" != 0 ] && start_again 'by preemption' && return ;;
+    esac
+    local later=("${chain_jobs[@]:position+1}") last=${chain_jobs[length - 1]}
+    if [ "$code" = 0 ] && [ ${#later[@]} -gt 0 ]; then
+        echo complete >>"$chain" # for those that start nevertheless
+        # The last job stands for the run. So it must start and succeed if another job waits for that.
+        if squeue --noheader --user="$UID" --states=PENDING --format=%E | grep -qE "afterok:([0-9]+:)*$last\b"; then
+            unset "later[${#later[@]} - 1]"
+            [ ${#later[@]} -eq 0 ] || scancel "${later[@]}"
+        else
+            scancel "${later[@]}" && rm -f -- "$chain"
+        fi
+    else
+        rm -f -- "$chain"
+        [ ${#later[@]} -eq 0 ] || scancel "${later[@]}"
+    fi
+}
+# Whether Slurm has given nodes to this job: then it is not one that its user has cancelled while it waited.
+was_launched() {
+    scontrol show job --oneliner "$1" 2>/dev/null | grep -q ' NodeList=[^ (]' ||
+        sacct --jobs="$1" --allocations --noheader --parsable2 --format=NodeList | grep -qv '^None'
+}
+# The file has the numbers of all jobs in its first line, and then a line for each job whose turn has come.
+join_chain() {
+    if [ ! -e "$chain" ]; then
+        [ "$position" -eq 0 ] && return
+        echo "train.sbatch: an earlier job has ended the chain, and the run is not complete" >&2
+        exit 1
+    fi
+    read -ra chain_jobs <"$chain"
+    if grep -qx complete -- "$chain"; then
+        echo "train.sbatch: an earlier job of the chain has completed the run" >&2
+        [ $((position + 1)) -lt "$length" ] || rm -f -- "$chain"
+        exit 0
+    fi
+    trap end_chain EXIT
+    local turn
+    for ((turn = $(grep -c '' -- "$chain") - 1; turn < position; turn++)); do
+        if ! was_launched "${chain_jobs[turn]}"; then
+            echo "train.sbatch: the chain ends here, because job ${chain_jobs[turn]} has never started" >&2
+            exit 1
+        fi
+        echo "train.sbatch: Slurm has failed to launch job ${chain_jobs[turn]}, so this one takes its place" >&2
+        echo >>"$chain"
+    done
+    echo >>"$chain"
+}
 
-(trap '' USR1 && exec "${supervisor[@]}" "$@" run.dir="$run_dir") &
+# Stop requests: USR1, before a time limit or from a user; TERM, when Slurm ends the job. Both may arrive before the
+# supervisor exists.
+on_term() {
+    [ -n "$pid" ] || echo "train.sbatch: Slurm ends this job before its training has started." \
+        "If that was the time limit, modules and setup need a longer one" >&2
+    requeue_if_due
+}
+# The signal is repeated: the supervisor ignores it while it starts.
+ask_to_stop() {
+    [ -z "$pid" ] || [ -n "$asking" ] && return
+    while sleep 0.2 && kill -USR1 "$pid"; do sleep 1; done &>/dev/null &
+    asking=$!
+}
+asked='' ended_by_slurm='' asking='' pid='' code='' decided=''
+trap 'asked=1; ask_to_stop' USR1
+trap 'asked=1; ended_by_slurm=1; ask_to_stop; on_term; end_chain; [ -n "$pid" ] || exit 143' TERM
+
+join_chain
+
+# Login files, modules and setup run in a shell of their own, whose options and traps cannot reach this one. It reports
+# each command on descriptor 240, and goes on if the answer on 241 is an empty line. It lives as long as the job,
+# because its EXIT trap may remove what the ranks need.
+mapfile -t user_script <<'END_OF_SETUP'
+set +aeu; trap : USR1; builtin cd -- "$HPCTRAIN_FOLDER" || exit; unset HPCTRAIN_FOLDER # whatever login files did
+if [ "${HPCTRAIN_CONDA:-$CONDA_PREFIX}" != "$CONDA_PREFIX" ]; then conda activate "$HPCTRAIN_CONDA" 2>/dev/null; fi
+hpctrain_python_at_login=$(command -v python); unset HPCTRAIN_CONDA
+hpctrain_report() { # EVENT STATUS "$_", which thus keeps its value
+    [ "$BASHPID" = $$ ] || return 0
+    printf '%s\0' "$1" "$2" "$PWD" "${BASH_SOURCE[1]#"$0"}" "${BASH_LINENO[0]}" "$BASH_COMMAND" "$3" >&240
+    if [[ $BASH_COMMAND = 'conda activate'* ]] && ! declare -F conda >/dev/null; then # a module may only set PATH
+        eval "$(conda shell.bash hook)"
+    fi
+    read -ru 241 hpctrain_answer && [ -z "$hpctrain_answer" ] && return 0
+    trap '' DEBUG ERR
+    return 1
+}
+trap '{ hpctrain_report failed $? "$_"; } 2>/dev/null || exit 1' ERR
+trap '{ hpctrain_report command $? "$_"; } 2>/dev/null || exit 1' DEBUG
+
+set -u # a variable that is not set would drop a word
+hpctrain_enter=(singularity run "$SIF")
+hpctrain_python=(env/bin/python)
+
+{ trap - DEBUG ERR; set +aeuvx; trap '' TERM USR1; hpctrain_report ready 0 '' || exit 1; } 2>/dev/null
+(
+    IFS=$'\n'
+    for hpctrain_word in $(compgen -e -X 'hpctrain_*'); do
+        printf 'export %s=%q\n' "$hpctrain_word" "${!hpctrain_word}"
+    done
+    for hpctrain_word in c d f l m n s t u v; do echo "ulimit -S$hpctrain_word $(ulimit -S$hpctrain_word)"; done
+    umask -p
+    printf '\0%s\0%s\0' "$(declare -p "${!hpctrain_@}")" "$(declare -fx)"
+) >&240
+until read -ru 241 hpctrain_answer || [ $? -le 128 ]; do :; done # TMOUT may limit each wait
+exit "${hpctrain_answer:-1}"
+END_OF_SETUP
+# Returns 1 if the job must end, with its exit code in $code.
+run_setup() {
+    local event status folder file number command word reports answers
+    local first='' current='' line='the login files' last_command='' command_before='' remedy=''
+    exec 242>&1
+    coproc user_shell {
+        trap : TERM USR1
+        export HPCTRAIN_FOLDER=$PWD HPCTRAIN_CONDA=$CONDA_PREFIX
+        "$BASH" <(printf '%s\n' "${user_script[@]}") "$@" 240>&1 241<&0 >&242 </dev/null
+        printf '%s\0' ended $? '' '' '' '' ''
+        read -r # bash closes the pipes of a process that has ended
+    }
+    user_pid=$! reports=${user_shell[0]} answers=${user_shell[1]}
+    exec 240<&"$reports" 241>&"$answers" {reports}<&- {answers}>&- 242>&-
+    while read_fields event status folder file number command word; do
+        case $event in
+        command) follow_command || break ;;
+        failed) may_go_on || break ;;
+        ended) break ;;
+        esac
+        echo >&241
+        if [ "$event" = ready ]; then
+            user_folder=$folder
+            read_fields user_environment user_variables user_functions && return
+            status=1
+            break
+        fi
+    done
+    [[ -n $event && ($status != 0 || -n $first) ]] && code=$status || code=1
+    echo "train.sbatch: the set-up has ended the job, with exit code $code, in: $(without_secrets "$line")" >&2
+    [ -z "$remedy" ] || echo "train.sbatch: $remedy. If that may fail, end the line of the set-up with || true" >&2
+    return 1
+}
+read_fields() {
+    local name
+    for name; do IFS= read -rd '' -u 240 "${name?}" || return; done
+}
+follow_command() {
+    [[ -z $file && $number -ge ${first:=$number} ]] || return 0 # else it is part of a trap
+    # The ERR trap does not see the first part of `source conda.sh && conda activate`.
+    if [[ $status != 0 && $number != "$current" && $line = *'&&'* && ! $line =~ \|\||(if|while|until)\  ]]; then
+        remedy="this has failed: $(without_secrets "$last_command")"
+        loads_environment "$last_command" || [[ $last_command = @(source|.)' '* ]] && return 1
+    fi
+    current=$number line=${user_script[number - 1]} command_before=$last_command last_command=$command remedy=''
+}
+# A job must not go on in another environment or folder than it has asked for. Other commands may fail in a right
+# script, as mkdir does at the second start.
+may_go_on() {
+    local failed=$command_before next_line=${user_script[number]} # the last command was that of the ERR trap
+    if [ -n "$file" ]; then
+        { read -r failed && read -r next_line; } < <(cd -- "$folder" && sed -n "$number,+1p" <"$file") 2>/dev/null
+    fi
+    last_command='' remedy="this has failed${file:+ in line $number of $file}: $(without_secrets "$failed")"
+    [[ $next_line = *'$?'* ]] && return 0
+    loads_environment "$failed" && return 1
+    [ -z "$file" ] || return 0
+    [[ $failed = @(cd|pushd)' '* ]] && return 1
+    # A file that exists may just end with a test. Its name is the last word, unless it has arguments.
+    if [[ $failed = @(source|.)' '* && ($word = [!-]*[./]* || $word = [./]* || $failed = "${failed%% *} $word") ]]; then
+        (cd -- "$folder" && [ -e "$word" ]) || return 1
+    fi
+    echo "train.sbatch: the set-up goes on after a failure, with exit code $status, in: $(without_secrets "$line")" >&2
+}
+loads_environment() {
+    local start='(^|[;&{] *|then +|do +)' queries='ml +(-|is-|av|help|key|list|purge|show|spider|unload|whatis)'
+    local loads='(module( +-[^ ]+)* +(load|add|swap|switch|restore)|ml|spack +load|(conda|(micro)?mamba|source) +activate)'
+    [[ $1 =~ $start$loads\  && ! $1 =~ $start$queries ]]
+}
+without_secrets() {
+    local secret='(token|secret|passw[a-z]*|key|auth[a-z]*)["'\'']?[=: ]|login [^f]|://.*@'
+    if [[ ${1,,} =~ $secret ]]; then echo "${1%%[ =]*} ..."; else echo "$1"; fi
+}
+# Only for the process that starts the ranks, so that the user's variables replace none of this shell.
+import_environment() {
+    local +x IFS=$'\n'
+    set -- "$user_environment"
+    unset -v $(compgen -e)
+    eval "$1"
+} 2>/dev/null
+# end_setup EXIT_CODE
+end_setup() {
+    trap '' PIPE TERM # the user's EXIT trap may signal the whole process group
+    printf '%s\n' "$1" "$1" >&241
+    wait "$user_pid"
+} 2>/dev/null
+trap 'ended=$?; end_chain; end_setup $ended' EXIT
+run_setup "$@" || { requeue_if_due; exit "$code"; }
+PATH+=:$(import_environment; echo "$PATH") # a module may provide Slurm's commands
+# A relative run directory lies in the folder that setup has chosen. By the link, the next start knows it earlier.
+if [[ $job_dir = "$own_dir" && $job_dir != /* && ! -e $job_dir ]] &&
+    [ "$(realpath -m -- "${job_dir%/*}")" != "$(realpath -m -- "$user_folder/${job_dir%/*}")" ]; then
+    ln -sfT -- "$user_folder/$job_dir" "$job_dir" 2>/dev/null
+fi
+cd -- "$user_folder" || exit
+
+apostrophe="'\"'\"'"
+quote() { for word; do printf "'%s' " "${word//\'/$apostrophe}"; done; }
+# start_supervisor JOB_DIR SETTING...
+start_supervisor() {
+    import_environment
+    eval "$user_variables"
+    local +x job_dir=$1 enter python launcher ranks supervisor
+    shift
+    export HPCTRAIN_JOB_HAS_GPUS=1 # the ranks end if they find none
+    export HPCTRAIN_POLL_SECONDS=60
+    # Ranks get this environment, also after sbatch --export=NONE. Slurm's commands mean this cluster.
+    export SLURM_EXPORT_ENV=ALL
+    unset SLURM_CLUSTERS
+    enter=("${hpctrain_enter[@]}")
+    python=("${hpctrain_python[@]}")
+    launcher=(srun --wait=30 ${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK})
+    ranks=${SLURM_NTASKS:-$((SLURM_JOB_NUM_NODES * ${SLURM_NTASKS_PER_NODE:-1}))}
+    supervisor=(/home/ada/.venv/bin/python -m hpctrain.supervise --ranks "$ranks" --launcher "$(quote "${launcher[@]}")" --enter "$(quote "${enter[@]}")" --python "$(quote "${python[@]}")")
+    eval "$user_functions" 2>/dev/null
+    exec "${supervisor[@]}" "$@"
+}
+
+(trap '' USR1 && start_supervisor "$job_dir" "$@" run.dir="$run_dir") &
 pid=$!
 [ -n "$asked" ] && ask_to_stop
-[ -n "$ended_by_slurm" ] && requeue_if_due
 wait $pid
 while kill -0 $pid 2>/dev/null; do wait $pid; done # a signal interrupts `wait`, but not the process
 wait $pid

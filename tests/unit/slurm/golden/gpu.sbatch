@@ -1,4 +1,4 @@
-#!/bin/bash
+#!/bin/bash -p
 # hpctrain as a Slurm job:  sbatch [OPTION ...] THIS_FILE [JOB.toml] [section.key=value ...]
 # After a failure a supervisor starts the ranks again, inside this job. Before a time limit or a preemption the job
 # saves a checkpoint and is requeued. Then it continues in the same run directory from the newest checkpoint.
@@ -15,43 +15,17 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 
-# Stop requests: USR1, before a time limit or from a user; TERM, when Slurm ends the job. Both may arrive before the
-# supervisor exists.
-asked='' ended_by_slurm='' asking='' pid='' code='' decided=''
-trap 'asked=1; ask_to_stop' USR1
-trap 'asked=1; ended_by_slurm=1; ask_to_stop; on_term' TERM
-on_term() {
-    if [ -n "$pid" ]; then
-        requeue_if_due
-    else # the script may not live to decide about a requeue
-        echo "train.sbatch: Slurm ends this job before its training has started." \
-            "If that was the time limit, modules and setup need a longer one" >&2
-    fi
-}
-# The signal is repeated: the supervisor ignores it while it starts.
-ask_to_stop() {
-    [ -z "$pid" ] || [ -n "$asking" ] && return
-    while sleep 0.2 && kill -USR1 "$pid"; do sleep 1; done &>/dev/null &
-    asking=$!
-}
-
-start_again() {
-    echo "train.sbatch: requeuing the job $1" >&2
-    scontrol requeue "$job" && return
-    echo "train.sbatch: Slurm refuses to requeue the job; where a site forbids that, submit with --chain N" >&2
-    false
-}
-
-# Ranks get this environment, also after sbatch --export=NONE. Slurm's commands mean this cluster.
-export SLURM_EXPORT_ENV=ALL
-unset SLURM_CLUSTERS
+# With -p above, options, functions and BASH_ENV of the submitting shell do not reach this one.
+set +eup
+unset TMOUT
 
 unset HPCTRAIN_JOB_TEXT # of another job, from which this one may have been submitted
 set -- jobs/digits_cnn.toml run.device=cuda "$@"
 
 # The directory of this job, the same after each restart. The elements of an array have their own below it, and %a in a
 # setting is the number of the element.
-job_dir=runs/$SLURM_JOB_NAME/slurm-${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}
+own_dir=runs/$SLURM_JOB_NAME/slurm-${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}
+job_dir=$own_dir
 for argument; do
     case $argument in
     run.dir='~'/*) job_dir=$HOME/${argument#run.dir=?/} ;;
@@ -66,12 +40,6 @@ else
     run_dir=$job_dir
     job=$SLURM_JOB_ID
 fi
-
-launcher=(srun --mpi=pmix --wait=30 ${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK})
-ranks=${SLURM_NTASKS:-$((SLURM_JOB_NUM_NODES * ${SLURM_NTASKS_PER_NODE:-1}))}
-apostrophe="'\"'\"'"
-quote() { for word; do printf "'%s' " "${word//\'/$apostrophe}"; done; }
-supervisor=(python -m hpctrain.supervise --ranks "$ranks" --launcher "$(quote "${launcher[@]}")" --python python)
 
 # A cancelled job is over, and Slurm itself requeues a preempted one. At the time limit the job cannot wait for its
 # ranks to save: Slurm may kill this shell together with them.
@@ -97,11 +65,49 @@ requeue() {
     fi
     echo "train.sbatch: to continue, submit the same job with run.dir=$job_dir" >&2
 }
+start_again() {
+    echo "train.sbatch: requeuing the job $1" >&2
+    scontrol requeue "$job" && return
+    echo "train.sbatch: Slurm refuses to requeue the job; where a site forbids that, submit with --chain N" >&2
+    false
+}
 
-(trap '' USR1 && exec "${supervisor[@]}" "$@" run.dir="$run_dir") &
+# Stop requests: USR1, before a time limit or from a user; TERM, when Slurm ends the job. Both may arrive before the
+# supervisor exists.
+on_term() {
+    [ -n "$pid" ] || echo "train.sbatch: Slurm ends this job before its training has started." \
+        "If that was the time limit, modules and setup need a longer one" >&2
+    requeue_if_due
+}
+# The signal is repeated: the supervisor ignores it while it starts.
+ask_to_stop() {
+    [ -z "$pid" ] || [ -n "$asking" ] && return
+    while sleep 0.2 && kill -USR1 "$pid"; do sleep 1; done &>/dev/null &
+    asking=$!
+}
+asked='' ended_by_slurm='' asking='' pid='' code='' decided=''
+trap 'asked=1; ask_to_stop' USR1
+trap 'asked=1; ended_by_slurm=1; ask_to_stop; on_term; [ -n "$pid" ] || exit 143' TERM
+
+apostrophe="'\"'\"'"
+quote() { for word; do printf "'%s' " "${word//\'/$apostrophe}"; done; }
+# start_supervisor JOB_DIR SETTING...
+start_supervisor() {
+    local +x job_dir=$1 enter python launcher ranks supervisor
+    shift
+    export HPCTRAIN_JOB_HAS_GPUS=1 # the ranks end if they find none
+    # Ranks get this environment, also after sbatch --export=NONE. Slurm's commands mean this cluster.
+    export SLURM_EXPORT_ENV=ALL
+    unset SLURM_CLUSTERS
+    launcher=(srun --mpi=pmix --wait=30 ${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK})
+    ranks=${SLURM_NTASKS:-$((SLURM_JOB_NUM_NODES * ${SLURM_NTASKS_PER_NODE:-1}))}
+    supervisor=(python -m hpctrain.supervise --ranks "$ranks" --launcher "$(quote "${launcher[@]}")" --python python)
+    exec "${supervisor[@]}" "$@"
+}
+
+(trap '' USR1 && start_supervisor "$job_dir" "$@" run.dir="$run_dir") &
 pid=$!
 [ -n "$asked" ] && ask_to_stop
-[ -n "$ended_by_slurm" ] && requeue_if_due
 wait $pid
 while kill -0 $pid 2>/dev/null; do wait $pid; done # a signal interrupts `wait`, but not the process
 wait $pid
