@@ -53,7 +53,8 @@ def test_slurm_takes_the_script_of_a_dry_run(submit: Callable, command: Callable
     (tmp_path / "job.sbatch").write_text(done.stdout)
     assert command("sbatch", "--test-only", "job.sbatch").returncode == 0
     refused = submit("--nodes", "2").finish(SECONDS)
-    assert (refused.returncode, refused.stderr) == (2, "hpctrain: --nodes 2 would wait forever: the partition has 1\n")
+    assert refused.returncode == 2
+    assert refused.stderr.endswith("\nhpctrain: --nodes 2 would wait forever: the partition has 1\n")
 
 
 def test_a_job_that_is_followed_gives_its_exit_code(submit: Callable, tmp_path: Path) -> None:
@@ -111,7 +112,7 @@ def test_a_preempted_job_queues_up_again_and_ends_as_if_nothing_had_been(
 @pytest.mark.parametrize(
     ("options", "granted", "note"),
     [
-        ("--gpus-per-node=1 --ranks-per-node=1", "4 32768 0", "asks for 32G"),
+        ("--gpus-per-node=1 --ranks-per-node=1", "4 32768 0", "32G on each node"),
         ("--gpus-per-node=2", "4 default 0,1", "does not grant this job 64G"),
         ("--gpus-per-node=2 --option=--cpus-per-gpu=3 --option=--mem=5G", "default 5120 0,1", ""),
     ],

@@ -68,8 +68,8 @@ def test_a_chain_whose_report_is_read_after_ctrl_c(start, launch, here, tmp_path
 @pytest.mark.parametrize(
     ("keys", "row", "advice"),
     [
-        ({"python": "/no/such/python"}, "problem python ", "Change `python`"),
-        ({"enter": "no-such-container run"}, "problem python ", "Change `enter`"),
+        ({"python": "/no/such/python"}, "problem python ", "/no/such/python: not found"),
+        ({"enter": "no-such-container run"}, "problem python ", "no-such-container: No such file"),
         ({"partition": "nowhere"}, "problem sbatch ", "Change `partition`"),
     ],
     ids=["python", "enter", "partition"],

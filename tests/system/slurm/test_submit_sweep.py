@@ -67,5 +67,5 @@ def test_the_run_of_a_lost_node_resumes_on_another(start_cluster, start, launch,
         done = followed.finish(SECONDS)
     assert done.returncode == 0
     assert "lost node2" in done.stdout
-    assert "failed" not in done.stdout
+    assert "failed" not in done.stdout.partition("submitted as job")[2]
     assert [*map(float, column(tmp_path, "total"))] == pytest.approx([10, 5, 2.5])

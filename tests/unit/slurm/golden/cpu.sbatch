@@ -167,9 +167,9 @@ read_fields() {
 follow_command() {
     [[ -z $file && $number -ge ${first:=$number} ]] || return 0 # else it is part of a trap
     # The ERR trap does not see the first part of `source conda.sh && conda activate`.
-    if [[ $status != 0 && $number != "$current" && $line = *'&&'* && ! $line =~ \|\||(if|while|until)\  ]]; then
+    if [[ $status != 0 && $number != "$current" && $line = *'&&'* && ! $line =~ \|\||\$\?|(if|while|until)\  ]]; then
         remedy="this has failed: $(without_secrets "$last_command")"
-        loads_environment "$last_command" || [[ $last_command = @(source|.)' '* ]] && return 1
+        loads_environment "$last_command" || misses_path "$last_command" && return 1
     fi
     current=$number line=${user_script[number - 1]} command_before=$last_command last_command=$command remedy=''
 }
@@ -181,15 +181,17 @@ may_go_on() {
         { read -r failed && read -r next_line; } < <(cd -- "$folder" && sed -n "$number,+1p" <"$file") 2>/dev/null
     fi
     last_command='' remedy="this has failed${file:+ in line $number of $file}: $(without_secrets "$failed")"
-    [[ $next_line = *'$?'* ]] && return 0
+    [[ $line$failed$next_line = *'$?'* ]] && return 0
     loads_environment "$failed" && return 1
     [ -z "$file" ] || return 0
-    [[ $failed = @(cd|pushd)' '* ]] && return 1
-    # A file that exists may just end with a test. Its name is the last word, unless it has arguments.
-    if [[ $failed = @(source|.)' '* && ($word = [!-]*[./]* || $word = [./]* || $failed = "${failed%% *} $word") ]]; then
-        (cd -- "$folder" && [ -e "$word" ]) || return 1
-    fi
+    misses_path "$failed" && return 1
     echo "train.sbatch: the set-up goes on after a failure, with exit code $status, in: $(without_secrets "$line")" >&2
+}
+misses_path() {
+    [[ $1 = @(cd|pushd)' '* ]] && return
+    # A file that exists may just end with a test. Its name is the last word, unless it has arguments.
+    [[ $1 = @(source|.)' '* && ($word = [!-]*[./]* || $word = [./]* || $1 = "${1%% *} $word") ]] &&
+        ! (cd -- "$folder" && [ -e "$word" ])
 }
 loads_environment() {
     local start='(^|[;&{] *|then +|do +)' queries='ml +(-|is-|av|help|key|list|purge|show|spider|unload|whatis)'
