@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.adopt.loader_wait import time_loaders
 from hpctrain.adopt.own_resume import earlier_steps
 from hpctrain.adopt.plain_loop import PlainLoop
 from hpctrain.torch_support import patches
@@ -54,6 +55,8 @@ class OptimizerSteps:
             self._has_updated = True
             self._on_first_update(run)
             run.meter.earlier_steps = earlier_steps(optimizer)
+            if run.settings.run.count_flops:  # as in every study
+                time_loaders(run.timer)
         if run and run.trainer:
             run.stepped_optimizers.add(optimizer)
         if run is None or run.trainer or run.checkpoint or not was_updating:

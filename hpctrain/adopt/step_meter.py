@@ -1,4 +1,4 @@
-"""`StepMeter`: what can be measured of the steps of an unchanged script, whose parts cannot be told apart."""
+"""`StepMeter`: what can be measured of the steps of an unchanged script, of whose parts only the loader's is known."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class StepMeter:
         self._batch_size = 0
         self._num_steps = 0
         self._num_restarts = 0
-        self._seconds = 0.0
+        self._seconds = self._data_seconds = 0.0
         self._last_event: Any = None
         self._queued: deque[tuple[Any, Any]] = deque()  # the events around steps that are not yet timed
 
@@ -52,23 +52,29 @@ class StepMeter:
                 self.device = describe_device(f"cuda:{number}")
 
     def end_step(self, samples: int) -> dict[str, float]:
-        """Returns the seconds of the step, in one section. `samples` are those of all ranks, or 0."""
+        """Returns the seconds of the step, as "data" and "other". `samples` are those of all ranks, or 0."""
         self._num_steps += 1
         self._batch_size = max(self._batch_size, samples)
         if self.gpu and not sys.modules["torch"].cuda.is_current_stream_capturing():
-            return {"other": self._seconds_on(self.gpu)}
-        return {"other": self._seconds_on_host()}
+            seconds = self._seconds_on(self.gpu)
+        else:
+            seconds = self._seconds_on_host()
+        data = min(self._data_seconds, seconds)  # a GPU may still work while its host waits
+        return {"data": data, "other": seconds - data}
 
     def _seconds_on_host(self) -> float:
-        return sum(self._run.timer.end_step().values())
+        sections = self._run.timer.end_step()
+        self._data_seconds = sections["data"]
+        return sum(sections.values())
 
     def _seconds_on(self, gpu: Gpu) -> float:
         """The host only queues work. To avoid waiting, a step gets the time of an earlier one that the GPU has done."""
         event = gpu.record(gpu.stream())
+        while self._num_steps <= _AWAITED_STEPS and not gpu.has_reached(event):
+            time.sleep(0)
+        on_host = self._seconds_on_host()
         if self._num_steps <= _AWAITED_STEPS:
-            while not gpu.has_reached(event):
-                time.sleep(0)
-            self._seconds = self._seconds_on_host()
+            self._seconds = on_host
         elif self._num_restarts == self._run.timer.num_restarts:  # else an evaluation or a save lies between the events
             self._queued.append((self._last_event, event))
         self._last_event = event

@@ -26,6 +26,9 @@ from hpctrain.errors import SettingsError
 
 ALPHAS = tuple(column for column, name in enumerate(LINK_COLUMNS) if name.endswith("alpha"))
 BETWEEN = tuple(LINK_COLUMNS.index(name) for name in ("between.alpha", "between.beta", "queued.beta"))
+_INSIDE = tuple(
+    (LINK_COLUMNS.index(f"{level}.alpha"), LINK_COLUMNS.index(f"{level}.beta")) for level in ("messages", "shared")
+)
 
 
 @renamed_arguments(placement="allocation")
@@ -160,8 +163,15 @@ class CostModel:
         return StepTime(compute, slowest - compute, exposed, data, self.other_seconds)
 
     def on_link(self, link: Link) -> CostModel:
-        """The same model with another link between nodes; the ranks of a node share its bandwidth equally."""
+        """The same model with another link between nodes; the ranks of a node share its bandwidth equally.
+
+        Runs on one node may use only one way inside it. The other then counts as equally fast, or else as the link.
+        """
         seconds = self.link_seconds.copy()
+        for level, other in (_INSIDE, _INSIDE[::-1]):
+            for column, other_column, of_link in zip(level, other, (link.alpha, link.beta), strict=True):
+                if np.isnan(seconds[column]):
+                    seconds[column] = np.nan_to_num(seconds[other_column], nan=of_link)
         seconds[list(BETWEEN)] = link.alpha, link.beta, link.beta
         return replace(self, link_seconds=seconds)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from hpctrain.errors import SettingsError
 
@@ -95,7 +95,7 @@ LINKS: Mapping[str, NamedLink] = {
     "ndr400": _named(4e11, _INFINIBAND, 1.5e-6, "InfiniBand NDR, packets of 4 KiB; nominal 1.5 us"),
     "slingshot11": _named(2e11, _ROCE, 2e-6, "HPE Slingshot with 200 Gbit/s ports, dragonfly; nominal 2 us"),
 }
-"""Links of one port of a node. For nodes with several ports, give the figures of all ports together."""
+"""Links of one port of a node; "4xslingshot11" is four of them."""
 
 GPU_LINKS: Mapping[str, NamedLink] = {
     "pcie4": _named(16 * 16e9, 128 / 130, 10e-6, "PCIe 4.0, 16 lanes; assumed 10 us"),
@@ -103,21 +103,30 @@ GPU_LINKS: Mapping[str, NamedLink] = {
     "nvlink3": _named(12 * 200e9, 1.0, 5e-6, "the 12 links of an A100; assumed 5 us"),
     "nvlink4": _named(18 * 200e9, 1.0, 5e-6, "the 18 links of an H100; assumed 5 us"),
 }
-"""Links between the GPUs of a node: the nominal rates of one direction, which NCCL does not reach."""
+"""Links between the GPUs of a node: the nominal rates of one direction."""
 
 _FIGURES = re.compile(r"(?P<alpha>[\d.]+) *(?P<time>ns|us|ms) *, *(?P<rate>[\d.]+) *(?P<unit>[KMGT])(?P<kind>bit|B)/s")
+_PORTS = re.compile(r"(?P<ports>[1-9]\d?)x(?P<name>\w+)")
 _SECONDS = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3}
 _UNITS = {"K": 1e3, "M": 1e6, "G": 1e9, "T": 1e12}
 
 
+def split_ports(text: str) -> tuple[int, str]:
+    """The ports and the name in "4xslingshot11"; any other text is one port."""
+    found = _PORTS.fullmatch(text)
+    return (int(found["ports"]), found["name"]) if found else (1, text)
+
+
 def link_of(text: str, named: Mapping[str, NamedLink] = LINKS) -> Link:
-    """The link with this name, or with given values such as "2us,24GB/s" or "50us, 940Mbit/s" (headers are not
-    subtracted).
+    """The link with this name, of one port or as in "4xhdr200" of several; or with values such as "2us,24GB/s".
+
+    Headers are not subtracted from such a rate.
 
     Raises SettingsError for anything else.
     """
-    if text in named:
-        return named[text].link
+    ports, name = split_ports(text)
+    if name in named:
+        return replace(named[name].link, beta=named[name].link.beta / ports)
     found = _FIGURES.fullmatch(text.strip())
     try:
         alpha, rate = (float(found[name]) for name in ("alpha", "rate")) if found else (0.0, 0.0)
@@ -125,7 +134,8 @@ def link_of(text: str, named: Mapping[str, NamedLink] = LINKS) -> Link:
         found, rate = None, 0.0
     if found is None or not (1e-9 <= rate <= 1e15 and alpha <= 1e15):
         raise SettingsError(
-            f'unknown link "{text}"; available: {", ".join(named)}, or give figures such as "2us,24GB/s"'
+            f'unknown link "{text}"; available: {", ".join(named)}; for four ports, as in 4x{[*named][-1]}; or give '
+            'figures such as "2us,24GB/s"'
         )
     bits = 8 if found["kind"] == "B" else 1
     return Link(alpha * _SECONDS[found["time"]], 8 / (rate * _UNITS[found["unit"]] * bits))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from math import inf
 
@@ -16,6 +17,7 @@ from hpctrain.layout.buckets import SMALLEST_BYTES
 
 # How `gradient_sync` in summary.json begins if gradients are sent between nodes during the backward pass.
 _DURING_BACKWARD = "node_shared", "all_reduce (auto"
+_DEVICE_PATH = re.compile(r"\b(nccl|cuda_aware|staged)\b")
 _LONG = 1 << 20  # numbers; for this many the fraction that a compressor sends hardly depends on its headers
 
 
@@ -38,7 +40,7 @@ def strategy_of(job: Job, gradient_sync: str, several_nodes: bool) -> Strategy:
     during_backward &= parallel.shard != "optimizer"  # its reduce-scatter follows backward
     by_nodes = shared or (several_nodes and parallel.strategy == "all_reduce" and parallel.gradient_sync == "auto")
     summed, gathered = "hierarchical" if shared else _algorithm(job), "gathered_by_nodes" if by_nodes else "gathered"
-    return Strategy(
+    found = Strategy(
         parallel.strategy,
         algorithm=summed if summable else gathered,
         shard=parallel.shard,
@@ -51,6 +53,18 @@ def strategy_of(job: Job, gradient_sync: str, several_nodes: bool) -> Strategy:
         sent_share=share * (2 if parallel.gossip == "gradient_tracking" else 1),
         overlaps=parallel.overlap or parallel.shard in ("gradients", "parameters") or during_backward,
     )
+    if path := _DEVICE_PATH.search(gradient_sync):
+        return _on_gpus(found, job, is_staged=path[0] == "staged")
+    return found
+
+
+def _on_gpus(on_hosts: Strategy, job: Job, *, is_staged: bool) -> Strategy:
+    """NCCL sums in a ring, and during the backward pass also inside a node."""
+    parallel = job.parallel
+    is_early = parallel.strategy == "all_reduce" and parallel.compression == "none" and _has_early_gradients(job)
+    algorithm = on_hosts.algorithm if on_hosts.algorithm.startswith("gathered") else "ring"
+    overlaps = on_hosts.overlaps or (is_early and not is_staged)
+    return replace(on_hosts, algorithm=algorithm, overlaps=overlaps, on_gpus=True)
 
 
 def planned_strategy(
@@ -85,11 +99,7 @@ def planned_strategy(
     on_host = f"all_reduce ({job.comm.algorithm})" if is_replicated and not on_gpus else ""
     found = strategy_of(job, "node_shared" if shares_memory else on_host, several_nodes)
     if on_gpus:
-        is_early = parallel.strategy == "all_reduce" and parallel.compression == "none" and _has_early_gradients(job)
-        algorithm = found.algorithm if found.algorithm.startswith("gathered") else "ring"
-        found = replace(
-            found, algorithm=algorithm, overlaps=found.overlaps or (is_early and not is_staged), on_gpus=True
-        )
+        found = _on_gpus(found, job, is_staged=is_staged)
     if weight_bytes <= SMALLEST_BYTES and not parallel.overlap:
         found = replace(found, overlaps=False)  # a single bucket is full only when backward ends
     return replace(found, sync_every=_mean_interval(parallel, num_steps)), shares_memory

@@ -214,7 +214,8 @@ class RunReports:
             offsets = clock_offsets(group.comm, group.topology.nodes)
             if group.rank == 0:
                 write_json(run.run_dir.trace, trace_json(sections, offsets))
-        if not run.is_adopted and (steps := run.statistics.gather_steps(group)):
+        is_wanted = not run.is_adopted or run.settings.run.count_flops  # as in every study
+        if is_wanted and (steps := run.statistics.gather_steps(group)):
             write_whole(run.run_dir.steps, _npz_bytes(run.run_dir.steps, steps, None))
 
     def fail(self, error: BaseException) -> None:

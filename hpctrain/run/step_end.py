@@ -7,6 +7,7 @@ A loop only says what its state is, and whether it could be resumed from where i
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -146,6 +147,7 @@ class StepEnd:
         """Report results such as "test_loss", and keep them for the summary. `details` are only reported."""
         run = self._run
         run.final.update(results)
+        run.statistics.add_pause("evaluations", run.num_steps, seconds)
         self.result_steps.update(dict.fromkeys(results, run.num_steps))
         for service in run.services:
             service.on_results(results)
@@ -251,7 +253,7 @@ class StepEnd:
 
         One that `is_periodic` may be completed in the background.
         """
-        run = self._run
+        run, began = self._run, time.perf_counter()
         state, snapshots = self._collect(state, more)
         if is_periodic:
             run.saver.save_periodic(run.num_steps, state, snapshots)
@@ -259,6 +261,7 @@ class StepEnd:
             prunes = not run.quick_stop.puts_off_pruning(bool(run.stop_request))
             run.saver.save(run.num_steps, state, snapshots, prunes=prunes)
         run.wants_checkpoint = False
+        run.statistics.add_pause("saves", run.num_steps, time.perf_counter() - began)
         run.timer.restart()  # time of the checkpoint does not belong to the next step
 
     def write_snapshot(self, state: Mapping[str, Any], *more: Snapshots) -> None:

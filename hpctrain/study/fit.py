@@ -32,12 +32,14 @@ class Fit:
         replicates: models fitted to resampled measurements (bootstrap); their spread is the uncertainty of `model`.
         left_out: leave-one-out validation: each measurement with the prediction of a model fitted to the others.
         notes: assumptions that the fit had to make, in sentences.
+        largest_world: the ranks of the largest measurement.
     """
 
     model: StepModel
     replicates: tuple[StepModel, ...]
     left_out: Grade
     notes: tuple[str, ...]
+    largest_world: int = 0
 
 
 def fit(measurements: Sequence[Measurement], num_replicates: int = NUM_REPLICATES, seed: int = 0) -> Fit:
@@ -49,7 +51,8 @@ def fit(measurements: Sequence[Measurement], num_replicates: int = NUM_REPLICATE
         raise DataError("no measurement to fit: measure one rank, and two more world sizes")
     draw = np.random.default_rng(seed)
     replicates = tuple(fit_model([run.resampled(draw) for run in measurements]) for _ in range(num_replicates))
-    return Fit(fit_model(measurements), replicates, leave_one_out(measurements), tuple(_notes(measurements)))
+    largest = max(run.case.allocation.world_size for run in measurements)
+    return Fit(fit_model(measurements), replicates, leave_one_out(measurements), tuple(_notes(measurements)), largest)
 
 
 def leave_one_out(measurements: Sequence[Measurement]) -> Grade:
@@ -176,7 +179,7 @@ def _notes(measurements: Sequence[Measurement]) -> list[str]:
         )
     is_shared = bool(measurements[0].case.mesh)
     if all(run.case.allocation.num_nodes == 1 for run in measurements):
-        notes.append("No run used several nodes: the link between nodes must be named.")
+        notes.append("No run used several nodes, so the link between nodes is not a measured one.")
     elif not is_shared and all(run.case.allocation.local_size == 1 for run in measurements):
         notes.append("All runs had one rank a node: several ranks are assumed to share its port equally.")
     if not is_shared and len({run.case.allocation.world_size for run in measurements}) < 3:

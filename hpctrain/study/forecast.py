@@ -1,4 +1,4 @@
-"""Forecasts for larger worlds: step time and efficiency with intervals, and where a strategy stops paying.
+"""Forecasts of the cost model: step time and efficiency with intervals, and where a strategy stops paying.
 
 Efficiency is the ratio of samples a second and rank in a world of p ranks to that in the smallest one, of q ranks.
 Strong scaling keeps the global batch, which ranks share in whole samples: it is q T(q) / (p T(p)), with T the time of a
@@ -9,7 +9,8 @@ A strategy stops paying at the first world size at which its efficiency may be b
 interval), or, in strong scaling, at which a step is no shorter than in the next smaller world.
 
 Intervals hold the middle 90% of the forecasts from resampled measurements (bootstrap), each multiplied by an error from
-the leave-one-out validation. They include the uncertainty of the fit and the errors of the model.
+the leave-one-out validation. Beyond the largest fitted size they widen by `UNSEEN_LOSS`. No real cluster has shown how
+often they hold the true time.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from math import ceil, lcm, prod
+from math import ceil, lcm, log2, prod
 from typing import NamedTuple
 
 import numpy as np
@@ -33,6 +34,8 @@ from hpctrain.study.fit import Fit
 
 LARGEST_WORLD = 65536
 LEAST_EFFICIENCY = 0.5
+UNSEEN_LOSS = 0.045
+"""The share by which the cost of a sample may grow for each `Scaling.distance`, although smaller runs show no loss."""
 _INTERVAL = (5.0, 95.0)  # percentiles
 
 
@@ -49,6 +52,10 @@ class Scaling(enum.Enum):
     def global_batch(self, batch: float, world_size: int) -> float:
         """Samples of a step; `batch` as in `batch_per_rank`."""
         return batch if self is Scaling.STRONG else batch * world_size
+
+    def distance(self, times: float) -> float:
+        """How far a size is from one that has so many `times` fewer ranks, in the unit with which losses grow."""
+        return times - 1 if self is Scaling.STRONG else log2(times)
 
     def efficiency(self, first: np.ndarray, seconds: np.ndarray, growth: float) -> np.ndarray:
         """Deprecated: of steps of `seconds` in a world `growth` times as large as one in which they take `first`."""
@@ -68,7 +75,7 @@ def growth(first: tuple[int, float], larger: tuple[int, float]) -> float:
 
 
 class Range(NamedTuple):
-    """A number and its 90% interval."""
+    """A number and its interval."""
 
     value: float
     low: float
@@ -176,12 +183,13 @@ def forecast(
         if not points:
             first, smallest = seconds, (size, total)
         efficiency = first / (seconds * growth(smallest, (size, total)))
+        wider = 1 + UNSEEN_LOSS * scaling.distance(max(size / (fit.largest_world or size), 1))
         points.append(
             ForecastPoint(
                 case,
                 models[0].step(case),
-                _range(seconds[0], seconds[1:] * errors),
-                _range(efficiency[0], efficiency[1:] / errors if size > smallest[0] else efficiency[1:]),
+                _range(seconds[0], seconds[1:] * errors, wider),
+                _range(efficiency[0], efficiency[1:] / errors if size > smallest[0] else efficiency[1:], wider),
                 total / float(seconds[0]),
             )
         )
@@ -189,10 +197,10 @@ def forecast(
     return Forecast(strategy, scaling, tuple(points), *pays_up_to(worlds, scaling))
 
 
-def _range(value: float, likely: np.ndarray) -> Range:
-    """Without replicates there is no interval, only the value."""
+def _range(value: float, likely: np.ndarray, wider: float) -> Range:
+    """Without replicates only the factor `wider` makes an interval."""
     low, high = np.percentile(likely, _INTERVAL) if likely.size else (value, value)
-    return Range(float(value), min(float(low), float(value)), max(float(high), float(value)))
+    return Range(float(value), min(float(low), float(value)) / wider, max(float(high), float(value)) * wider)
 
 
 def pays_up_to(worlds: Iterable[tuple[int, Range, Range]], scaling: Scaling) -> tuple[int, str]:

@@ -1,13 +1,13 @@
-"""Results of a study: its runs, fits and forecasts, from which the report is written."""
+"""Results of a study: its runs, forecasts and remedies, from which the report is written."""
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
-from hpctrain.study.fit import Fit
-from hpctrain.study.forecast import Forecast, Scaling
+from hpctrain.study.forecast import Range, Scaling
 
 Status = Literal["completed", "preempted", "failed", "missing"]
 
@@ -28,7 +28,8 @@ class StudyRun:
         error: one line, if it failed.
         startup_seconds: from the start of the process to the first step.
         train_seconds: of all steps, evaluations left out.
-        step_seconds, step_seconds_p90: of a step of the slowest rank, after the first ones.
+        step_seconds: of a mean step of the slowest rank, after the warm-up.
+        step_seconds_p90, step_seconds_median: of single steps.
         compute, communication, waiting, optimizer, data, other: seconds of a step, mean over ranks and steps.
         samples_per_second: of all ranks.
         peak_rss_bytes: largest of any rank.
@@ -48,6 +49,13 @@ class StudyRun:
         other_load: the share of the cores that other programs used, on the worst node.
         model_flops_per_second: at `samples_per_second`.
         joules, watts, joules_per_sample, energy_source: `energy` of summary.json.
+        evaluation_seconds, save_seconds: for which one of these interrupts training.
+        evaluation_share: the time of the evaluations in a long run, over that of its steps.
+        save_every_steps, save_every_seconds: how often a long run saves; 0: not by that.
+        slowest_rank, slowest_part, slowest_excess: the rank with the most work of its own in a step, the part in which
+            it exceeds the others most, and the seconds by which it does in all parts.
+        device: on which ranks computed: "CPUs", or the name of a GPU; empty if it is not known.
+        ranks_of_full_node: of imported timings, which may not fill one.
         command: to run it again, as one line of shell.
         directory: its run directory, relative to the study's.
     """
@@ -95,10 +103,21 @@ class StudyRun:
     watts: float | None = None
     joules_per_sample: float | None = None
     energy_source: str = ""
+    step_seconds_median: float | None = None
+    evaluation_seconds: float | None = None
+    evaluation_share: float | None = None
+    save_seconds: float | None = None
+    save_every_steps: int | None = None
+    save_every_seconds: float | None = None
+    slowest_rank: int | None = None
+    slowest_part: str = ""
+    slowest_excess: float | None = None
+    device: str = ""
+    ranks_of_full_node: int | None = None
 
     @property
     def is_adopted(self) -> bool:
-        """Whether it is a timed run of an unchanged script: only these lack the parts of a step."""
+        """Whether it is a timed run of an unchanged script, or an imported one: only these lack the parts of a step."""
         return self.step_seconds is not None and self.compute is None
 
 
@@ -137,6 +156,85 @@ class StorageUse(NamedTuple):
         return FileCount(files, size + round(more))
 
 
+class Method(enum.Enum):
+    """Where the time of a size comes from."""
+
+    MEASURED = "measured"
+    TREND = "trend"
+    COST_MODEL = "cost model"
+
+    @property
+    def meaning(self) -> str:
+        """For a reader, in sentences."""
+        return _MEANINGS[self]
+
+
+_MEANINGS = {
+    Method.MEASURED: "Measured sizes have the interval of their repeats.",
+    Method.TREND: (
+        "The trend continues the loss of the largest measured sizes. Its interval held 89% of the published times of "
+        "other trainers, which are mostly good runs: a network or a file system that gives in lies outside of it."
+    ),
+    Method.COST_MODEL: (
+        "The cost model adds computing, reading and communication, for nodes with a core for each rank. No real "
+        "cluster has shown how often its interval holds."
+    ),
+}
+
+
+class SizeForecast(NamedTuple):
+    """The step of so many ranks. `batch_size` is the global one, or 0 if it is not known."""
+
+    ranks: int
+    nodes: int
+    batch_size: int
+    seconds: Range
+    efficiency: Range
+    method: Method
+
+
+@dataclass(frozen=True)
+class SeriesForecast:
+    """Of one variant in one mode.
+
+    Attributes:
+        points: by ascending ranks.
+        base_ranks: the size to which efficiencies are relative.
+        largest_measured: the ranks of that size.
+        pays_up_to, reason: see `forecast.pays_up_to`.
+        notes: assumptions, in sentences.
+    """
+
+    mode: Scaling
+    points: tuple[SizeForecast, ...]
+    base_ranks: int
+    largest_measured: int
+    pays_up_to: int
+    reason: str
+    notes: tuple[str, ...]
+
+    @property
+    def methods(self) -> list[Method]:
+        """Those of its sizes that were not measured."""
+        return [*dict.fromkeys(point.method for point in self.points if point.method is not Method.MEASURED)]
+
+
+class Remedy(NamedTuple):
+    """Why a series loses efficiency, and what to try.
+
+    Attributes:
+        cause: "reading", "communication", "a slow rank" or "too small a batch"; empty for any other.
+        text: the evidence and the advice.
+        command: of a study that shows whether the advice helps; empty without advice.
+    """
+
+    variant: str
+    mode: Scaling
+    cause: str
+    text: str
+    command: str
+
+
 @dataclass(frozen=True)
 class Study:
     """A study: its runs, and the results computed from them.
@@ -149,12 +247,13 @@ class Study:
         target: e.g. "accuracy=0.95"; "": none.
         runs: all planned runs, in the order of variant, mode, ranks, repeat.
         environment: content of environment.json of a run.
-        fits: by variant, if its runs could be fitted.
         forecasts: by variant.
-        link: the link between nodes that forecasts assume, as text.
+        link: the link between nodes that was asked for.
         notes: remarks for the reader, in sentences.
         storage: counts the files of a completed run.
         own_communication: what an unchanged script communicates with; empty for other studies.
+        remedies: of the series that lose efficiency.
+        is_imported: whether it has only the step times of another program.
     """
 
     name: str
@@ -165,9 +264,15 @@ class Study:
     target: str
     runs: tuple[StudyRun, ...]
     environment: Mapping[str, Any]
-    fits: Mapping[str, Fit]
-    forecasts: Mapping[str, tuple[Forecast, ...]]
+    forecasts: Mapping[str, tuple[SeriesForecast, ...]]
     link: str = ""
     notes: tuple[str, ...] = ()
     storage: Callable[[StudyRun], StorageUse] = field(default=lambda run: StorageUse(), compare=False)
     own_communication: str = ""
+    remedies: tuple[Remedy, ...] = ()
+    is_imported: bool = False
+
+    @property
+    def has_parts(self) -> bool:
+        """Whether all parts of its steps were timed."""
+        return not (self.own_communication or self.is_imported)

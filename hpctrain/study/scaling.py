@@ -1,6 +1,6 @@
 """Scaling analysis: step times with intervals, speed-up, efficiency, and where the time of larger worlds goes.
 
-The time T(p) of p ranks is the median over runs of the median step. Efficiency is defined as in `study/forecast.py`:
+The time T(p) of p ranks is the median over runs of the mean step. Efficiency is defined as in `study/forecast.py`:
 the ratio of samples a second and rank to that in the smallest measured world. So it is also right in weak scaling where
 ranks share one model, or only serve, and the batch does not grow with them. Speed-up is p times the efficiency, so the
 ideal is p: in strong scaling the ratio of times for the same batch, in weak scaling (Gustafson, "Reevaluating Amdahl's
@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby, product, takewhile
-from math import inf, isfinite
+from math import ceil, inf, isfinite
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -29,6 +29,7 @@ from hpctrain.study.results import StudyRun
 
 PARTS = ("compute", "optimizer", "data", "communication", "waiting", "other")
 """The parts of a step, as fields of `StudyRun`."""
+_WORK = ("compute", "optimizer", "other")
 FEWEST_FOR_BOOTSTRAP = 5
 MOST_SPREAD = 2.0
 """Upper over lower end of an interval, above which runs are too noisy for conclusions."""
@@ -142,6 +143,26 @@ class ScalingPoint:
         """Start-up, and the warm-up in the first step."""
         return self.startup_seconds + self.median("warm_up_seconds")
 
+    def pause_seconds(self, steps: float, step_seconds: float) -> dict[str, float]:
+        """Of the "evaluations" and "saves" in a run of so many such steps, as far as they were measured."""
+        pauses, seconds = {}, steps * step_seconds
+        if each := self.median("evaluation_seconds"):
+            pauses["evaluations"] = max(each, self.median("evaluation_share") * seconds)
+        if each := self.median("save_seconds"):
+            pauses["saves"] = each * self.num_saves(steps, step_seconds)
+        return pauses
+
+    def num_saves(self, steps: float, step_seconds: float) -> int:
+        """In a run of so many such steps, with the last one."""
+        by_steps = steps / (self.median("save_every_steps") or inf)
+        return max(1, ceil(max(by_steps, steps * step_seconds / (self.median("save_every_seconds") or inf))))
+
+    @property
+    def training_seconds(self) -> float:
+        """Of the whole training, with set-up, evaluations and saves; 0 if its steps are not known."""
+        steps, step = self.training_steps, self.seconds.value
+        return steps and self.setup_seconds + steps * step + sum(self.pause_seconds(steps, step).values())
+
     @property
     def ranks_per_node(self) -> int:
         """On the fullest node."""
@@ -193,6 +214,11 @@ class Series:
             return self
         return replace(_series([run for world in full for run in world.runs]), unit="node")
 
+    @property
+    def uncrowded(self) -> tuple[ScalingPoint, ...]:
+        """The worlds with a core for each rank; all if there is none."""
+        return tuple(world for world in self.worlds if not world.is_crowded) or self.worlds
+
     def count(self, world: ScalingPoint) -> int:
         """Its size in `unit`."""
         return world.nodes if self.unit == "node" else world.ranks
@@ -218,6 +244,9 @@ class Series:
         total = sum(lost.values())
         if not total:
             return None
+        # A rank's own work has several parts, none of which may be the largest by itself.
+        work = {part: lost.pop(part) for part in _WORK}
+        lost[max(work, key=work.__getitem__)] = sum(work.values())
         part = max(lost, key=lost.__getitem__)
         return Limit(world.ranks, part, lost[part] / total)
 
@@ -238,7 +267,18 @@ def completed(run: StudyRun) -> bool:
 def lost_seconds(first: ScalingPoint, world: ScalingPoint) -> dict[str, float]:
     """Seconds of a step, by `PARTS`, beyond those at the efficiency of `first`."""
     times = growth((first.ranks, first.batch_size), (world.ranks, world.batch_size))
-    return {part: max(0.0, world.parts[part] - first.parts[part] / times) for part in PARTS}
+    before, after = _with_slow_rank(first), _with_slow_rank(world)
+    return {part: max(0.0, after[part] - before[part] / times) for part in PARTS}
+
+
+def _with_slow_rank(world: ScalingPoint) -> dict[str, float]:
+    """The parts of a step, with the excess of a slow rank as waiting: it also raises the mean of its own part."""
+    parts = dict(world.parts)
+    if parts["waiting"] and (part := world.runs[0].slowest_part):
+        moved = min(world.median("slowest_excess") / world.ranks, parts[part], parts["waiting"])
+        parts[part] -= moved
+        parts["waiting"] += moved
+    return parts
 
 
 def estimate(of: Callable[..., Any], *samples: Sequence[float]) -> Estimate:

@@ -186,6 +186,12 @@ NAMES = {
         "torch.amp:GradScaler._lazy_init_scale_growth_tracker", (PIPELINE,), probe="creates_scale"
     ),
     "loader_worker": _attribute("torch.utils.data._utils.worker:_worker_info", (WORKERS,)),
+    "loader_next": PrivateName(
+        "torch.utils.data.dataloader:_BaseDataLoaderIter.__next__",
+        (),
+        next,
+        "studies of unchanged scripts do not time their loaders",
+    ),
     "pin_memory": PrivateName(
         "torch.utils.data._utils.pin_memory:pin_memory", (), lambda data: data, "batches of streams are not pinned"
     ),

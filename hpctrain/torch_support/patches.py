@@ -77,6 +77,12 @@ MODULE_HOOK = TorchPatch(
     "unchanged scripts with their own loop, in a study or with a step limit",
     Undone.AT_ONCE,
 )
+LOADER_WAIT = TorchPatch(
+    ("torch.utils.data:DataLoader.__iter__", "torch.utils.data.dataloader:_BaseDataLoaderIter.__next__"),
+    "A loader has no hook by which the wait for its batches could be timed.",
+    "unchanged scripts in a study",
+    Undone.NEVER,
+)
 PROCESS_GROUP = TorchPatch(
     ("torch.distributed:init_process_group", "torch.distributed.device_mesh:init_process_group"),
     "It is the first call that all ranks make together, so the run is opened there.",

@@ -32,6 +32,7 @@ class StepStatistics:
         self._samples = 0
         self.tokens = 0  # of all ranks; if they do not step together, only rank 0 knows all
         self._newest: deque[list[float]] = deque(maxlen=KEPT_STEPS)  # seconds of each section
+        self._pauses: dict[str, dict[str, float]] = {}
 
     def add(self, seconds: Mapping[str, float], samples: int) -> None:
         """Add one step: the seconds of its sections, and this rank's samples."""
@@ -46,6 +47,13 @@ class StepStatistics:
         for name, elapsed in seconds.items():
             self._section_seconds[name] += elapsed
         self._samples += samples
+
+    def add_pause(self, kind: str, step: int, seconds: float) -> None:
+        """Add one of the "evaluations" or "saves", which lie between steps. Those after the same step are one."""
+        pauses = self._pauses.setdefault(kind, {"count": 0, "seconds": 0.0, "last_step": -1})
+        pauses["count"] += step != pauses["last_step"]
+        pauses["seconds"] += seconds
+        pauses["last_step"] = step
 
     def warm_up_seconds(self, group: Group) -> float:
         """Time of the first step minus that of a median one, the largest over ranks; never below 0. All ranks.
@@ -67,6 +75,7 @@ class StepStatistics:
         sections = np.array([self._section_seconds[name] for name in SECTIONS]) / max(self._num_steps, 1)
         group.all_reduce(sections, Op.MEAN)
         per_rank = group.comm.gather_objects((peak_rss_bytes(), group.traffic.bytes_sent))
+        pauses = group.comm.gather_objects(None if group.rank else self._pauses)[0]
         samples = int(group.all_reduce(np.array([self._samples], np.int64))[0])
         seconds, tokens = group.all_reduce(np.array([self._all_seconds, self.tokens]), Op.MAX).tolist()
         return {
@@ -75,6 +84,7 @@ class StepStatistics:
             "train_seconds": seconds,
             "step_seconds": {"median": float(np.median(steps)), "p90": float(np.quantile(steps, 0.9))},
             "breakdown_seconds": dict(zip(SECTIONS, sections.tolist(), strict=True)),
+            "pauses": pauses,
             "peak_rss_bytes": [rss for rss, _ in per_rank],
             "bytes_sent": [sent for _, sent in per_rank],
         }

@@ -11,7 +11,6 @@ from hpctrain.study.scaling import completed, estimate
 from hpctrain.study.verdict import Verdict, verdict_of
 
 _LOADED = 0.1  # share of the cores; launchers and the kernel take a little
-_FAR = 0.25  # relative error of a forecast from which on it is a caveat
 
 
 class Caveat(NamedTuple):
@@ -66,18 +65,22 @@ def caveats(found: Findings) -> Iterator[Caveat]:
         text = "Some nodes were containers on the same machine, so the times between them are not those of a cluster."
         yield Caveat(text, text)
     if min(world.completed for world in worlds) == 1:
+        advice = "add rows that repeat them" if found.study.is_imported else "add --repeats"
         which = "Some" if len(loads) > len(worlds) else "The"
         yield Caveat(
-            f"{which} numbers rest on a single run, so their variation is unknown: add --repeats.",
+            f"{which} numbers rest on a single run, so their variation is unknown: {advice}.",
             f"{which} times come from single runs.",
         )
     if found.study.own_communication:
         yield Caveat(
-            "Only whole steps of the script were timed, so the shares of computation, communication and data are not "
-            "known. Samples a second are those of the median step."
+            "Only whole steps of the script and the wait for its loader were timed, so the shares of computation and "
+            "communication are not known."
         )
-    for text in _far_forecast(found):
-        yield Caveat(text, f"The forecast misses a measured size by more than {_FAR:.0%}, so it is only a rough guide.")
+    if found.study.is_imported:
+        yield Caveat(
+            "These times were imported, so why scaling is lost, set-up, memory and files are not known. Hours are "
+            "right only if the times are means: a median misses slow steps."
+        )
     if missing := len(found.unfinished):
         verb = "is" if missing == 1 else "are"
         text = f"Of {len(found.study.runs)} runs, {missing} did not complete and {verb} left out."
@@ -117,22 +120,3 @@ def _other_cores(found: Findings) -> Iterator[str]:
                 "--cpus-per-task do."
             )
             return
-
-
-def _far_forecast(found: Findings) -> Iterator[str]:
-    """The forecast with the largest error against a measured world, if it is large."""
-    off = [
-        (abs(point.seconds.value / world.seconds.value - 1), name, point, world)
-        for name, forecast, measured in found.forecasts
-        for point in forecast.points
-        if (world := measured.get(point.case.allocation.world_size))
-        and not point.seconds.low <= world.seconds.value <= point.seconds.high
-    ]
-    error, name, point, world = max(off, key=lambda each: each[0], default=(0.0, "", None, None))
-    if point and world and error > _FAR:
-        crowded = ", where ranks shared cores" if world.is_crowded else ""
-        yield (
-            f"The forecast{f' of {name}' if found.compares else ''} is far from the measurement: a step with "
-            f"{formatting.count(world.ranks, 'rank')} is forecast to take {formatting.seconds(point.seconds.value)}, "
-            f"and took {formatting.seconds(world.seconds.value)} on {formatting.count(world.nodes, 'node')}{crowded}."
-        )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil, floor, log2
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -46,6 +46,14 @@ class ScalingCurve:
     high: Sequence[float]
 
 
+class ForecastCurve(NamedTuple):
+    """A curve whose first values were measured, and the size at which it stops paying, or 0."""
+
+    curve: ScalingCurve
+    num_measured: int
+    end: int
+
+
 @dataclass(frozen=True)
 class Bar:
     """A step: seconds by `PARTS`, under a name."""
@@ -83,15 +91,19 @@ def measured(title: str, curves: Sequence[ScalingCurve], crowded_from: int = 0) 
     return figure, axes
 
 
-def forecast(title: str, curves: Sequence[ScalingCurve], ends: Sequence[int]) -> tuple[Figure, Axes]:
-    """Lines with bands; a ring where each of them stops paying, at the world size in `ends`, unless it is 0."""
+def forecast(title: str, curves: Sequence[ForecastCurve]) -> tuple[Figure, Axes]:
+    """Measured points, and from the last of them on a dashed line with a band."""
     figure, (axes,) = panels(title)
-    rank_axis(axes, [size for curve in curves for size in curve.ranks])
-    for number, (curve, end) in enumerate(zip(curves, ends, strict=True)):
-        look = line(number) | {"markersize": 3.5}
+    rank_axis(axes, [size for curve, _, _ in curves for size in curve.ranks])
+    for number, (curve, num_measured, end) in enumerate(curves):
+        look, start = line(number), max(num_measured - 1, 0)
+        if num_measured:
+            name = "measured" if len(curves) == 1 else None
+            axes.plot(curve.ranks[:num_measured], curve.values[:num_measured], label=name, **look)
         axes.fill_between(curve.ranks, curve.low, curve.high, color=look["color"], alpha=0.16, linewidth=0)
-        axes.plot(curve.ranks, curve.values, label=label(curve.name), **look)
-        if end:
+        dashed = look | {"marker": "none", "linestyle": (0, (3, 2))}
+        axes.plot(curve.ranks[start:], curve.values[start:], label=label(curve.name), **dashed)
+        if end in curve.ranks[:-1]:
             at = curve.values[list(curve.ranks).index(end)]
             axes.plot(end, at, "o", markersize=11, markerfacecolor="none", markeredgecolor=look["color"], zorder=4)
     return figure, axes

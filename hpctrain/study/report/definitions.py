@@ -34,19 +34,17 @@ DEFINITIONS: Mapping[str, str] = {
         f"{MOST_SPREAD:g} times the lower one, support no conclusion."
     ),
     "Step": (
-        "The median over runs of the median step of the slowest rank, without the first steps and without evaluations. "
-        "Where ranks average only every few steps, each of these counts as their mean. Samples a second count all "
-        "steps, without the warm-up of the first one."
+        "The median over runs of the mean step of the slowest rank, without the first quarter of the steps and without "
+        "evaluations. Samples a second count all steps, without the warm-up of the first one."
     ),
     "Intervals": (
         f"With {FEWEST_FOR_BOOTSTRAP} runs or more, 90% bootstrap intervals of the median. With fewer runs, the range "
-        "of single runs. Intervals of forecasts are the middle 90% of forecasts from resampled measurements, each "
-        "multiplied by an error from leave-one-out validation; they exclude effects that small runs cannot show."
+        "of single runs. Intervals of forecasts widen with the distance from the measured sizes."
     ),
     "Where the time goes": (
         "Seconds of a step, mean over ranks: computing (forward and backward), the optimizer's update, preparing "
         "batches, communication, waiting for slower ranks, and the rest. If waiting could not be measured separately, "
-        "communication includes it. Parts are means and the step is a median, so their sum may differ."
+        "communication includes it."
     ),
     "What runs have learned": (
         "Metrics of the last evaluation, on data that was not trained on, after the steps that a run has made. In weak "
@@ -54,7 +52,7 @@ DEFINITIONS: Mapping[str, str] = {
     ),
     "Node-hours": "Hours times the number of nodes. Those to a target end when an evaluation first reaches it.",
     "What training costs": (
-        "The median step times the steps of an epoch, and of the whole training (training.epochs or "
+        "The mean step times the steps of an epoch, and of the whole training (training.epochs or "
         "training.max_steps). Start-up, evaluations and checkpoints are not included. Node-hours count whole nodes; "
         "core-hours and GPU-hours count the cores and GPUs that ranks use."
     ),

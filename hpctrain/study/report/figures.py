@@ -9,16 +9,19 @@ from typing import TYPE_CHECKING
 from hpctrain.base import formatting
 from hpctrain.base.plotting import drawable
 from hpctrain.job.metrics import METRICS, MORE_IS_BETTER, SHARES
-from hpctrain.study.forecast import LEAST_EFFICIENCY, Forecast, Scaling
+from hpctrain.study.forecast import LEAST_EFFICIENCY, Scaling
 from hpctrain.study.report import charts
-from hpctrain.study.report.charts import Bar, ScalingCurve
-from hpctrain.study.report.findings import MODES, Findings
+from hpctrain.study.report.charts import Bar, ForecastCurve, ScalingCurve
+from hpctrain.study.report.findings import MODES, Findings, VariantForecast
 from hpctrain.study.report.style import QUIET, legend
+from hpctrain.study.results import Method, SeriesForecast
 from hpctrain.study.scaling import Estimate, ScalingPoint, Series
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
+
+_FARTHEST_DRAWN = 64  # times the measured size: the band beyond would dwarf the measured points
 
 
 @dataclass(frozen=True)
@@ -48,7 +51,7 @@ def drawings(found: Findings) -> Iterator[Drawing]:
     for mode in MODES:
         yield from _comparison(found, mode)
     for mode in MODES:
-        forecasts = [(name, each) for name, each, _ in found.forecasts if each.scaling is mode]
+        forecasts = [each for each in found.forecasts if each.forecast.mode is mode]
         if forecasts:
             yield from _of_forecasts(mode, forecasts)
 
@@ -100,6 +103,8 @@ def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
         axes.set_ylabel("samples a second, all ranks", color=QUIET, fontsize=9)
         yield drawn("throughput", "Samples a second of all ranks together.", figure, axes)
 
+    if found.study.is_imported:
+        return
     most = max(world.peak_rss_bytes for series in group for world in series.worlds)
     unit, size = ("GB", 1e9) if most >= 1e9 else ("MB", 1e6)
     figure, axes = against_ranks("Memory per rank", lambda world: _sure(world.peak_rss_bytes / size))
@@ -129,7 +134,7 @@ def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
         axes.set_ylabel(unit, color=QUIET, fontsize=9)
         yield drawn("cost", f"Node-hours until {found.study.target} was first reached.", figure, axes)
 
-    if found.study.own_communication:
+    if not found.study.has_parts:
         return
     bars = {
         found.names[each.variant]: [Bar(f"{world.ranks:,}", world.parts) for world in each.worlds] for each in group
@@ -142,25 +147,24 @@ def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
 def _comparison(found: Findings, mode: Scaling) -> Iterator[Drawing]:
     """Steps of all variants, side by side."""
     ranks, group = found.compared(mode)
-    if ranks and len(group) > 1 and not found.study.own_communication:
+    if ranks and len(group) > 1 and found.study.has_parts:
         bars = [Bar(found.names[series.variant], series.at(ranks).parts) for series in group]
         figure = charts.beside(f"A step with {formatting.count(ranks, 'rank')}, {mode.value} scaling", bars)
         caption = f"A step of each variant with {formatting.count(ranks, 'rank')}, mean over ranks."
         yield Drawing("comparison", f"comparison-{mode.value}", caption, figure)
 
 
-def _of_forecasts(mode: Scaling, forecasts: Sequence[tuple[str, Forecast]]) -> Iterator[Drawing]:
-    ends = [each.pays_up_to for _, each in forecasts]
-    rings = "Bands contain 90% of the forecasts; a ring is where a strategy stops paying."
+def _of_forecasts(mode: Scaling, forecasts: Sequence[VariantForecast]) -> Iterator[Drawing]:
+    marks = "Dots are measured, and the dashed line is forecast, with its interval. A ring is where it stops paying."
     for name, title in (("efficiency", "Forecast efficiency"), ("seconds", "Forecast time of a step")):
-        curves = [_forecast_curve(label, each, name) for label, each in forecasts]
-        figure, axes = charts.forecast(f"{title}, {mode.value} scaling", curves, ends)
+        curves = [_forecast_curve(label or "forecast", each, name) for label, each in forecasts]
+        figure, axes = charts.forecast(f"{title}, {mode.value} scaling", curves)
         if name == "efficiency":
             _efficiency_axis(axes)
         else:
             charts.decades(axes, lambda value: formatting.seconds(value, formatting.round_number))
         legend(figure, axes)
-        yield Drawing("forecast", f"forecast-{name}-{mode.value}", f"{title}. {rings}", figure)
+        yield Drawing("forecast", f"forecast-{name}-{mode.value}", f"{title}. {marks}", figure)
 
 
 def _efficiency_axis(axes: Axes) -> None:
@@ -176,9 +180,13 @@ def _curve(name: str, series: Series, of: Callable[[ScalingPoint], Estimate | No
     return ScalingCurve(name, [ranks for ranks, _ in pairs], values, low, high)
 
 
-def _forecast_curve(name: str, found: Forecast, quantity: str) -> ScalingCurve:
-    values, low, high = zip(*(getattr(point, quantity) for point in found.points), strict=True)
-    return ScalingCurve(name, [point.case.allocation.world_size for point in found.points], values, low, high)
+def _forecast_curve(name: str, found: SeriesForecast, quantity: str) -> ForecastCurve:
+    points = [
+        point for point in found.points if point.ranks <= _FARTHEST_DRAWN * found.largest_measured
+    ] or found.points
+    values, low, high = zip(*(getattr(point, quantity) for point in points), strict=True)
+    curve = ScalingCurve(name, [point.ranks for point in points], values, low, high)
+    return ForecastCurve(curve, sum(point.method is Method.MEASURED for point in points), found.pays_up_to)
 
 
 def _sure(value: float) -> Estimate:

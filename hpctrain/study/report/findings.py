@@ -9,8 +9,8 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from hpctrain.base import formatting
-from hpctrain.study.forecast import Forecast, Scaling
-from hpctrain.study.results import Study, StudyRun
+from hpctrain.study.forecast import Scaling
+from hpctrain.study.results import SeriesForecast, Study, StudyRun
 from hpctrain.study.scaling import ScalingPoint, Series, all_series
 from hpctrain.study.verdict import Verdict, verdict_of
 
@@ -37,11 +37,10 @@ class BestVariant(NamedTuple):
 
 
 class VariantForecast(NamedTuple):
-    """A forecast of a variant, with a unique name in its mode, and the measured worlds by ranks."""
+    """A forecast, with the short name of its variant."""
 
     name: str
-    forecast: Forecast
-    measured: Mapping[int, ScalingPoint]
+    forecast: SeriesForecast
 
 
 @dataclass(frozen=True)
@@ -62,7 +61,8 @@ class Findings:
     def of(cls, study: Study) -> Findings:
         """Compute the findings of a study."""
         variants = list(dict.fromkeys(run.variant for run in study.runs))
-        return cls(study, all_series(study.runs), _labels(variants))
+        names = {variant: variant for variant in variants} if study.is_imported else _labels(variants)
+        return cls(study, all_series(study.runs), names)
 
     @property
     def compares(self) -> bool:
@@ -172,18 +172,21 @@ class Findings:
     def forecasts(self) -> tuple[VariantForecast, ...]:
         """All forecasts."""
         return tuple(
-            VariantForecast(self._name_of(variant, found), found, self._measured(variant, found.scaling))
-            for variant, group in self.study.forecasts.items()
-            for found in group
+            VariantForecast(self.names[variant], forecast)
+            for variant, forecasts in self.study.forecasts.items()
+            for forecast in forecasts
         )
 
-    def _measured(self, variant: str, mode: Scaling) -> dict[int, ScalingPoint]:
-        return {world.ranks: world for each in self.of_mode(mode) if each.variant == variant for world in each.worlds}
-
-    def _name_of(self, variant: str, found: Forecast) -> str:
-        alone = sum(other.scaling is found.scaling for other in self.study.forecasts[variant]) == 1
-        label = self.names.get(variant, variant) if self.compares else ""
-        return label if label and alone else ": ".join(filter(None, [label, str(found)]))
+    @property
+    def device(self) -> str:
+        """On which the described variant was measured; empty if that is not known. Needs a series."""
+        return formatting.listed(
+            [
+                *dict.fromkeys(
+                    filter(None, (run.device for run in self.study.runs if run.variant == self.choice.variant))
+                )
+            ]
+        )
 
     @property
     def node(self) -> str:

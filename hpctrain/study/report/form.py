@@ -27,6 +27,8 @@ def form_tables(found: Findings) -> dict[str, Table]:
     if not found.series:
         return {}
     tables = {f"scaling-{series.mode.value}": _scaling(found, series) for series in found.headline}
+    if found.study.is_imported:  # it knows nothing else
+        return tables
     return {**tables, "jobs": _jobs(found), "files": _files(found), "machine": _machine(found)}
 
 
@@ -79,7 +81,7 @@ def _scaling(found: Findings, series: Series) -> Table:
     )
     title = f"{series.mode.value.capitalize()} scaling of {found.subject}, relative to {series.size(first)}"
     crowded = " * More ranks than cores." * any(world.is_crowded for world in series.worlds)
-    note = f"With {batch(series.mode, first)}. Times are medians, without set-up.{crowded}"
+    note = f"With {batch(series.mode, first)}. Times are those of a mean step, without set-up.{crowded}"
     return Table(title, ("nodes", "ranks", "time per step", "speed-up", "ideal", "efficiency"), rows, note)
 
 
@@ -91,14 +93,15 @@ def _jobs(found: Findings) -> Table:
     note = (
         f"The largest job is the largest measured size that pays; the typical one keeps {TYPICAL_EFFICIENCY:.0%} "
         "efficiency. Memory is the sum of the peaks of the ranks, so what they share counts several times. A full "
-        "run is set-up and all steps of the job. Evaluations and saves are those of a measured run, and come on top."
+        "run is set-up and all steps of the job, with the evaluations and saves that were timed."
     )
     return Table(f"Jobs of {found.subject}, {series.mode.value} scaling", ("job", *sizes), rows, note)
 
 
 def _job(world: ScalingPoint) -> dict[str, str]:
     memory, joules = world.most("node_memory_bytes"), world.energy("joules_per_sample")
-    whole = world.training_steps and world.setup_seconds + world.training_steps * world.seconds.value
+    whole = world.training_seconds
+    pauses = world.pause_seconds(world.training_steps, world.seconds.value)
     of_gpus = {
         "GPUs per node": formatting.round_number(world.gpus / world.nodes),
         "memory per GPU": if_known(world.most("peak_gpu_bytes"), formatting.size),
@@ -117,7 +120,7 @@ def _job(world: ScalingPoint) -> dict[str, str]:
         "memory of all nodes": if_known(memory * world.nodes, formatting.size),
         "set-up": formatting.duration(world.setup_seconds),
         "time per step": formatting.seconds(world.seconds.value),
-        "evaluations and saves": if_known(world.median("other_seconds"), formatting.duration),
+        "evaluations and saves": if_known(sum(pauses.values()) or world.median("other_seconds"), formatting.duration),
         "steps, full run": if_known(world.training_steps, "{:,.0f}".format),
         "wall time, full run": if_known(whole, formatting.duration),
         "node-hours, full run": if_known(whole * world.nodes / 3600, formatting.number),
@@ -168,6 +171,7 @@ def _machine(found: Findings) -> Table:
     sources = {name for run in found.study.runs for name in run.energy_source.split("+") if name}
     rows = {
         "node": found.node,
+        "ranks computed on": found.device,
         "network interfaces": ", ".join(f"{name} {speed / 1000:g} Gbit/s" for name, speed in links.items()),
         "operating system": facts.get("platform"),
         "communication": found.study.own_communication or facts.get("mpi"),

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from hpctrain.base import formatting
-from hpctrain.study.forecast import Forecast, Scaling
-from hpctrain.study.grade import Grade
+from hpctrain.study.forecast import Scaling
 from hpctrain.study.report.answer import batch, choice, target
 from hpctrain.study.report.caveats import caveats
 from hpctrain.study.report.findings import Findings
+from hpctrain.study.results import Method
 from hpctrain.study.scaling import FEWEST_FOR_BOOTSTRAP, ScalingPoint, Series
 from hpctrain.study.verdict import Verdict, job_sizes, verdict_of
 
@@ -21,6 +21,8 @@ _LIMITS = {
     "waiting": "waiting for slower ranks",
     "other": "work other than computation and communication",
 }
+FARTHEST = 16
+"""A proposal claims nothing beyond so many times the largest measured size."""
 _NEARLY_IDEAL = 0.9  # an efficiency that needs no explanation
 
 
@@ -59,7 +61,14 @@ def _method(found: Findings) -> str:
         software += f" and {facts['mpi']}"
     repeats = {world.completed for each in found.headline for world in each.worlds}
     medians = f" Times are medians of {'at least ' * (len(repeats) > 1)}{min(repeats)} runs." * (min(repeats) > 1)
-    return f"We measured the training of {found.study.name} on {where}{node}, using {software}.{medians}"
+    using = "" if found.study.is_imported else f", using {software}"
+    device = f" The ranks computed on {found.device}." if found.device else ""
+    return f"We measured the training of {found.study.name} on {where}{node}{using}.{device}{medians}"
+
+
+def measured_on(found: Findings) -> str:
+    """The device, as the end of a sentence."""
+    return f" on {found.device}" if found.device else ""
 
 
 def _result(series: Series, earlier: Series) -> str:
@@ -109,6 +118,8 @@ def _limit(series: Series, main: Series) -> Iterator[str]:
         verb = "drops to" if share < world.efficiency.value else "is less certain, at about"
         yield f"On {series.size(beyond[0])} the efficiency {verb} {formatting.percent(share)}."
     limit = series.limit() if series is main and verdict is not Verdict.NOISY else None
+    if limit and limit.part != "data" and world.runs[0].is_adopted:  # its other parts are not told apart
+        return
     if limit and series.at(limit.ranks).efficiency.value < _NEARLY_IDEAL:
         has_waiting = limit.part == "communication" and not any(each.parts["waiting"] for each in series.worlds)
         yield f"The largest loss is in {_LIMITS[limit.part]}{', including waits for slower ranks' * has_waiting}."
@@ -129,7 +140,7 @@ def _plan(found: Findings) -> Iterator[str]:
     elif verdict not in (Verdict.ONE_SIZE, Verdict.CROWDED):
         yield f"We therefore plan to run each training on {series.size(typical)}, several of them side by side."
     if typical.training_steps and not found.study.target:
-        seconds = typical.setup_seconds + typical.training_steps * typical.seconds.value
+        seconds = typical.training_seconds
         hours = seconds * typical.nodes / 3600
         cost = f" and costs {formatting.node_hours(hours)}" * (hours >= 0.1 and typical.nodes > 1)
         where = f" on {series.size(typical)}" * (largest is not typical)
@@ -144,38 +155,23 @@ def roughly(seconds: float) -> str:
 
 
 def _forecasts(found: Findings) -> Iterator[str]:
-    """Forecasts of the described variant, one for each mode."""
-    variant = found.main.variant
-    by_mode: dict[Scaling, Forecast] = {}
-    for forecast in found.study.forecasts.get(variant, ()):
-        by_mode.setdefault(forecast.scaling, forecast)
-    if not by_mode or verdict_of(found.main)[0] is Verdict.NOISY:
+    """Of the described variant, for each mode the largest size that pays, at most `FARTHEST` times the measured one."""
+    if verdict_of(found.main)[0] is Verdict.NOISY:
         return
-    link = found.study.link.partition(" (")[0]
-    assuming = f", assuming {link} between nodes," * (link not in ("", "as measured"))
-    smallest = next(iter(by_mode.values())).points[0].case.allocation.world_size
-    base = "a single rank" if smallest == 1 else f"{smallest:,} ranks"
-    ends = formatting.listed([*filter(None, map(_end, by_mode.values()))])
-    result = f"at least half the efficiency of {base} {ends}" if ends else "no efficient job at a larger size"
-    yield f"A performance model fitted to these runs{assuming} forecasts {result}."
-    if variant in found.study.fits:
-        yield left_out(found.study.fits[variant].left_out)
-
-
-def _end(forecast: Forecast) -> str:
-    """The largest world that pays, as a part of a sentence; empty if that is the first."""
-    for place in (point.case.allocation for point in forecast.points[1:]):
-        if place.world_size == forecast.pays_up_to:
-            size = f"{place.num_nodes:,} nodes" if place.num_nodes > 1 else f"{place.world_size:,} ranks"
-            return f"up to {size} in {forecast.scaling.value} scaling"
-    return ""
-
-
-def left_out(checked: Grade) -> str:
-    """How far the model was off where it could be checked, as a sentence."""
-    if not checked.rows:
-        return "There were too few runs to check the model, so its error is unknown."
-    return (
-        f"On runs that were left out of the fit, its median error was {formatting.percent(checked.median_error)} and "
-        f"its largest {formatting.percent(checked.worst_error)}."
-    )
+    for forecast in found.study.forecasts.get(found.main.variant, ()):
+        measured = forecast.largest_measured
+        beyond = [point for point in forecast.points if measured < point.ranks <= FARTHEST * measured]
+        if not beyond:
+            continue
+        paying = [point for point in beyond if point.ranks <= forecast.pays_up_to]
+        point = paying[-1] if paying else beyond[0]
+        size = formatting.count(point.nodes, "node") if point.nodes > 1 else formatting.count(point.ranks, "rank")
+        assuming = ""
+        if point.method is Method.COST_MODEL and found.study.link and point.nodes > 1:
+            assuming = f", assuming {found.study.link} between nodes,"
+        base = "a single rank" if forecast.base_ranks == 1 else f"{forecast.base_ranks:,} ranks"
+        efficiency = formatting.interval(*point.efficiency, formatting.percent)
+        yield (
+            f"For {forecast.mode.value} scaling to {size}, a {point.method.value} fitted to these runs{assuming} "
+            f"forecasts an efficiency of {efficiency} relative to {base}."
+        )

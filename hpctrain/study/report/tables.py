@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from math import isnan
+from dataclasses import dataclass, replace
 from typing import Any
 
 from hpctrain.base import formatting
 from hpctrain.job.metrics import SHARES
-from hpctrain.study.fit import Fit
-from hpctrain.study.forecast import Forecast, Scaling
+from hpctrain.study.forecast import Scaling
 from hpctrain.study.report.findings import Findings, VariantForecast
+from hpctrain.study.results import SeriesForecast
 from hpctrain.study.scaling import PARTS, ScalingPoint, Series
 
 UNKNOWN = "not known"
-_STEP = ("compute", "waiting", "communication", "data", "other")
-"""The parts of a forecast's step, as fields of `StepTime`."""
 
 
 @dataclass(frozen=True)
@@ -42,15 +39,23 @@ def of_mode(found: Findings, mode: Scaling) -> list[Table]:
         lost = f"No run with {formatting.listed([f'{ranks:,}' for ranks in series.lost])} ranks completed."
         target = found.study.target
         rows = tuple(_measured(world, target) for world in series.worlds)
-        tables.append(Table(f"Measured{name}", _head("ranks", target), rows, lost if series.lost else ""))
+        table = Table(f"Measured{name}", _head("ranks", target), rows, lost if series.lost else "")
+        tables.append(_without_unknown(table) if found.study.is_imported else table)
         if all(world.training_steps and world.steps_per_epoch for world in series.worlds):
             tables.append(_costs(f"What training costs{name}", series))
-        if not found.study.own_communication:
+        if found.study.has_parts:
             tables.append(_breakdown(f"Where a step's time goes{name}", series))
         tables += _learned(
             found, f"What runs have learned{name}", "ranks", [(f"{each.ranks:,}", each) for each in series.worlds]
         )
     return tables
+
+
+def _without_unknown(table: Table) -> Table:
+    """Without the columns of which no cell is known."""
+    columns = [column for column in zip(table.head, *table.rows, strict=True) if {*column[1:]} != {UNKNOWN}]
+    head, *rows = zip(*columns, strict=True)
+    return replace(table, head=head, rows=tuple(rows))
 
 
 def comparison(found: Findings, mode: Scaling) -> Table | None:
@@ -74,48 +79,35 @@ def compared_learning(found: Findings, mode: Scaling) -> list[Table]:
 
 
 def paying(found: Findings) -> Table:
-    """Where each strategy stops paying, by the forecasts."""
-    rows = tuple(_end(name, forecast) for name, forecast, _ in found.forecasts)
-    head = ("strategy", "scaling", "pays up to", "on nodes", "step there", "efficiency there", "then")
-    return Table("Where each strategy stops paying", head, rows)
+    """Where each variant stops paying, by the forecasts."""
+    rows = tuple(_end(name or found.study.name, forecast) for name, forecast in found.forecasts)
+    head = ("job", "scaling", "pays up to", "on nodes", "step there", "efficiency there", "then")
+    return Table("Where more ranks stop paying", head, rows)
 
 
 def forecast(predicted: VariantForecast) -> Table:
-    """Every world of one forecast with the measured one. The parts add up to the step."""
-    name, found, measured = predicted
-    worlds = [measured.get(point.case.allocation.world_size) for point in found.points]
+    """Every size of one forecast, with its method."""
+    name, found = predicted
     rows = tuple(
         (
-            f"{point.case.allocation.world_size:,}",
-            f"{point.case.allocation.num_nodes:,}",
+            f"{point.ranks:,}",
+            f"{point.nodes:,}",
             formatting.interval(*point.seconds, formatting.seconds),
-            *([_beside(world)] if any(worlds) else []),
             formatting.interval(*point.efficiency, formatting.percent),
-            formatting.number(point.samples_per_second),
-            *(formatting.seconds(getattr(point.step, part)) for part in _STEP),
+            if_known(point.batch_size / point.seconds.value, formatting.number),
+            point.method.value,
         )
-        for point, world in zip(found.points, worlds, strict=True)
+        for point in found.points
     )
-    head = ("ranks", "nodes", "step", *(["measured"] if any(worlds) else []), "efficiency", "samples/s", *_STEP)
-    return Table(f"{name}, {found.scaling.value} scaling", head, rows)
+    title = ", ".join(filter(None, [name, f"{found.mode.value} scaling"]))
+    return Table(title, ("ranks", "nodes", "step", "efficiency", "samples/s", "method"), rows)
 
 
-def _beside(world: ScalingPoint | None) -> str:
-    if world is None:
-        return ""
-    return f"{world.seconds.text(formatting.seconds)}{'*' if world.is_crowded else ''}"
-
-
-def left_out(found: Findings) -> Iterator[Table]:
-    """Leave-one-out validation of each fit: measured and predicted times."""
-    for variant, fit in found.study.fits.items():
-        name = found.names.get(variant, variant) if found.compares else ""
-        rows = tuple(
-            (str(row.case), formatting.seconds(row.predicted), formatting.seconds(row.measured), _signed(row.error))
-            for row in fit.left_out.rows
-        )
-        title = ", ".join(filter(None, ["Each run predicted from the others", name]))
-        yield Table(title, ("run", "predicted", "measured", "error"), rows, _errors(fit))
+def forecast_notes(found: Findings) -> list[str]:
+    """What the methods are, and what they assume."""
+    forecasts = [forecast for _, forecast in found.forecasts]
+    meanings = (method.meaning for forecast in forecasts for method in forecast.methods)
+    return [*dict.fromkeys([*meanings, *(note for forecast in forecasts for note in forecast.notes)])]
 
 
 def unfinished(found: Findings) -> Table:
@@ -164,15 +156,15 @@ def _measured(world: ScalingPoint, target: str) -> tuple[str, ...]:
         f"{world.nodes:,}",
         f"{world.completed} of {world.asked}",
         world.seconds.text(formatting.seconds),
-        formatting.seconds(world.p90_seconds),
+        if_known(world.p90_seconds, formatting.seconds),
         world.samples_per_second.text(formatting.number) if world.batch_size else "not known",
         if_known(world.median("model_flops_per_second"), formatting.flops),
         world.speedup.text(formatting.number),
         world.efficiency.text(formatting.percent),
-        formatting.size(world.peak_rss_bytes),
+        if_known(world.peak_rss_bytes, formatting.size),
         UNKNOWN if world.runs[0].is_adopted else formatting.binary_size(world.sent_bytes),
         if_known(world.energy("joules_per_sample"), lambda each: f"{formatting.energy(each)} ({world.energy_source})"),
-        formatting.seconds(world.startup_seconds),
+        if_known(world.startup_seconds, formatting.seconds),
     )
     return (*cells, _cost(world)) if target else cells
 
@@ -238,30 +230,19 @@ def _share(world: ScalingPoint, part: str) -> str:
     return formatting.percent(world.parts[part] / (sum(world.parts.values()) or 1.0))
 
 
-def _end(name: str, found: Forecast) -> tuple[str, ...]:
-    head = (name, found.scaling.value)
+def _end(name: str, found: SeriesForecast) -> tuple[str, ...]:
+    head = (name, found.mode.value)
     if not found.pays_up_to:
         return (*head, "nowhere", "", "", "", found.reason)
-    point = next(each for each in found.points if each.case.allocation.world_size == found.pays_up_to)
+    point = next(each for each in found.points if each.ranks == found.pays_up_to)
     return (
         *head,
         formatting.count(found.pays_up_to, "rank"),
-        f"{point.case.allocation.num_nodes:,}",
+        f"{point.nodes:,}",
         formatting.interval(*point.seconds, formatting.seconds),
         formatting.interval(*point.efficiency, formatting.percent),
         found.reason or "It pays to the end of the forecast.",
     )
-
-
-def _signed(error: float) -> str:
-    return f"{'+' if error >= 0 else '-'}{formatting.percent(abs(error))}"
-
-
-def _errors(fit: Fit) -> str:
-    """The size of the errors, and the assumptions."""
-    size = fit.left_out.median_error, fit.left_out.worst_error
-    text = "" if isnan(size[0]) else f"Median error {formatting.percent(size[0])}, worst {formatting.percent(size[1])}."
-    return " ".join(filter(None, [text, *fit.notes]))
 
 
 def _facts(recorded: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:

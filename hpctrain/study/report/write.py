@@ -27,7 +27,7 @@ from hpctrain.study.report.definitions import DEFINITIONS
 from hpctrain.study.report.figures import Drawing, drawings
 from hpctrain.study.report.findings import Findings
 from hpctrain.study.report.style import COLOURS, RC
-from hpctrain.study.results import Study
+from hpctrain.study.results import Remedy, Study
 from hpctrain.version import __version__
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ def write_report(study: Study, out: Path) -> None:
 def _remove_other_mode(study: Study, out: Path) -> None:
     """A script's mode shows only at its second size, so an earlier report may have had the other."""
     modes = {run.mode for run in study.runs}
-    if not study.own_communication or len(modes) != 1:
+    if study.has_parts or len(modes) != 1:
         return
     (mode,), (other,) = modes, {*Scaling} - modes
     for folder in ("figures", "tables"):
@@ -176,6 +176,11 @@ def render(name: str, content: dict[str, Any]) -> str:
     return templates.get_template(f"{name}.j2").render(content, colours=COLOURS, version=__version__)
 
 
+def _title(found: Findings, remedy: Remedy) -> str:
+    title = ", ".join(filter(None, [f"{remedy.mode.value.capitalize()} scaling", found.names[remedy.variant]]))
+    return f"{title}: {remedy.cause}" if remedy.cause else title
+
+
 def _content(found: Findings, drawn: list[Drawn]) -> dict[str, Any]:
     """The variables of the templates."""
     compared = [table for mode in found.modes if (table := tables.comparison(found, mode))]
@@ -193,10 +198,11 @@ def _content(found: Findings, drawn: list[Drawn]) -> dict[str, Any]:
         "compared": compared,
         "paying": tables.paying(found) if found.forecasts else None,
         "forecasts": [tables.forecast(predicted) for predicted in found.forecasts],
-        "left_out": list(tables.left_out(found)),
+        "forecast_notes": tables.forecast_notes(found),
+        "remedies": [(_title(found, remedy), remedy) for remedy in found.study.remedies],
         "unfinished": tables.unfinished(found) if found.unfinished else None,
-        "environment": tables.environment(found),
-        "commands": list(dict.fromkeys(run.command for run in found.study.runs)),
+        "environment": tables.environment(found) if found.study.environment else None,
+        "commands": list(dict.fromkeys(run.command for run in found.study.runs if run.command)),
         "definitions": DEFINITIONS,
         "drawn": drawn,
     }

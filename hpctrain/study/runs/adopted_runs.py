@@ -10,7 +10,7 @@ from hpctrain.study.runs.finished import FinishedRun
 from hpctrain.study.runs.study_plan import StudyPlan
 
 FEWEST_STEPS = 4
-"""The first step warms up and the second is profiled, so the median needs two more."""
+"""The first step warms up and the second is profiled, so a mean needs two more."""
 _OPTIONS = "--samples-per-rank N or --samples-per-step N (of all ranks)"
 _FROM_SCRATCH = "give it arguments with which it starts from scratch"
 OPENING = (
@@ -32,10 +32,11 @@ def too_few_steps(steps: int) -> str:
 
 
 def adopted_columns(plan: StudyPlan, run: FinishedRun) -> dict[str, Any]:
-    """The values that replace those of other scripts. Rates are of the median step, which has no evaluation in it."""
+    """The values that replace those of other scripts. Rates are of the mean step after the warm-up."""
     summary = run.summary
     batch_size = plan.samples_per_step or plan.samples_per_rank * summary["world_size"] or summary["batch_size"]
-    seconds = summary["step_seconds"]["median"]
+    seconds = run.step_seconds()
+    assert seconds
     flops = summary.get("model_flops_per_sample")
     watts = (summary.get("energy") or {}).get("watts")
     columns = {
@@ -45,6 +46,9 @@ def adopted_columns(plan: StudyPlan, run: FinishedRun) -> dict[str, Any]:
         "joules_per_sample": watts * seconds / batch_size if watts and batch_size else None,
         "steps_per_epoch": None,
     }
+    if run.seconds:
+        waiting = run.breakdown()["data"]
+        columns |= {"data": waiting, "other": seconds - waiting}
     if summary.get("planned_steps", 0) > summary["steps"]:
         columns["training_steps"] = summary["planned_steps"]
     if run.trainer == "torch":  # its evaluations and saves lie inside steps

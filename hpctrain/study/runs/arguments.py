@@ -15,14 +15,15 @@ from hpctrain.errors import InputError
 from hpctrain.job.arguments import Parser, count, positive
 from hpctrain.job.command_line import parse as parse_job
 from hpctrain.job.command_line import refuse_credentials
-from hpctrain.job.limits import RANKS_OF_A_NODE, RUNS, check_count
-from hpctrain.job.load import load_job
+from hpctrain.job.limits import RANKS, RANKS_OF_A_NODE, RUNS, check_count
+from hpctrain.job.load import load_job, name_from
 from hpctrain.launch.user_script import UserScript, split_script
 from hpctrain.slurm.site import add_site_flags, site_of
 from hpctrain.study.forecast import LARGEST_WORLD, Scaling
 from hpctrain.study.runs.options import ForecastOptions, RequestOptions, StudyOptions
 from hpctrain.study.runs.slurm_jobs import SlurmOptions
 from hpctrain.study.runs.target import Target
+from hpctrain.study.runs.timings import COLUMNS
 from hpctrain.study.runs.variants import variants_of
 
 _PROGRAM = "python -m hpctrain.study"
@@ -42,6 +43,10 @@ Afterwards, with the directory DIR of a study:
   python -m hpctrain.study grade DIR      fit the small runs, predict the large ones, and compare
   python -m hpctrain.study forecast DIR   forecast larger worlds
   python -m hpctrain.study request DIR    compute the hours to apply for
+
+Timings of any other program become a study with:
+
+  python -m hpctrain.study import timings.csv --out DIR
 """
 _EPILOG = """\
 Exit codes: 0 all runs completed; 1 some did not; 2 bad input; 75 stopped on request, and can be continued.
@@ -65,7 +70,8 @@ class ExistingStudy:
 
     Attributes:
         what: "continue", "report", "grade", "forecast" or "request".
-        ranks: continue: run only these world sizes (default: all); grade: fit these (default: all but the largest).
+        ranks: continue: run only these world sizes (default: all); grade: fit these (default: all but the largest);
+            forecast: only these.
         forecast: fields of `ForecastOptions` that replace those of the study.
     """
 
@@ -76,10 +82,24 @@ class ExistingStudy:
     request: RequestOptions | None = None
     data: tuple[Path, ...] = ()
     trust_dir: bool = False
+    as_json: bool = False
 
 
-def parse(arguments: Sequence[str]) -> NewStudy | ExistingStudy:
+@dataclass(frozen=True)
+class ImportedStudy:
+    """Arguments of `study import`."""
+
+    table: Path
+    out: Path
+    name: str
+    device: str
+    command: str
+
+
+def parse(arguments: Sequence[str]) -> NewStudy | ExistingStudy | ImportedStudy:
     """Parse a command line. Raises InputError."""
+    if arguments and arguments[0] == "import":
+        return _imported(arguments)
     if arguments and arguments[0] in _OLD:
         return _old(arguments[0], arguments[1:])
     own, script = split_script(arguments, fills_others=True)
@@ -161,7 +181,7 @@ def _new_parser() -> Parser:
     )
     what.add_argument("--out", type=Path, metavar="DIR", help="default: runs/<job>/study")
     what.add_argument("--forecast", action="append", default=[], choices=[mode.value for mode in Scaling])
-    what.add_argument("--link", default="", help="link between nodes for --forecast: hdr200, or 2us,24GB/s")
+    what.add_argument("--link", default="", help="link between nodes for --forecast: hdr200, 4xhdr200 or 2us,24GB/s")
     what.add_argument("--dry-run", action="store_true", help="print the planned runs, and exit")
     samples = parser.add_argument_group("samples in a step of an unchanged script").add_mutually_exclusive_group()
     samples.add_argument("--samples-per-rank", type=positive, metavar="N", help="on each rank (default: counted)")
@@ -180,14 +200,29 @@ def _new_parser() -> Parser:
     return parser
 
 
+def _imported(arguments: Sequence[str]) -> ImportedStudy:
+    parser = Parser(f"{_PROGRAM} import", description="Make a study of the step times of any program.")
+    parser.add_argument("table", type=Path, metavar="TABLE.csv", help=f"with the columns {', '.join(COLUMNS)}")
+    parser.add_argument("--out", type=Path, metavar="DIR", help="default: runs/<name>/study")
+    parser.add_argument("--name", default="", help="of the program, for the report (default: that of the file)")
+    parser.add_argument("--device", default="", help='on which it ran, e.g. "A100" (default: the column device)')
+    given = parser.parse_args(arguments[1:])
+    name = given.name or given.table.stem
+    out = given.out or Path("runs") / name_from(name) / "study"
+    return ImportedStudy(given.table, out, name, given.device, f"{_PROGRAM} {shell_line(arguments)}")
+
+
 def _old(what: str, arguments: Sequence[str]) -> ExistingStudy:
     parser = Parser(f"{_PROGRAM} {what}", description=_OLD[what])
     parser.add_argument("out", type=Path, metavar="DIR", help="directory of a study")
-    parser.set_defaults(ranks=(), data=(), trust_dir=False)
+    parser.set_defaults(ranks=(), data=(), trust_dir=False, json=False)
     if what == "request":
         return _request(parser, arguments)
     if what == "report":
         parser.add_argument("--data", type=Path, nargs="+", metavar="PATH", help="the data set (default: data.path)")
+    if what == "forecast":
+        parser.add_argument("--ranks", type=_sizes, default=(), metavar="64,128", help="only these world sizes")
+        parser.add_argument("--json", action="store_true", help="print a list with an object for each size")
     if what == "continue":
         parser.add_argument("--trust-dir", action="store_true", help="continue although strangers can write DIR")
         parser.add_argument("--ranks", type=_sizes, default=(), metavar="1,2,4", help="run only these world sizes")
@@ -204,7 +239,8 @@ def _old(what: str, arguments: Sequence[str]) -> ExistingStudy:
         _add_forecast(parser)
     given = parser.parse_args(arguments)
     forecast = _forecast(given) if "link" in given else {}
-    return ExistingStudy(what, given.out, given.ranks, forecast, data=tuple(given.data), trust_dir=given.trust_dir)
+    check_count(max(given.ranks, default=0), RANKS, "ranks (--ranks)")
+    return ExistingStudy(what, given.out, given.ranks, forecast, None, tuple(given.data), given.trust_dir, given.json)
 
 
 def _request(parser: Parser, arguments: Sequence[str]) -> ExistingStudy:
@@ -259,7 +295,9 @@ def _add_forecast(parser: Parser) -> None:
     parser.add_argument(
         "--mode", action="append", choices=[mode.value for mode in Scaling], help="default: as in the study"
     )
-    parser.add_argument("--link", default="", help="link between nodes: hdr200, or 2us,24GB/s (default: as measured)")
+    parser.add_argument(
+        "--link", default="", help="link between nodes: hdr200, 4xhdr200 or 2us,24GB/s (default: as measured)"
+    )
     parser.add_argument("--ranks-per-node", type=positive, metavar="N", help="default: as measured")
     parser.add_argument("--largest", type=positive, metavar="N", help=f"largest world size (default: {LARGEST_WORLD})")
 

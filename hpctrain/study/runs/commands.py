@@ -10,29 +10,39 @@ from contextlib import AbstractContextManager, chdir
 from dataclasses import replace
 from pathlib import Path
 
+from hpctrain.base.formatting import count, listed
 from hpctrain.base.printable import say, shell_line
-from hpctrain.errors import DataError, EnvironmentProblem, HpctrainError, Preempted
+from hpctrain.errors import DataError, EnvironmentProblem, HpctrainError, Preempted, SettingsError
 from hpctrain.job.settings import Run
-from hpctrain.launch.command import find_mpirun
-from hpctrain.launch.directory_lock import hold
+from hpctrain.launch.directory_lock import LOCK, hold
 from hpctrain.launch.environment import detect_launcher, slurm_job_id
 from hpctrain.run_dir.trust import check_writers
 from hpctrain.security.access import Access
 from hpctrain.slurm.ranks_python import check_script, warn_of_other_environment
 from hpctrain.slurm.resources import this_python
 from hpctrain.slurm.sizing import show_account, with_gpu_needs
+from hpctrain.study.report.answer import ranks_in_words
 from hpctrain.study.results import StudyRun
 from hpctrain.study.runs.adopted_runs import OPENING
-from hpctrain.study.runs.arguments import ExistingStudy, NewStudy
+from hpctrain.study.runs.arguments import ExistingStudy, ImportedStudy, NewStudy
 from hpctrain.study.runs.collect import collect
 from hpctrain.study.runs.continuation import as_it_is_here, continued
 from hpctrain.study.runs.launch import command_of, find_launcher, launch, settings_of_launch
 from hpctrain.study.runs.options import ForecastOptions, StudyOptions
 from hpctrain.study.runs.request import request_text
-from hpctrain.study.runs.run_missing import Launch, read_all, run_missing
-from hpctrain.study.runs.slurm_jobs import base_batch, jobs_of, keep_nodes, launcher_of, python_of, submit
+from hpctrain.study.runs.run_missing import Launch, read_all, run_missing, write_table
+from hpctrain.study.runs.slurm_jobs import (
+    base_batch,
+    jobs_of,
+    keep_nodes,
+    launcher_in_job,
+    launcher_of,
+    python_of,
+    submit,
+)
 from hpctrain.study.runs.study_plan import STUDY, StudyPlan, keep_plan, make_plan, read_plan
-from hpctrain.study.runs.texts import forecast_text, grade_text
+from hpctrain.study.runs.texts import forecast_json, forecast_text, forecasts_of, grade_text
+from hpctrain.study.runs.timings import read_timings, runs_of
 
 _STOPPING = (signal.SIGTERM, signal.SIGUSR1)  # sent by Slurm some time before the limit
 
@@ -64,8 +74,6 @@ def submit_new(new: NewStudy) -> int:
     """Put a study into Slurm's queue."""
     assert new.slurm is not None
     site = new.slurm.site
-    if site.has_default_launcher and not (site.modules or site.setup or find_mpirun()):
-        site = site.model_copy(update={"launcher": "srun"})  # torch connects the ranks
     variants = [new.asked.load_job(variant) for variant in new.asked.variants]
     job = max(variants, key=lambda job: job.run.threads)  # the variant whose ranks need the most cores
     base = base_batch(new.slurm, job, max(new.asked.ranks), new.asked.ranks_per_node, this_python())
@@ -118,11 +126,13 @@ def ask_old(old: ExistingStudy, start: Launch = launch) -> int:
     """Do something with a study that is there."""
     plan = read_plan(old.out)
     asked = replace(plan.forecast, **old.forecast)
-    if not asked.modes and (old.forecast or old.what == "forecast"):  # its options request one
-        asked = replace(asked, modes=tuple(dict.fromkeys(planned.mode for planned in plan.runs)))
+    if not asked.modes and old.forecast:  # its options request one
+        asked = replace(asked, modes=tuple(dict.fromkeys(run.mode for run in read_all(plan, old.out))))
     match old.what:
         case "request" if old.request:
             say(request_text(plan, old.out, old.request))
+        case "continue" if plan.timings:
+            raise DataError(f"{old.out} holds imported timings, so it has no runs to continue: import a longer table")
         case "continue":
             trust = {"trust_dir": old.trust_dir}  # never by the study's own word
             _check_writers(Run.model_validate(trust), old.out, "--trust-dir")
@@ -136,6 +146,7 @@ def ask_old(old: ExistingStudy, start: Launch = launch) -> int:
                     _check_writers(plan.load_job(planned).run.model_copy(update=trust), out, "--trust-dir")
                 if job_id := slurm_job_id():
                     keep_nodes(out, job_id, say)
+                    plan = replace(plan, launcher=launcher_in_job(plan.launcher))
                 with _alone(out, Access()):  # it keeps its permissions
                     return _run(plan, out, start, old.ranks)
         case "report":
@@ -143,8 +154,36 @@ def ask_old(old: ExistingStudy, start: Launch = launch) -> int:
         case "grade":
             say(grade_text(plan, old.out, old.ranks), end="")
         case _:
-            say(forecast_text(plan, old.out, asked), end="")
+            forecasts, refusals = forecasts_of(plan, old.out, asked, old.ranks)
+            for refusal in refusals:
+                say(refusal, file=sys.stderr if old.as_json else sys.stdout)
+            say(forecast_json(forecasts) if old.as_json else forecast_text(forecasts))
     return 0
+
+
+def import_timings(asked: ImportedStudy) -> int:
+    """Make a study of a table. It may replace one that was imported, and nothing else."""
+    timings = tuple(replace(timing, device=asked.device or timing.device) for timing in read_timings(asked.table))
+    out, runs = asked.out, [*runs_of(timings)]
+    is_replaceable = read_plan(out).timings if (out / STUDY).exists() else not _has_other_files(out, asked.table)
+    if not is_replaceable:
+        raise SettingsError(f"{out} contains other files or another study: use an empty or new directory with --out")
+    modes = tuple(dict.fromkeys(run.mode for run in runs))
+    plan = StudyPlan(asked.name, "", 0, "", "", "", "", ForecastOptions(), asked.command, (), timings=timings)
+    with _alone(out, Access()):
+        keep_plan(plan, out)
+        write_table(runs, out)
+        sizes = sorted({run.ranks for run in runs})
+        scaling = listed([mode.value for mode in modes])
+        say(f"imported {count(len(timings), 'row')}: {scaling} scaling on {ranks_in_words(sizes)}")
+        _try_to_report(plan, out, runs)
+    return 0
+
+
+def _has_other_files(out: Path, table: Path) -> bool:
+    """The table may lie there, unless the study would write over it."""
+    own = {LOCK, table.name} - {"results.csv"} if out.resolve() == table.resolve().parent else {LOCK}
+    return out.is_dir() and any(path.name not in own for path in out.iterdir())
 
 
 def _access_of(asked: StudyOptions) -> Access:
@@ -193,5 +232,9 @@ def _try_to_report(plan: StudyPlan, out: Path, rows: Sequence[StudyRun]) -> None
 def _report(plan: StudyPlan, out: Path, asked: ForecastOptions, data: Sequence[Path] = ()) -> None:
     from hpctrain.study.report.write import write_report  # uses matplotlib, whose import is slow
 
-    write_report(collect(plan, out, asked, data), out)
+    study = collect(plan, out, asked, data)
+    write_report(study, out)
+    for remedy in study.remedies:
+        title = ", ".join(filter(None, [remedy.variant, f"{remedy.mode.value} scaling"]))
+        say(f"{title}: {remedy.text}" + (f"\n  {remedy.command}" if remedy.command else ""))
     say(f"the report is {out}/report.html, its numbers are in {out}/results.csv")

@@ -79,6 +79,8 @@ def continued(plan: StudyPlan, out: Path, there: StudyPlan | None = None) -> Stu
             raise SettingsError(f"{out} contains files, but no study: use an empty or new directory with --out")
         return plan
     there = there or read_plan(out)
+    if there.timings:
+        raise SettingsError(f"{out} holds imported timings: use another directory with --out")
     launchers = [("" if is_found_launcher(each.launcher) else each.launcher) for each in (plan, there)]
     differences = [
         f"{what} is {new!r}, and was {old!r}"

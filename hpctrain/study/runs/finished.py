@@ -147,9 +147,9 @@ class FinishedRun:
         recorded no steps, or had ranks without work.
         """
         if self.trainer:
-            raise SettingsError("forecasts need the parts of a step, which are not measured in an unchanged script")
+            raise SettingsError("the parts of a step are not measured in an unchanged script")
         if self.is_own_loop:
-            raise SettingsError("the cost model needs the settings of a job, which a script with hpctrain.Run lacks")
+            raise SettingsError("it needs the settings of a job, which a script with hpctrain.Run lacks")
         timed = self._timed()
         if not self.seconds:
             raise DataError(f"{self.run_dir.steps} is missing: the run was made by an older hpctrain")
@@ -210,19 +210,47 @@ class FinishedRun:
             raise DataError(f"none of the last {num_kept} steps had an average of the ranks: run more steps")
         return max(1, round(len(averaged) * parallel.fragments / sum(averaged)))
 
-    def step_seconds(self) -> float | None:
-        """Median time of a step on the slowest rank; None if none was timed.
+    @cached_property
+    def _steady(self) -> Mapping[str, np.ndarray]:
+        """`seconds` without the first quarter, in which batches come from buffers that the warm-up has filled."""
+        length = len(self.seconds["compute"]) if self.seconds else 0
+        kept = length - length // 4
+        window = self._window or length  # only its last step communicates
+        kept = kept // (window or 1) * window or length
+        return {name: seconds[length - kept :] for name, seconds in self.seconds.items()}
 
-        If ranks average only every few steps, the mean over each interval is used: most steps have no communication, so
-        the median would have none either.
+    def step_seconds(self) -> float | None:
+        """The mean step of the slowest rank after the warm-up; None if none was timed.
+
+        Hours follow from the mean. The median misses a loader that is late for every fourth step.
         """
-        if self._window == 1:
-            median: float | None = self.summary["step_seconds"]["median"]
-            return median
-        if not self.seconds:
-            return float(self.summary["train_seconds"] / self.summary["steps"])
-        seconds = sum(self.seconds.values(), np.zeros(1))
-        return float(np.median(_means(seconds, self._window).max(axis=1)))
+        summary = self.summary
+        if summary["step_seconds"]["median"] is None:
+            return None
+        if self.seconds:
+            return float(sum(self._steady.values(), np.zeros(1)).mean(axis=0).max())
+        steady = summary["train_seconds"] - summary.get("warm_up_seconds", 0.0)
+        return float(steady / (summary.get("timed_steps") or summary["steps"]))
+
+    def slowest_rank(self) -> tuple[int, str, float] | None:
+        """The rank with the most work of its own, its most unusual part, and the seconds by which a step of it exceeds
+        that of a typical rank. None if ranks have unlike work, or are not timed.
+        """
+        if not self.seconds or self.trainer or self.mesh or self.summary["world_size"] == 1:
+            return None
+        own = {name: seconds.mean(axis=0) for name, seconds in self._steady.items() if name != "communication"}
+        order = np.argsort(sum(own.values(), np.zeros(1)))
+        slowest, typical = int(order[-1]), order[(len(order) - 1) // 2]
+        excess = {name: float(seconds[slowest] - seconds[typical]) for name, seconds in own.items()}
+        return slowest, max(excess, key=excess.__getitem__), sum(excess.values())
+
+    @property
+    def device(self) -> str:
+        """The name of rank 0's GPU, or else "CPUs"."""
+        device = str(_read(self.run_dir.begin)["device"]).partition(", path")[0]
+        if not device.startswith("cuda"):
+            return "CPUs"
+        return device.partition("(")[2].removesuffix(")") or "GPUs"
 
     def breakdown(self) -> Mapping[str, float]:
         """Seconds of a step by section and "waiting", mean over ranks and steps.
@@ -232,12 +260,12 @@ class FinishedRun:
         """
         if not self.seconds:
             return {**self.summary["breakdown_seconds"], "waiting": 0.0}
-        parts = {name: float(seconds.mean()) for name, seconds in self.seconds.items()}
+        parts = {name: float(seconds.mean()) for name, seconds in self._steady.items()}
         waiting = 0.0
         parallel = self.job.parallel
         is_synchronous = STRATEGY_FACTS[parallel.strategy].is_exact and parallel.consistency == "synchronous"
         if self.is_own_loop or is_synchronous:  # ranks meet in each run.step
-            communication = self.seconds["communication"]
+            communication = self._steady["communication"]
             waiting = float((communication - communication.min(axis=1, keepdims=True)).mean())
         return {**parts, "communication": parts["communication"] - waiting, "waiting": waiting}
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, cast, get_args
 
 from hpctrain.errors import HpctrainError
+from hpctrain.run.saving.checkpoint_saver import SHARE
 from hpctrain.run.summary import steady_rate
 from hpctrain.run_dir.status import read_status
 from hpctrain.study.results import Status, StudyRun
@@ -121,7 +122,11 @@ def _row(plan: StudyPlan, planned: PlannedRun, finished: FinishedRun) -> dict[st
         "cores": finished.cores,
         "gpus": finished.gpus,
         "final": summary["final"],
+        "step_seconds_median": _number(summary["step_seconds"]["median"]),
+        "device": finished.device,
+        **dict(zip(("slowest_rank", "slowest_part", "slowest_excess"), finished.slowest_rank() or (), strict=False)),
         **_usage(finished),
+        **_pauses(finished, steps_per_epoch),
         **(adopted_columns(plan, finished) if finished.trainer else {}),
     }
 
@@ -144,6 +149,33 @@ def _usage(finished: FinishedRun) -> dict[str, Any]:
         **{name: _number(energy.get(name)) for name in ("joules", "watts", "joules_per_sample")},
         "energy_source": str(energy.get("source", "")),
     }
+
+
+def _pauses(finished: FinishedRun, steps_per_epoch: float | None) -> dict[str, Any]:
+    """Evaluations and saves as a long run will have them. Summaries of earlier versions have not timed them."""
+    summary, step = finished.summary, finished.step_seconds()
+    columns: dict[str, Any] = {}
+    if (evaluations := summary.get("pauses", {}).get("evaluations")) and step:
+        seconds = evaluations["seconds"] / evaluations["count"]
+        # Of a script only the past is known, and its last evaluation may be its only one.
+        is_only_final = evaluations["count"] == 1 and evaluations["last_step"] == summary["steps"]
+        per_step = 0.0 if is_only_final else evaluations["count"] / summary["steps"]
+        if not finished.is_own_loop:
+            training = finished.job.training
+            every = training.evaluate_every_steps or training.evaluate_every * (steps_per_epoch or 0)
+            per_step = 1 / every if every else 0.0
+        columns |= {"evaluation_seconds": seconds, "evaluation_share": per_step * seconds / step}
+    if saves := summary.get("pauses", {}).get("saves"):
+        seconds, settings = saves["seconds"] / saves["count"], finished.job.checkpoint
+        every_seconds = 60 * settings.every_minutes
+        if not (every_seconds or settings.every_steps):  # as checkpoint.automatic, which the study has turned off
+            every_seconds = min(max(seconds / SHARE, 60), 30 * 60)
+        columns |= {
+            "save_seconds": seconds,
+            "save_every_steps": settings.every_steps,
+            "save_every_seconds": every_seconds,
+        }
+    return columns
 
 
 def _number(value: object) -> float | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import ceil
 from pathlib import Path
@@ -14,14 +14,15 @@ from hpctrain.job.limits import RANKS, check_count
 from hpctrain.study.forecast import LEAST_EFFICIENCY, Scaling, growth
 from hpctrain.study.report.caveats import caveats
 from hpctrain.study.report.findings import Findings
-from hpctrain.study.report.proposal import left_out, roughly
-from hpctrain.study.runs.collect import MeasuredRuns, collect, forecast_all
+from hpctrain.study.report.proposal import FARTHEST, measured_on, roughly
+from hpctrain.study.results import Method
+from hpctrain.study.runs.collect import collect
+from hpctrain.study.runs.forecaster import Forecaster
+from hpctrain.study.runs.measured_runs import MeasuredRuns
 from hpctrain.study.runs.options import ForecastOptions, RequestOptions
 from hpctrain.study.runs.study_plan import StudyPlan
 from hpctrain.study.scaling import Estimate, ScalingPoint, Series
 from hpctrain.study.verdict import job_sizes
-
-_ASSUMED_LINK = "hdr200"
 
 
 @dataclass(frozen=True)
@@ -33,7 +34,11 @@ class _RequestedJob:
     batch: int
     seconds: Estimate
     nearest: ScalingPoint
-    is_forecast: bool
+    method: Method
+
+    @property
+    def is_forecast(self) -> bool:
+        return self.method is not Method.MEASURED
 
 
 def request_text(plan: StudyPlan, out: Path, asked: RequestOptions) -> str:
@@ -64,14 +69,11 @@ class _ComputeRequest:
         advised = job_sizes(main)["largest"]
         self._nodes = asked.nodes or {"largest": advised.nodes}
         most = max(self._nodes.values())
-        full = max((world.ranks_per_node for world in main.worlds if not world.is_crowded), default=0)
+        full = main.worlds[0].runs[0].ranks_of_full_node or 0
+        full = full or max((world.ranks_per_node for world in main.worlds if not world.is_crowded), default=0)
         self._per_node = asked.ranks_per_node or (full if most > 1 else 0) or advised.ranks_per_node
         check_count(most * self._per_node, RANKS, f"ranks ({most:,} nodes x {self._per_node:,} ranks per node)")
-        if self._per_node > full > 0:
-            self._notes.append(
-                f"The forecast for {self._per_node:,} ranks on a node extrapolates from {full:,}, and may be far off: "
-                "run the study on a full node of the centre before you quote it."
-            )
+        self._unmeasured = ["evaluations", "checkpoints"]  # what the margin has to cover
         self._series = self._series_for(main, most * self._per_node)
 
     def _series_for(self, main: Series, ranks: int) -> Series:
@@ -95,8 +97,7 @@ class _ComputeRequest:
             yield f"\n{name.capitalize()} job: {size} ({'FORECAST' if job.is_forecast else 'measured'})"
             yield from (f"  {what:<12}{text}" for what, text in self._rows(job, runs))
         yield (
-            f"\nRequest, with {self._asked.margin}% for evaluations, checkpoints and failed runs"
-            + " (rests on a FORECAST)" * any(job.is_forecast for job in jobs.values())
+            f"\nRequest, with {self._margin}" + " (rests on a FORECAST)" * any(job.is_forecast for job in jobs.values())
         )
         factor = 1 + self._asked.margin / 100
         for unit, hours in self._totals.items():
@@ -112,52 +113,57 @@ class _ComputeRequest:
         for note in dict.fromkeys([*self._notes, *(caveat.warning for caveat in caveats(self._found))]):
             yield textwrap.fill(note, 100, initial_indent="- ", subsequent_indent="  ", break_on_hyphens=False)
 
+    @property
+    def _margin(self) -> str:
+        return f"{self._asked.margin}% for {formatting.listed([*self._unmeasured, 'failed runs'])}"
+
     def _paragraph(self, jobs: Sequence[_RequestedJob], factor: float) -> str:
         amounts = [f"{_written(sum(hours) * factor)} {unit}" for unit, hours in self._totals.items()]
         others = f" ({', '.join(amounts[1:])})" if amounts[1:] else ""
-        margin = f"Including {self._asked.margin}% for evaluations, checkpoints and failed runs, we"
-        forecast = [*dict.fromkeys(formatting.count(job.nodes, "node") for job in jobs if job.is_forecast)]
-        basis = "These times are based on measured steps."
-        if forecast:
-            basis = f"Times on {formatting.listed(forecast)} are forecast by a performance model fitted to our runs."
+        margin = f"Including {self._margin}, we"
+        largest = self._series.uncrowded[-1]
+        basis = f"We measured the steps{measured_on(self._found)}."
+        far = [job for job in jobs if job.ranks > FARTHEST * largest.ranks]
+        for method in (Method.TREND, Method.COST_MODEL):
+            if near := [job for job in jobs if job.method is method and job not in far]:
+                basis += f" Times on {_nodes(near)} are forecast by a {method.value} fitted to our runs."
+        if far:
+            basis += (
+                f" Our largest run had {formatting.count(largest.ranks, 'rank')}, too few for a forecast of "
+                f"{_nodes(far)}: those times are a rough estimate, which we will check first."
+            )
+            self._notes.append(f"Measure more ranks before you quote a job of over {FARTHEST} times the measured size.")
         return (
             f"We plan {formatting.listed(self._planned)}. {basis} {margin if self._asked.margin else 'We'} request "
             f"{amounts[0]}{others}."
         )
 
     def _job(self, nodes: int) -> _RequestedJob:
-        series, study, ranks = self._series, self._found.study, nodes * self._per_node
-        worlds = [world for world in series.worlds if not world.is_crowded] or series.worlds
+        series, ranks = self._series, nodes * self._per_node
         # A smaller job has no less memory in a rank.
-        nearest = next((world for world in reversed(worlds) if world.ranks <= ranks), worlds[0])
-        if (nearest.nodes, nearest.ranks) == (nodes, ranks) and not (self._asked.link and nodes > 1):
-            return _RequestedJob(nodes, ranks, nearest.batch_size, nearest.seconds, nearest, False)
-        if ranks % (sharing := nearest.runs[0].ranks_per_replica or 1):
-            raise InputError(f"a job of {formatting.count(ranks, 'rank')} cannot hold replicas of {sharing} ranks each")
-        link = self._asked.link or self._plan.forecast.link
-        if nodes > 1 and not link and series.worlds[-1].nodes == 1:
-            link = _ASSUMED_LINK
-        measured = MeasuredRuns.of(self._plan, self._out)
-        fits = {variant: known for variant, known in study.fits.items() if variant == series.variant}
-        made, refused = forecast_all(fits, measured, ForecastOptions((series.mode,), link, self._per_node), [ranks])
-        if not made:
-            raise InputError(
-                f"{formatting.count(nodes, 'node')} with {formatting.count(ranks, 'rank')} were not measured: add "
-                f"{ranks} to the --ranks of the study. {' '.join([*refused, *measured.notes])}"
-            )
-        self._notes.append(
-            f"FORECAST marks what comes from a cost model. {left_out(fits[series.variant].left_out)} Set-up, memory, "
-            "power and files are based on the next smaller measured size."
-        )
-        if link and nodes > 1:
-            self._notes.append(f"The forecast assumes the link {link} between nodes; --link sets that of the centre.")
-        (point,) = made[series.variant][0].points
-        batch = round(point.samples_per_second * point.seconds.value)
-        if batch > (most := nearest.steps_per_epoch * nearest.batch_size) > 0:
+        nearest = next((world for world in reversed(series.uncrowded) if world.ranks <= ranks), series.uncrowded[0])
+        asked = ForecastOptions(link=self._asked.link or self._plan.forecast.link, ranks_per_node=self._per_node)
+        forecaster = Forecaster(self._found.study.runs, MeasuredRuns.of(self._plan, self._out), series.variant, asked)
+        try:
+            forecast = forecaster.forecast(series.mode, [ranks])
+        except InputError as problem:
+            size = f"{formatting.count(nodes, 'node')} with {formatting.count(ranks, 'rank')}"
+            raise InputError(f"{size} were not measured, and have no forecast: {problem}") from None
+        (point,) = forecast.points
+        if point.method is Method.MEASURED:
+            self._notes += forecast.notes
+            return _RequestedJob(nodes, ranks, nearest.batch_size, nearest.seconds, nearest, point.method)
+        self._notes += [
+            f"FORECAST marks what comes from the {point.method.value}. {point.method.meaning} Set-up, memory, power "
+            "and files are based on the next smaller measured size.",
+            *forecast.notes,
+        ]
+        if point.batch_size > (most := nearest.steps_per_epoch * nearest.batch_size) > 0:
             self._notes.append(
-                f"A step of {batch:,} samples needs more data: the training set of the study has at most {most:,.0f}."
+                f"A step of {point.batch_size:,} samples needs more data: the training set of the study has at most "
+                f"{most:,.0f}."
             )
-        return _RequestedJob(nodes, ranks, batch, Estimate(*point.seconds, 0), nearest, True)
+        return _RequestedJob(nodes, ranks, point.batch_size, Estimate(*point.seconds, 0), nearest, point.method)
 
     def _rows(self, job: _RequestedJob, runs: int) -> Iterator[tuple[str, str]]:
         """Each line computes with the rounded numbers that those before it show."""
@@ -166,13 +172,16 @@ class _ComputeRequest:
         if not steps or (job.batch != world.batch_size and not self._asked.steps):
             raise InputError("the study does not know how many steps such a run makes: add --steps")
         step, setup = _rounded(job.seconds.value), _rounded(world.setup_seconds)
-        wall = _rounded((setup + steps * step) / 3600)
+        pauses = {name: _rounded(seconds) for name, seconds in world.pause_seconds(steps, step).items()}
+        besides = setup + sum(pauses.values())
+        wall = _rounded((besides + steps * step) / 3600)
         hours = _rounded(runs * job.nodes * wall)
         yield "step", f"{job.seconds.text(formatting.seconds)}{self._efficiency(job)}{mark}"
-        yield (
-            "wall time",
-            f"{_written(setup)} s set-up + {steps:,} steps x {_written(step)} s = {_written(wall)} h{mark}",
-        )
+        yield from self._pause_rows(world, pauses, steps, step)
+        terms = [f"{steps:,} steps x {_written(step)} s", *(f"{_written(pauses[name])} s {name}" for name in pauses)]
+        if setup:
+            terms.insert(0, f"{_written(setup)} s set-up")
+        yield "wall time", f"{' + '.join(terms)} = {_written(wall)} h{mark}"
         limit = self._asked.hours_per_job
         each_run = ceil(wall / limit)
         of_run = f"{formatting.count(each_run, 'job')} of at most {limit} h"
@@ -181,7 +190,7 @@ class _ComputeRequest:
             f"{formatting.count(runs, 'run')} of {steps:,} steps on {formatting.count(job.nodes, 'node')} "
             f"(about {roughly(wall * 3600)}{' each' * (runs > 1)})"
         )
-        low, high = (runs * job.nodes * (setup + steps * end) / 3600 for end in (job.seconds.low, job.seconds.high))
+        low, high = (runs * job.nodes * (besides + steps * end) / 3600 for end in (job.seconds.low, job.seconds.high))
         self._node_hours_range = self._node_hours_range[0] + low, self._node_hours_range[1] + high
         counts = f"{formatting.count(runs, 'run')} x {formatting.count(job.nodes, 'node')}"
         yield "node-hours", f"{counts} x {_written(wall)} h = {_written(hours)}{mark}"
@@ -204,6 +213,23 @@ class _ComputeRequest:
         if each_run > 1:
             self._notes.append("A run that exceeds the centre's time limit continues from its checkpoint in a new job.")
 
+    def _pause_rows(
+        self, world: ScalingPoint, pauses: Mapping[str, float], steps: int, step: float
+    ) -> Iterator[tuple[str, str]]:
+        if "evaluations" in pauses:
+            each = f"{formatting.seconds(world.median('evaluation_seconds'))} each"
+            yield (
+                "evaluations",
+                f"{each}, {formatting.percent(pauses['evaluations'] / steps / step)} of the steps' time",
+            )
+        if "saves" in pauses:
+            yield "saves", f"{world.num_saves(steps, step):,} x {formatting.seconds(world.median('save_seconds'))}"
+        has_all_evaluations = "evaluations" in pauses and bool(
+            world.median("evaluation_share") or not self._plan.script
+        )
+        measured = {"evaluations": has_all_evaluations, "checkpoints": "saves" in pauses}
+        self._unmeasured = [name for name, is_measured in measured.items() if not is_measured]
+
     def _efficiency(self, job: _RequestedJob) -> str:
         """Relative to the fewest measured nodes with as many ranks each."""
         base = next((world for world in self._series.worlds if world.ranks == world.nodes * self._per_node), None)
@@ -218,7 +244,14 @@ class _ComputeRequest:
         """The cores and GPUs of a whole node."""
         node = (self._found.study.environment.get("nodes") or [{}])[0]
         cores, gpus = self._asked.cores_per_node, self._asked.gpus_per_node
-        if not cores:
+        if gpus and world.runs[0].device == "CPUs":
+            self._notes.append(
+                "The runs computed on CPUs, so these GPU-hours charge for idle GPUs, and say nothing about the speed "
+                "of one: run the study on GPUs."
+            )
+        if self._found.study.is_imported and not (cores or gpus):
+            self._notes.append("For core- and GPU-hours, give --cores-per-node and --gpus-per-node.")
+        elif not (cores or self._found.study.is_imported):
             self._notes.append(
                 "Core- and GPU-hours are for the nodes as the runs saw them. If the centre charges for others, give "
                 "--cores-per-node and --gpus-per-node."
@@ -231,6 +264,10 @@ class _ComputeRequest:
             )
         units = {"core": cores or node.get("cores", 0), "GPU": gpus or (world.gpus and len(node.get("gpus", ())))}
         return {unit: number for unit, number in units.items() if number}
+
+
+def _nodes(jobs: Sequence[_RequestedJob]) -> str:
+    return formatting.listed([*dict.fromkeys(formatting.count(job.nodes, "node") for job in jobs)])
 
 
 def _rounded(value: float) -> float:

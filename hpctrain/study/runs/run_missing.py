@@ -28,6 +28,7 @@ from hpctrain.study.runs.launch import command_of
 from hpctrain.study.runs.read import finished_run, read_run
 from hpctrain.study.runs.script_runs import NO_RUN, mode_in_words, with_measured_mode
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
+from hpctrain.study.runs.timings import runs_of
 
 _TABLE = "results.csv"
 
@@ -48,12 +49,12 @@ def run_missing(
     missing = [planned for planned in asked if rows[planned.directory].status != "completed"]
     if len(missing) < len(asked):
         say(f"{len(asked) - len(missing)} of {len(asked)} runs are there")
-    _write_table(_as_measured(plan, rows.values()), out)
+    write_table(_as_measured(plan, rows.values()), out)
     _check_samples(rows.values())
     for number, planned in enumerate(missing, 1):
         start = time.monotonic()
         run = rows[planned.directory] = _run(plan, planned, out, launch)
-        _write_table(_as_measured(plan, rows.values()), out)
+        write_table(_as_measured(plan, rows.values()), out)
         if run.error in (NO_RUN, too_few_steps(0)):  # each further run would be its whole training again
             raise InputError(f"{run.error}; its output is in {planned.log(out)}")
         title = str(planned)
@@ -62,7 +63,7 @@ def run_missing(
         say(f"[{number}/{len(missing)}] {title}: {_how_it_went(run)}, {time.monotonic() - start:.1f} s")
         _check_samples([run])
     add_slurm_energy(filter(None, (finished_run(plan, planned, out) for planned in missing)))
-    _write_table(runs := read_all(plan, out), out)
+    write_table(runs := read_all(plan, out), out)
     if any(run.is_adopted for run in runs):
         finished = [*filter(None, (finished_run(plan, planned, out) for planned in plan.runs))]
         say("\n".join([*notes_on_adopted(plan, finished), mode_in_words(runs)]))
@@ -76,6 +77,8 @@ def _check_samples(runs: Iterable[StudyRun]) -> None:
 
 def read_all(plan: StudyPlan, out: Path) -> list[StudyRun]:
     """The results of all runs so far."""
+    if plan.timings:
+        return [*runs_of(plan.timings)]
     return _as_measured(plan, (read_run(plan, planned, out) for planned in plan.runs))
 
 
@@ -115,7 +118,7 @@ def _how_it_went(run: StudyRun) -> str:
     return text
 
 
-def _write_table(runs: Iterable[StudyRun], out: Path) -> None:
+def write_table(runs: Iterable[StudyRun], out: Path) -> None:
     """Write results.csv: a row for each run, a column for each field of `StudyRun`. Raises HpctrainError."""
     rows = [[field.name for field in fields(StudyRun)], *([*map(_cell, asdict(run).values())] for run in runs)]
     write_whole(out / _TABLE, as_csv(rows).encode())

@@ -10,6 +10,7 @@ the previous one has ended, successfully or not (`afterany`), and updates the re
 from __future__ import annotations
 
 import json
+import shutil
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -115,6 +116,14 @@ def base_batch(asked: SlurmOptions, job: Job, largest: int, ranks_per_node: int,
 def launcher_of(batch: SlurmResources, site: Site) -> str:
     """The line of shell that starts the ranks inside a job."""
     return " ".join([*launcher(batch, site), *filter(None, [site.enter])])
+
+
+def launcher_in_job(line: str) -> str:
+    """The line, or srun in place of the default mpirun if the job has none. Then torch connects the ranks."""
+    batch = SlurmResources(name="study")
+    if line.startswith(launcher_of(batch, Site())) and not shutil.which("mpirun"):
+        return launcher_of(batch, Site(launcher="srun"))
+    return line
 
 
 def python_of(batch: SlurmResources, site: Site) -> str:

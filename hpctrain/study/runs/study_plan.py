@@ -32,11 +32,12 @@ from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.runs.options import ForecastOptions, StudyOptions
 from hpctrain.study.runs.target import Target
+from hpctrain.study.runs.timings import Timing
 from hpctrain.study.runs.variants import Settings, folder_of, name_of
 
-FORMAT = 3
+FORMAT = 4
 """A plan has the lowest format that holds it: that of a job has format 1, which every release reads."""
-_SINCE_FORMAT = {"script": 2, "rank_words": 3, "samples_per_rank": 3, "samples_per_step": 3}
+_SINCE_FORMAT = {"script": 2, "rank_words": 3, "samples_per_rank": 3, "samples_per_step": 3, "timings": 4}
 _NO_AUTOMATIC_SAVES = "checkpoint.automatic=false"  # their thread would slow the steps that are timed
 _COUNT_FLOPS = "run.count_flops=true"
 
@@ -91,6 +92,7 @@ class StudyPlan:
         script: the arguments of Python that run a user's script; empty for a job.
         rank_words: those that a rank gets in their place, for an unchanged script; else empty.
         samples_per_rank, samples_per_step: as in `StudyOptions`.
+        timings: those of an imported study, which has no runs.
     """
 
     name: str
@@ -107,6 +109,7 @@ class StudyPlan:
     rank_words: tuple[str, ...] = ()
     samples_per_rank: int = 0
     samples_per_step: int = 0
+    timings: tuple[Timing, ...] = ()
 
     def in_turns(self) -> list[PlannedRun]:
         """The order of execution: all runs once, then again, so that other load on the machine affects all alike."""
@@ -194,8 +197,6 @@ def _runs_of_script(asked: StudyOptions, variant: Settings, each_run: Settings) 
             if is_own_loop
             else "--mode weak needs the batch of a rank, which a script does not tell: add training.batch_per_rank=N"
         )
-    if asked.forecast.modes and is_own_loop:
-        raise SettingsError("--forecast needs the settings of a job, which a script with hpctrain.Run lacks: omit it")
     for ranks in asked.ranks:
         try:
             Mesh.fit(ranks, {**job.parallel.degrees, "data": 0})  # the script may set further axes
@@ -285,13 +286,14 @@ def read_plan(out: Path) -> StudyPlan:
     """The plan of the study in a directory. Raises DataError if there is none or it cannot be read."""
     try:
         content: dict[str, Any] = json.loads((out / STUDY).read_text(encoding="utf-8"))
-        if (version := content.pop("format")) not in (1, 2, FORMAT):
+        if (version := content.pop("format")) not in (1, 2, 3, FORMAT):
             raise DataError(
                 f"{out / STUDY} has format {version!r}, but this version of hpctrain reads formats up to {FORMAT}: "
                 "install a newer one"
             )
         asked, runs, script = content.pop("forecast"), content.pop("runs"), content.pop("script", ())
         content["rank_words"] = tuple(content.get("rank_words", ()))
+        content["timings"] = tuple(Timing(**timing) for timing in content.get("timings", ()))
         modes = tuple(Scaling(mode) for mode in asked.pop("modes"))
         return StudyPlan(
             **content,

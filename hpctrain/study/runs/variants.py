@@ -43,6 +43,11 @@ def name_of(variant: Settings) -> str:
     return " ".join(variant)
 
 
+def settings_of(name: str) -> Settings:
+    """The reverse of `name_of`. A value may contain blanks."""
+    return tuple(filter(None, re.split(f" (?={_SETTING}=)", name, flags=re.ASCII)))
+
+
 def folder_of(variant: Settings, variants: Sequence[Settings] = ()) -> str:
     """A name for files, without sections: "strategy=gossip,topology=ring"; "" without settings.
 

@@ -48,7 +48,10 @@ class MadeRuns:
     `change` may alter the summary, or return None for a run that leaves none.
     """
 
-    def __init__(self, change: Callable[[dict[str, Any]], dict[str, Any] | None] = lambda summary: summary) -> None:
+    def __init__(
+        self, change: Callable[[dict[str, Any]], dict[str, Any] | None] = lambda summary: summary, cores: int = 2
+    ) -> None:
+        self.cores = cores
         self.commands: list[str] = []
         self.change = change
 
@@ -57,7 +60,7 @@ class MadeRuns:
         words = shlex.split(command)
         ranks = int(words[words.index("-n") + 1])
         settings = [word for word in words if re.match(r"\w+\.\w+=", word)]
-        summary = self.change(write_run(settings, ranks))
+        summary = self.change(write_run(settings, ranks, cores=self.cores))
         if summary is None:
             return launch("echo 'hpctrain: rank 1: out of luck' && echo mpirun has noticed && exit 3", log)
         job = load_job(None, settings)
@@ -133,6 +136,14 @@ def seconds_of(ranks: int, batch: int) -> np.ndarray:
     seconds[..., 1] = slowest - seconds[..., 0] + 1e-3 * (ranks - 1)
     seconds[..., 2:] = 1e-4
     return seconds
+
+
+def with_steps_of(seconds: float, folder: Path) -> None:
+    """Make each step of a written run take so long, in the same proportions."""
+    with np.load(folder / "steps.npz") as file:
+        parts = dict(file)
+    whole = sum(parts.values())
+    np.savez(folder / "steps.npz", **{name: part * seconds / whole for name, part in parts.items()})
 
 
 def metric_lines(seconds: np.ndarray) -> list[dict[str, Any]]:

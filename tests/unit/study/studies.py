@@ -7,13 +7,13 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
-from synthetic import MODEL_BYTES, a_study
+from synthetic import MODEL_BYTES
 
-from hpctrain.costs.links import link_of
-from hpctrain.costs.strategy import Strategy
-from hpctrain.study.fit import Fit, fit
-from hpctrain.study.forecast import Forecast, Scaling, forecast
-from hpctrain.study.results import Study, StudyRun
+from hpctrain.study.forecast import Scaling
+from hpctrain.study.results import SeriesForecast, Study, StudyRun
+from hpctrain.study.runs.collect import forecast_all
+from hpctrain.study.runs.measured_runs import MeasuredRuns
+from hpctrain.study.runs.options import ForecastOptions
 
 NODE = {"name": "n1", "cpu": "AMD EPYC 7763", "cores": 4, "memory_bytes": 24 << 30, "gpus": [], "links": {"eth0": 1000}}
 ENVIRONMENT = {
@@ -104,7 +104,7 @@ def noisy(
 
 
 def a_report(runs: Sequence[StudyRun], **changes: Any) -> Study:
-    """A study of these runs, without a fit."""
+    """A study of these runs."""
     asked: dict[str, Any] = {
         "name": "digits_cnn",
         "description": (
@@ -117,19 +117,11 @@ def a_report(runs: Sequence[StudyRun], **changes: Any) -> Study:
         "target": "",
         "runs": tuple(runs),
         "environment": ENVIRONMENT,
-        "fits": {},
         "forecasts": {},
     }
     return Study(**asked | changes)
 
 
-def forecasts(strategies: Sequence[Strategy], num_replicates: int = 20) -> tuple[Fit, tuple[Forecast, ...]]:
-    """A fit, and what it says of strategies in both modes."""
-    known = fit(a_study(Strategy("all_reduce"), seed=1), num_replicates)
-    asked = {"model_bytes": MODEL_BYTES, "ranks_per_node": 1, "link": link_of("hdr200")}
-    found = [
-        forecast(known, strategy, mode, batch=4096 if mode is Scaling.STRONG else 32, **asked)  # type: ignore[arg-type]
-        for strategy in strategies
-        for mode in Scaling
-    ]
-    return known, tuple(found)
+def forecasts(runs: Sequence[StudyRun], largest: int = 1024) -> dict[str, tuple[SeriesForecast, ...]]:
+    """Those of the trend."""
+    return forecast_all(runs, MeasuredRuns(()), ForecastOptions(largest=largest))[0]

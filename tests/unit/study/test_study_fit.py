@@ -146,7 +146,7 @@ def test_what_had_to_be_assumed_is_said() -> None:
     notes = fit([measured(case(Strategy("all_reduce"), size, 4), draw) for size in (1, 2)], num_replicates=0).notes
     assert [note.split(":")[0] for note in notes] == [
         "All runs had the same batch per rank",
-        "No run used several nodes",
+        "No run used several nodes, so the link between nodes is not a measured one.",
         "Fewer than three world sizes were measured",
     ]
     assert fit(runs_on_nodes(draw), num_replicates=0).notes == ()

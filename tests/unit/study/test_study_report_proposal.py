@@ -11,15 +11,13 @@ from typing import Any
 import pytest
 from studies import a_report, a_run, failed, forecasts, noisy
 
-from hpctrain.costs.strategy import Strategy
 from hpctrain.study.forecast import Scaling
-from hpctrain.study.grade import Grade
 from hpctrain.study.report import tables
 from hpctrain.study.report.answer import answer, choice, key_numbers, question
 from hpctrain.study.report.caveats import caveats as all_caveats
 from hpctrain.study.report.findings import Findings
 from hpctrain.study.report.form import form_tables
-from hpctrain.study.report.proposal import left_out, paragraph
+from hpctrain.study.report.proposal import paragraph
 from hpctrain.study.results import StudyRun
 
 STRONG, WEAK = Scaling.STRONG, Scaling.WEAK
@@ -234,34 +232,21 @@ def test_a_target_that_was_not_reached() -> None:
     assert cells(found, WEAK)["to test_accuracy=0.99"] == "not reached"
 
 
-def test_forecasts_are_told_with_their_error() -> None:
-    known, asked = forecasts([Strategy("all_reduce")])
-    found = findings(noisy(repeats=1), fits={"": known}, forecasts={"": asked}, link="HDR InfiniBand")
+def test_the_paragraph_names_the_device_and_forecasts_at_most_16_times_the_measured_size() -> None:
+    runs = [a_run(WEAK, ranks, seconds=1.0, device="NVIDIA H100") for ranks in (2, 4, 8)]
+    found = findings(runs, forecasts=forecasts(runs, 65536))
+    assert found.forecasts[0].forecast.pays_up_to == 65536
     text = paragraph(found)
-    for forecast, row in zip(asked, tables.paying(found).rows, strict=True):
-        assert f"up to {row[3]} nodes in {forecast.scaling.value} scaling" in text
-    assert "fitted to these runs, assuming HDR InfiniBand between nodes, forecasts" in text
-    assert left_out(known.left_out) in text
-    (table,) = tables.left_out(found)
-    assert len(table.rows) == len(known.left_out.rows)
-    assert "its error is unknown" in left_out(Grade(()))
+    assert "NVIDIA H100" in text
+    assert "For weak scaling to 64 nodes, a trend fitted to these runs forecasts an efficiency of 100% (" in text
+    assert text.count("forecasts") == 1
 
 
-def test_a_forecast_stands_beside_what_was_measured_and_its_parts_add_up() -> None:
-    known, asked = forecasts([Strategy("all_reduce")], num_replicates=5)
-    runs = [a_run(WEAK, ranks, seconds=9.0) for ranks in (1, 2)]
-    found = findings(runs, fits={"": known}, forecasts={"": asked[1:]})
-    table = tables.forecast(found.forecasts[0])
-    row = dict(zip(table.head, table.rows[1], strict=True))
-    assert row["measured"] == "9.00 s"
-    assert tables.forecast(found.forecasts[0]).rows[2][table.head.index("measured")] == ""
-    units = {"s": 1.0, "ms": 1e-3, "µs": 1e-6}
-    whole, *parts = (
-        float(row[name].split()[0]) * units[row[name].split()[1]]
-        for name in ("step", "compute", "waiting", "communication", "data", "other")
-    )
-    assert sum(parts) == pytest.approx(whole, rel=0.01)
-    assert any("The forecast is far from the measurement: a step with " in told for told in caveats(found))
+def test_a_forecast_stands_beside_what_was_measured() -> None:
+    runs = [a_run(WEAK, ranks, seconds=seconds) for ranks, seconds in ((1, 8.0), (2, 9.0))]
+    table = tables.forecast(findings(runs, forecasts=forecasts(runs)).forecasts[0])
+    rows = [dict(zip(table.head, row, strict=True)) for row in table.rows[1:3]]
+    assert [(row["method"], row["step"].split()[0]) for row in rows] == [("measured", "9.00"), ("trend", "10.0")]
 
 
 def test_where_nothing_completed_nothing_is_said() -> None:

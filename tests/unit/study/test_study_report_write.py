@@ -17,7 +17,6 @@ import pytest
 from markdown_it import MarkdownIt
 from studies import a_report, failed, forecasts, noisy
 
-from hpctrain.costs.strategy import Strategy
 from hpctrain.errors import EnvironmentProblem, HpctrainError
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.report import write
@@ -49,9 +48,8 @@ def with_failures() -> Study:
 
 
 def with_target_and_forecast() -> Study:
-    known, asked = forecasts([Strategy("all_reduce"), Strategy("gossip")], num_replicates=3)
     runs = noisy([Scaling.WEAK], repeats=1, sizes=(1, 2), target=True)
-    return a_report(runs, target="test_accuracy=0.95", fits={"": known}, forecasts={"": asked}, link="hdr200")
+    return a_report(runs, target="test_accuracy=0.95", forecasts=forecasts(runs))
 
 
 def nothing() -> Study:
@@ -64,7 +62,7 @@ EXPECTED: list[tuple[Callable[[], Study], set[str]]] = [
     (strong_only, {f"{name}-strong" for name in PER_MODE}),
     (with_failures, {f"{name}-strong" for name in PER_MODE}),
     (with_target_and_forecast, {f"{name}-weak" for name in (*PER_MODE, "cost")}
-     | {f"forecast-{name}-{mode.value}" for name in ("efficiency", "seconds") for mode in Scaling}),
+     | {f"forecast-{name}-weak" for name in ("efficiency", "seconds")}),
     (nothing, set()),
 ]  # fmt: skip
 

@@ -6,7 +6,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from made_runs import write_run
+from made_runs import with_steps_of, write_run
 
 from hpctrain.errors import InputError
 from hpctrain.job.record import script_record
@@ -47,7 +47,7 @@ def study(options="", batches=(8, 16), **facts):
         summary = write_run(settings, int(ranks))
         summary |= {"trainer": "torch", "backend": "gloo", "earlier_steps": 0, "bytes_sent": []}
         summary |= {"batch_size": batches[int(ranks) - 1], **facts}
-        summary["step_seconds"]["median"] = 0.1 if ranks == "1" else 0.125
+        with_steps_of(0.1 if ranks == "1" else 0.125, Path(given.run.dir))
         Path(given.run.dir, "job.json").write_text(json.dumps(script_record(given.tables(), ["train.py"])))
         Path(given.run.dir, "summary.json").write_text(json.dumps(summary))
         return launch("true", log)
@@ -79,7 +79,11 @@ def test_no_time_is_attributed():
     assert "Where a step's time goes" not in [table.title for table in others]
     assert "torch.distributed (gloo)" in paragraph(findings)
     assert "largest loss" not in paragraph(findings)
-    assert not findings.study.fits
+
+
+def test_a_script_is_forecast_by_the_trend():
+    (weak,) = study("--forecast weak").study.forecasts[""]
+    assert [point.seconds.value for point in weak.points[:4]] == pytest.approx([0.1, 0.125, 0.15, 0.175])
 
 
 def test_unknown_samples_are_asked_for_after_one_run_which_is_kept(capsys):
@@ -88,7 +92,7 @@ def test_unknown_samples_are_asked_for_after_one_run_which_is_kept(capsys):
             study(batches=(0, 0))
     findings = study("--samples-per-rank 5", (0, 0))
     assert "1 of 2 runs are there" in capsys.readouterr().out
-    assert [run.samples_per_second for run in findings.study.runs] == [50, 80]
+    assert [run.samples_per_second for run in findings.study.runs] == pytest.approx([50, 80])
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from made_runs import MadeRuns
+from made_runs import MadeRuns, with_steps_of
 
 from hpctrain.errors import EnvironmentProblem, HpctrainError, InputError, Preempted
 from hpctrain.launch import directory_lock
@@ -259,7 +259,9 @@ def test_the_same_mode_twice_is_one() -> None:
 
 
 def test_a_request_shows_its_arithmetic_and_marks_forecasts(capsys: pytest.CaptureFixture) -> None:
-    run(*SMALL, "--out", "s", start=MadeRuns(lambda summary: {**summary, "step_seconds": {"median": 0.36, "p90": 1}}))
+    run(*SMALL, "--out", "s")
+    for folder in Path("s/runs").iterdir():
+        with_steps_of(0.36, folder)
     options = "--smallest 1 --largest 64 --runs 50,20 --steps 1e6 --cores-per-node 128 --gpus-per-node 4"
     assert run("request", "s", *options.split()) == 0
     _, small, large, total, *texts = capsys.readouterr().out.split("\n\n")
@@ -275,9 +277,11 @@ def test_a_request_shows_its_arithmetic_and_marks_forecasts(capsys: pytest.Captu
     assert f"(5,000 + {int(hours):,}) x 1.1 = {round((5000 + int(hours)) * 1.1):,}" in total
     assert "50 runs x 5 jobs of at most 24 h = 250" in small
     assert "We plan 50 runs of 1,000,000 steps on 1 node (about 100 hours each) and 20 runs" in paragraph
-    assert "Times on 64 nodes are forecast" in paragraph
+    assert "We measured the steps on CPUs" in paragraph
+    assert "too few for a forecast of 64 nodes" in paragraph
+    assert "GPU-hours charge for idle GPUs" in notes
     assert f"we request {round((5000 + int(hours)) * 1.1):,} node-hours" in paragraph
-    assert "assumes the link hdr200" in notes
+    assert "assumes 1 port of hdr200" in notes
     assert "use 2 of the 128 cores" in notes
     assert "A step of 8,192 samples needs more data" in notes
     run("request", "s", "--largest", "2", "--ranks-per-node", "16", "--steps", "9")
@@ -293,6 +297,18 @@ def test_a_request_shows_its_arithmetic_and_marks_forecasts(capsys: pytest.Captu
     }.items():
         with pytest.raises(InputError, match=message):
             run("request", "s", *wrong.split())
+
+
+def test_a_request_counts_evaluations_and_saves_as_often_as_the_job_has_them(capsys: pytest.CaptureFixture) -> None:
+    pauses = {"evaluations": {"count": 2, "seconds": 3.0, "last_step": 40}, "saves": {"count": 1, "seconds": 4.0}}
+    settings = ("training.evaluate_every_steps=20", "checkpoint.every_steps=1000")
+    run(*SMALL, *settings, "--out", "s", start=MadeRuns(lambda summary: {**summary, "pauses": pauses}))
+    for folder in Path("s/runs").iterdir():
+        with_steps_of(0.25, folder)
+    run("request", "s", "--largest", "1", "--steps", "10000")
+    text = capsys.readouterr().out
+    assert "1.50 s set-up + 10,000 steps x 0.250 s + 750 s evaluations + 40.0 s saves = 0.914 h" in text
+    assert "Request, with 10% for failed runs" in text
 
 
 @pytest.mark.parametrize("path", ["", "study.json", "runs/strong-1-ranks-1/job.json"])

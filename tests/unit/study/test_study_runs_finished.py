@@ -92,7 +92,7 @@ def test_waiting_is_what_others_take_more_than_the_last_to_come(tmp_path: Path) 
     run = made(tmp_path / "r", 2)
     parts = run.breakdown()
     with np.load(run.run_dir.steps) as file:
-        communication, whole = file["communication"], sum(file[name].mean() for name in SECTIONS)
+        communication, whole = file["communication"][10:], sum(file[name][10:].mean() for name in SECTIONS)
     least = communication.min(axis=1).mean()
     assert parts["communication"] == pytest.approx(least)
     assert parts["waiting"] == pytest.approx(communication.mean() - least)

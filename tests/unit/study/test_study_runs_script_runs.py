@@ -73,8 +73,7 @@ def test_the_report_has_what_was_measured_and_nothing_of_a_job(reports: list[Stu
     assert first.endswith(f"run.dir=runs/rain/study/runs/strong-1-ranks-1' {python} rain.py --lr 3e-4")
     assert "training.max_steps=40" in first
     found = Findings.of(reports[-1])
-    assert (found.study.fits, found.study.description[-1]) == ({}, "strategy: all_reduce")
-    assert "the cost model needs the settings of a job" in found.study.notes[0]
+    assert found.study.description[-1] == "strategy: all_reduce"
     tables = {table.title: table for table in of_mode(found, found.modes[0])}
     assert [*tables] == ["Measured", "Where a step's time goes", "What runs have learned"]
     assert tables["What runs have learned"].head == ("ranks", "global batch", "rmse")
@@ -114,7 +113,6 @@ def test_it_is_continued_from_anywhere_and_not_mixed_with_another(monkeypatch: p
     [
         ("--mode weak -- rain.py", "--mode weak cannot set the batch"),
         ("--mode weak -- task.py", "add training.batch_per_rank=N"),
-        ("--forecast strong -- rain.py", "--forecast needs the settings of a job"),
         ("--compare parallel.strategy=all_reduce,gossip -- rain.py", "parallel.strategy only works in jobs"),
         ("parallel.tensor=2 -- task.py", "--ranks 1: "),
         ("--target rmse=1 -- rain.py", "METRIC<=VALUE"),

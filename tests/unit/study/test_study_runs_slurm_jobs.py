@@ -15,7 +15,16 @@ from hpctrain.slurm import queue
 from hpctrain.slurm.queue import JobId, JobState
 from hpctrain.slurm.resources import SlurmResources
 from hpctrain.slurm.site import Site
-from hpctrain.study.runs.slurm_jobs import SlurmOptions, StudyJob, base_batch, jobs_of, keep_nodes, launcher_of, submit
+from hpctrain.study.runs.slurm_jobs import (
+    SlurmOptions,
+    StudyJob,
+    base_batch,
+    jobs_of,
+    keep_nodes,
+    launcher_in_job,
+    launcher_of,
+    submit,
+)
 
 
 def base(site: Site, largest: int = 8, ranks_per_node: int = 0, job: Any = None, **asked: Any) -> SlurmResources:
@@ -168,3 +177,12 @@ def test_where_slurm_does_not_let_them_they_run_anywhere(tmp_path: Path, monkeyp
     said: list[str] = []
     keep_nodes(tmp_path, "101", said.append)
     assert said == ["the jobs that follow may run on other nodes: Access denied"]
+
+
+def test_a_job_without_mpirun_starts_its_ranks_with_srun(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    default = launcher_of(SlurmResources(name="a", cores_per_rank=4), Site())
+    assert launcher_in_job(default).startswith("srun ")
+    assert launcher_in_job("mpirun -n {ranks}") == "mpirun -n {ranks}"
+    (tmp_path / "mpirun").touch(0o755)
+    assert launcher_in_job(default) == default

@@ -105,8 +105,8 @@ def test_a_plan_comes_back_as_it_was(tmp_path: Path) -> None:
 def test_what_is_no_study_is_refused(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="does not contain a study"):
         read_plan(tmp_path)
-    (tmp_path / "study.json").write_text('{"format": 4}')
-    with pytest.raises(DataError, match="has format 4, but this version of hpctrain reads formats up to 3"):
+    (tmp_path / "study.json").write_text('{"format": 5}')
+    with pytest.raises(DataError, match="has format 5, but this version of hpctrain reads formats up to 4"):
         read_plan(tmp_path)
     (tmp_path / "study.json").write_text('{"format": 1, "forecast": 3, "runs": []}')
     with pytest.raises(DataError, match="is not a valid study"):
