@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import chdir, suppress
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 
@@ -118,9 +119,9 @@ def _for_job(plan: StudyPlan, planned: PlannedRun, run: FinishedRun, cause: str)
         "too small a batch": [larger_batch],
     }
     for advice, values in candidates[cause]:
-        with suppress(InputError):
+        with suppress(InputError, OSError), chdir(plan.folder):
             for variant in variants_of([values]):
-                plan.load_job(PlannedRun(**{**vars(planned), "settings": (*planned.settings, *variant)}))
+                plan.load_job(replace(planned, settings=(*planned.settings, *variant)))
             return advice, ["--compare", values]
     return None
 
@@ -137,4 +138,5 @@ def _command(plan: StudyPlan, out: Path, series: Series, world: ScalingPoint, co
     sizes = ",".join(map(str, sorted({series.worlds[0].ranks, world.ranks})))
     mode = next(planned.mode for planned in plan.runs if planned.directory == world.runs[0].directory)
     options = ["--ranks", sizes, "--mode", mode.value, "--out", f"{out.resolve()}-{mode.value}-remedy"]
-    return shell_line([*kept, *settings_of(series.variant), *options, *comparison, *words[end:]])
+    study = shell_line([*kept, *settings_of(series.variant), *options, *comparison, *words[end:]])
+    return f"{shell_line(['cd', plan.folder])} && {study}"

@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-from hpctrain.costs.strategy import Strategy
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.report.write import write_report
 
@@ -74,12 +73,8 @@ def report(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     variants = {f"parallel.strategy={name}": factor for name, factor in [("all_reduce", 1.0), ("gossip", 0.4)]}
     runs = studies.noisy([Scaling.STRONG], repeats=5, variants=variants, sizes=(1, 2, 3, 4, 6, 8), target=True)
     runs = [studies.failed(run, "died " * 40) if run.ranks == 8 and run.repeat else run for run in runs]
-    known, asked = studies.forecasts([Strategy("all_reduce"), Strategy("local_sgd")], num_replicates=5)
-    named = dict.fromkeys(variants, asked)
     out = tmp_path_factory.mktemp("study")
-    write_report(
-        studies.a_report(runs, target="test_loss=0.1", fits={next(iter(variants)): known}, forecasts=named), out
-    )
+    write_report(studies.a_report(runs, target="test_loss=0.1", forecasts=studies.forecasts(runs)), out)
     return out
 
 

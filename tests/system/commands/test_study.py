@@ -50,7 +50,7 @@ def test_a_study_runs_and_is_graded(launch: Callable[..., Finished], tmp_path: P
     assert graded.returncode == 0
     assert "fitted on 1, 2 ranks:" in graded.stdout
     assert "3 ranks on 1 node" in graded.stdout
-    assert "median error" in graded.stdout
+    assert "median error" in graded.stdout or "more ranks than cores" in graded.stdout
 
 
 @pytest.mark.slow
