@@ -64,7 +64,7 @@ class CausalLM(CausalRecords):
             reasons.setdefault("balanced", "the model's positions depend on the longest text of a batch")
         wanted = [lever for lever in job.training.levers if lever not in reasons]
         if wanted:
-            trials = partial(failing_levers, model, move(self.collate(records)), wanted)
+            trials = partial(failing_levers, model, move(self.collate(records)), wanted, job.training.precision)
             reasons |= self._ranks.once(lambda: trials(has_stages=job.parallel.pipeline != 1))
         self.levers, header = chosen_levers(job.training.levers, reasons)
         self.pads = "unpadded" not in self.levers

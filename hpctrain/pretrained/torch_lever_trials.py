@@ -11,12 +11,14 @@ from hpctrain.errors import is_out_of_memory
 from hpctrain.model_parallel.pipeline.torch_stage_checks import are_alike, forked_random, random_state, rounding_in
 from hpctrain.nn.torch_dropout import key_dropout, unkey_dropout
 from hpctrain.pretrained.torch_lever_pass import LOSSES, call_unpadded, sample_losses
-from hpctrain.pretrained.torch_record_attention import BY_RECORD, register_attention
+from hpctrain.pretrained.torch_record_attention import BY_RECORD, noting_forms, register_attention
+from hpctrain.pretrained.torch_row_attention import AttentionForm, is_one_call_right
 from hpctrain.pretrained.torch_token_loss import token_losses
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged
 from hpctrain.train.tasks.torch_task_engine import upcast
 
 _ROUNDING = 1e-4
+_MIXED = {"bf16_mixed": torch.bfloat16, "fp16_mixed": torch.float16}
 
 
 def attend_by_record(model: Any, name: str = BY_RECORD) -> None:
@@ -25,7 +27,9 @@ def attend_by_record(model: Any, name: str = BY_RECORD) -> None:
     model.config.get_text_config()._attn_implementation = name
 
 
-def failing_levers(model: Any, batch: Any, levers: Collection[str], *, has_stages: bool) -> dict[str, str]:
+def failing_levers(
+    model: Any, batch: Any, levers: Collection[str], precision: str, *, has_stages: bool
+) -> dict[str, str]:
     """Return why each of these levers that the model does not permit is off. The model is in evaluation mode."""
     arguments, targets, layout = batch
     tokens = arguments["input_ids"]
@@ -33,14 +37,19 @@ def failing_levers(model: Any, batch: Any, levers: Collection[str], *, has_stage
     logits = model(input_ids=tokens)["logits"]
     has_16_bits = any(weight.itemsize == 2 for weight in model.parameters())
     rounding = rounding_in(model) if has_16_bits else _ROUNDING
+    forms: set[AttentionForm] = set()
 
     def is_same_unpadded() -> bool:
         attend_by_record(model)
         try:
-            row = call_unpadded(model, tokens, layout)["logits"][0]
+            with noting_forms(forms):
+                row = call_unpadded(model, tokens, layout)["logits"][0]
         finally:
             attend_by_record(model, "sdpa")
         return are_alike(row, logits.flatten(0, 1)[layout.places], rounding)
+
+    def is_kernel_right() -> bool:
+        return all(is_one_call_right(form, _MIXED.get(precision, model.dtype), tokens.device) for form in forms)
 
     def is_same_labelled() -> bool:
         losses = sample_losses(model, tokens, layout, ["labelled"])[LOSSES]
@@ -61,6 +70,8 @@ def failing_levers(model: Any, batch: Any, levers: Collection[str], *, has_stage
             reasons["unpadded"] = "stages need the samples apart for the model's random numbers"
         elif not _holds(is_same_unpadded):
             reasons["unpadded"] = "the model does not keep the records of a row apart"
+        elif not _holds(is_kernel_right):
+            reasons["unpadded"] = "torch's varlen_attn fails its trial on this GPU"
     if "labelled" in levers and not _holds(is_same_labelled):
         reasons["labelled"] = "the model's head needs all positions"
     if "chunked" in levers and not _holds(are_logits_of_head):

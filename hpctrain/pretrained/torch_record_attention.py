@@ -17,7 +17,7 @@ from typing import Any
 import torch
 
 from hpctrain.model_parallel.domain.torch_positions import by_head, num_ranks
-from hpctrain.pretrained.torch_row_attention import attend_in_one_call
+from hpctrain.pretrained.torch_row_attention import AttentionForm, attend_in_one_call
 from hpctrain.pretrained.torch_token_layout import TokenLayout
 from hpctrain.torch_support.torch_attention_backends import without_attention_plans
 
@@ -25,6 +25,7 @@ BY_RECORD = "sdpa_by_record"
 """The name of this implementation. Outside of `attending_within` it is "sdpa"."""
 
 _LAYOUT: ContextVar[TokenLayout | None] = ContextVar("layout of the row", default=None)
+_FORMS: ContextVar[set[AttentionForm] | None] = ContextVar("forms of attention", default=None)
 
 
 class _RecordMasks:
@@ -32,6 +33,7 @@ class _RecordMasks:
 
     Attributes:
         window: the size of the sliding window or of the chunks, if a record is longer.
+        has_window: whether the layer has one, however long the records are.
         is_causal: whether a token sees exactly itself and the earlier ones of its record, within a sliding `window`.
     """
 
@@ -40,6 +42,7 @@ class _RecordMasks:
         self.layout = layout
         self._options = options
         size, config = options.get("local_size"), options.get("config")
+        self.has_window = bool(size)
         self.window: int | None = size if size and size < max(layout.record_lengths) else None
         slides = size == getattr(config, "sliding_window", None) and not getattr(config, "attention_chunk_size", None)
         # transformers forbids the skip if a model adds a pattern of its own.
@@ -77,6 +80,16 @@ def attending_within(layout: TokenLayout) -> Iterator[None]:
         _LAYOUT.reset(token)
 
 
+@contextmanager
+def noting_forms(forms: set[AttentionForm]) -> Iterator[None]:
+    """Context in which each layer that may use the one call for a row adds its form."""
+    token = _FORMS.set(forms)
+    try:
+        yield
+    finally:
+        _FORMS.reset(token)
+
+
 def _masks(**options: Any) -> Any:
     from transformers.masking_utils import sdpa_mask
 
@@ -95,6 +108,9 @@ def _attention(layer: Any, query: Any, key: Any, value: Any, attention_mask: Any
     if is_causal is None:
         is_causal = getattr(layer, "is_causal", True)
     is_plain = is_causal and attention_mask.is_causal and not needs_all_heads
+    if is_plain and (forms := _FORMS.get()) is not None:
+        sizes = tuple((tensor.shape[1], tensor.shape[3]) for tensor in (query, key, value))
+        forms.add(AttentionForm(sizes, options.get("scaling"), attention_mask.has_window))
 
     def attend(query: Any, key: Any, value: Any) -> torch.Tensor:
         layout = attention_mask.layout

@@ -5,18 +5,31 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from functools import cache
 from importlib import import_module
 from math import isclose
 from typing import Any
 
 import torch
+from torch.nn.functional import scaled_dot_product_attention
 
-from hpctrain.pretrained.torch_token_layout import TokenLayout
+from hpctrain.pretrained.torch_token_layout import TokenLayout, lay_out
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import PROFILED_ATTENTION
 
 _WIDTH_MULTIPLE = 8  # scaled_dot_product_attention pads other heads for the kernel, but varlen_attn does not
+_TRIAL_LENGTHS, _TRIAL_WINDOW = (5, 1, 140, 12), 4  # one record is longer than a block of the kernel
+_ROUNDING = 0.03  # of the norm of a result: several roundings to bfloat16
+
+
+@dataclass(frozen=True)
+class AttentionForm:
+    """What a layer asks of the kernel. `sizes`: the heads and their width, for query, key and value."""
+
+    sizes: tuple[tuple[int, int], ...]
+    scale: float | None
+    has_window: bool
 
 
 def attend_in_one_call(
@@ -47,6 +60,38 @@ def attend_in_one_call(
     with _profiled(query, key, value, layout):
         result = function(*by_position, layout.boundaries, layout.boundaries, longest, longest, **options)
     return result.transpose(0, 1).unsqueeze(0)
+
+
+def is_one_call_right(form: AttentionForm, dtype: torch.dtype, device: torch.device) -> bool:
+    """Whether its result and gradients for random numbers are those of a mask in float32, or there is no such call.
+
+    The logits of a model cannot show that: the kernel takes only 16 bits, in which they are too noisy.
+    """
+    layout = lay_out([[torch.zeros(length + 1, dtype=torch.long)] for length in _TRIAL_LENGTHS])[2]
+    length, generator = sum(_TRIAL_LENGTHS), torch.Generator().manual_seed(0)
+    (heads, width), _, (_, value_width) = form.sizes
+    query, key, value, gradient = (
+        torch.randn(1, length, *sizes, generator=generator).transpose(1, 2)
+        for sizes in (*form.sizes, (heads, value_width))
+    )
+    query /= form.scale * width**0.5 if form.scale else 1  # large scores would amplify the rounding
+    inputs = [tensor.to(device, dtype).requires_grad_() for tensor in (query, key, value)]
+    for window in (None, _TRIAL_WINDOW) if form.has_window else (None,):
+        with torch.enable_grad(), torch.autocast(device.type, enabled=False):
+            row = attend_in_one_call(
+                inputs[0], inputs[1], inputs[2], layout.to(device), scale=form.scale, window=window
+            )
+            if row is None:
+                continue
+            distances = torch.arange(length)[:, None] - torch.arange(length)
+            sees = (distances >= 0) & (distances <= layout.positions[:, None]) & (distances < (window or length))
+            wide = [tensor.cpu().float().repeat_interleave(heads // tensor.shape[1], 1) for tensor in inputs]
+            masked = scaled_dot_product_attention(wide[0], wide[1], wide[2], sees, scale=form.scale)
+            found, expected = ([its, *torch.autograd.grad(its, inputs, gradient.to(its))] for its in (row, masked))
+        for ours, theirs in zip(found, expected, strict=True):
+            if not (ours.cpu().float() - theirs.cpu().float()).norm() <= _ROUNDING * theirs.cpu().float().norm():
+                return False
+    return True
 
 
 def _suits_kernel(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor) -> bool:

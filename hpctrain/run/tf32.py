@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 _AMPERE = 8  # the first compute capability with TF32 and bfloat16
@@ -16,6 +16,9 @@ def using_tf32(is_on: bool) -> Iterator[None]:
 
     backends: list[Any] = [torch.backends.cuda.matmul, torch.backends.cudnn]
     with ExitStack() as undo:
+        with suppress(RuntimeError):  # if a program has set `fp32_precision`
+            if torch.get_float32_matmul_precision() == "medium":  # `allow_tf32` would restore "high"
+                undo.callback(torch.set_float32_matmul_precision, "medium")
         for backend in backends:
             if _uses_tf32(backend) != is_on:
                 undo.callback(setattr, backend, "allow_tf32", not is_on)

@@ -15,6 +15,7 @@ from hpctrain.nn.torch_dropout import allow_masks_by_pass
 from hpctrain.parallel.distribute import distribute_with
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.run import Run
+from hpctrain.run.tf32 import using_tf32
 from hpctrain.torch_support.torch_layer_kinds import NormBase
 from hpctrain.torch_support.tracing.torch_pytree import is_tensor
 from hpctrain.train.engines.build_engine import check_lr_factors
@@ -96,7 +97,8 @@ def distribute_task(
     inputs = ranks.each(lambda: checked_inputs(task, example, job) if is_divided or mesh.axes["domain"] > 1 else ())
     levers = ""
     if job.task.is_tuning:  # after `checked_inputs`: the checks of a mesh take single samples out of a padded batch
-        with trial_pass(module, cast(Any, task).trial_precision(module, job)):
+        # NVIDIA's images turn TF32 on, and these trials compare more digits than it has.
+        with using_tf32(False), trial_pass(module, cast(Any, task).trial_precision(module, job)):
             levers = cast(Any, task).prepare_model(module, example, job)
     terms = ranks.each(lambda: try_out_job(task, module, job, samples, prepare, mesh.axes["data"]))
     if terms.constant_terms and not is_trial:

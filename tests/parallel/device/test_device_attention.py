@@ -15,8 +15,12 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.functional import scaled_dot_product_attention
 
 import hpctrain
+from hpctrain.errors import SettingsError
 from hpctrain.pretrained import torch_row_attention
+from hpctrain.pretrained.torch_lever_trials import failing_levers
+from hpctrain.pretrained.torch_token_layout import lay_out
 from hpctrain.run.start.load import load_continued
+from hpctrain.run.tf32 import using_tf32
 from hpctrain.run.usage.torch_flops import FlopCounter
 from hpctrain.torch_support.torch_attention_backends import without_attention_plans
 from hpctrain.train.run import run_job, run_of
@@ -138,6 +142,39 @@ def test_older_versions_of_torch(emulator, device, monkeypatch, version, window)
     assert passes.attention_plans == 0
     assert bool(calls) == (found[0] is older and not window)
     check_row_against_padding(model)
+
+
+@pytest.mark.parametrize("fault", [None, "boundaries", "window", "scale", "gradient"])
+def test_the_trial_of_levers_finds_a_faulty_kernel(device, monkeypatch, fault):
+    right, parameters = torch_row_attention._varlen_attention()
+
+    def kernel(query, key, value, *places, scale, window_size, **options):
+        if fault == "boundaries":
+            places = *[places[0][[0, -1]]] * 2, len(query), len(query)
+        if fault == "gradient":
+            key = 2 * key - key.detach()
+        options |= {"scale": None if fault == "scale" else scale}
+        return right(query, key, value, *places, window_size=(-1, 0) if fault == "window" else window_size, **options)
+
+    monkeypatch.setattr(torch_row_attention, "_varlen_attention", lambda: (kernel, parameters))
+    model = tiny_model("gemma3_text", device, sliding_window=4096, query_pre_attn_scalar=2).float().eval()
+    model.config._attn_implementation = "sdpa"
+    tokens, targets, layout = lay_out([[torch.arange(3, 9)], [torch.arange(9, 13)]])
+    batch = {"input_ids": tokens.to(device)}, targets.to(device), layout.to(device)
+    with torch.no_grad():
+        reasons = failing_levers(model, batch, ["unpadded"], "bf16_mixed", has_stages=False)
+    assert reasons == ({"unpadded": "torch's varlen_attn fails its trial on this GPU"} if fault else {})
+
+
+def test_the_trial_of_levers_does_without_tf32(train, llama, monkeypatch):
+    def refuse(*_, **__):
+        raise SettingsError(f"TF32 is {'on' if torch.backends.cuda.matmul.allow_tf32 else 'off'}")
+
+    monkeypatch.setattr("hpctrain.pretrained.torch_causal_lm.failing_levers", refuse)
+    with using_tf32(True):
+        with pytest.raises(SettingsError, match="TF32 is off"):
+            train("run", llama)
+        assert torch.backends.cuda.matmul.allow_tf32
 
 
 @pytest.mark.parametrize("backend", [SDPBackend.MATH, SDPBackend.CUDNN_ATTENTION])
