@@ -81,7 +81,12 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "model.tied": _of_model("transformer"),
     "model.experts": _of_model("transformer"),
     "model.capacity": {**_of_model("transformer"), "model.experts": range(2, _MANY)},
-    "training.tf32": {"model.engine": ("torch",), "run.device": ("auto", "cuda"), "training.dtype": ("float32",)},
+    "training.tf32": {
+        "model.engine": ("torch", "cupy"),
+        "run.device": ("auto", "cuda"),
+        "training.dtype": ("float32",),
+    },
+    "training.deterministic": {"model.engine": ("torch", "cupy")},
     "training.micro_batches": {"training.reproducible": (True,)},
     "training.micro_batch_tokens": {"task.kind": _TEXT_TASKS},
     "training.label_smoothing": {"training.loss": ("auto", "cross_entropy")},

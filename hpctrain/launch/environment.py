@@ -516,6 +516,22 @@ def correct_slurm_variables(launcher: Launcher, environ: MutableMapping[str, str
         environ.setdefault("MASTER_ADDR", "127.0.0.1")
 
 
+def fix_cublas_workspace(environ: MutableMapping[str, str] = os.environ) -> None:
+    """Choose one of the two workspaces with which cuBLAS repeats its bits. Call it before the first matrix product."""
+    if environ.get("CUBLAS_WORKSPACE_CONFIG") != ":16:8":
+        environ["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8"
+
+
+def set_cupy_tf32(is_on: bool, environ: MutableMapping[str, str] = os.environ) -> None:
+    """CuPy reads the variable once: not when it is imported, but at the first product of float32 matrices."""
+    environ["CUPY_TF32"] = str(int(is_on))
+
+
+def is_cupy_tf32_on(environ: Mapping[str, str] = os.environ) -> bool:
+    """Whether the job or the user has set that variable."""
+    return bool(_number(environ.get("CUPY_TF32")))
+
+
 def prepare_wandb(environ: MutableMapping[str, str] = os.environ) -> dict[str, str]:
     """Turn off W&B's reports of its own errors, unless the user wants them; returns the user's names for the run."""
     environ.setdefault("WANDB_ERROR_REPORTING", "false")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -14,7 +14,9 @@ from hpctrain.job.record import record_content
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.job.settings import Job
 from hpctrain.job.unused import notes_on_unused
+from hpctrain.launch.environment import set_cupy_tf32
 from hpctrain.launch.world import World
+from hpctrain.run.deterministic import deterministic_algorithms
 from hpctrain.run.reporters.picture import write_picture
 from hpctrain.run.reporters.pipeline_grid import draw
 from hpctrain.run.run import Run
@@ -46,10 +48,13 @@ def run_job(run: Run, loaded: LoadedJob, staged: StagedCopies | None = None, tas
     `task`: in place of the result of `task.factory`. A failure is written to the run directory, and raised.
     """
     run.loaded = run.session.world.ranks.once(lambda: loaded)  # other ranks may see older files
+    if loaded.job.model.engine == "cupy" and loaded.job.training.tf32 != "auto":
+        set_cupy_tf32(loaded.job.training.tf32)
     try:
         with run:
             try:
-                return _train(run, loaded, staged, task)
+                with _algorithms_of(loaded.job):
+                    return _train(run, loaded, staged, task)
             except BaseException as raised:
                 failure = explained(raised, loaded.job, run.world.rank)
                 run.reports.fail(failure)  # while the directory is locked, and signals are caught
@@ -57,6 +62,10 @@ def run_job(run: Run, loaded: LoadedJob, staged: StagedCopies | None = None, tas
     except BaseException as failure:
         run.reports.fail(failure)
         raise
+
+
+def _algorithms_of(job: Job) -> AbstractContextManager[None]:
+    return deterministic_algorithms() if job.training.deterministic and job.model.engine == "torch" else nullcontext()
 
 
 def _train(run: Run, loaded: LoadedJob, staged: StagedCopies | None, task: Task | None) -> Trainer:
@@ -113,7 +122,8 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies | None, task: Task 
     # Train. TF32 begins after the checks of the model, which compare more digits than it has.
     sets_tf32 = job.training.tf32 != "auto" and job.model.engine == "torch" and trainer.engine.device != "cpu"
     arithmetic = using_tf32(job.training.tf32 is True) if sets_tf32 else nullcontext()
-    with arithmetic, np.errstate(over="ignore", invalid="ignore", divide="ignore"):  # reported once
+    algorithms = _algorithms_of(job)  # again, because the module of a task may have set cudnn.benchmark
+    with arithmetic, algorithms, np.errstate(over="ignore", invalid="ignore", divide="ignore"):  # reported once
         status = trainer.fit()
 
     # Write the summary and the pictures.

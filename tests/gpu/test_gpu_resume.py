@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import signal
 from pathlib import Path
 
 import pytest
-from gpu_jobs import QUIET, results_of, train
+from gpu_jobs import JOBS, QUIET, results_of, train
 from gpu_ranks import LONGEST_SECONDS, GpuRanks, finish, start
 from support.run_files import summary
 from support.waiting import has_saved
@@ -63,3 +64,20 @@ def test_an_unchanged_script_under_the_supervisor(gpus: GpuRanks, tmp_path: Path
         script.train_step(model, optimizer, script.global_batch(step))
     _, weights, _ = torch.load(tmp_path / "last.pt", map_location="cpu")
     torch.testing.assert_close(weights, model.state_dict())
+
+
+def test_deterministic_convolutions_resume_bit_for_bit(gpus: GpuRanks, tmp_path: Path) -> None:
+    settings = f"{QUIET} run.device=cuda run.resume=auto schedule.name=constant training.deterministic=true"
+    command = ["-m", "hpctrain.train", JOBS / "digits_cnn.toml", *settings.split()]
+    for name, steps in ("undisturbed", 6), ("stopped", 3), ("stopped", 6):
+        finish(start(*command, f"run.dir={tmp_path / name}", f"training.max_steps={steps}", ranks=gpus.size))
+    assert summary(tmp_path / "stopped")["weights_sha256"] == summary(tmp_path / "undisturbed")["weights_sha256"]
+
+
+@pytest.mark.usefixtures("cupy_library")
+def test_a_checkpoint_records_the_rounding_of_tf32_in_cupy(tmp_path: Path) -> None:
+    """In a new process, because CuPy keeps its first choice."""
+    settings = f"{QUIET} model.engine=cupy training.tf32=true training.max_steps=1 run.dir={tmp_path}/run"
+    finish(start("-m", "hpctrain.train", *settings.split(), ranks=1))
+    (state,) = tmp_path.glob("run/checkpoints/step-*/state.json")
+    assert json.loads(state.read_text())["canary"]["rounding"] == 1e-3

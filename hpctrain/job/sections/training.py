@@ -91,8 +91,11 @@ class Training(Section):
     )
     tf32: Annotated[bool | Literal["auto"], Words('true, false or "auto"')] = Field(
         "auto",
-        description="torch on GPUs: multiply float32 with 10 bits of mantissa, which is faster; auto: as torch is set, "
-        "by default only in convolutions and recurrent layers",
+        description="on GPUs: multiply float32 with 10 bits of mantissa, which is faster; auto: as torch or CuPy is "
+        "set, by default only in torch's convolutions and recurrent layers",
+    )
+    deterministic: bool = Field(
+        False, description="on GPUs: use only kernels that give the same bits in every run, which may be slower"
     )
     dropout_masks: Literal["auto", "by_sample"] = Field(
         "auto",

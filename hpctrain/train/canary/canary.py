@@ -21,6 +21,7 @@ from typing import Any, TypeVar, cast
 from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.data.batch import Batch
 from hpctrain.errors import HpctrainError
+from hpctrain.launch.environment import is_cupy_tf32_on
 from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.parallel.checks.counted_samples import CountedSamples
 from hpctrain.train.canary.probe import Probe
@@ -207,6 +208,8 @@ class Canary:
                 from hpctrain.train.canary.torch_trial import canary_pass
 
                 stack.enter_context(canary_pass(self.module, formats))
+            elif is_cupy_tf32_on():
+                formats.add("tf32")
             return stack.pop_all()
 
     def _agreed(self, work: Callable[[], T]) -> T:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from contextlib import ExitStack
 
 import pytest
@@ -13,7 +14,7 @@ from support.tiny_pretrained import save_model, texts, write_jsonl
 
 import hpctrain
 from hpctrain.checkpoint.__main__ import main as checkpoint_command
-from hpctrain.errors import ModelError, NonFiniteLossError
+from hpctrain.errors import ModelError, NonFiniteLossError, SettingsError
 from hpctrain.run.gpu import use_gpu
 from hpctrain.run.start.load import load_continued
 from hpctrain.run.tf32 import using_tf32
@@ -166,6 +167,50 @@ def test_tf32_holds_while_the_job_trains(train, settings, expected, has_note):
     assert task.flags == expected
     assert flags() == (False, True)
     assert any("training.tf32=true" in note for note in trainer.notes) == has_note
+
+
+def test_the_precision_of_a_script_outlasts_a_trial():
+    torch.set_float32_matmul_precision("medium")
+    try:
+        with using_tf32(False):
+            assert not torch.backends.cuda.matmul.allow_tf32
+        assert torch.get_float32_matmul_precision() == "medium"
+    finally:
+        torch.set_float32_matmul_precision("highest")
+
+
+@pytest.mark.parametrize("is_on", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_deterministic_algorithms_hold_while_the_job_trains(train, monkeypatch, is_on):
+    def flags():
+        return torch.are_deterministic_algorithms_enabled(), torch.backends.cudnn.benchmark
+
+    class Noting(Weighted):
+        def model(self):
+            self.at_start = flags()[0], os.environ["CUBLAS_WORKSPACE_CONFIG"]
+            torch.backends.cudnn.benchmark = True
+            return super().model()
+
+        def loss(self, outputs, batch):
+            self.flags = flags()
+            return super().loss(outputs, batch)
+
+    monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":0:0")
+    monkeypatch.setattr(torch.backends.cudnn, "benchmark", False)
+    task = Noting()
+    train("gpu", "training.deterministic=true " * is_on + "training.max_steps=1", task)
+    assert task.at_start == (is_on, ":4096:8" if is_on else ":0:0")
+    assert task.flags == (is_on, not is_on)
+    assert flags() == (False, not is_on)
+
+
+def test_an_operator_without_a_deterministic_form_is_named(train):
+    class Putting(Weighted):
+        def loss(self, outputs, batch):
+            torch.zeros(2).put_(torch.tensor([0]), torch.ones(1))
+            return super().loss(outputs, batch)
+
+    with pytest.raises(SettingsError, match=r'training\.deterministic is true, .* form of "put_" on this device'):
+        train("gpu", "training.deterministic=true", Putting())
 
 
 @pytest.mark.parametrize("is_on", [False, True])
