@@ -68,8 +68,13 @@ def parallelize(
         model.free_others(stage)
 
         # Activation checkpointing, within each chunk.
+        split_inputs = None
+        if parallel.split_block_inputs:
+            from hpctrain.parallel.torch_split_block_inputs import SplitBlockInputs
+
+            split_inputs = SplitBlockInputs(groups["tensor"])
         if training.checkpoint_activations:
-            ranks.each(lambda: checkpoint_activations(stage))
+            ranks.each(lambda: checkpoint_activations(stage, split_inputs))
 
         optimizer = ranks.each(lambda: optimizer_of(stage))
 
@@ -81,6 +86,9 @@ def parallelize(
     synchronizer = apply_plan(
         plan, stage.model, optimizer, settings, read_gradients=read_gradients, warn=warn, division=division
     )
+    if split_inputs:
+        split_inputs.is_alone = lambda: bool(synchronizer.state.gathering)
+        synchronizer.remove_on_close(split_inputs)
     return stage, synchronizer
 
 
@@ -93,12 +101,12 @@ def split_model(model: M, axes: ModelAxes) -> M:
     return model
 
 
-def checkpoint_activations(stage: Stage) -> None:
+def checkpoint_activations(stage: Stage, split_inputs: Callable[..., Any] | None = None) -> None:
     """Let the chunks of a torch model compute their activations again in the backward pass."""
     from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 
     for chunk in (stage.modules or stage.chunks).values():
-        recompute_activations(chunk)
+        recompute_activations(chunk, split_inputs)
 
 
 def _own_chunks(cut: Sequence[range] | None, placement: Placement, stage: int) -> Mapping[int, range] | None:

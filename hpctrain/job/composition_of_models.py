@@ -99,6 +99,26 @@ RULES_OF_MODELS = (
         "positions are divided among the ranks of parallel.tensor: use parallel.tensor=2 or more",
     ),
     Rule(
+        ("parallel.split_block_inputs", "parallel.tensor"),
+        lambda job: job.parallel.split_block_inputs and not _splits_layers(job),
+        "inputs are divided among the ranks of parallel.tensor: use parallel.tensor=2 or more",
+    ),
+    Rule(
+        ("parallel.split_block_inputs", "training.checkpoint_activations"),
+        lambda job: job.parallel.split_block_inputs and not job.training.checkpoint_activations,
+        "this divides the inputs that activation checkpointing stores: use training.checkpoint_activations=true",
+    ),
+    Rule(
+        ("parallel.split_block_inputs", "parallel.sequence_parallel"),
+        lambda job: job.parallel.split_block_inputs and job.parallel.sequence_parallel,
+        "each rank already stores only its own positions: omit parallel.split_block_inputs",
+    ),
+    Rule(
+        ("parallel.split_block_inputs", "training.compile"),
+        lambda job: job.parallel.split_block_inputs and job.training.compile,
+        "a compiled block stores its whole inputs: omit one of them",
+    ),
+    Rule(
         ("parallel.pipeline", "parallel.tensor", "task.kind"),
         lambda job: job.task.forecasts_fields and (_has_stages(job) or _splits_layers(job)),
         "a roll-out is divided by rows, and not by layers: use parallel.domain or parallel.shard",
@@ -193,6 +213,11 @@ RULES_OF_LOOPS = (
         ("parallel.sequence_parallel",),
         lambda job: job.parallel.sequence_parallel,
         "this only works with built-in models and `python -m hpctrain.train`: omit sequence_parallel=...",
+    ),
+    Rule(
+        ("parallel.split_block_inputs",),
+        lambda job: job.parallel.split_block_inputs,
+        "this needs training.checkpoint_activations, which only jobs and tasks have: omit split_block_inputs=...",
     ),
     Rule(
         ("parallel.balance",),

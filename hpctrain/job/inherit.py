@@ -23,7 +23,7 @@ _DEGREES = tuple(f"parallel.{axis}" for axis in AXES)
 _OF_MESH = (
     *_DEGREES,
     *(f"parallel.{key}" for key in ("order", "cut", "chunks", "schedule", "micro_batches")),
-    *("parallel.sequence_parallel", "parallel.tensor_communication"),
+    *("parallel.sequence_parallel", "parallel.split_block_inputs", "parallel.tensor_communication"),
 )
 
 

@@ -31,7 +31,7 @@ _SAFE_KEYS = {
     "model": "factory pretrained pretrained_key lora options channels kernel_size norm hidden layers width heads "
     "kv_heads tied dropout noise capacity revision from_config added_tokens freeze_backbone",
     "training": "epochs max_steps batch_size batch_per_rank accumulate dtype loss label_smoothing class_weights "
-    "clip_norm checkpoint_activations channels_last levers dropout_masks micro_batches "
+    "clip_norm checkpoint_activations channels_last levers dropout_masks deterministic micro_batches "
     "evaluate_every evaluate_every_steps ignored_label rollout "
     "evaluate_at_start metrics positive_class early_stopping ema initial_weights initial_weights_key new_weights",
     "optimizer": "name lr lr_factors momentum beta1 beta2 alpha eps weight_decay",
@@ -39,7 +39,7 @@ _SAFE_KEYS = {
     "parallel": "allow_approximate trial_seconds gradient_sync data sequence_parallel tensor_communication order "
     "schedule micro_batches chunks cut check shard_group num_servers keys max_staleness locking topology "
     "mixing_matrix gossip overlap sync_every sync_growth outer_lr outer_momentum elasticity fragments "
-    "compression_ratio compression_rank compression_precision error_feedback",
+    "compression_ratio compression_rank compression_precision error_feedback split_block_inputs",
     "comm": "algorithm tuning_file check stall_seconds stall_action thread_level verify_every verify_action "
     "bucket_bytes device_path",
     "checkpoint": "every_steps every_minutes automatic background snapshot_seconds keep keep_best best_mode backup "

@@ -73,6 +73,7 @@ STRATEGY_FACTS: Mapping[str, StrategyFacts] = {
             "shard_group",
             "tensor",
             "sequence_parallel",
+            "split_block_inputs",
             "tensor_communication",
             "domain",
             "experts",

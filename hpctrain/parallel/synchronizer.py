@@ -638,6 +638,10 @@ class Synchronizer:
 
     # Closing
 
+    def remove_on_close(self, handle: Any) -> None:
+        """Let `close` call `handle.remove()`."""
+        self._handles.append(handle)
+
     def close(self) -> None:
         """See `hpctrain.close`; also closes the plan. All ranks."""
         self._trainable.end_failed_pass()

@@ -30,7 +30,7 @@ def save_model(folder: Path, kind: str, **options: Any) -> Path:
             hf.GPT2Config(n_embd=32, n_inner=640, n_layer=2, n_head=4, **text, **dropouts | options)
         )
     elif kind == "llama":
-        model = hf.LlamaForCausalLM(hf.LlamaConfig(num_key_value_heads=2, **sizes | text | options)).bfloat16()
+        model = hf.LlamaForCausalLM(hf.LlamaConfig(**{"num_key_value_heads": 2} | sizes | text | options)).bfloat16()
     elif kind == "mixtral":
         model = hf.MixtralForCausalLM(
             hf.MixtralConfig(num_key_value_heads=2, **{"num_local_experts": 3} | sizes | options, **text)

@@ -44,6 +44,17 @@ def test_a_model_of_8_billion_weights_needs_only_its_config(plan):
 
 
 @pytest.mark.slow
+def test_ranks_of_tensor_are_advised_to_split_the_inputs_of_blocks(plan):
+    words = "parallel.tensor=8 training.checkpoint_activations=true training.precision=bf16_mixed"
+    words += " data.max_tokens=8192 training.batch_per_rank=1 model.lora.r=2 --ranks 8 --gpu-memory 5"
+    _, whole = plan(LLAMA, words)
+    assert "  parallel.split_block_inputs=true  #" in whole
+    _, split = plan(LLAMA, f"parallel.split_block_inputs=true {words}")
+    saved = gigabytes(whole, "activations") - gigabytes(split, "activations")
+    assert saved == pytest.approx(7 / 8 * 32 * 8192 * 4096 * 2 / 1e9, rel=0.1)
+
+
+@pytest.mark.slow
 def test_each_proposed_line_fits_when_it_is_pasted(plan):
     words = "data.max_tokens=8192 --ranks 4 --gpu-memory 40"
     _, text = plan(LLAMA, words)

@@ -92,6 +92,11 @@ class Parallel(Section):
         description="tensor: between the layers of a transformer, each rank computes and stores only some "
         "positions, which saves memory for activations",
     )
+    split_block_inputs: bool = Field(
+        False,
+        description="tensor, with training.checkpoint_activations: each rank stores only a part of the input of each "
+        "block, and gathers it for the backward pass; the results are the same",
+    )
     tensor_communication: Literal["distributed", "central"] = Field(
         "distributed",
         description="tensor: how activations are summed over ranks; distributed: each rank computes the sums; "

@@ -11,6 +11,7 @@ from hpctrain.job.settings import Job
 from hpctrain.pretrained.memory.torch_peak import PeakForecast
 
 _MIXED = "training.precision=bf16_mixed"  # always proposed: the fastest attention of a GPU takes only 16 bits
+_SPLIT_INPUTS = "parallel.split_block_inputs=true"
 # Shares of the size with which a GPU is sold. An L40S of "48 GB" gives torch 47.7 GB, and CUDA itself needs some.
 _USABLE = 0.97
 _TIGHT = 0.9
@@ -72,6 +73,13 @@ class MemoryAdvice:
         except InputError:
             return inf
 
+    def _allows(self, settings: Sequence[str]) -> bool:
+        try:
+            self._job_with(settings)
+        except InputError:
+            return False
+        return True
+
     def _remedies(self) -> Iterator[str]:
         """Settings that only save memory; unless they leave room to spare, also each of the larger changes."""
         ranks = self._num_ranks
@@ -107,6 +115,8 @@ class MemoryAdvice:
         splits.insert(0, [])
         if num_ranks == 1:
             savings.remove("parallel.shard=parameters")
+        if self._allows([*change, *savings, _SPLIT_INPUTS]):
+            savings.append(_SPLIT_INPUTS)
         least = self._total([*change, *savings, *splits[-1]], num_ranks)
         if least > self._room:
             return None

@@ -79,6 +79,7 @@ class PeakForecast:
             length=ceil(self.length / axes["domain"]),
             precision=training.precision,
             recomputes=training.checkpoint_activations,
+            splits_inputs=job.parallel.split_block_inputs,
             tensor=axes["tensor"],
             levers=levers,
         )

@@ -8,6 +8,8 @@ from typing import Any
 
 import torch
 
+from hpctrain.collectives.group import Group
+from hpctrain.comm.solo import Solo
 from hpctrain.errors import ModelError
 from hpctrain.model_parallel.tensor.torch_placed import PlacedLayers, copy_structure
 from hpctrain.model_parallel.torch_user_module import required_placements
@@ -18,8 +20,9 @@ from hpctrain.nn.torch_operator import torch_axis
 from hpctrain.nn.without_communication import without_communication
 from hpctrain.parallel.adapters.torch_precision import in_precision
 from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
+from hpctrain.parallel.torch_split_block_inputs import SplitBlockInputs
 from hpctrain.pretrained.hub import quiet
-from hpctrain.pretrained.memory.torch_shape_trace import PassMoment, ShapeTrace
+from hpctrain.pretrained.memory.torch_shape_trace import PassMoment, ShapeTensor, ShapeTrace
 from hpctrain.pretrained.torch_lever_pass import accept_layouts
 from hpctrain.pretrained.torch_lever_trials import attend_by_record
 from hpctrain.pretrained.torch_token_loss import token_losses
@@ -35,8 +38,28 @@ class PassShape:
     length: int
     precision: str
     recomputes: bool
+    splits_inputs: bool
     tensor: int
     levers: Sequence[str]
+
+
+class _SplitShapes(SplitBlockInputs):
+    """Stands for the first of `degree` ranks, which all have the same inputs."""
+
+    tensor_type = ShapeTensor
+
+    def __init__(self, degree: int) -> None:
+        super().__init__(Group(Solo()))
+        self._degree = degree
+
+    def _own(self, memory: torch.Tensor) -> torch.Tensor:
+        return memory[: -(-len(memory) // (8 * self._degree)) * 8]  # whole numbers of any dtype
+
+    def _gather(self, own: torch.Tensor) -> torch.Tensor:
+        return own.new_empty(self._degree * len(own))
+
+    def _is_restored_everywhere(self, memory: torch.Tensor, own: torch.Tensor) -> bool:
+        return len(memory) > 0
 
 
 def part_of_rank(whole: torch.nn.Module, degree: int) -> torch.nn.Module:
@@ -52,7 +75,7 @@ def trace_pass(task: Any, whole: torch.nn.Module, shape: PassShape) -> list[Pass
     """Return the moments of a forward and a backward pass. Raises ModelError."""
     model = part_of_rank(whole, shape.tensor)
     if shape.recomputes:
-        recompute_activations(model)
+        recompute_activations(model, _SplitShapes(shape.tensor) if shape.splits_inputs else None)
     trace = ShapeTrace()
     try:
         with quiet(), in_precision(model, shape.precision):

@@ -188,9 +188,13 @@ def explained(error: BaseException, job: Job, rank: int | None = None) -> BaseEx
 
 def _gpu_advice(job: Job) -> str:
     training, is_torch = job.training, job.model.engine == "torch"
+    may_split = job.parallel.tensor != 1 and not (job.parallel.sequence_parallel or training.compile)
     helps = {
         "training.precision=bf16_mixed": is_torch and training.precision == "full" and training.dtype == "float32",
         "training.checkpoint_activations=true": is_torch and not training.checkpoint_activations,
+        "parallel.split_block_inputs=true": (
+            may_split and training.checkpoint_activations and not job.parallel.split_block_inputs
+        ),
     }
     settings = " or ".join(setting for setting, is_possible in helps.items() if is_possible)
     return f". Activations need less with {settings}" * bool(settings) + ". Start only one rank for each GPU"

@@ -160,6 +160,25 @@ def test_a_task_equals_one_process(group, folder, settings):
 @pytest.mark.many_cases
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
+    "words",
+    [
+        "parallel.shard=parameters training.accumulate=2 training.dtype=float32 training.precision=bf16_mixed",
+        "parallel.pipeline=2 parallel.schedule=zero_bubble",
+    ],
+)
+def test_split_inputs_of_blocks_change_no_bit(group, folder, words):
+    tensor = 2 if group.size % 2 == 0 else group.size
+    settings = [f"parallel.tensor={tensor}", "training.checkpoint_activations=true"]
+    if "pipeline" not in words or group.size == 2 * tensor:
+        settings += words.split()
+    whole = fit(Words(dropout=0.3), folder / "whole", *settings)
+    split = fit(Words(dropout=0.3), folder / "split", *settings, "parallel.split_block_inputs=true")
+    torch.testing.assert_close(dict(split[0]), dict(whole[0]), rtol=0, atol=0)
+
+
+@pytest.mark.many_cases
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize(
     "settings",
     [
         ("parallel.strategy=gossip",),

@@ -93,6 +93,13 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
             "data.partition=feature and model.kind=cnn and parallel.tensor=2 cannot be combined: ",
         ),
         ("model.kind=mlp data.partition=feature", "use model.kind=mlp with parallel.tensor=2 or more"),
+        ("parallel.split_block_inputs=true training.checkpoint_activations=true", "use parallel.tensor=2 or more"),
+        ("parallel.split_block_inputs=true parallel.tensor=2", "use training.checkpoint_activations=true"),
+        (
+            "parallel.split_block_inputs=true parallel.tensor=2 training.checkpoint_activations=true "
+            "training.compile=true",
+            "a compiled block stores its whole inputs",
+        ),
         ("parallel.tensor_communication=central", "central communication needs several ranks"),
         ("model.kv_heads=2", "only works with model.kind=transformer, but model.kind is cnn: change that, or omit it"),
         (
