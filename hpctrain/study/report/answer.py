@@ -101,11 +101,12 @@ def choice(found: Findings) -> str:
         return f"{name} {reaches if chosen.by_cost else f'does the most {speed}'} {where}.{without}"
     together = formatting.listed([name, *(found.names[rival] for rival in chosen.rivals)])
     measure = f"node-hours to {found.study.target}" if chosen.by_cost else speed
-    alone = min(world.completed for world in worlds.values()) == 1
+    best = "fewest" if chosen.by_cost else "most"
+    if min(world.completed for world in worlds.values()) == 1:
+        return f"{name} had the {best} {measure} {where}, but single runs do not show how much is chance.{without}"
     return (
-        f"{together} do not differ significantly in {measure} {where}: "
-        f"{'there are only single runs' if alone else 'their ranges overlap'}. The following is about {name}, "
-        f"which had the {'fewest' if chosen.by_cost else 'most'}.{without}"
+        f"{together} do not differ significantly in {measure} {where}: their ranges overlap. The following is about "
+        f"{name}, which had the {best}.{without}"
     )
 
 

@@ -122,7 +122,7 @@ class Forecaster:
         if self._asked.link and nodes > 1:
             return "the effect of --link", True
         if len(trend.sizes) == 1:
-            return "anything from one size (add another with --ranks)", True
+            return "anything from one size (measure a second)", True
         largest = trend.sizes[-1]
         if largest.nodes == 1:
             return ("the network, which no run has used" if nodes > 1 else ""), False
@@ -185,7 +185,9 @@ class Forecaster:
         ports, name = split_ports(text)
         if name not in LINKS:
             return [f"It assumes the link {text} for each node."]
-        notes = [f"It assumes {count(ports, 'port')} of {name} on each node; --link 4x{name} would be four."]
+        notes = [f"It assumes {count(ports, 'port')} of {name} on each node."]
+        if ports == 1:
+            notes.append(f"For four ports, use --link 4x{name}.")
         node = self._measured.of_variant(self._variant)[-1][1].environment["nodes"][0]
         megabits = 8e-6 / LINKS[name].link.beta
         recorded = sum(abs(rate / megabits - 1) < _MOST_ERROR_OF_RATE for rate in node.get("links", {}).values())

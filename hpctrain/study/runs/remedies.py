@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import chdir, suppress
@@ -137,6 +138,8 @@ def _command(plan: StudyPlan, out: Path, series: Series, world: ScalingPoint, co
     ]
     sizes = ",".join(map(str, sorted({series.worlds[0].ranks, world.ranks})))
     mode = next(planned.mode for planned in plan.runs if planned.directory == world.runs[0].directory)
-    options = ["--ranks", sizes, "--mode", mode.value, "--out", f"{out.resolve()}-{mode.value}-remedy"]
+    options = ["--ranks", sizes, *["--mode", mode.value] * (mode is series.mode)]  # a script's batch chooses its mode
+    name = "-".join(filter(None, [series.mode.value, re.sub(r"[^\w.]+", "-", series.variant), "remedy"]))
+    options += ["--out", f"{out.resolve()}-{name}"]
     study = shell_line([*kept, *settings_of(series.variant), *options, *comparison, *words[end:]])
     return f"{shell_line(['cd', plan.folder])} && {study}"

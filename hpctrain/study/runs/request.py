@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import ceil
 from pathlib import Path
+from statistics import fmean
 
 from hpctrain.base import formatting
 from hpctrain.errors import DataError, InputError
@@ -122,7 +123,7 @@ class _ComputeRequest:
         others = f" ({', '.join(amounts[1:])})" if amounts[1:] else ""
         margin = f"Including {self._margin}, we"
         largest = self._series.uncrowded[-1]
-        basis = f"We measured the steps{measured_on(self._found)}."
+        basis = f"We measured the time of a step{measured_on(self._found)}."
         far = [job for job in jobs if job.ranks > FARTHEST * largest.ranks]
         for method in (Method.TREND, Method.COST_MODEL):
             if near := [job for job in jobs if job.method is method and job not in far]:
@@ -150,9 +151,12 @@ class _ComputeRequest:
             size = f"{formatting.count(nodes, 'node')} with {formatting.count(ranks, 'rank')}"
             raise InputError(f"{size} were not measured, and have no forecast: {problem}") from None
         (point,) = forecast.points
+        # Reports show the median of the repeats, but slow runs are charged too.
+        mean = fmean(run.step_seconds or 0.0 for run in nearest.runs)
         if point.method is Method.MEASURED:
             self._notes += forecast.notes
-            return _RequestedJob(nodes, ranks, nearest.batch_size, nearest.seconds, nearest, point.method)
+            seconds = _around(mean, nearest.seconds)
+            return _RequestedJob(nodes, ranks, nearest.batch_size, seconds, nearest, point.method)
         self._notes += [
             f"FORECAST marks what comes from the {point.method.value}. {point.method.meaning} Set-up, memory, power "
             "and files are based on the next smaller measured size.",
@@ -163,7 +167,8 @@ class _ComputeRequest:
                 f"A step of {point.batch_size:,} samples needs more data: the training set of the study has at most "
                 f"{most:,.0f}."
             )
-        return _RequestedJob(nodes, ranks, point.batch_size, Estimate(*point.seconds, 0), nearest, point.method)
+        seconds = _around(point.seconds.value * mean / nearest.seconds.value, Estimate(*point.seconds, 0))
+        return _RequestedJob(nodes, ranks, point.batch_size, seconds, nearest, point.method)
 
     def _rows(self, job: _RequestedJob, runs: int) -> Iterator[tuple[str, str]]:
         """Each line computes with the rounded numbers that those before it show."""
@@ -229,6 +234,11 @@ class _ComputeRequest:
         )
         measured = {"evaluations": has_all_evaluations, "checkpoints": "saves" in pauses}
         self._unmeasured = [name for name, is_measured in measured.items() if not is_measured]
+        if not (pauses or self._plan.script or self._plan.timings):
+            self._notes.append(
+                "These runs have not timed evaluations and saves, which may take more than the margin: repeat the "
+                "study with this version of hpctrain, in a new directory."
+            )
 
     def _efficiency(self, job: _RequestedJob) -> str:
         """Relative to the fewest measured nodes with as many ranks each."""
@@ -264,6 +274,10 @@ class _ComputeRequest:
             )
         units = {"core": cores or node.get("cores", 0), "GPU": gpus or (world.gpus and len(node.get("gpus", ())))}
         return {unit: number for unit, number in units.items() if number}
+
+
+def _around(value: float, interval: Estimate) -> Estimate:
+    return Estimate(value, min(value, interval.low), max(value, interval.high), interval.num_runs)
 
 
 def _nodes(jobs: Sequence[_RequestedJob]) -> str:

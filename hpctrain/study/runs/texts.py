@@ -127,7 +127,9 @@ def _table(forecast: SeriesForecast) -> Iterator[str]:
         yield f"{point.ranks:>7}  {point.nodes:>6}  {step}  {shares:<19}  {point.method.value}"
     if forecast.reason:
         yield (
-            f"It pays up to {forecast.pays_up_to} ranks. {forecast.reason}" if forecast.pays_up_to else forecast.reason
+            f"It pays up to {count(forecast.pays_up_to, 'rank')}. {forecast.reason}"
+            if forecast.pays_up_to
+            else forecast.reason
         )
 
 

@@ -142,7 +142,7 @@ def test_variants_are_not_told_apart_by_one_rank_by_single_runs_or_where_ranges_
     ]
     assert choice(findings(slow_alone)) == "gossip does the most samples a second with 2 ranks in strong scaling."
     single = findings(noisy([STRONG], variants=FOUR, repeats=1, sizes=(1, 2)))
-    assert "do not differ significantly in samples a second with 2 ranks" in choice(single)
+    assert "single runs do not show how much is chance" in choice(single)
     alike = {"parallel.strategy=gossip": 1.0, "parallel.strategy=central": 1.01}
     assert "their ranges overlap. The following is about" in choice(
         findings(noisy([STRONG], variants=alike, noise=0.1))

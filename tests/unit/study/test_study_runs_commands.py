@@ -277,7 +277,7 @@ def test_a_request_shows_its_arithmetic_and_marks_forecasts(capsys: pytest.Captu
     assert f"(5,000 + {int(hours):,}) x 1.1 = {round((5000 + int(hours)) * 1.1):,}" in total
     assert "50 runs x 5 jobs of at most 24 h = 250" in small
     assert "We plan 50 runs of 1,000,000 steps on 1 node (about 100 hours each) and 20 runs" in paragraph
-    assert "We measured the steps on CPUs" in paragraph
+    assert "We measured the time of a step on CPUs" in paragraph
     assert "too few for a forecast of 64 nodes" in paragraph
     assert "GPU-hours charge for idle GPUs" in notes
     assert f"we request {round((5000 + int(hours)) * 1.1):,} node-hours" in paragraph

@@ -94,10 +94,16 @@ def test_an_imported_study_has_a_forecast_a_grade_and_a_request(capsys):
     ask("request s --largest 32 --steps 14400 --gpus-per-node 4")
     text = " ".join(capsys.readouterr().out.split())
     assert "320 node-hours x 4 GPUs = 1,280" in text
-    assert "We measured the steps on A100" in text
+    assert "We measured the time of a step on A100" in text
     for line, message in {"continue s": "no runs to continue", "forecast s --link hdr200 --ranks 64": "--link"}.items():
         with pytest.raises(InputError, match=message):
             ask(line)
+
+
+def test_a_slow_repeat_is_charged_too(capsys):
+    imported(f"{HEADER}8,4,512,0.4\n8,4,512,0.4\n8,4,512,1.0\n")
+    ask("request s --largest 2 --steps 6000")
+    assert "6,000 steps x 0.600 s = 1.00 h" in capsys.readouterr().out
 
 
 def test_it_replaces_only_imported_timings():
