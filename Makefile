@@ -80,7 +80,8 @@ test-versions: check-pins test-oldest test-newest test-system-mpi
 test-gpu: gpu-report  ## the tests that need an NVIDIA GPU, into gpu-report.md: GPU_PYTHON=python3 GPU_EXTRAS=mpi,torch,cupy-cuda13x
 	@:
 
-# One command serves both targets, so that failed tests do not keep make from the benchmarks. These need no CuPy.
+# One command serves both targets, so that failed tests do not keep make from the benchmarks. These need no CuPy, and time it
+# if it is there.
 GPU_TARGETS := $(or $(filter test-gpu bench-gpu,$(MAKECMDGOALS)),test-gpu bench-gpu)
 GPU_READY := .venv-gpu/.ready-$(if $(filter test-gpu,$(GPU_TARGETS)),$(GPU_EXTRAS),mpi,torch)
 gpu-report: $(GPU_READY) .venv-gpu/.optional-pretrained .venv-gpu/.optional-fields
@@ -168,9 +169,10 @@ clean:  ## remove the created files, except runs/
 	.venv/bin/python -m compileall -qq -j 0 -x '/(tests?|moto|transformers/models|torch/testing/_internal)/' .venv/lib hpctrain || true
 	@touch $@
 
-# The real CuPy, which tests compare calls with. In a folder of its own, where `import cupy` does not find it.
+# The real CuPy and its compiler, which tests run on the host. In a folder of its own, where `import cupy` does not find it.
 %/cupy-wheel/.ready: constraints.txt
-	$*/bin/python -m pip install -c constraints.txt --no-deps --no-compile --upgrade --target $(@D) cupy-cuda13x cuda-pathfinder
+	$*/bin/python -m pip install -c constraints.txt --no-deps --no-compile --upgrade --target $(@D) cupy-cuda13x cuda-pathfinder \
+		nvidia-cuda-nvrtc nvidia-cuda-runtime
 	@touch $@
 
 .peers/.ready: constraints.txt

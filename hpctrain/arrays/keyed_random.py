@@ -23,6 +23,18 @@ from hpctrain.arrays.library import package_of
 _MASK = 0xFFFFFFFF
 _START = 0x9E3779B9  # any non-zero word: the hash of 0 is 0
 
+IS_KEPT_IN_CUDA = f"""
+__device__ unsigned mix(unsigned word) {{
+    word = (word ^ word >> 16) * 0x7FEB352Du;
+    word = (word ^ word >> 15) * 0x846CA68Bu;
+    return word ^ word >> 16;
+}}
+__device__ bool is_kept(long long state, long long element, long long threshold) {{
+    return mix(state ^ mix(element ^ {_START}u)) >> 8 >= threshold;
+}}
+"""
+"""`mask_of_states` for one element below 2**32, with the result of `threshold_of`."""
+
 
 def uniform(ids: Any, elements: Any, *keys: int) -> Any:
     """Uniform random numbers in [0, 1), one row for each sample, multiples of 2**-24.
@@ -60,14 +72,19 @@ def row_states(ids: Any, *keys: int) -> Any:
 
 def mask_of_states(states: Any, elements: Any, dropped: float) -> Any:
     """`keep_mask` for the result of `row_states`, which is on the device of the elements."""
-    return _whole_numbers(states, elements) >= round(dropped * 2**24)
+    return _whole_numbers(states, elements) >= threshold_of(dropped)
+
+
+def threshold_of(dropped: float) -> int:
+    """The smallest whole number that is kept."""
+    return round(dropped * 2**24)
 
 
 def keep_masks(ids: Any, elements: Any, sizes: Sequence[int], dropped: float, *keys: int) -> list[Any]:
     """The rows of `keep_mask`, of each of which only the first so many elements are computed."""
     states = _states(ids, elements, *keys)
     columns = _mix(elements ^ _START)
-    return [_mix(states[row] ^ columns[:size]) >> 8 >= round(dropped * 2**24) for row, size in enumerate(sizes)]
+    return [_mix(states[row] ^ columns[:size]) >> 8 >= threshold_of(dropped) for row, size in enumerate(sizes)]
 
 
 def name_key(name: str) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from math import pi, sqrt
 
+from hpctrain.arrays.fused import Elementwise, fused
 from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 
 
@@ -16,11 +17,11 @@ class ReLU(Module):
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """Any shape."""
-        output = self._xp.maximum(x, 0)
+        output = _relu(x, xp=self._xp)
         return output, output
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:
-        return gradient * (saved > 0), None
+        return _relu_backward(saved, gradient), None
 
 
 class Tanh(Module):
@@ -32,11 +33,11 @@ class Tanh(Module):
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """Any shape."""
-        output = self._xp.tanh(x)
+        output = _tanh(x, xp=self._xp)
         return output, output
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:
-        return gradient * (1 - saved * saved), None
+        return _tanh_backward(saved, gradient), None
 
 
 class Sigmoid(Module):
@@ -48,11 +49,11 @@ class Sigmoid(Module):
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """Any shape."""
-        output = self._xp.tanh(x * 0.5) * 0.5 + 0.5
+        output = _sigmoid(x, xp=self._xp)
         return output, output
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:
-        return gradient * (saved * (1 - saved)), None
+        return _sigmoid_backward(saved, gradient), None
 
 
 class GELU(Module):
@@ -67,13 +68,69 @@ class GELU(Module):
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """Any shape."""
-        tanh = self._xp.tanh((x * x * GELU_CUBIC + 1) * x * GELU_SLOPE)
-        return (tanh + 1) * x * 0.5, (x, tanh)
+        output, tanh = _gelu(x, xp=self._xp)
+        return output, (x, tanh)
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:
         x, tanh = saved
-        slope = (x * x * (3 * GELU_CUBIC) + 1) * GELU_SLOPE
-        return gradient * (((1 - tanh * tanh) * slope * x + tanh + 1) * 0.5), None
+        return _gelu_backward(x, tanh, gradient), None
 
 
 GELU_SLOPE, GELU_CUBIC = sqrt(2 / pi), 0.044715
+_GELU_CONSTANTS = f"const T slope = {GELU_SLOPE!r}, cubic = {GELU_CUBIC!r}"
+
+
+@fused(Elementwise("relu", "T x", "T y", "y = x < 0 ? T(0) : x"))
+def _relu(x: Array, *, xp: ArrayModule) -> Array:
+    return xp.maximum(x, 0)
+
+
+@fused(Elementwise("relu_backward", "T y, T gradient", "T before", "before = gradient * T(y > 0)"))
+def _relu_backward(y: Array, gradient: Array) -> Array:
+    return gradient * (y > 0)
+
+
+@fused(Elementwise("tanh", "T x", "T y", "y = tanh(x)"))
+def _tanh(x: Array, *, xp: ArrayModule) -> Array:
+    return xp.tanh(x)
+
+
+@fused(Elementwise("tanh_backward", "T y, T gradient", "T before", "before = gradient * (1 - y * y)"))
+def _tanh_backward(y: Array, gradient: Array) -> Array:
+    return gradient * (1 - y * y)
+
+
+@fused(Elementwise("sigmoid", "T x", "T y", "y = tanh(x / 2) / 2 + T(0.5)"))
+def _sigmoid(x: Array, *, xp: ArrayModule) -> Array:
+    return xp.tanh(x * 0.5) * 0.5 + 0.5
+
+
+@fused(Elementwise("sigmoid_backward", "T y, T gradient", "T before", "before = gradient * (y * (1 - y))"))
+def _sigmoid_backward(y: Array, gradient: Array) -> Array:
+    return gradient * (y * (1 - y))
+
+
+@fused(
+    Elementwise(
+        "gelu",
+        "T x",
+        "T y, T t",
+        f"{_GELU_CONSTANTS}; t = tanh((x * x * cubic + 1) * x * slope); y = (t + 1) * x / 2",
+    )
+)
+def _gelu(x: Array, *, xp: ArrayModule) -> tuple[Array, Array]:
+    tanh = xp.tanh((x * x * GELU_CUBIC + 1) * x * GELU_SLOPE)
+    return (tanh + 1) * x * 0.5, tanh
+
+
+@fused(
+    Elementwise(
+        "gelu_backward",
+        "T x, T t, T gradient",
+        "T before",
+        f"{_GELU_CONSTANTS}; before = gradient * (((1 - t * t) * ((x * x * 3 * cubic + 1) * slope) * x + t + 1) / 2)",
+    )
+)
+def _gelu_backward(x: Array, tanh: Array, gradient: Array) -> Array:
+    slope = (x * x * (3 * GELU_CUBIC) + 1) * GELU_SLOPE
+    return gradient * (((1 - tanh * tanh) * slope * x + tanh + 1) * 0.5)

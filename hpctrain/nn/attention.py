@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from math import sqrt
 
+from hpctrain.arrays.fused import Elementwise, Reduction, fused
 from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 
 
@@ -37,12 +38,7 @@ class CausalAttention(Module):
         query = heads[:, : self.heads].reshape(samples, shared, self.heads // shared, positions, width)
         key, value = heads[:, self.heads : -shared, None], heads[:, -shared:, None]  # each for several queries
         weights = query @ key.swapaxes(-1, -2)
-        weights *= 1 / sqrt(width)
-        order = xp.arange(positions)
-        xp.copyto(weights, -xp.inf, where=order[:, None] < order)
-        weights -= weights.max(axis=-1, keepdims=True)  # exp of at most 0 cannot overflow
-        xp.exp(weights, out=weights)
-        weights /= weights.sum(axis=-1, keepdims=True)
+        _causal_softmax(weights, xp.arange(positions, dtype="int64"), 1 / sqrt(width), xp=xp)
         output = (weights @ value).transpose(0, 3, 1, 2, 4).reshape(samples, positions, self.heads * width)
         return output, (query, key, value, weights)
 
@@ -52,11 +48,54 @@ class CausalAttention(Module):
         gradient = gradient.reshape(samples, positions, shared, queries, width).transpose(0, 2, 3, 1, 4)
         # with respect to the weights; next with respect to the input of softmax
         scores = gradient @ value.swapaxes(-1, -2)
-        scores -= (scores * weights).sum(axis=-1, keepdims=True)
-        scores *= weights
-        scores *= 1 / sqrt(width)
+        _softmax_backward(scores, weights, 1 / sqrt(width))
         of_query = (scores @ key).reshape(samples, self.heads, positions, width)
-        of_key = (scores.swapaxes(-1, -2) @ query).sum(axis=2)
-        of_value = (weights.swapaxes(-1, -2) @ gradient).sum(axis=2)
+        of_key = _over_queries(scores.swapaxes(-1, -2) @ query)
+        of_value = _over_queries(weights.swapaxes(-1, -2) @ gradient)
         heads = self._xp.concatenate([of_query, of_key, of_value], axis=1)
         return heads.swapaxes(1, 2).reshape(samples, positions, heads.shape[1] * width), None
+
+
+def _over_queries(gradients: Array) -> Array:
+    """The sum over the heads that share a key and a value."""
+    return gradients[:, :, 0] if gradients.shape[2] == 1 else gradients.sum(axis=2)
+
+
+_MASKED = "T x, int64 row, int64 column"
+# The scale comes after the subtraction: a GPU would not round the product, and could exceed the largest value.
+_EXP = "exp(((column > row ? T(-CUDART_INF) : x) - largest) * scale)"
+_LARGEST = Reduction(
+    "causal_max", _MASKED, "T largest", "column > row ? T(-CUDART_INF) : x", "largest = a", "max(a, b)", "-CUDART_INF"
+)
+_TOTAL = Reduction("causal_total", f"{_MASKED}, T largest, T scale", "T total", _EXP, "total = a")
+_WEIGHTS = Elementwise("causal_softmax", f"{_MASKED}, T largest, T scale, T total", "T y", f"y = {_EXP} / total")
+
+
+def _softmax_kernels(scores: Array, order: Array, scale: float) -> None:
+    masked = scores, order[:, None], order
+    largest = _LARGEST(*masked)
+    _WEIGHTS(*masked, largest, scale, _TOTAL(*masked, largest, scale), scores)
+
+
+@fused(_softmax_kernels)
+def _causal_softmax(scores: Array, order: Array, scale: float, *, xp: ArrayModule) -> None:
+    """In place. `order` numbers the positions."""
+    scores *= scale
+    xp.copyto(scores, -xp.inf, where=order[:, None] < order)
+    scores -= scores.max(axis=-1, keepdims=True)  # exp of at most 0 cannot overflow
+    xp.exp(scores, out=scores)
+    scores /= scores.sum(axis=-1, keepdims=True)
+
+
+_MEAN = Reduction("softmax_mean", "T gradient, T weight", "T mean", "gradient * weight", "mean = a")
+_BEFORE = Elementwise(
+    "softmax_backward", "T weight, T mean, T scale", "T gradient", "gradient = (gradient - mean) * weight * scale"
+)
+
+
+@fused(lambda gradient, weights, scale: _BEFORE(weights, _MEAN(gradient, weights), scale, gradient))
+def _softmax_backward(gradient: Array, weights: Array, scale: float) -> None:
+    """In place."""
+    gradient -= (gradient * weights).sum(axis=-1, keepdims=True)
+    gradient *= weights
+    gradient *= scale

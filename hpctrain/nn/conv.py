@@ -6,13 +6,14 @@ networks for document processing"), and a matrix with one kernel per row is mult
 In memory samples are the last axis, whatever the shape says: channels, height, width, samples (the order of
 Krizhevsky's cuda-convnet). A row of windows is then one long contiguous run of numbers, also for the small images deep
 in a network, so columns are copied several times faster than in torch's order. Outputs are transposed views of such
-arrays; element-wise layers and pooling keep the order, and flattening them needs no copy.
+arrays; element-wise layers and pooling keep the order, on CuPy by their fused kernels, and flattening needs no copy.
 """
 
 from __future__ import annotations
 
 from hpctrain.errors import ModelError
 from hpctrain.nn.module import Array, ArrayModule, Module, Parameter, Saved
+from hpctrain.nn.patches import Canvas, num_windows, patches
 
 
 class Conv2d(Module):
@@ -60,17 +61,15 @@ class Conv2d(Module):
 
         Raises ModelError if the channels differ or the image is smaller than a kernel.
         """
-        samples, channels, *image = self._checked_shape(x)
+        samples, _, *image = self._checked_shape(x)
         height, width = (side + 2 * padding for side, padding in zip(image, self._paddings, strict=True))
-        padded = self._xp.zeros((channels, height, width, samples), x.dtype)
-        inside = [slice(padding, -padding or None) for padding in self._paddings]
-        padded[:, inside[0], inside[1]] = x.transpose(1, 2, 3, 0)
-        windows = _columns(self._xp, padded, self._kernel_size, self._stride)
+        padded = Canvas(height, width, *self._paddings, step=1)
+        windows = patches(x.transpose(1, 2, 3, 0), padded, self._kernel_size, self._stride, xp=self._xp)
         kernels = self.weight.value.reshape(len(self.weight.value), -1)
         output = kernels @ windows
         if self.bias is not None:
             output += self.bias.value[:, None]
-        rows, columns = (_num_windows(side, self._kernel_size, self._stride) for side in (height, width))
+        rows, columns = (num_windows(side, self._kernel_size, self._stride) for side in (height, width))
         return output.reshape(len(kernels), rows, columns, samples).transpose(3, 0, 1, 2), (windows, x.shape)
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array | None, Saved]:
@@ -83,14 +82,11 @@ class Conv2d(Module):
         # The gradient of the input is also a convolution: the output gradient, with zeros between its elements
         # according to `stride`, is convolved with the kernels rotated by 180 degrees.
         samples, _, height, width = input_shape
-        spread = self._xp.zeros((out_channels, height + size - 1, width + size - 1, samples), gradient.dtype)
-        rows, columns = gradient.shape[2:]
-        (top, left), step = (size - 1 - padding for padding in self._paddings), self._stride
-        spread[:, top : top + step * rows : step, left : left + step * columns : step] = flat.reshape(
-            out_channels, rows, columns, samples
-        )
+        top, left = (size - 1 - padding for padding in self._paddings)
+        spread = Canvas(height + size - 1, width + size - 1, top, left, self._stride)
+        image = flat.reshape(out_channels, *gradient.shape[2:], samples)
         kernels = self.weight.value[:, :, ::-1, ::-1].transpose(1, 0, 2, 3).reshape(in_channels, out_channels * size**2)
-        input_gradient = kernels @ _columns(self._xp, spread, size, 1)
+        input_gradient = kernels @ patches(image, spread, size, 1, xp=self._xp)
         return input_gradient.reshape(in_channels, height, width, samples).transpose(3, 0, 1, 2), kept
 
     def _backward_weight(self, kept: Saved) -> None:
@@ -113,20 +109,3 @@ class Conv2d(Module):
             )
         samples, channels, height, width = x.shape
         return samples, channels, height, width
-
-
-def _num_windows(side: int, size: int, stride: int) -> int:
-    return (side - size) // stride + 1
-
-
-def _columns(xp: ArrayModule, image: Array, size: int, stride: int) -> Array:
-    """All windows of a contiguous (channels, height, width, samples), as (channels * size**2, windows * samples)."""
-    channels, height, width, samples = image.shape
-    rows, columns = _num_windows(height, size, stride), _num_windows(width, size, stride)
-    plane, row, pixel, sample = image.strides
-    windows = xp.lib.stride_tricks.as_strided(
-        image,
-        (channels, size, size, rows, columns, samples),
-        (plane, row, pixel, row * stride, pixel * stride, sample),
-    )
-    return windows.reshape(channels * size**2, rows * columns * samples)

@@ -12,7 +12,8 @@ from math import prod
 
 import numpy as np
 
-from hpctrain.arrays.keyed_random import keep_mask, name_key, uniform
+from hpctrain.arrays.fused import Elementwise, fused, multiply
+from hpctrain.arrays.keyed_random import IS_KEPT_IN_CUDA, mask_of_states, name_key, row_states, threshold_of, uniform
 from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 
 
@@ -41,35 +42,33 @@ class Dropout(Module):
         self._xp, self.p, self.number = xp, p, number
         self._keys = (seed, name_key(name))
         self._epoch = 0
-        self._ids: Array | None = None
+        self._ids: np.ndarray | None = None
 
     def key(self, epoch: int, ids: np.ndarray) -> None:
         """Set the next samples, `ids` being (n,) int64; see `key_dropout`."""
-        self._epoch, self._ids = epoch, self._xp.asarray(ids)
+        self._epoch, self._ids = epoch, ids.copy()
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """Any shape (n, ...).
 
         In training `key_dropout` must be called first, for the same n samples, else ValueError is raised.
         """
-        factors = self._factors(x) if self.p > 0 else None
-        return x if factors is None else x * factors, factors
-
-    def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:
-        return (gradient if saved is None else gradient * saved), None
-
-    def _factors(self, x: Array) -> Array | None:
-        """0 or 1 / (1 - p) for each element of `x`; None: all are 1."""
-        return self._draw(x) * (1 / (1 - self.p)) if self.training else None
-
-    def _draw(self, x: Array) -> Array:
-        """0 with probability p, else 1, for each element of `x`."""
+        if self.p <= 0 or self._scale is None:
+            return x, None
         if self._ids is None or len(self._ids) != len(x):
             known = "none" if self._ids is None else str(len(self._ids))
             raise ValueError(f"dropout got {len(x)} samples, but has the ids of {known}: call key_dropout first")
+        states = self._xp.asarray(row_states(self._ids, *self._keys, self._epoch))  # hashed on the host
         elements = self.number(self._xp.arange(prod(x.shape[1:]), dtype="int64"))
-        kept = keep_mask(self._ids, elements, self.p, *self._keys, self._epoch)
-        return kept.reshape(x.shape).astype(x.dtype)
+        return _drop(x, states, elements, self.p, self._scale)
+
+    def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:
+        return (gradient if saved is None else multiply(gradient, saved)), None
+
+    @property
+    def _scale(self) -> float | None:
+        """Of the elements that are kept; None: nothing is dropped."""
+        return 1 / (1 - self.p) if self.training else None
 
 
 class MaskingNoise(Dropout):
@@ -78,8 +77,9 @@ class MaskingNoise(Dropout):
     Vincent et al. 2008, "Extracting and composing robust features with denoising autoencoders", section 2.3.
     """
 
-    def _factors(self, x: Array) -> Array:
-        return self._draw(x)
+    @property
+    def _scale(self) -> float | None:
+        return 1.0
 
 
 class Noise(Dropout):
@@ -91,11 +91,33 @@ class Noise(Dropout):
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """From (n, features) to (n, size + features)."""
-        drawn = uniform(self._ids, self._xp.arange(self._size, dtype="int64"), *self._keys, self._epoch) * 2 - 1
+        ids, elements = self._xp.asarray(self._ids), self._xp.arange(self._size, dtype="int64")
+        drawn = uniform(ids, elements, *self._keys, self._epoch) * 2 - 1
         return self._xp.concatenate([drawn.astype(x.dtype), x], axis=1), None
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:
         return gradient[:, self._size :], None
+
+
+_DROP = Elementwise(
+    "dropout",
+    "T x, int64 state, int64 element, int64 threshold, T scale",
+    "T y, T factor",
+    "factor = is_kept(state, element, threshold) ? scale : T(0); y = x * factor",
+    IS_KEPT_IN_CUDA,
+)
+
+
+def _drop_kernel(x: Array, states: Array, elements: Array, p: float, scale: float) -> Array:
+    of_samples = states.reshape(len(x), *[1] * (x.ndim - 1))
+    return _DROP(x, of_samples, elements.reshape(x.shape[1:]), threshold_of(p), scale)
+
+
+@fused(_drop_kernel)
+def _drop(x: Array, states: Array, elements: Array, p: float, scale: float) -> tuple[Array, Array]:
+    """The output, and the factor of each element."""
+    factors = mask_of_states(states, elements, p).reshape(x.shape).astype(x.dtype) * scale
+    return x * factors, factors
 
 
 def key_dropout(model: Module, epoch: int, ids: np.ndarray) -> None:

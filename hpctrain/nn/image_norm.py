@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from hpctrain.nn.layer_norm import EPS, LayerNorm
+from hpctrain.arrays.fused import Elementwise, fused, multiply
+from hpctrain.nn.layer_norm import EPS, LayerNorm, sums_for_weights
 from hpctrain.nn.module import Array, ArrayModule, Saved
 from hpctrain.nn.tensor_axis import Change, keep
 
@@ -31,12 +32,12 @@ class ImageNorm(LayerNorm):
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """Any shape (n, own channels, own rows, width)."""
         normal, scale = normalised(self._mean, x)
-        return normal * _of_channels(self.weight.value) + _of_channels(self.bias.value), (normal, scale)
+        return _scaled(normal, _of_channels(self.weight.value), _of_channels(self.bias.value)), (normal, scale)
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:
         normal, scale = saved
-        sums = (gradient * normal).sum(axis=(0, 2, 3)), gradient.sum(axis=(0, 2, 3))
-        inner = gradient * _of_channels(self.weight.value)
+        sums = sums_for_weights(gradient, normal, (0, 2, 3))
+        inner = multiply(gradient, _of_channels(self.weight.value))
         return gradient_before(self._mean, inner, normal, scale), sums
 
 
@@ -50,17 +51,47 @@ def image_mean(channels: int, height: int, sum_over_ranks: Change = keep) -> Cha
 
 def normalised(mean: Change, x: Any, eps: float = EPS) -> tuple[Any, Any]:
     """Images of any library with mean 0 and variance 1, and the factor that was applied, (n, 1, 1, 1)."""
-    centred = x - mean(x)
-    scale = (mean(centred * centred) + eps) ** -0.5
-    centred *= scale  # images are large, so results overwrite operands where possible
-    return centred, scale
+    centred, square = _centred(x, mean(x))
+    scale = (mean(square) + eps) ** -0.5
+    del square  # images are large
+    return _times(centred, scale), scale
 
 
 def gradient_before(mean: Change, gradient: Any, normal: Any, scale: Any) -> Any:
     """The transpose of `normalised`, which gave these."""
     # The output does not depend on mean and scale of the input, so these components are removed from the gradient.
-    stretch = mean(gradient * normal)
-    before = gradient - mean(gradient)
+    stretch = mean(multiply(gradient, normal))
+    return _without_components(gradient, mean(gradient), normal, stretch, scale)
+
+
+@fused(Elementwise("centre", "T x, T mean", "T centred, T square", "centred = x - mean; square = centred * centred"))
+def _centred(x: Any, mean: Any) -> tuple[Any, Any]:
+    centred = x - mean
+    return centred, centred * centred
+
+
+@fused(Elementwise("scale", "T x, T scale", "T y", "y = x * scale"))
+def _times(x: Any, scale: Any) -> Any:
+    """It may overwrite `x`."""
+    x *= scale
+    return x
+
+
+@fused(Elementwise("scale_and_shift", "T normal, T weight, T bias", "T y", "y = normal * weight + bias"))
+def _scaled(normal: Array, weight: Array, bias: Array) -> Array:
+    return normal * weight + bias
+
+
+@fused(
+    Elementwise(
+        "image_norm_backward",
+        "T gradient, T shift, T normal, T stretch, T scale",
+        "T before",
+        "before = (gradient - shift - normal * stretch) * scale",
+    )
+)
+def _without_components(gradient: Any, shift: Any, normal: Any, stretch: Any, scale: Any) -> Any:
+    before = gradient - shift
     before -= normal * stretch
     before *= scale
     return before

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from hpctrain.arrays.fused import Elementwise, Reduction, fused
 from hpctrain.nn.module import Array, ArrayModule, Module, Parameter, Saved
 from hpctrain.nn.tensor_axis import TensorAxis
 
@@ -29,25 +30,18 @@ class LayerNorm(Module):
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """Any shape (..., width)."""
-        centred = x - x.mean(axis=-1, keepdims=True)
-        variance = (centred * centred).mean(axis=-1, keepdims=True)
-        scale = 1 / self._xp.sqrt(variance + EPS)
-        normal = centred * scale  # the vectors with mean 0 and variance 1
-        return normal * self.weight.value + self.bias.value, (normal, scale)
+        output, normal, scale = _layer_norm(x, self.weight.value, self.bias.value, xp=self._xp)
+        return output, (normal, scale)
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:
         normal, scale = saved
         leading = tuple(range(gradient.ndim - 1))
-        sums = (gradient * normal).sum(axis=leading), gradient.sum(axis=leading)  # far smaller than their input
-        # The output does not depend on mean and scale of the input, so these components are removed from the gradient.
-        inner = gradient * self.weight.value
-        stretch = (inner * normal).mean(axis=-1, keepdims=True)
-        return (inner - inner.mean(axis=-1, keepdims=True) - normal * stretch) * scale, sums
+        sums = sums_for_weights(gradient, normal, leading)  # far smaller than their input
+        return _layer_norm_backward(gradient, self.weight.value, normal, scale), sums
 
     def _backward_weight(self, kept: Saved) -> None:
         of_weight, of_bias = kept
-        self.weight.gradient += of_weight
-        self.bias.gradient += of_bias
+        _accumulate(of_weight, of_bias, self.weight.gradient, self.bias.gradient)
 
     def named_parameters(self) -> list[tuple[str, Parameter]]:
         """The weight and the bias, both (width,)."""
@@ -64,3 +58,81 @@ class SequenceNorm(LayerNorm):
     def _backward_weight(self, kept: Saved) -> None:
         of_weight, of_bias = self._of_weight.backward(self._xp.stack(kept))
         super()._backward_weight((of_weight, of_bias))
+
+
+_SCALE = Reduction(
+    "norm_scale", "T x, T mean", "T scale", "(x - mean) * (x - mean)", f"scale = 1 / sqrt(a / NUM_REDUCED + T({EPS}))"
+)
+_NORMALISE = Elementwise(
+    "normalise",
+    "T x, T mean, T scale, T weight, T bias",
+    "T y, T normal",
+    "normal = (x - mean) * scale; y = normal * weight + bias",
+)
+
+
+def _layer_norm_kernels(x: Array, weight: Array, bias: Array) -> tuple[Array, Array, Array]:
+    mean = x.mean(axis=-1, keepdims=True)
+    scale = _SCALE(x, mean)
+    output, normal = _NORMALISE(x, mean, scale, weight, bias)
+    return output, normal, scale
+
+
+@fused(_layer_norm_kernels)
+def _layer_norm(x: Array, weight: Array, bias: Array, *, xp: ArrayModule) -> tuple[Array, Array, Array]:
+    """The output, the vectors with mean 0 and variance 1, and the factor that gave these."""
+    centred = x - x.mean(axis=-1, keepdims=True)
+    variance = (centred * centred).mean(axis=-1, keepdims=True)
+    scale = 1 / xp.sqrt(variance + EPS)
+    normal = centred * scale
+    return normal * weight + bias, normal, scale
+
+
+_SUMS = Reduction(
+    "norm_sums",
+    "T gradient, T normal",
+    "T of_weight, T of_bias",
+    "Pair(gradient * normal, gradient)",
+    "of_weight = a.first, of_bias = a.second",
+)
+
+
+@fused(lambda gradient, normal, axes: _SUMS(gradient, normal, axes=axes))
+def sums_for_weights(gradient: Array, normal: Array, axes: tuple[int, ...]) -> tuple[Array, Array]:
+    """The gradients of the learned scale and shift."""
+    return (gradient * normal).sum(axis=axes), gradient.sum(axis=axes)
+
+
+@fused(
+    Elementwise("norm_accumulate", "T of_weight, T of_bias", "T weight, T bias", "weight += of_weight; bias += of_bias")
+)
+def _accumulate(of_weight: Array, of_bias: Array, weight: Array, bias: Array) -> None:
+    weight += of_weight
+    bias += of_bias
+
+
+_COMPONENTS = Reduction(
+    "norm_components",
+    "T gradient, T weight, T normal",
+    "T shift, T stretch",
+    "Pair(gradient * weight, gradient * weight * normal)",
+    "shift = a.first / NUM_REDUCED, stretch = a.second / NUM_REDUCED",
+)
+_BEFORE = Elementwise(
+    "norm_backward",
+    "T gradient, T weight, T normal, T scale, T shift, T stretch",
+    "T before",
+    "before = (gradient * weight - shift - normal * stretch) * scale",
+)
+
+
+def _backward_kernels(gradient: Array, weight: Array, normal: Array, scale: Array) -> Array:
+    return _BEFORE(gradient, weight, normal, scale, *_COMPONENTS(gradient, weight, normal))
+
+
+@fused(_backward_kernels)
+def _layer_norm_backward(gradient: Array, weight: Array, normal: Array, scale: Array) -> Array:
+    # The output does not depend on mean and scale of the input, so these components are removed from the gradient.
+    inner = gradient * weight
+    stretch = (inner * normal).mean(axis=-1, keepdims=True)
+    return (inner - inner.mean(axis=-1, keepdims=True) - normal * stretch) * scale

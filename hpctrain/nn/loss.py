@@ -12,6 +12,7 @@ from typing import Any, ParamSpec
 from hpctrain.arrays.host_transfers import as_scalar
 from hpctrain.errors import DataError, ModelError
 from hpctrain.nn.module import Array, ArrayModule
+from hpctrain.nn.softmax_loss import softmax, softmax_loss
 from hpctrain.nn.tensor_axis import TensorAxis
 
 P = ParamSpec("P")
@@ -70,23 +71,14 @@ def cross_entropy(
     """
     shape, positions = logits.shape, prod(targets.shape[1:])
     logits, targets = logits.reshape(-1, shape[-1]), targets.reshape(-1)
-    rows = xp.arange(len(logits))
-    shifted = logits - logits.max(axis=1, keepdims=True)  # exp of at most 0 cannot overflow
-    gradient = xp.exp(shifted)
-    totals = gradient.sum(axis=1, keepdims=True)
-    losses = xp.log(totals[:, 0]) - shifted[rows, targets]
-    gradient /= totals
     num_correct = as_scalar((logits.argmax(axis=1) == targets).sum())
     if weights is not None:
+        shifted, gradient, totals = softmax(logits, xp=xp)
         wanted, mass = weighted_targets(xp.arange(shape[-1]), targets, weights, label_smoothing)
-        loss = (mass * xp.log(totals[:, 0]) - (wanted * shifted).sum(axis=1)).sum(dtype="float64")
+        losses = mass * xp.log(totals[:, 0]) - (wanted * shifted).sum(axis=1)
         gradient = (gradient * mass[:, None] - wanted) / positions
-        return as_scalar(loss) / positions, gradient.reshape(shape), num_correct / positions
-    gradient[rows, targets] -= 1 - label_smoothing
-    if label_smoothing:
-        losses += label_smoothing * (shifted[rows, targets] - shifted.mean(axis=1))
-        gradient -= label_smoothing / shape[-1]
-    gradient /= positions
+    else:
+        losses, gradient = softmax_loss(logits, targets, label_smoothing, positions, xp=xp)
     return as_scalar(losses.sum(dtype="float64")) / positions, gradient.reshape(shape), num_correct / positions
 
 

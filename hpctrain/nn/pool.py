@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from math import prod
+
+from hpctrain.arrays.fused import Elementwise, fused
 from hpctrain.errors import ModelError
 from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 
@@ -20,21 +23,12 @@ class MaxPool2d(Module):
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """From (n, channels, H, W) to (n, channels, H // kernel_size, W // kernel_size). Raises ModelError if empty."""
-        first, *others = _cells(x, self._kernel_size)
-        output = first.copy(order="K")
-        for cell in others:
-            self._xp.maximum(output, cell, out=output)
+        output = _max_pool(x, self._kernel_size, xp=self._xp)
         return output, (x, output)
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:
         x, output = saved
-        input_gradient = self._xp.zeros_like(x)
-        cells = zip(_cells(x, self._kernel_size), _cells(input_gradient, self._kernel_size), strict=True)
-        left = gradient  # gradient not yet assigned to an earlier element of the cell
-        for values, taken in cells:
-            self._xp.multiply(left, values == output, out=taken)
-            left = left - taken
-        return input_gradient, None
+        return _max_pool_backward(x, output, gradient, self._kernel_size, xp=self._xp), None
 
 
 class AvgPool2d(Module):
@@ -88,3 +82,68 @@ def _cells(images: Array, size: int) -> list[Array]:
     if not height or not width:
         raise ModelError(f"a pool of {size} by {size} got images of {images.shape[2]} by {images.shape[3]}")
     return [images[:, :, row:height:size, column:width:size] for row in range(size) for column in range(size)]
+
+
+# These kernels see images in the memory order of convolutions: channels, height, width, samples.
+_PLACE = """
+const ptrdiff_t samples = x.shape()[3], sample = i % samples, column = i / samples % width;
+const ptrdiff_t row = i / samples / width % height, channel = i / samples / width / height, side = size;
+"""
+_MAX_POOL = Elementwise(
+    "max_pool",
+    "raw T x, int64 height, int64 width, int64 size",
+    "T y",
+    _PLACE
+    + """
+    y = -CUDART_INF;
+    for (ptrdiff_t tap = 0; tap < side * side; tap++) {
+        const ptrdiff_t at[] = {channel, row * side + tap / side, column * side + tap % side, sample};
+        if (x[at] > y || isnan(x[at])) y = x[at];
+    }
+    """,
+)
+_MAX_POOL_BACKWARD = Elementwise(
+    "max_pool_backward",
+    "raw T x, raw T y, raw T gradient, int64 height, int64 width, int64 size",
+    "T taken",
+    _PLACE
+    + """
+    const ptrdiff_t cell[] = {channel, row / side, column / side, sample};
+    taken = 0;
+    if (cell[1] < y.shape()[1] && cell[2] < y.shape()[2]) {
+        T left = gradient[cell];
+        for (ptrdiff_t tap = 0; tap <= row % side * side + column % side; tap++) {
+            const ptrdiff_t at[] = {channel, cell[1] * side + tap / side, cell[2] * side + tap % side, sample};
+            taken = left * T(x[at] == y[cell]);
+            left -= taken;
+        }
+    }
+    """,
+)
+
+
+def _on_images(kernel: Elementwise, inputs: list[Array], shape: tuple[int, ...], size: int) -> Array:
+    """The output of a kernel, which has `shape`."""
+    samples, channels, height, width = shape
+    images = [image.transpose(1, 2, 3, 0) for image in inputs]
+    output = kernel.kernel(*images, height, width, size, size=prod(shape))
+    return output.reshape(channels, height, width, samples).transpose(3, 0, 1, 2)
+
+
+@fused(lambda x, size: _on_images(_MAX_POOL, [x], _cells(x, size)[0].shape, size))
+def _max_pool(x: Array, size: int, *, xp: ArrayModule) -> Array:
+    first, *others = _cells(x, size)
+    output = first.copy(order="K")
+    for cell in others:
+        xp.maximum(output, cell, out=output)
+    return output
+
+
+@fused(lambda x, output, gradient, size: _on_images(_MAX_POOL_BACKWARD, [x, output, gradient], x.shape, size))
+def _max_pool_backward(x: Array, output: Array, gradient: Array, size: int, *, xp: ArrayModule) -> Array:
+    input_gradient = xp.zeros_like(x)
+    left = gradient  # gradient not yet assigned to an earlier element of the cell
+    for values, taken in zip(_cells(x, size), _cells(input_gradient, size), strict=True):
+        xp.multiply(left, values == output, out=taken)
+        left = left - taken
+    return input_gradient

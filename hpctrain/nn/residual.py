@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
 
+from hpctrain.arrays.fused import add
 from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 from hpctrain.nn.sequential import Sequential
 
@@ -15,15 +16,15 @@ class Residual(Sequential):
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """Any shape that the branch does not change."""
         inner, saved = super()._forward(x)
-        return x + inner, saved
+        return add(x, inner), saved
 
     def _backward(self, gradient: Array, saved: Saved) -> Array | None:
         inner = super()._backward(gradient, saved)
-        return None if inner is None else gradient + inner
+        return None if inner is None else add(gradient, inner)
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array | None, Saved]:
         inner, kept = super()._backward_input(gradient, saved)
-        return (None if inner is None else gradient + inner), kept
+        return (None if inner is None else add(gradient, inner)), kept
 
 
 class SideBySide(Sequential):
@@ -82,9 +83,9 @@ class Beside(Sequential):
     def _backward(self, gradient: Array, saved: Saved) -> Array | None:
         channels, its = saved
         inner = super()._backward(gradient[:, channels:], its)
-        return None if inner is None else gradient[:, :channels] + inner
+        return None if inner is None else add(gradient[:, :channels], inner)
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array | None, Saved]:
         channels, its = saved
         inner, kept = super()._backward_input(gradient[:, channels:], its)
-        return (None if inner is None else gradient[:, :channels] + inner), kept
+        return (None if inner is None else add(gradient[:, :channels], inner)), kept

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from hpctrain.arrays.fused import Elementwise, fused
 from hpctrain.optim.optimizer import Array, Optimizer, ValueAndGradient
 
 
@@ -26,10 +27,22 @@ class Adagrad(Optimizer):
 
     def _update(self, value: Array, gradient: Array, slots: list[Array], scratch: Array, lr: float) -> None:
         (total,) = slots
-        np.multiply(gradient, gradient, out=scratch)
-        total += scratch
-        np.sqrt(total, out=scratch)
-        scratch += self.eps
-        np.divide(gradient, scratch, out=scratch)
-        scratch *= lr
-        value -= scratch
+        _adagrad(gradient, self.eps, lr, value, total, scratch=scratch)
+
+
+@fused(
+    Elementwise(
+        "adagrad",
+        "T gradient, T eps, T lr",
+        "T value, T total",
+        "total += gradient * gradient; value -= gradient / (sqrt(total) + eps) * lr",
+    )
+)
+def _adagrad(gradient: Array, eps: float, lr: float, value: Array, total: Array, *, scratch: Array) -> None:
+    np.multiply(gradient, gradient, out=scratch)
+    total += scratch
+    np.sqrt(total, out=scratch)
+    scratch += eps
+    np.divide(gradient, scratch, out=scratch)
+    scratch *= lr
+    value -= scratch

@@ -7,6 +7,7 @@ from math import sqrt
 
 import numpy as np
 
+from hpctrain.arrays.fused import Elementwise, fused
 from hpctrain.optim.optimizer import Array, Optimizer, ValueAndGradient
 
 
@@ -32,20 +33,14 @@ class Adam(Optimizer):
         self.beta1, self.beta2, self.eps = beta1, beta2, eps
 
     def _update(self, value: Array, gradient: Array, slots: list[Array], scratch: Array, lr: float) -> None:
+        self._step(value, gradient, slots, scratch, lr, 1.0)
+
+    def _step(self, value: Array, gradient: Array, slots: list[Array], scratch: Array, lr: float, kept: float) -> None:
+        """`kept` is the share of the value that a decoupled decay leaves."""
+        correction, step = 1 / sqrt(1 - self.beta2**self.num_steps), lr / (1 - self.beta1**self.num_steps)
         mean, square = slots
-        np.subtract(gradient, mean, out=scratch)
-        scratch *= 1 - self.beta1
-        mean += scratch
-        np.multiply(gradient, gradient, out=scratch)
-        scratch *= 1 - self.beta2
-        square *= self.beta2
-        square += scratch
-        np.sqrt(square, out=scratch)
-        scratch *= 1 / sqrt(1 - self.beta2**self.num_steps)
-        scratch += self.eps
-        np.divide(mean, scratch, out=scratch)
-        scratch *= lr / (1 - self.beta1**self.num_steps)
-        value -= scratch
+        factors = 1 - self.beta1, self.beta2, 1 - self.beta2, correction, self.eps, step, kept
+        _adam(gradient, *factors, value, mean, square, scratch=scratch)
 
 
 class AdamW(Adam):
@@ -64,5 +59,49 @@ class AdamW(Adam):
         self.decoupled_weight_decay = weight_decay
 
     def _update(self, value: Array, gradient: Array, slots: list[Array], scratch: Array, lr: float) -> None:
-        value *= 1 - lr * self.decoupled_weight_decay
-        super()._update(value, gradient, slots, scratch, lr)
+        self._step(value, gradient, slots, scratch, lr, 1 - lr * self.decoupled_weight_decay)
+
+
+@fused(
+    Elementwise(
+        "adam",
+        "T gradient, T rest1, T beta2, T rest2, T correction, T eps, T step, T kept",
+        "T value, T mean, T square",
+        """
+        mean += (gradient - mean) * rest1;
+        square = square * beta2 + gradient * gradient * rest2;
+        value = value * kept - mean / (sqrt(square) * correction + eps) * step;
+        """,
+    )
+)
+def _adam(
+    gradient: Array,
+    rest1: float,
+    beta2: float,
+    rest2: float,
+    correction: float,
+    eps: float,
+    step: float,
+    kept: float,
+    value: Array,
+    mean: Array,
+    square: Array,
+    *,
+    scratch: Array,
+) -> None:
+    """The rests are 1 - beta. They are computed on the host, because in float32 that would lose most digits."""
+    if kept != 1:
+        value *= kept
+    np.subtract(gradient, mean, out=scratch)
+    scratch *= rest1
+    mean += scratch
+    np.multiply(gradient, gradient, out=scratch)
+    scratch *= rest2
+    square *= beta2
+    square += scratch
+    np.sqrt(square, out=scratch)
+    scratch *= correction
+    scratch += eps
+    np.divide(mean, scratch, out=scratch)
+    scratch *= step
+    value -= scratch

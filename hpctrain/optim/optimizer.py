@@ -1,7 +1,6 @@
 """The base class of all optimizers: the loop over the parameters, the state, and the hooks around a step.
 
-The arithmetic calls NumPy's functions with `out=`; for CuPy arrays NumPy forwards them to CuPy, so this module does not
-import it. A subclass (sgd.py, adam.py, ...) implements one method, `_update`.
+A subclass (sgd.py, adam.py, ...) implements one method, `_update`, by a formula with `out=` and its fused kernel.
 """
 
 from __future__ import annotations
@@ -9,12 +8,14 @@ from __future__ import annotations
 import copy
 from abc import ABC, abstractmethod
 from collections import OrderedDict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, Protocol, Self
 
 import numpy as np
 
+from hpctrain.arrays.adjacent import joined
+from hpctrain.arrays.fused import Elementwise, fused
 from hpctrain.arrays.library import library_of
 from hpctrain.errors import CheckpointMismatchError
 
@@ -23,8 +24,9 @@ Array = Any
 StepHook = Callable[["Optimizer", tuple[Any, ...], dict[str, Any]], object]
 
 # Number of elements processed at once: with their gradients and state they stay in a core's cache for all operations,
-# while whole arrays would be read from memory each time. A GPU processes whole arrays.
+# while whole arrays would be read from memory each time.
 _BLOCK = 32768
+_BLOCK_OF_GPU = 2**22  # far more work than a launch costs
 
 
 class ValueAndGradient(Protocol):
@@ -99,20 +101,25 @@ class Optimizer(ABC):
             hook(self, (), {})
 
     def _update_all(self) -> None:
-        for name, parameter in self.parameters:
-            self._update_part(name, parameter)
+        self._update_parts(self.parameters)
 
-    def _update_part(self, name: str, parameter: ValueAndGradient) -> None:
-        """Update this rank's part of one parameter, block by block."""
-        flat, lr = self._own(name, parameter), self._lr_of(name)
-        scratch = self._scratch[parameter.value.dtype]
+    def _update_parts(self, parameters: Iterable[tuple[str, ValueAndGradient]]) -> None:
+        """Update this rank's part of each."""
+        by_lr: dict[float, list[list[Array]]] = {}
+        for name, parameter in parameters:
+            by_lr.setdefault(self._lr_of(name), []).append(self._own(name, parameter))
+        for lr, parts in by_lr.items():
+            for flat in joined(parts):
+                self._update_in_blocks(flat, lr)
+
+    def _update_in_blocks(self, flat: Sequence[Array], lr: float) -> None:
+        scratch = self._scratch[flat[0].dtype]
         block = scratch.shape[1]
         for start in range(0, flat[0].size, block):
             value, gradient, *slots = (array[start : start + block] for array in flat)
             decayed, free = scratch[:, : value.size]
             if self.weight_decay:
-                np.multiply(value, self.weight_decay, out=decayed)
-                decayed += gradient
+                _add_decay(gradient, value, self.weight_decay, decayed)
                 gradient = decayed
             self._update(value, gradient, slots, free, lr)
 
@@ -135,9 +142,9 @@ class Optimizer(ABC):
     def zero_grad(self) -> None:
         """Set the gradients of all parameters to 0, except those stored outside their parameter."""
         self.are_used_up = False
-        for name, parameter in self.parameters:
-            if name not in self.gradients:
-                parameter.gradient[...] = 0
+        own = [[parameter.gradient] for name, parameter in self.parameters if name not in self.gradients]
+        for (gradient,) in joined(own):
+            gradient[...] = 0
 
     def state_dict(self) -> dict[str, Any]:
         """Everything that a resumed run needs: {"step": int, "<parameter>.<slot>": array}.
@@ -198,6 +205,12 @@ class Optimizer(ABC):
         return _register(self._post_hooks, hook)
 
 
+@fused(Elementwise("add_decay", "T gradient, T value, T decay", "T decayed", "decayed = value * decay + gradient"))
+def _add_decay(gradient: Array, value: Array, decay: float, decayed: Array) -> None:
+    np.multiply(value, decay, out=decayed)
+    decayed += gradient
+
+
 def _of_part(array: Array, part: slice) -> Array:
     """1-D; if an array has only the part, all of it."""
     flat = array.reshape(-1)
@@ -213,9 +226,9 @@ def _register(hooks: OrderedDict[object, StepHook], hook: StepHook) -> Removable
 def _scratch(values: Sequence[Array]) -> dict[Any, Array]:
     """Two rows of temporary memory for each dtype, as long as the block processed at once."""
     longest = {value.dtype: value for value in sorted(values, key=lambda value: int(value.size))}
-    return {dtype: np.empty_like(value, shape=(2, _block_length(value))) for dtype, value in longest.items()}
+    total = sum(int(value.size) for value in values)
+    return {dtype: np.empty_like(value, shape=(2, _block_length(value, total))) for dtype, value in longest.items()}
 
 
-def _block_length(value: Array) -> int:
-    whole = max(1, int(value.size))
-    return min(whole, _BLOCK) if isinstance(value, np.ndarray) else whole
+def _block_length(longest: Array, total: int) -> int:
+    return max(1, min(longest.size, _BLOCK) if isinstance(longest, np.ndarray) else min(total, _BLOCK_OF_GPU))

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from hpctrain.arrays.fused import Elementwise, fused
 from hpctrain.optim.optimizer import Array, Optimizer, ValueAndGradient
 
 
@@ -27,12 +28,26 @@ class RmsProp(Optimizer):
 
     def _update(self, value: Array, gradient: Array, slots: list[Array], scratch: Array, lr: float) -> None:
         (square,) = slots
-        square *= self.alpha
-        np.multiply(gradient, gradient, out=scratch)
-        scratch *= 1 - self.alpha
-        square += scratch
-        np.sqrt(square, out=scratch)
-        scratch += self.eps
-        np.divide(gradient, scratch, out=scratch)
-        scratch *= lr
-        value -= scratch
+        _rmsprop(gradient, self.alpha, 1 - self.alpha, self.eps, lr, value, square, scratch=scratch)
+
+
+@fused(
+    Elementwise(
+        "rmsprop",
+        "T gradient, T alpha, T rest, T eps, T lr",
+        "T value, T square",
+        "square = square * alpha + gradient * gradient * rest; value -= gradient / (sqrt(square) + eps) * lr",
+    )
+)
+def _rmsprop(
+    gradient: Array, alpha: float, rest: float, eps: float, lr: float, value: Array, square: Array, *, scratch: Array
+) -> None:
+    square *= alpha
+    np.multiply(gradient, gradient, out=scratch)
+    scratch *= rest
+    square += scratch
+    np.sqrt(square, out=scratch)
+    scratch += eps
+    np.divide(gradient, scratch, out=scratch)
+    scratch *= lr
+    value -= scratch

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from hpctrain.arrays.fused import Elementwise, fused
 from hpctrain.optim.optimizer import Array, Optimizer, ValueAndGradient
 
 
@@ -13,8 +14,7 @@ class Sgd(Optimizer):
     """value -= lr * gradient."""
 
     def _update(self, value: Array, gradient: Array, slots: list[Array], scratch: Array, lr: float) -> None:
-        np.multiply(gradient, lr, out=scratch)
-        value -= scratch
+        _sgd(gradient, lr, value, scratch=scratch)
 
 
 class Momentum(Optimizer):
@@ -34,10 +34,7 @@ class Momentum(Optimizer):
 
     def _update(self, value: Array, gradient: Array, slots: list[Array], scratch: Array, lr: float) -> None:
         (buffer,) = slots
-        buffer *= self.momentum
-        buffer += gradient
-        np.multiply(buffer, lr, out=scratch)
-        value -= scratch
+        _momentum(gradient, self.momentum, lr, value, buffer, scratch=scratch)
 
 
 class Nesterov(Momentum):
@@ -45,9 +42,32 @@ class Nesterov(Momentum):
 
     def _update(self, value: Array, gradient: Array, slots: list[Array], scratch: Array, lr: float) -> None:
         (buffer,) = slots
-        buffer *= self.momentum
-        buffer += gradient
-        np.multiply(buffer, self.momentum, out=scratch)
-        scratch += gradient
-        scratch *= lr
-        value -= scratch
+        _nesterov(gradient, self.momentum, lr, value, buffer, scratch=scratch)
+
+
+@fused(Elementwise("sgd", "T gradient, T lr", "T value", "value -= gradient * lr"))
+def _sgd(gradient: Array, lr: float, value: Array, *, scratch: Array) -> None:
+    np.multiply(gradient, lr, out=scratch)
+    value -= scratch
+
+
+_WITH_BUFFER = "T gradient, T momentum, T lr", "T value, T buffer"
+_NEXT_BUFFER = "buffer = buffer * momentum + gradient"
+
+
+@fused(Elementwise("momentum", *_WITH_BUFFER, f"{_NEXT_BUFFER}; value -= buffer * lr"))
+def _momentum(gradient: Array, momentum: float, lr: float, value: Array, buffer: Array, *, scratch: Array) -> None:
+    buffer *= momentum
+    buffer += gradient
+    np.multiply(buffer, lr, out=scratch)
+    value -= scratch
+
+
+@fused(Elementwise("nesterov", *_WITH_BUFFER, f"{_NEXT_BUFFER}; value -= (buffer * momentum + gradient) * lr"))
+def _nesterov(gradient: Array, momentum: float, lr: float, value: Array, buffer: Array, *, scratch: Array) -> None:
+    buffer *= momentum
+    buffer += gradient
+    np.multiply(buffer, momentum, out=scratch)
+    scratch += gradient
+    scratch *= lr
+    value -= scratch

@@ -72,13 +72,12 @@ def _sum_of_squares(like: Any, gradients: Sequence[Any]) -> Number:
     xp, gradients = namespace_of(like), [gradient for gradient in gradients if len(gradient)] or [like]
     if package_of(like) == "cupy":
         wide = map(device_arrays_of(like).flat, gradients)
-        norms = xp.stack([xp.linalg.norm(gradient) for gradient in wide]).astype(np.float64)
-    else:
-        found = []
-        for dtype in dict.fromkeys(gradient.dtype for gradient in gradients):  # one kernel for each
-            alike = [gradient.detach() for gradient in gradients if gradient.dtype == dtype]
-            found += internals.foreach_norm(alike, 2, xp.promote_types(dtype, xp.float32))
-        norms = xp.stack(found).double()
+        return xp.stack([(gradient * gradient).sum() for gradient in wide]).sum(dtype=np.float64)
+    found = []
+    for dtype in dict.fromkeys(gradient.dtype for gradient in gradients):  # one kernel for each
+        alike = [gradient.detach() for gradient in gradients if gradient.dtype == dtype]
+        found += internals.foreach_norm(alike, 2, xp.promote_types(dtype, xp.float32))
+    norms = xp.stack(found).double()
     return (norms * norms).sum()
 
 

@@ -23,7 +23,7 @@ from scripts.gpu_report.page import Progress, fenced, write_part
 from scripts.gpu_report.process import run
 from scripts.gpu_report.tests import run_tests
 
-BENCHMARKS = ["gpu_step_time", "gpu_collectives", "gpu_tuning"]
+BENCHMARKS = ["gpu_step_time", "gpu_collectives", "gpu_tuning", "gpu_cupy"]
 TITLES = {"test-gpu": "Tests", "bench-gpu": "Benchmarks"}
 BENCHMARK_SILENT_SECONDS = 1900.0  # a little more than the benchmarks allow a launch
 

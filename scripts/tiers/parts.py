@@ -28,6 +28,7 @@ class Command:
 Parts = dict[str, list[Command]]
 
 EMULATOR = TESTS / "without_gpu" / "cuda_emulator"
+CUPY_ON_HOST = TESTS / "without_gpu" / "cupy_on_host" / "autoload"
 ONE_THREAD = "env OMP_NUM_THREADS=1"
 SLOWEST = "--durations 10"
 WORLDS = f"-m pytest --ranks 4 --all-worlds {SLOWEST}"
@@ -41,6 +42,8 @@ WITHOUT_MPI = f"{ONE_THREAD} PYTHONPATH=tests/without_mpi python -m hpctrain.loc
 OVER_GLOO = f"{ONE_THREAD} PYTHONPATH=tests/without_mpi mpirun"
 # No permission fails for root. In a namespace it is an ordinary user who owns root's files.
 WITHOUT_ROOT = "unshare --map-user=1000 --map-group=1000 " if os.geteuid() == 0 else ""
+REAL_CUPY = f"{ONE_THREAD} PYTHONPATH={shlex.quote(str(CUPY_ON_HOST))} python -m pytest -m gpu --no-skips"
+OF_REAL_CUPY = [f"gpu/test_gpu_cupy_{name}.py" for name in ("kernels", "engine", "ranks")]
 
 QUICK = "-m 'not gpu and not slow'"
 IN_CORE = "-m 'not gpu and not slow and not outside_core' --no-skips"
@@ -80,6 +83,7 @@ def feature_parts(has_emulator: bool, after_core: bool = False) -> Parts:
         "quick-unit": [
             Command(f"{UNIT} {QUICK} {selection} --hypothesis-profile few tests/unit"),
             Command(f"{_stand_ins(has_emulator)} python -m pytest -m 'gpu and not slow' tests/gpu"),
+            Command(f"{REAL_CUPY} {_paths(OF_REAL_CUPY)}"),
         ],
         "quick-parallel": [
             *_on_both_launchers(f"{selection} tests/parallel --share=quick"),
@@ -135,6 +139,8 @@ def parts_of(feature: Feature, has_emulator: bool) -> Parts:
         parts["unit"] = [Command(f"{UNIT} {unit}")]
     if gpu := _below("gpu", files):
         parts["stand-ins"] = [Command(f"{_stand_ins(has_emulator)} python -m pytest -m gpu {gpu}", may_be_empty=True)]
+    if real := _paths(file for file in OF_REAL_CUPY if file in files):
+        parts["real-cupy"] = [Command(f"{REAL_CUPY} {real}")]
     if parallel := _below("parallel", files):
         # Some files have only tests for MPI, or only for the emulator.
         launchers = WITH_MPI, WITHOUT_MPI

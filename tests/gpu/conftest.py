@@ -1,6 +1,7 @@
 """Tests that need an NVIDIA GPU, each skipped with its reason where there is none. `make test-gpu` runs them.
 
 `make test-features` runs them on the stand-in for CuPy and the emulator, except those of CUDA's driver and CuPy itself.
+Those of the CuPy engine run on the real wheel, on the host.
 Those that are marked `slow` run there in `make test-all PART=emulated`.
 """
 

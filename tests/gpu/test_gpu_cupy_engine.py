@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -13,35 +14,38 @@ from hpctrain.job.load import load_job
 from hpctrain.launch.world import joined_world
 from hpctrain.train.trainer import Trainer
 
-pytestmark = pytest.mark.gpu
+pytestmark = [pytest.mark.gpu, pytest.mark.no_stand_in]
 
 COMMON = "training.dtype=float64 training.max_steps=5 training.batch_size=8 training.clip_norm=0.5 run.log_every=1"
 TEXT = "model.layers=1 model.width=16 data.context=8 data.test_fraction=0"
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "settings",
     [
         "digits_mlp.toml optimizer.name=muon training.accumulate=2 training.ema=0.5 run.forecast=true",
         "digits_cnn.toml training.class_weights=[1,2,3,4,5,1,2,3,4,5] training.label_smoothing=0.1",
         "digits_gan.toml",
-        pytest.param("digits_denoising.toml", marks=pytest.mark.slow),
-        pytest.param("digits_rnn.toml", marks=pytest.mark.slow),
-        pytest.param(f"stdlib_gpt.toml {TEXT}", marks=pytest.mark.slow),
-        pytest.param(f"stdlib_moe.toml {TEXT}", marks=pytest.mark.slow),
+        "digits_autoencoder.toml optimizer.name=rmsprop",
+        "digits_denoising.toml optimizer.name=adagrad",
+        "digits_rnn.toml optimizer.name=nesterov",
+        "burgers_unet.toml parallel.domain=1 data.grid=[16,16] data.test_fraction=0",
+        "functions_tree.toml model.width=8 data.context=16 data.test_fraction=0",
+        f"stdlib_gpt.toml {TEXT}",
+        f"stdlib_moe.toml {TEXT}",
+        "stdlib_lstm.toml data.context=8 data.test_fraction=0",
     ],
 )
 def test_a_step(cupy_library: Any, repository: Path, tmp_path: Path, monkeypatch: Any, settings: str) -> None:
     file, *overrides = f"{settings} {COMMON}".split()
-    totals = getattr(cupy_library.cupy.cuda, "TOTALS", None)  # only the stand-in counts
+    counts = sys.modules.get("cupy_on_host.counts")  # a GPU does not count
     waits = {}
 
     def count(owner: type, name: str) -> None:
         def counting(*arguments: Any) -> Any:
-            before = totals["waited"]
-            result = method(*arguments)
-            waits[name] = totals["waited"] - before
+            with counts.counted() as found:
+                result = method(*arguments)
+            waits.setdefault(name, []).append(found.waits)
             return result
 
         method = getattr(owner, name)
@@ -54,8 +58,21 @@ def test_a_step(cupy_library: Any, repository: Path, tmp_path: Path, monkeypatch
         return trainer.final
 
     expected = train("numpy")
-    if totals is not None:
+    if counts:
         count(StepPasses, "compute_gradients")
         count(Trainer, "_run_step")
     assert train("cupy") == pytest.approx(expected, rel=1e-8)
-    assert totals is None or waits == {"compute_gradients": 0, "_run_step": 1}
+    if counts and "tree" not in file:  # the host chooses the nodes of each level
+        assert {name: its[-2] for name, its in waits.items()} == {"compute_gradients": 0, "_run_step": 1}
+
+
+def test_the_manual_has_the_counts_of_the_benchmark(cupy_library: Any, repository: Path, tmp_path: Path) -> None:
+    from benchmarks.cupy_counts.__main__ import SETTINGS, of_cupy
+    from benchmarks.gpu_cupy.__main__ import step_seconds
+
+    assert step_seconds("digits_mlp", "cupy", True, steps=1)[1].startswith("cuda")
+    if "cupy_on_host" in sys.modules:  # a GPU does not count
+        job = load_job(repository / "jobs/digits_cnn.toml", [*SETTINGS.split(), f"run.dir={tmp_path}"])
+        counts = of_cupy(job, is_fused=True)
+        row = f"| `digits_cnn` | CuPy | {counts.launches.total()} | {counts.num_bytes / 1e6:.0f} | {counts.waits} |"
+        assert row in (repository / "docs/performance.md").read_text()

@@ -40,18 +40,20 @@ class CupyNccl:
     """Implements `Backend` for CuPy arrays."""
 
     def __init__(self, like: Any) -> None:
+        self.device: int = like.device.id
+        self.description = "none (one rank)"  # CuPy comes without NCCL, and one rank needs none
+        if nccl.available:
+            version = nccl.get_version()  # 22907 for 2.29.7
+            self.description = f"nccl ({version // 10000}.{version // 100 % 100}.{version % 100})"
+        self._comm: Any = None
+
+    def place(self) -> str:
+        """Its address on the bus. Raises EnvironmentProblem without NCCL."""
         if not nccl.available:
             raise EnvironmentProblem(
                 "CuPy does not find NCCL: pip install nvidia-nccl-cu12 or, with CUDA 13, nvidia-nccl-cu13; for AMD's "
                 "GPUs install RCCL"
             )
-        self.device: int = like.device.id
-        version = nccl.get_version()  # 22907 for 2.29.7
-        self.description = f"nccl ({version // 10000}.{version // 100 % 100}.{version % 100})"
-        self._comm: Any = None
-
-    def place(self) -> str:
-        """Its address on the bus."""
         return str(cupy.cuda.runtime.deviceGetPCIBusId(self.device))
 
     def meet(self, comm: Communicator) -> None:

@@ -125,8 +125,10 @@ class NnEngine:
         own = self._domain.samples(len(forward_pass.batch))
         targets = map_arrays(forward_pass.batch.targets, lambda array: self._xp.asarray(array[own]))
         loss, forward_pass.loss_gradient, *others = self._loss.function(self._xp, forward_pass.outputs, targets)
-        forward_pass.loss_gradient *= self._domain.share
-        sums = [metric * self._domain.share for metric in (loss, *others)[: len(self._loss.metrics)]]
+        sums = [loss, *others][: len(self._loss.metrics)]
+        if self._domain.share != 1:
+            forward_pass.loss_gradient *= self._domain.share
+            sums = [metric * self._domain.share for metric in sums]
         dropped = [sum(layer.dropped for layer in self._experts) / len(self._experts)] if self._experts else []
         return [*sums, *dropped]
 

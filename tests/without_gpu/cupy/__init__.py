@@ -1,7 +1,8 @@
 """CuPy for a machine without a GPU, where PYTHONPATH names this folder: as strict as CuPy, and in some things stricter.
 
-It has what hpctrain asks of CuPy and no more, with CuPy's parameters: `test_arrays_cupy_wheel.py` compares the two
-in every run of the tests. What is missing here is an AttributeError; see whether CuPy has it before you add it.
+It checks what `cupy_on_host` cannot: the order of streams, and NCCL. It has what hpctrain asks of CuPy
+and no more, with CuPy's parameters: `test_arrays_cupy_wheel.py` compares the two.
+What is missing here is an AttributeError; see whether CuPy has it before you add it.
 """
 
 from __future__ import annotations
@@ -13,6 +14,9 @@ import numpy as np
 
 from cupy import cuda
 from cupy._array import launch, ndarray, update, use
+from hpctrain.arrays import fused
+
+fused.USES_KERNELS = False  # it compiles nothing, so their formulas run
 
 inf, int64, float32, generic = np.inf, np.int64, np.float32, np.generic
 

@@ -1,0 +1,1 @@
+"""Launches, bytes and waits of a step of the CuPy engine, beside torch."""

@@ -1,0 +1,1 @@
+"""Step times of the CuPy engine on a real GPU."""

@@ -1,0 +1,37 @@
+"""Joins CuPy's views that follow each other in a flat buffer, so that one kernel serves them all."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from hpctrain.arrays.library import namespace_of, package_of
+
+Row = Sequence[Any]
+"""Arrays of equal size that belong together, such as a parameter, its gradient and its state."""
+
+
+def joined(rows: Sequence[Row]) -> Sequence[Row]:
+    """Rows with the same elements, in which those whose arrays are all adjacent have become one, of 1-D views.
+
+    Rows on the host stay as they are: a call costs little there.
+    """
+    if not rows or package_of(rows[0][0]) != "cupy":
+        return rows
+    runs: list[list[Row]] = []
+    for row in sorted((row for row in rows if row[0].size), key=lambda row: row[0].data.ptr):
+        if runs and all(map(_are_adjacent, runs[-1][-1], row)):
+            runs[-1].append(row)
+        else:
+            runs.append([row])
+    return [_as_one(run) if len(run) > 1 else run[0] for run in runs]
+
+
+def _are_adjacent(first: Any, second: Any) -> bool:
+    are_alike = first.dtype == second.dtype and first.flags.c_contiguous and second.flags.c_contiguous
+    return bool(are_alike and first.data.mem is second.data.mem and first.data.ptr + first.nbytes == second.data.ptr)
+
+
+def _as_one(run: Sequence[Row]) -> Row:
+    size = sum(row[0].size for row in run)
+    return [namespace_of(first).lib.stride_tricks.as_strided(first, (size,), (first.itemsize,)) for first in run[0]]
