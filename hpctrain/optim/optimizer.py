@@ -105,12 +105,12 @@ class Optimizer(ABC):
 
     def _update_parts(self, parameters: Iterable[tuple[str, ValueAndGradient]]) -> None:
         """Update this rank's part of each."""
-        by_lr: dict[float, list[list[Array]]] = {}
+        by_factor: dict[float, list[list[Array]]] = {}
         for name, parameter in parameters:
-            by_lr.setdefault(self._lr_of(name), []).append(self._own(name, parameter))
-        for lr, parts in by_lr.items():
+            by_factor.setdefault(float(self.lr_factors.get(name, 1.0)), []).append(self._own(name, parameter))
+        for factor, parts in by_factor.items():
             for flat in joined(parts):
-                self._update_in_blocks(flat, lr)
+                self._update_in_blocks(flat, self.lr * factor)
 
     def _update_in_blocks(self, flat: Sequence[Array], lr: float) -> None:
         scratch = self._scratch[flat[0].dtype]

@@ -133,6 +133,14 @@ def test_an_optimizer_changes_only_its_parts_of_a_flat_buffer(cupy_library, opti
         check(cupy_library.cupy, compute, dtype, kind)
 
 
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_a_learning_rate_may_be_on_the_gpu(cupy_library, dtype):
+    cupy = cupy_library.cupy
+    parameter = Parameter(cupy.ones(3, "float32"), cupy.ones(3, "float32"))
+    AdamW([("a", parameter)], cupy.asarray(0.25, dtype)).step()
+    assert parameter.value.get() == pytest.approx([0.75] * 3)
+
+
 def test_other_dtypes_get_the_formula(cupy_library):
     cupy = cupy_library.cupy
     layer = ReLU(cupy)
