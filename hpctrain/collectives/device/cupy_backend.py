@@ -41,7 +41,7 @@ class CupyNccl:
 
     def __init__(self, like: Any) -> None:
         self.device: int = like.device.id
-        self.description = "none (one rank)"  # CuPy comes without NCCL, and one rank needs none
+        self.description = "none (CuPy does not find NCCL, which one rank does not need)"
         if nccl.available:
             version = nccl.get_version()  # 22907 for 2.29.7
             self.description = f"nccl ({version // 10000}.{version // 100 % 100}.{version % 100})"

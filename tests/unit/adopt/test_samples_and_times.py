@@ -71,7 +71,7 @@ def test_compiled_code_is_not_compiled_again(kind, passes):
 def test_steps_have_the_time_of_a_gpu_that_lags_behind_the_host(monkeypatch):
     """An event is the time at which the GPU reaches it. A step takes it 2 s, and an evaluation 100 s."""
     monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: False)
-    timer = SimpleNamespace(num_restarts=0, end_step=lambda: {"other": 3.0 if queued <= 8 else 0.001})
+    timer = SimpleNamespace(num_restarts=0, end_step=lambda: {"data": 0.0, "other": 3.0 if queued <= 8 else 0.001})
     meter = StepMeter(SimpleNamespace(timer=timer))
     meter.gpu = SimpleNamespace(
         stream=lambda: None,

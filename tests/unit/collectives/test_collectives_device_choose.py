@@ -209,9 +209,15 @@ def test_nobody_waits_inside_nccl_for_a_rank_that_cannot_connect(
 
 @pytest.mark.usefixtures("_no_nccl")
 def test_a_world_without_mpi_has_no_cuda_aware_path() -> None:
-    words = describe(Group(Solo(), prove=proof))
-    assert words.startswith("staged")
-    assert 'the path "cuda_aware" needs MPI, but messages are sent by none (one process)' in words
+    with pytest.raises(
+        EnvironmentProblem, match=r'"cuda_aware" needs MPI, but messages are sent by none \(one process'
+    ):
+        describe(Group(Solo(), prove=proof, device_path="cuda_aware"))
+
+
+@pytest.mark.usefixtures("_no_nccl")
+def test_one_rank_needs_no_nccl() -> None:
+    assert describe(Group(Solo(), prove=proof)).startswith("none (CuPy does not find NCCL")
 
 
 @pytest.mark.usefixtures("_no_nccl")

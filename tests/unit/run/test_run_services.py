@@ -64,7 +64,7 @@ def test_a_service_is_called_in_order_and_adds_its_entries(tmp_path: Path) -> No
     calls = last_line(TRACED_SERVICE + PLAIN_LOOP + "print(*calls)", tmp_path).split()
     opening = ["close", "find_checkpoint"]  # the first is only looked up, to be called at the end
     steps = ["with_reporters", "on_commit", "after_step", "after_step"]
-    assert calls == [*opening, *steps, "state", "summary_of_results", "summary_of_times", "finish"]
+    assert calls == [*opening, *steps, "state", "on_published", "summary_of_results", "summary_of_times", "finish"]
     names = [*json.loads((tmp_path / "run" / "summary.json").read_text())]
     assert names[names.index("final") + 1] == "traced_result"
     assert names[names.index("warm_up_seconds") + 1] == "traced_seconds"
