@@ -135,11 +135,13 @@ def test_memory_for_each_gpu_counts():
     assert slurm_memory_bytes({"SLURM_MEM_PER_GPU": "1024", "SLURM_GPUS_ON_NODE": "4"}) == 4 * 2**30
 
 
-def test_a_data_path_gets_the_variables_of_the_job_unless_it_exists_as_written(monkeypatch):
-    monkeypatch.setenv("SLURM_TMPDIR", "/local/7")
+def test_a_data_path_gets_the_variables_of_the_job_unless_it_exists_as_written(monkeypatch, tmp_path):
+    monkeypatch.setenv("SLURM_TMPDIR", str(tmp_path))
+    (tmp_path / "a.csv").touch()
     settings = ["data.source=csv", "model.kind=mlp", "data.path=$SLURM_TMPDIR/a.csv"]
-    assert load_job(None, settings).data.path == "/local/7/a.csv"
-    Path("$SLURM_TMPDIR/a.csv").mkdir(parents=True)
+    assert load_job(None, settings).data.path == f"{tmp_path}/a.csv"
+    Path("$SLURM_TMPDIR").mkdir()
+    Path("$SLURM_TMPDIR/a.csv").touch()
     assert load_job(None, settings).data.path == "$SLURM_TMPDIR/a.csv"
 
 
