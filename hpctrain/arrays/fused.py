@@ -82,7 +82,9 @@ class Elementwise:
         order = sorted(range(first.ndim), key=lambda axis: -abs(first.strides[axis]))
         back = [order.index(axis) for axis in range(first.ndim)]
         results = self.kernel(*(_in_order(argument, order) for argument in (first, *others)))
-        return tuple(its.transpose(back) for its in results) if isinstance(results, tuple) else results.transpose(back)
+        if isinstance(results, tuple):
+            return tuple(result.transpose(back) for result in results)
+        return results.transpose(back)
 
 
 def _in_order(argument: Any, order: Sequence[int]) -> Any:

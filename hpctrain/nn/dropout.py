@@ -14,6 +14,7 @@ import numpy as np
 
 from hpctrain.arrays.fused import Elementwise, fused, multiply
 from hpctrain.arrays.keyed_random import IS_KEPT_IN_CUDA, mask_of_states, name_key, row_states, threshold_of, uniform
+from hpctrain.arrays.library import package_of
 from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 
 
@@ -46,7 +47,7 @@ class Dropout(Module):
 
     def key(self, epoch: int, ids: np.ndarray) -> None:
         """Set the next samples, `ids` being (n,) int64; see `key_dropout`."""
-        self._epoch, self._ids = epoch, ids.copy()
+        self._epoch, self._ids = epoch, ids if package_of(ids) == "cupy" else np.asarray(ids)
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """Any shape (n, ...).

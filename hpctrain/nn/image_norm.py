@@ -70,7 +70,7 @@ def _centred(x: Any, mean: Any) -> tuple[Any, Any]:
     return centred, centred * centred
 
 
-@fused(Elementwise("scale", "T x, T scale", "T y", "y = x * scale"))
+@fused(multiply)
 def _times(x: Any, scale: Any) -> Any:
     """It may overwrite `x`."""
     x *= scale

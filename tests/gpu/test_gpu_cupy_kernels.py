@@ -141,6 +141,16 @@ def test_a_learning_rate_may_be_on_the_gpu(cupy_library, dtype):
     assert parameter.value.get() == pytest.approx([0.75] * 3)
 
 
+def test_the_ids_of_dropout_may_be_a_list_or_on_the_gpu(cupy_library):
+    def dropped(xp, ids):
+        layer = Dropout(xp, 0.5, seed=1, name="a")
+        key_dropout(layer, 0, ids)
+        return layer.forward(xp.ones((2, 16), "float32")).tolist()
+
+    cupy, expected = cupy_library.cupy, dropped(np, np.array([3, 4]))
+    assert dropped(np, [3, 4]) == dropped(cupy, [3, 4]) == dropped(cupy, cupy.asarray([3, 4])) == expected
+
+
 def test_other_dtypes_get_the_formula(cupy_library):
     cupy = cupy_library.cupy
     layer = ReLU(cupy)
