@@ -52,7 +52,7 @@ def test_an_unknown_release_is_refused(value, monkeypatch):
 
 def test_batch_scripts_and_containers_get_the_variable(monkeypatch):
     monkeypatch.setenv("HPCTRAIN_COMPAT", "0.1")
-    assert "\nexport HPCTRAIN_COMPAT=0.1\n" in render(BATCH, Site())
+    assert "export HPCTRAIN_COMPAT=0.1" in map(str.strip, render(BATCH, Site()).splitlines())
     commands = []
     monkeypatch.setattr(launch.subprocess, "Popen", lambda command, **_: commands.append(command))
     program = launch.Program(["srun"], Interpreter(enter=("env", "-i")), ["train.py"], {}, is_script=True)
