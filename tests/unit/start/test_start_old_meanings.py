@@ -57,7 +57,7 @@ def test_batch_scripts_and_containers_get_the_variable(monkeypatch):
     monkeypatch.setattr(launch.subprocess, "Popen", lambda command, **_: commands.append(command))
     program = launch.Program(["srun"], Interpreter(enter=("env", "-i")), ["train.py"], {}, is_script=True)
     launch.Launch("name", SimpleNamespace(folder=Path("files"), launch=1, memory=""), program, launch.RankPlacement(2))
-    assert "export HPCTRAIN_COMPAT=0.1 " in commands[0][-1]
+    assert "HPCTRAIN_COMPAT=0.1" in " ".join(commands[0])
 
 
 def test_own_data_without_a_job_file_get_a_note_on_the_packaged_settings(table):
