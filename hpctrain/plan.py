@@ -20,6 +20,7 @@ from hpctrain.errors import HpctrainError, InputError, is_out_of_memory
 from hpctrain.job.arguments import Parser, positive
 from hpctrain.job.command_line import parse
 from hpctrain.job.load import load_job
+from hpctrain.job.pretrained import setting_that_needs_weights
 from hpctrain.launch.user_key import keyring_of
 
 if TYPE_CHECKING:  # --help loads no NumPy
@@ -123,8 +124,8 @@ def _plan(job: Job, given: Namespace) -> Iterator[str]:
     # with the same number of threads as ranks
     set_threads(chosen_threads(job.run.threads) or max(1, cores_of_node() // nodes.ranks_per_node))
     import_library(job.model.engine)
-    if job.task.is_tuning and given.gpu_memory and not given.gpu_link and job.run.device != "cpu":
-        if setting := _needs_weights(job):
+    if job.model.pretrained and given.gpu_memory and not given.gpu_link and job.run.device != "cpu":
+        if setting := setting_that_needs_weights(job):
             say(f"hpctrain: with {setting}, the plan needs the model's weights and the data", file=sys.stderr)
         else:
             yield from _from_config(given)
@@ -154,19 +155,6 @@ def _plan(job: Job, given: Namespace) -> Iterator[str]:
     if forecast.asked.num_stages > 1:
         yield from _schedule(job, forecast.asked)
     yield from _seconds(forecast, link if num_nodes > 1 else "")
-
-
-def _needs_weights(job: Job) -> str:
-    """The first setting whose memory is not counted from a config; empty if there is none."""
-    are_set = {
-        "parallel.pipeline": job.parallel.pipeline != 1,
-        "parallel.domain": job.parallel.domain != 1 and job.task.kind != "causal_lm",
-        "parallel.strategy": job.parallel.strategy != type(job.parallel)().strategy,
-        "parallel.compression": job.parallel.compression != "none",
-        "training.reproducible": job.training.reproducible,
-        "privacy": job.privacy.is_on,
-    }
-    return next((setting for setting, is_set in are_set.items() if is_set), "")
 
 
 def _from_config(given: Namespace) -> Iterator[str]:

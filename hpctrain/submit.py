@@ -339,10 +339,10 @@ def _ask_as_ranks_do(job: Job, batch: SlurmResources, site: Site) -> None:
             raise
     if is_that_of_the_job:
         check_packages(job, on_gpus=Account.of(batch, site).has_gpus)
-    if job.task.is_tuning and not (job.checkpoint.keep_base and RunDir(Path(job.run.dir)).kept_bases()):
+    if job.model.pretrained and not (job.checkpoint.keep_base and RunDir(Path(job.run.dir)).kept_bases()):
         from hpctrain.pretrained.hub import fetch_before_job
 
-        for_images = job.task.kind == "image_classification"
+        for_images = job.data.source == "images"
         _warn(fetch_before_job(job.model, for_images=for_images, has_other_cache=sets_model_cache(site)))
 
 

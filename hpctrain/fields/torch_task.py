@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 import torch
@@ -22,9 +22,9 @@ from hpctrain.fields.series import FieldSeries
 from hpctrain.fields.torch_roll_out import build_roll_out
 from hpctrain.fields.torch_windows import FieldWindows
 from hpctrain.fields.trained_fields import TrainedFields
-from hpctrain.job.settings import Data, Model, Training
+from hpctrain.job.settings import Data, Job
 from hpctrain.layout.rank_group import ALONE
-from hpctrain.train.task import Task
+from hpctrain.train.task_kind import IncludedTask
 
 _MADE_UP_LEADS = 2
 
@@ -37,45 +37,42 @@ class _ForecastUse:
     needs_truth: bool
 
 
-class FieldForecast(Task):
-    """All ranks of `group` create it, and call `datasets` and `read_data`, together.
+class FieldForecast(IncludedTask):
+    """See `IncludedTask`.
 
     Attributes:
         trained: from the checkpoint, or from `datasets`.
-        report, column_use: see `OpenedData`; `datasets` fills them.
     """
 
+    factory_arguments = ("in_channels", "out_channels")
     trained: TrainedFields
-    column_use: ColumnUse | None = None
-    class_counts = None
 
-    def __new__(cls, *_: Any, **__: Any) -> FieldForecast:
-        """Its arguments are settings, which the run records."""
-        return object.__new__(cls)
-
-    def __init__(
-        self,
-        data: Data,
-        model: Model,
-        training: Training,
-        seed: int,
-        group: Group,
-        saved: Mapping[str, Any] | None,
-        *,
-        is_resumed: bool,
-    ) -> None:
+    def __init__(self, job: Job, group: Group, saved: Mapping[str, Any], *, is_resumed: bool) -> None:
         """`saved`: the `state_dict()` that belongs to the weights that will be loaded. Raises InputError."""
-        self._reading, self._model, self._training, self._seed = FieldReading(data, group), model, training, seed
+        super().__init__()
+        self._reading = FieldReading(job.data, group)
+        self._model, self._training, self._seed = job.model, job.training, job.run.seed
         self._initial = TrainedFields.from_state(saved) if saved and not is_resumed else None
         self._is_resumed = is_resumed
-        self._rollout = training.rollout
+        self._rollout = job.training.rollout
         self._use: _ForecastUse | None = None
-        self._fingerprints: tuple[dict[str, int], str] = {}, ""
-        self.report: list[str] = []
-        self.canary_facts: dict[str, Any] = {}
         if is_resumed:
-            self.load_state_dict(saved or {})
-            self._check_same_inputs(data)
+            self.load_state_dict(saved)
+            self._check_same_inputs(job.data)
+
+    @classmethod
+    def of_job(cls, job: Job, group: Group, saved: Mapping[str, Any], *, is_resumed: bool) -> Self:
+        """See `IncludedTask`."""
+        return cls(job, group, saved, is_resumed=is_resumed)
+
+    @classmethod
+    def check_job(cls, job: Job) -> None:
+        """Checks what the coordinates of the files show."""
+        data = job.data
+        if data.path:
+            series = FieldSeries(data.path, data, ALONE, None)
+            if data.test_path:
+                FieldSeries(data.test_path, data, ALONE, series.schema)
 
     def _check_same_inputs(self, data: Data) -> None:
         variables = self.trained.schema.variables
@@ -99,14 +96,6 @@ class FieldForecast(Task):
         """The roll-out stays that of this start."""
         self.trained = TrainedFields.from_state(state)
 
-    def check_files(self) -> None:
-        """Raise InputError for what the coordinates of the files show. One process."""
-        data = self._reading.settings
-        if data.path:
-            series = FieldSeries(data.path, data, ALONE, None)
-            if data.test_path:
-                FieldSeries(data.test_path, data, ALONE, series.schema)
-
     def use_for(self, leads: int | None, *, needs_truth: bool) -> None:
         """Let the windows for validation and of `read_data` have so many leads; by default those of training."""
         self._rollout = self.trained.rollout
@@ -127,8 +116,8 @@ class FieldForecast(Task):
         if validation:
             periods += f", validation from {validation.in_words()}"
             # The loss of a longer roll-out cannot be compared with earlier ones.
-            self._fingerprints = {}, f"{validation.checksum:x}-{self._rollout}"
-        self._fingerprints[0]["values or times of the fields"] = split.earlier.checksum
+            self.test_fingerprint = f"{validation.checksum:x}-{self._rollout}"
+        self.fingerprint["values or times of the fields"] = split.earlier.checksum
         num_series = f"{len(series.axis.labels):,} series" if len(series.axis.labels) > 1 else "one series"
         layout = f"{num_series} of {schema.grid_in_words()}, in steps of {schema.step.in_words()}"
         self.report += [f"{layout}: {periods}", *series.notes]
@@ -174,10 +163,11 @@ class FieldForecast(Task):
         self.report += windows.period.series.notes
         return windows
 
-    def describe_data(self) -> tuple[str, tuple[str, ...], Mapping[str, int], str]:
-        """Their name, and report and fingerprints of `TrainingData`. After `datasets`."""
+    @property
+    def data_name(self) -> str:
+        """For the header."""
         data = self._reading.settings
-        return data.path or data.source, (*self.report,), *self._fingerprints
+        return data.path or data.source
 
     @property
     def model_name(self) -> str:
@@ -243,10 +233,6 @@ class FieldForecast(Task):
             "constants": random.normal(size=constants),
         }
         return [{name: torch.from_numpy(values).float() for name, values in sample.items()}]
-
-    def canary_outputs(self, outputs: Any, batch: Any) -> Any:
-        """All of them are compared."""
-        return outputs
 
     def describe_sample(self, sample: Any) -> SampleView:
         """For `hpctrain preview`: each variable with its scaling, and a map of its first level at the start."""

@@ -14,7 +14,7 @@ from hpctrain.base.url import without_credentials
 from hpctrain.base.whole_file import why_not_written, write_json
 from hpctrain.errors import EnvironmentProblem, InputError
 from hpctrain.inference.command import common_parser, run_on_ranks
-from hpctrain.inference.evaluation import MAPS, Evaluation
+from hpctrain.inference.evaluation import Evaluation
 from hpctrain.launch.fast_exit import fast_exit
 from hpctrain.security.access import Access
 
@@ -44,19 +44,21 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _evaluate(given: argparse.Namespace, world: World) -> int:
     with importing():  # NumPy must wait until the ranks have chosen their threads
         from hpctrain.inference.file_digest import files_digest
+        from hpctrain.inference.kind_commands import commands_for
         from hpctrain.inference.progress import tell_supervisor
         from hpctrain.inference.restored_run import RestoredRun
 
     ranks = world.ranks
     run = RestoredRun(given, world)
+    commands = commands_for(run, given)
     access = run.job.run.access
     tell = partial(tell_supervisor, access, world.group.size // run.mesh.axes["data"])
     with run.keyring.in_use(), access.umask():
         if given.out:
             given.out = given.out.expanduser()
-            ranks.once(lambda: _check_writable(given.out, access, has_maps=run.job.task.forecasts_fields))
+            ranks.once(lambda: _check_writable(given.out, access, commands.pictures))
         ranks.once(tell)
-        evaluation = _evaluation(run, given)
+        evaluation = commands.evaluate(without_credentials(given.data) or "the validation data")
         for line in ["", *evaluation.lines]:
             run.say(line)
         for note in evaluation.notes:
@@ -69,26 +71,13 @@ def _evaluate(given: argparse.Namespace, world: World) -> int:
     return 0
 
 
-def _evaluation(run: RestoredRun, given: argparse.Namespace) -> Evaluation:
-    data_name = without_credentials(given.data) or "the validation data"
-    if run.job.task.forecasts_fields:
-        run.import_engine()
-        from hpctrain.inference.torch_field_scores import evaluate_fields
-
-        return evaluate_fields(run, given, data_name)
-    from hpctrain.train.scores.score import score
-
-    run.refuse_lead_steps()
-    return Evaluation.of(score(run.divide(run.open_labelled()), run.job, run.note), data_name)
-
-
 def _picture_beside(out: Path, ending: str) -> Path:
     return out.with_name(f"{out.name.removesuffix('.json')}{ending}.png")
 
 
-def _check_writable(out: Path, access: Access, *, has_maps: bool) -> None:
+def _check_writable(out: Path, access: Access, endings: Sequence[str]) -> None:
     """Raise InputError now, and not after an evaluation of hours."""
-    pictures = [_picture_beside(out, ending) for ending in (["", MAPS] if has_maps else [""])]
+    pictures = [_picture_beside(out, ending) for ending in endings]
     try:
         for occupied in filter(Path.exists, [out, *pictures]):
             raise InputError(f"{occupied} already exists: name another file with --out, or remove it")

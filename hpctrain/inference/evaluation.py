@@ -13,8 +13,6 @@ if TYPE_CHECKING:
 
     from hpctrain.train.scores.score import Scores
 
-MAPS = "-maps"
-
 
 @dataclass(frozen=True)
 class Evaluation:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from math import prod
 from typing import Any
 
 import numpy as np
@@ -12,18 +11,17 @@ import numpy as np
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.data.dataset import Dataset
-from hpctrain.data.decoding import Decoding, probability_columns
+from hpctrain.data.decoding import Decoding
 from hpctrain.data.grid_record import GridRecord
 from hpctrain.data.new_data import missing_error, open_new
 from hpctrain.data.open import OpenedData
 from hpctrain.data.order import Indices
-from hpctrain.data.rows import RowRange, chunks_of
-from hpctrain.data.share import CHUNK_BYTES
 from hpctrain.data.sources.encrypted import share_data_keys
 from hpctrain.data.sources.images import Images
 from hpctrain.data.sources.marks import Replaced
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import InputError
+from hpctrain.inference.array_inputs import ArrayInputs, rows_read_together
 from hpctrain.inference.file_columns import KeptColumns
 from hpctrain.inference.file_data import settings_for
 from hpctrain.inference.file_digest import files_digest
@@ -49,7 +47,7 @@ def open_unlabelled(
         return FileInputs(job, preparation, path, ranks, keep)
 
 
-class FileInputs:
+class FileInputs(ArrayInputs):
     """Implements `PredictionInputs`. The targets of its batches are zeros."""
 
     def __init__(
@@ -84,20 +82,16 @@ class FileInputs:
         """Reads many batches at once."""
         self._incomplete = np.empty(0, np.int64)
         _, targets = self.data.train.read(np.zeros(min(batch_size, len(rows)), np.int64))
-        batch_bytes = 8 * batch_size * prod(self._new.source.input_shape)
-        chunks = chunks_of(RowRange(rows.start, rows.stop), batch_size * max(CHUNK_BYTES // batch_bytes, 1))
-        for chunk in chunks if rows else [np.empty(0, np.int64)]:
+        for chunk in rows_read_together(rows, batch_size, self._new.source.input_shape):
             raw = self._read(chunk)
             for start in range(0, max(len(chunk), 1), batch_size):
                 ids = chunk[start : start + batch_size]
                 inputs = np.ascontiguousarray(self._new.prepare.transform(raw[start : start + batch_size]))
                 yield Batch(*domain.cut(inputs, targets[: len(ids)]), ids, len(ids), 0, 0)
 
-    def predictions(self, computed: SampleOutputs) -> Mapping[str, Any]:
+    def predictions(self, computed: SampleOutputs) -> dict[str, Any]:
         """For samples of the latest call of `batches`. Those that `data.missing` drops are masked."""
-        columns = {"prediction": self._decoding.predictions(computed.outputs)}
-        if self._decoding.classes is not None:
-            columns |= probability_columns(computed.outputs, self._decoding.classes)
+        columns = super().predictions(computed)
         if len(self._incomplete):
             is_dropped = np.isin(computed.ids, self._incomplete)
             for name, values in columns.items():
@@ -114,10 +108,6 @@ class FileInputs:
     def origin(self, rows: range) -> Mapping[str, Any]:
         """See `PredictionInputs`."""
         return {}
-
-    def kept_metadata(self, name: str) -> Mapping[str, str]:
-        """See `PredictionInputs`."""
-        return self._columns.metadata(name)
 
     def _read(self, rows: Indices) -> np.ndarray:
         """Raw inputs, in which only values that will be imputed are missing."""

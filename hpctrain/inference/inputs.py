@@ -37,6 +37,13 @@ class PredictionInputs(Protocol):
     def replaced(self) -> Replaced:
         """The cells that this rank has taken for missing values or unseen categories."""
 
+    @property
+    def calls_model(self) -> bool:
+        """Whether the outputs are those of `Task.prediction_step`."""
+
+    def name_classes(self, engine: Any) -> None:
+        """Find out from the loaded model whether it predicts classes, if the data do not tell."""
+
     def __len__(self) -> int:
         """The number of samples."""
 

@@ -46,20 +46,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _predict(given: argparse.Namespace, world: World) -> int:
     with importing():  # NumPy must wait until the ranks have chosen their threads
-        from hpctrain.fields.forecast_store import ENDINGS, ForecastStore
-        from hpctrain.inference.prediction_job import write_predictions
+        from hpctrain.arrays.freed_memory import keep_freed_memory
+        from hpctrain.inference.kind_commands import commands_for
         from hpctrain.inference.restored_run import RestoredRun
 
-    store = ForecastStore(given.out.expanduser()) if given.out.suffix in ENDINGS else None
-    if store:  # the folder for Parquet may have any name, so only the run tells
-        run = RestoredRun(given, world, world.ranks.once(lambda: store.begun_step(given.checkpoint)))
-        if run.job.task.forecasts_fields:
-            run.import_engine()
-            from hpctrain.inference.torch_field_prediction import write_forecasts
-
-            return write_forecasts(run, given, store)
+    if given.embeddings:
+        given.settings.append("model.engine=torch")  # only its layers have hooks, and it reads any checkpoint
+    keep_freed_memory()
+    run = RestoredRun(given, world)
+    commands = commands_for(run, given)
+    begun_step = commands.begun_step()  # only the run tells in which form its predictions are written
+    if begun_step not in (None, run.checkpoint.step):
         run.checkpoint.release()
-    return write_predictions(given, world)
+        commands = commands_for(RestoredRun(given, world, begun_step), given)
+    return commands.predict()
 
 
 if __name__ == "__main__":

@@ -8,11 +8,9 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from importlib.util import find_spec
-from math import ceil
 from pathlib import Path
 from typing import Any
 
-from hpctrain.arrays.freed_memory import keep_freed_memory
 from hpctrain.base.formatting import count, duration
 from hpctrain.base.printable import shell_line
 from hpctrain.base.url import without_credentials
@@ -24,48 +22,41 @@ from hpctrain.inference.predictor import Predictor
 from hpctrain.inference.progress import SampleProgress, tell_supervisor
 from hpctrain.inference.restored_run import RestoredRun
 from hpctrain.inference.settings import result_options
-from hpctrain.launch.world import World
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.security.access import Access
 from hpctrain.train.job_task import TaskOnRank
 
 
-def write_predictions(given: argparse.Namespace, world: World) -> int:
-    """Return the exit code. All ranks."""
+def write_predictions(
+    run: RestoredRun,
+    given: argparse.Namespace,
+    open_inputs: Callable[[Sequence[str]], PredictionInputs],
+    prepare_batches: Callable[[TaskOnRank, PredictionInputs], int],
+) -> int:
+    """Return the exit code. All ranks. For the two functions see `KindCommands`."""
+    world = run.world
     ranks = world.ranks
     if find_spec("pyarrow") is None:
         raise EnvironmentProblem('predict writes Parquet, which needs pyarrow: pip install "hpctrain[data]"')
     folder = PredictionFolder(given.out.expanduser())
     _check_outside(folder.path, "--data", given.data)
     kept = [*dict.fromkeys(name.strip() for names in given.keep for name in names.split(",") if name.strip())]
-    if given.embeddings:
-        given.settings.append("model.engine=torch")  # only its layers have hooks, and it reads any checkpoint
-    keep_freed_memory()
     with ExitStack() as stack:
-        run = RestoredRun(given, world, ranks.once(lambda: folder.begun_step(given.checkpoint)))
-        if run.job.task.forecasts_fields:
-            raise InputError(f"--out is {given.out}, but forecasts of fields need a name that ends with .zarr or .nc")
-        run.refuse_lead_steps()
         stack.enter_context(run.keyring.in_use())
         access = run.job.run.access
         if not given.data:
             _check_outside(folder.path, "data.path", run.job.data.path)
             _check_outside(folder.path, "data.test_path", run.job.data.test_path)
-        inputs = run.open_unlabelled(kept)
+        inputs = open_inputs(kept)
         ranks.each(lambda: _check_kept(inputs, kept))
-        _apply_options(given, run, inputs)
+        _check_mesh(given, run, inputs)
         folder.accepts_changes = run.job.data.changed == "accept"
         record = _record(given, run, inputs, kept)
         ranks.once(lambda: folder.check(record))
         part = run.divide(inputs.data)
         run.check_prediction(part)
-        if _generates_text(run):
-            from hpctrain.pretrained.torch_generate import notes_on_unused_settings
-
-            for note in notes_on_unused_settings(part.engine.module, run.task.task.folder):
-                run.note(note)
-        if hasattr(inputs, "name_classes"):
-            inputs.name_classes(part.engine)
+        batch_size = prepare_batches(part, inputs)
+        inputs.name_classes(part.engine)
         tap = None
         if given.embeddings:
             from hpctrain.inference.torch_embeddings import LayerTap
@@ -77,7 +68,7 @@ def write_predictions(given: argparse.Namespace, world: World) -> int:
         stack.enter_context(access.umask())
         missing = ranks.once(lambda: folder.open(record, access, stack))
         stack.enter_context(access.umask(folder.path))
-        predictor = Predictor(part, inputs, missing, _batch_size(given, run, part, inputs), kept, tap)
+        predictor = Predictor(part, inputs, missing, batch_size, kept, tap)
         if dimensions := inputs.prediction_metadata.get("dimensions"):
             run.note(f"each prediction has the dimensions {dimensions}, with coordinates in the order of training")
         tell = partial(tell_supervisor, access, world.group.size // run.mesh.axes["data"])
@@ -98,43 +89,18 @@ def _check_kept(inputs: PredictionInputs, kept: Sequence[str]) -> None:
     join_tables([pa.table(inputs.kept(range(0), kept))])
 
 
-def _generates_text(run: RestoredRun) -> bool:
-    return bool(run.job.task.kind) and hasattr(run.task.task, "max_new_tokens")
-
-
-def _apply_options(given: argparse.Namespace, run: RestoredRun, inputs: PredictionInputs) -> None:
-    """Raises InputError for options that this run or this mesh cannot honour."""
-    if given.max_new_tokens:
-        if not _generates_text(run):
-            raise InputError(f"--max-new-tokens is for a task.kind that generates text, unlike {given.run}: omit it")
-        run.task.task.max_new_tokens = given.max_new_tokens
+def _check_mesh(given: argparse.Namespace, run: RestoredRun, inputs: PredictionInputs) -> None:
+    """Raises InputError for predictions that this mesh cannot make."""
     divided = [axis for axis in ("pipeline", "domain", "experts", "tensor") if run.mesh.axes[axis] > 1]
     if given.embeddings and divided:
         raise InputError(f"--embeddings needs whole layers: omit parallel.{divided[0]}, or use parallel.shard")
     if run.job.parallel.shard == "parameters":
         divided.insert(0, "shard")
-    if getattr(inputs, "calls_model", False) and divided and divided[0] != "tensor":
+    if inputs.calls_model and divided and divided[0] != "tensor":
         raise InputError(
             f"with parallel.{divided[0]} all ranks must make the same passes, but this task calls the model itself to "
             "predict: omit it, or use parallel.tensor"
         )
-
-
-def _batch_size(given: argparse.Namespace, run: RestoredRun, part: TaskOnRank, inputs: PredictionInputs) -> int:
-    """Return the samples that a replica takes at once. A task that generates text divides them further. All ranks."""
-    trained = run.batch_size(inputs.data)
-    if given.batch_size or given.embeddings or not (run.job.task.kind and hasattr(run.task.task, "prompt_batches")):
-        return trained
-    from hpctrain.pretrained.torch_prompt_batches import PromptBatches
-
-    engine: Any = part.engine
-    local = PromptBatches.for_model(engine.module, run.world.group.local_size, trained)
-    # The ranks of a replica must form the same batches.
-    batches = min(run.world.ranks.gather(local), key=lambda batches: batches.memory)
-    run.task.task.prompt_batches = batches
-    # Equal batches, so that few prompts also reach all replicas.
-    of_replica = max(ceil(len(inputs) / part.synchronizer.plan.num_replicas), 1)
-    return ceil(of_replica / ceil(of_replica / batches.rows))
 
 
 def _record(

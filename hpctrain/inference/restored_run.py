@@ -44,6 +44,7 @@ from hpctrain.train.canary.of_job import canary_of
 from hpctrain.train.canary.verdicts import asks_for_change
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.recorded_survey import read_survey
+from hpctrain.train.task_kind import kind_of
 from hpctrain.train.trained_run import locate_run, read_checkpoint, record_of, refuse_script, trained_preparation
 
 if TYPE_CHECKING:
@@ -105,11 +106,6 @@ class RestoredRun:
         marker = self.run_dir.checkpoints / f"keep-{name_of(self.checkpoint.step)}"
         self.note(f"if the run trains on, keep its checkpoint with: {shell_line(['touch', str(marker)])}")
 
-    def refuse_lead_steps(self) -> None:
-        """For a run that forecasts no fields."""
-        if getattr(self._given, "lead_steps", None):
-            raise InputError(f'--lead-steps is for task.kind "field_forecast", unlike {self._given.run}: omit it')
-
     def import_engine(self) -> None:
         """Import the library that computes, with a message if it is missing."""
         import_engine(self.job, self._run)
@@ -139,7 +135,7 @@ class RestoredRun:
         trained = self.checkpoint.state.get("test_data")
         has_changed = not self._given.data and trained and data.test_fingerprint not in ("", trained)
         if has_changed and self.job.data.changed == "refuse":
-            or_tokens = " or their tokens" if self.job.task.is_tuning else ""
+            or_tokens = " or their tokens" if self.job.model.pretrained else ""
             raise InputError(
                 f"the validation data{or_tokens} differ from those of step {self.checkpoint.step}, and may now include "
                 "training samples: name test data with --data, or set data.changed=accept"
@@ -159,13 +155,13 @@ class RestoredRun:
         if not (self._given.data or self.job.draws):  # a gan is refused below
             return self._open_validation(kept)
         if self.job.has_task:
-            return self.task.open_unlabelled(self._given.data, self.mesh, kept)
+            return self.task.open_unlabelled(self._given.data, self.mesh)
         return open_unlabelled(self.job, self._preparation, self._given.data, self.world.group, self.mesh, kept)
 
     def _open_validation(self, kept: Sequence[str]) -> PredictionInputs:
         job, data = self.job, self.open_labelled()
         if job.has_task:
-            return self.task.validation_inputs(data, kept)
+            return self.task.validation_inputs(data)
         decoding = Decoding.of(self._preparation, job.loss, job.reconstructs)
         return ValidationInputs(data, decoding, job.data.test_path or job.data.path, kept, self.world.ranks)
 
@@ -177,7 +173,7 @@ class RestoredRun:
         num_passes = state.get("world_size", 1) * self._record.settings.get("training.accumulate", 1)
         trained = -(-int(state.get("batch_size", 1)) // int(num_passes))
         if limit := self._record.settings.get("training.micro_batch_tokens"):
-            return min(trained, max(int(limit // self.task.task.max_tokens), 1))
+            return min(trained, max(int(limit // kind_of(self.task.task).max_tokens), 1))
         shape = data.train.sample_shape
         if len(shape) != 1 or self.job.reads_text:
             return trained
@@ -189,8 +185,8 @@ class RestoredRun:
         stateless = Optimizer(name="sgd", momentum=0.0)  # `parallelize` needs an optimizer, which never steps here
         job = self.job.model_copy(update={"training": training, "optimizer": stateless})
         import_engine(job, self._run)
-        task: Any = self.task.job_task if job.has_task else job_task(job, self._run, staged=None, own=None)
-        part: TaskOnRank = task.divide(job, data, self.mesh, None, is_trial=True)
+        task = self.task.job_task if job.has_task else job_task(job, self._run, staged=None, own=None)
+        part = task.divide(job, data, self.mesh, None, is_trial=True)
         try:
             self._load_weights(part)
         except CheckpointError as error:

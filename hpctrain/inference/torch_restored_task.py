@@ -15,29 +15,33 @@ from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.weights import EMA
 from hpctrain.errors import DataError
 from hpctrain.inference.file_digest import files_digest
-from hpctrain.inference.torch_task_inputs import RecordInputs, TaskInputs, collate_inputs
-from hpctrain.inference.torch_validation_inputs import RecordValidationInputs, TaskValidationInputs
+from hpctrain.inference.torch_task_inputs import TaskInputs, collate_inputs
+from hpctrain.inference.torch_validation_inputs import TaskValidationInputs
 from hpctrain.job.settings import Job
 from hpctrain.layout.mesh import Mesh
-from hpctrain.pretrained.record_files import RecordCursor
 from hpctrain.run.loading.torch_same_data import check_same_data
 from hpctrain.run.run import Run
 from hpctrain.train.canary.torch_step_check import check_default_prediction
 from hpctrain.train.canary.verdicts import CanaryVerdict
-from hpctrain.train.tasks.find_task import check_arguments, create_task
+from hpctrain.train.task import Task
+from hpctrain.train.task_kind import IncludedTask
+from hpctrain.train.tasks.find_task import check_arguments, create_task, saved_of_kind
 from hpctrain.train.tasks.torch_task_data import TaskData, task_samples
 from hpctrain.train.tasks.torch_task_digest import samples_digest
 from hpctrain.train.tasks.torch_task_engine import on_device
 from hpctrain.train.tasks.torch_task_model import seeded
 from hpctrain.train.tasks.torch_task_samples import TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
-from hpctrain.train.tasks.torch_trained_task import tracked_state
+from hpctrain.train.tasks.torch_trained_task import load_task_state, tracked_state
 from hpctrain.train.tasks.torch_user_task import UserTask
-from hpctrain.train.weights_origin import saved_of_kind
 
 
 class RestoredTask:
-    """All ranks create one, and call each method."""
+    """All ranks create one, and call each method.
+
+    Attributes:
+        samples: `task_samples` with the settings of the job.
+    """
 
     def __init__(self, job: Job, run: Run, checkpoint: Checkpoint, settings: Sequence[str]) -> None:
         """`settings`: those of the command line."""
@@ -45,21 +49,20 @@ class RestoredTask:
         ranks = self._ranks = run.session.world.ranks
         ranks.each(lambda: run.device)  # before the task allocates on a GPU
         is_given = any(setting.startswith("model.pretrained") for setting in settings)
-        saved = saved_of_kind(job.task, checkpoint, job.model.pretrained, ranks, is_given=is_given)
+        saved = saved_of_kind(job, checkpoint, ranks, is_given=is_given)
         create = partial(create_task, job, run.world, saved, is_resumed=True)
-        self.task: Any = ranks.each(lambda: seeded(run.seed, create))
+        self.task: Task = ranks.each(lambda: seeded(run.seed, create))
         self.notes = check_arguments(self.task, job, checkpoint.state, settings)
         if checkpoint.state["tracked"]["objects"].get("task", {}).get("is_own"):
             self.notes.append("in training, each rank had another state_dict() of the task: all get that of rank 0")
         self.job_task = UserTask(job, run, self.task)
-        self._samples = partial(
+        self.samples = partial(
             task_samples, seed=run.seed, rank=run.world.rank, workers=job.data.workers, prefetch=job.data.prefetch
         )
 
     def load_state(self) -> None:
         """Give the task the state that it had in the checkpoint."""
-        if "task" in self._checkpoint.state["tracked"]["objects"] and hasattr(self.task, "load_state_dict"):
-            self._ranks.each(lambda: self.task.load_state_dict(tracked_state(self._checkpoint, "task")))
+        self._ranks.each(lambda: load_task_state(self.task, self._checkpoint))
 
     def load_with_extra_state(self, module: torch.nn.Module, arrays: Mapping[str, str]) -> None:
         """Load a model that is saved whole, because its `state_dict()` has more than tensors."""
@@ -73,30 +76,19 @@ class RestoredTask:
         """Without a path, the test samples are the validation data."""
         if not path:
             return self.training_data(mesh)
-        if not self._job.task.kind:
+        if not isinstance(self.task, IncludedTask):
             return replace(self.training_data(mesh), test=self._read(path, self.task.collate))
         samples = self._read(path, self.task.collate)
         return TaskData(self.task, samples, samples, path, (*self.task.report,))
 
-    def validation_inputs(self, data: TaskData, kept: Sequence[str]) -> TaskInputs:
+    def validation_inputs(self, data: TaskData) -> TaskInputs:
         """Return the `PredictionInputs` for the test samples of `open_labelled`."""
-        if self._job.task.kind:
-            return RecordValidationInputs(data, self._samples, kept, self._ranks)
         return TaskValidationInputs(data, self._ranks)
 
-    def open_unlabelled(self, path: str, mesh: Mesh, kept: Sequence[str]) -> TaskInputs:
+    def open_unlabelled(self, path: str, mesh: Mesh) -> TaskInputs:
         """Return the `PredictionInputs` at this path."""
-        task = self.task
-        if self._job.task.kind:
-            self.load_state()
-            files = task.read_records(path)
-            survey = self._ranks.once(lambda: files.survey([*files.always_kept, *kept]))
-            notes = (*task.report, *(() if task.reads_images else task.check_records(files)))
-            data = TaskData(task, self._samples([task.example()] * 2, task.collate), None, path, notes)
-            samples = self._samples(RecordCursor(files, survey.length), task.collate_records)
-            return RecordInputs(data, samples, files, survey)
         data = self.training_data(mesh)
-        samples = self._read(path, partial(collate_inputs, task))
+        samples = self._read(path, partial(collate_inputs, self.task))
         if isinstance(samples, TaskStream):
             raise DataError("predict needs a Dataset with __len__ and __getitem__, but read_data() returned a stream")
         identity = self._ranks.once(lambda: samples_digest(samples))
@@ -120,7 +112,7 @@ class RestoredTask:
     def _read(self, path: str, collate: Any) -> TaskSamples:
         def read() -> TaskSamples:
             try:
-                return self._samples(seeded(self._run.seed, partial(self.task.read_data, path)), collate)
+                return self.samples(seeded(self._run.seed, partial(self.task.read_data, path)), collate)
             except OSError as error:
                 raise DataError(f"--data {path} cannot be read: {error}") from error
 
@@ -130,7 +122,7 @@ class RestoredTask:
             raise DataError(f"read_data() must return all data on every rank, but their lengths are {lengths}")
         if not len(samples):
             raise DataError(f"{path} has no samples")
-        if not (self._job.task.kind or isinstance(samples, TaskStream)):
+        if not (isinstance(self.task, IncludedTask) or isinstance(samples, TaskStream)):
             options = {"num_workers": self._job.data.workers}
             check_same_data(samples.reader.dataset, self._run.world, options, is_private=False)
         return samples

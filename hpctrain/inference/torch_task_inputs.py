@@ -15,7 +15,6 @@ from hpctrain.data.sources.marks import Replaced
 from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.inference.columns import as_arrow
 from hpctrain.layout.slabs import DomainPart
-from hpctrain.pretrained.record_files import RecordCursor, RecordFiles, RecordSurvey
 from hpctrain.run.loading.torch_reader import SampleRequest
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.task import Task, overrides
@@ -28,7 +27,6 @@ class TaskInputs:
     """Implements `PredictionInputs` for the result of `Task.read_data`.
 
     Attributes:
-        calls_model: whether the outputs are those of `Task.prediction_step`.
         classes: their names, if the outputs are logits that the task does not decode itself.
     """
 
@@ -110,21 +108,6 @@ class TaskInputs:
     def kept_metadata(self, name: str) -> Mapping[str, str]:
         """Samples state no units."""
         return {}
-
-
-class RecordInputs(TaskInputs):
-    """The same for the records of `task.kind`."""
-
-    def __init__(self, data: TaskData, samples: TaskSamples, files: RecordFiles, survey: RecordSurvey) -> None:
-        super().__init__(data, samples, survey.digest)
-        self._files = files
-        self._types = survey.types
-        self._records = RecordCursor(files, survey.length)
-
-    def kept(self, rows: range, names: Sequence[str]) -> Mapping[str, Any]:
-        """They are the fields of the survey."""
-        records = [self._records[row] for row in rows] if self._types else []
-        return {name: self._files.column(records, name, kind) for name, kind in self._types.items()}
 
 
 def collate_inputs(task: Task, samples: list[Any]) -> Any:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -12,15 +11,12 @@ from torch.utils.data import Subset
 
 from hpctrain.errors import DataError
 from hpctrain.inference.columns import as_arrow
-from hpctrain.inference.torch_task_inputs import RecordInputs, TaskInputs, on_host
+from hpctrain.inference.torch_task_inputs import TaskInputs, on_host
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.pretrained.record_files import RecordCursor
-from hpctrain.pretrained.torch_held_out import held_out_records
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.task import overrides
 from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_digest import samples_digest
-from hpctrain.train.tasks.torch_task_samples import TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
 
 
@@ -61,35 +57,3 @@ class TaskValidationInputs(TaskInputs):
             numbers = [int(dataset.indices[number]) for number in numbers]
             dataset = dataset.dataset
         return {"row": as_arrow("row", numbers)}
-
-
-class RecordValidationInputs(RecordInputs):
-    """For `task.kind`: the held-out records are predicted as new ones are."""
-
-    def __init__(self, data: TaskData, read: Callable[..., TaskSamples], kept: Sequence[str], ranks: RankGroup) -> None:
-        """`read`: see `task_samples`. All ranks. Raises DataError."""
-        assert data.test is not None
-        task: Any = data.task
-        files, self._rows = held_out_records(task, data.test.reader.dataset)
-        target = task.column_use.target if task.column_use else ""
-        self._target = "class" if task.reads_images else target
-        self._kept = [*files.always_kept, *kept]
-        survey = ranks.once(lambda: files.survey([*self._kept, *filter(None, [self._target])]))
-        if not task.reads_images:
-            data = replace(data, report=(*data.report, *task.check_records(files)))
-        super().__init__(data, read(RecordCursor(files, survey.length), task.collate_records), files, survey)
-        self.identity = f"validation {survey.digest}"
-        self._targets = RecordCursor(files, survey.length)
-
-    def origin(self, rows: range) -> Mapping[str, Any]:
-        """The answer of a chat is in its messages, and no target."""
-        numbers = np.arange(rows.start, rows.stop)
-        columns = {"row": as_arrow("row", numbers if self._rows is None else self._rows[numbers])}
-        if self._target:
-            records = [self._targets[row] for row in rows]
-            columns["target"] = self._files.column(records, self._target, self._types[self._target])
-        return columns
-
-    def kept(self, rows: range, names: Sequence[str]) -> Mapping[str, Any]:
-        """The survey also has the target."""
-        return {name: column for name, column in super().kept(rows, names).items() if name in self._kept}

@@ -3,32 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from math import prod
 from typing import Any
 
 import numpy as np
 
 from hpctrain.data.batch import Batch
 from hpctrain.data.dataset import Reader, Reconstruction
-from hpctrain.data.decoding import Decoding, probability_columns
+from hpctrain.data.decoding import Decoding
 from hpctrain.data.grid_record import GridRecord
 from hpctrain.data.open import OpenedData
 from hpctrain.data.order import Indices
-from hpctrain.data.rows import RowRange, chunks_of
-from hpctrain.data.share import CHUNK_BYTES
 from hpctrain.data.sources.files import place_of
 from hpctrain.data.sources.images import Images
 from hpctrain.data.sources.marks import Replaced
+from hpctrain.inference.array_inputs import ArrayInputs, rows_read_together
 from hpctrain.inference.columns import as_arrow
 from hpctrain.inference.file_columns import KeptColumns
 from hpctrain.inference.file_digest import files_digest
 from hpctrain.inference.grid_metadata import prediction_metadata
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.slabs import DomainPart
-from hpctrain.train.outputs import SampleOutputs
 
 
-class ValidationInputs:
+class ValidationInputs(ArrayInputs):
     """Implements `PredictionInputs`. It reads the files, because a rank may hold other samples than it predicts."""
 
     num_incomplete = 0  # the report of the data has them
@@ -61,21 +58,12 @@ class ValidationInputs:
     def batches(self, rows: range, batch_size: int, domain: DomainPart) -> Iterator[Batch]:
         """Reads many batches at once."""
         reader: Reader = Reconstruction(self._reader) if self._decoding.reconstructs else self._reader
-        batch_bytes = 8 * batch_size * prod(self._reader.prepare.transform.shape)
-        chunks = chunks_of(RowRange(rows.start, rows.stop), batch_size * max(CHUNK_BYTES // batch_bytes, 1))
-        for chunk in chunks if rows else [np.empty(0, np.int64)]:
+        for chunk in rows_read_together(rows, batch_size, self._reader.prepare.transform.shape):
             inputs, targets = reader.read(chunk)
             for start in range(0, max(len(chunk), 1), batch_size):
                 cut = slice(start, start + batch_size)
                 samples = domain.cut(np.ascontiguousarray(inputs[cut]), targets[cut])
                 yield Batch(*samples, chunk[cut], len(chunk[cut]), 0, 0)
-
-    def predictions(self, computed: SampleOutputs) -> Mapping[str, Any]:
-        """See `PredictionInputs`."""
-        columns = {"prediction": self._decoding.predictions(computed.outputs)}
-        if self._decoding.classes is not None:
-            columns |= probability_columns(computed.outputs, self._decoding.classes)
-        return columns
 
     def origin(self, rows: range) -> Mapping[str, Any]:
         """See `PredictionInputs`."""
@@ -94,10 +82,6 @@ class ValidationInputs:
         file_rows = self._reader.rows[rows.start : rows.stop]
         span = self._columns.read(range(file_rows[0], file_rows[-1] + 1), names)
         return {name: column.take(file_rows - file_rows[0]) for name, column in span.items()}
-
-    def kept_metadata(self, name: str) -> Mapping[str, str]:
-        """See `PredictionInputs`."""
-        return self._columns.metadata(name)
 
     def _targets(self, file_rows: Indices) -> np.ndarray:
         """Labels as they are predicted, or values without the rounding of their normalisation."""

@@ -126,6 +126,19 @@ def check_pretrained(job: Job) -> Iterator[Problem]:
             yield Problem(("model.lora",), f"model.lora.{key} is {value!r:.80}, but must be {_LORA[key]}")
 
 
+def setting_that_needs_weights(job: Job) -> str:
+    """Return the first setting whose memory cannot be counted from a config; empty if there is none."""
+    are_set = {
+        "parallel.pipeline": job.parallel.pipeline != 1,
+        "parallel.domain": job.parallel.domain != 1 and job.task.kind != "causal_lm",
+        "parallel.strategy": job.parallel.strategy != type(job.parallel)().strategy,
+        "parallel.compression": job.parallel.compression != "none",
+        "training.reproducible": job.training.reproducible,
+        "privacy": job.privacy.is_on,
+    }
+    return next((setting for setting, is_set in are_set.items() if is_set), "")
+
+
 def check_mix(job: Job) -> Iterator[Problem]:
     """The settings that do not fit `data.mix`, and corpora that are missing or overlap."""
     data = job.data

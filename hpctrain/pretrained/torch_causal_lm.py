@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from math import exp, inf
 from typing import Any
@@ -14,11 +14,10 @@ from hpctrain.errors import SettingsError
 from hpctrain.job.levers import chosen_levers, excluded_levers
 from hpctrain.job.settings import Job
 from hpctrain.pretrained.torch_causal_records import CausalRecords
-from hpctrain.pretrained.torch_generate import MAX_NEW_TOKENS, end_tokens, fixed_positions, generate
+from hpctrain.pretrained.torch_generate import end_tokens, fixed_positions, generate
 from hpctrain.pretrained.torch_lever_pass import LOSSES, accept_layouts
 from hpctrain.pretrained.torch_lever_trials import attend_by_record, failing_levers
 from hpctrain.pretrained.torch_own_loss import loss_difference
-from hpctrain.pretrained.torch_prompt_batches import PromptBatches
 from hpctrain.pretrained.torch_token_layout import lay_out
 from hpctrain.pretrained.torch_token_loss import token_losses
 from hpctrain.train.tasks.torch_task_engine import on_device
@@ -31,8 +30,6 @@ class CausalLM(CausalRecords):
         levers: those of `training.levers` that are on, from `prepare_model` on.
     """
 
-    max_new_tokens = MAX_NEW_TOKENS
-    prompt_batches = PromptBatches()
     levers: tuple[str, ...] = ()
     _label_cost = 0.0  # of the logits of a token, in units of the rest of its pass
 
@@ -43,7 +40,7 @@ class CausalLM(CausalRecords):
         factor: float = getattr(config, "router_aux_loss_coef", 0.0) or getattr(config, "aux_loss_coef", 0.0)
         return factor if getattr(config, "output_router_logits", False) else 0.0
 
-    def prepare_model(self, model: Any, example: Any, job: Job) -> str:
+    def _try_model(self, model: Any, example: Any, job: Job) -> str:
         """Also chooses the levers. Two made-up records stand for the example, which may be long."""
         if self._router_factor and (job.parallel.pipeline != 1 or job.parallel.domain != 1 or job.privacy.is_on):
             raise SettingsError(
@@ -93,8 +90,15 @@ class CausalLM(CausalRecords):
         """See `TextTask`."""
         return sum(map(len, _records_of(sample)))
 
-    def sample_cost(self, sample: Any) -> float:
-        """Return a number in proportion to the arithmetic for a sample, for the lever "balanced"."""
+    def short_batch(self, num_samples: int) -> Any:
+        """The whole model may have no room for a long text."""
+        return self.collate([self.example()] * num_samples)
+
+    def sample_cost(self) -> Callable[[Any], float] | None:
+        """For the lever "balanced"."""
+        return self._cost if "balanced" in self.levers else None
+
+    def _cost(self, sample: Any) -> float:
         return sum(len(record) + self._label_cost * int((record >= 0).sum()) for record in _records_of(sample))
 
     def collate(self, samples: list[Any]) -> Any:

@@ -27,7 +27,7 @@ from hpctrain.pretrained.messages import RESPONSE_HEADING, alpaca_prompt, as_obj
 from hpctrain.pretrained.records import CorpusRecord, slices_of
 from hpctrain.pretrained.token_cache import Corpus
 from hpctrain.pretrained.torch_generate import num_positions
-from hpctrain.pretrained.torch_text_task import NOTE, TextTask, filled_fields
+from hpctrain.pretrained.torch_text_task import NOTE, GeneratingTask, filled_fields
 from hpctrain.pretrained.unknown_tokens import INPUTS, TARGETS
 
 _EDGES = ("begins", "ends")  # fields of the pieces of a plain text
@@ -119,7 +119,7 @@ class RecordPacks:
         return tuple(self.records[number] for number in range(self._starts[index], self._starts[index + 1]))
 
 
-class CausalRecords(TextTask):
+class CausalRecords(GeneratingTask):
     """A sample is a tensor of tokens, with ~token for one that is not predicted, or a tuple of such tensors."""
 
     auto_class, peft_type = "AutoModelForCausalLM", "CAUSAL_LM"

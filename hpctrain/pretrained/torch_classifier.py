@@ -19,7 +19,7 @@ from hpctrain.data.saved_preparation import misfit_error
 from hpctrain.data.sources.names import not_among, shown
 from hpctrain.data.survey import measured_rows
 from hpctrain.errors import DataError, SettingsError
-from hpctrain.pretrained.labels import ONE_CLASS, REGRESSION, WHOLE_NUMBER, doubts_about
+from hpctrain.pretrained.labels import MULTI_LABEL, ONE_CLASS, REGRESSION, WHOLE_NUMBER, doubts_about
 from hpctrain.pretrained.torch_task import PretrainedTask
 
 
@@ -38,7 +38,7 @@ class Classifier(PretrainedTask):
     _class_weights: Sequence[float] = ()
 
     def choose_loss(self, loss: str, class_weights: Sequence[float]) -> None:
-        """Take these settings of the section training, before `datasets`."""
+        """See `PretrainedTask`."""
         self._loss = loss
         self._class_weights = class_weights
         if class_weights:  # only then, because a task with weights costs a collective in each step
@@ -61,8 +61,13 @@ class Classifier(PretrainedTask):
         """Whether it is a regression."""
         return self.problem == REGRESSION
 
+    @property
+    def is_multi_label(self) -> bool:
+        """See `TaskKind`."""
+        return self.problem == MULTI_LABEL
+
     def classes_of(self, sample: Any) -> list[int]:
-        """Return the numbers of the distinct classes of a sample."""
+        """See `TaskKind`."""
         return [sample[1]]
 
     @property

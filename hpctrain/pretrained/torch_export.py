@@ -23,11 +23,13 @@ from hpctrain.pretrained.hub import quiet
 from hpctrain.pretrained.torch_classifier import Classifier
 from hpctrain.pretrained.torch_export_weights import save_merged
 from hpctrain.pretrained.torch_generate import end_tokens
+from hpctrain.pretrained.torch_task import PretrainedTask
 from hpctrain.train.canary.canary import ENTRY
 from hpctrain.train.canary.torch_alone import canary_alone
 from hpctrain.train.canary.verdicts import asks_for_change
 from hpctrain.train.task import Task
 from hpctrain.train.tasks.find_task import check_arguments, create_task
+from hpctrain.train.tasks.kinds import task_class
 from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_model import seeded
 from hpctrain.train.tasks.torch_trained_task import load_task
@@ -48,14 +50,15 @@ def export_pretrained(
 ) -> str:
     """Write a new folder, with the options of the command; returns what it holds. Raises HpctrainError."""
     is_accepted = any(setting.startswith("data.changed") for setting in settings) and job.data.changed == "accept"
-    data = None if job.task.kind else _data_of_user_task(job, checkpoint, settings)
+    data = None if task_class(job.task) else _data_of_user_task(job, checkpoint, settings)
     changed = "accept" if is_accepted else "refuse"
     trained = load_task(job, checkpoint, data.task if data else None, ema=ema, deferred=not data, changed=changed)
     model: Any = getattr(trained.module, "_orig_mod", trained.module)  # inside torch.compile
-    task: Any = trained.task
+    task = trained.task
+    tuned = task if isinstance(task, PretrainedTask) else None
     _check_model(model, adapter=adapter)
-    if job.task.kind:
-        for note in task.report:
+    if tuned:
+        for note in tuned.report:
             _note(note)
     canary = canary_alone(trained, data, job.task)
     if verdict := canary.check(checkpoint.state, has_ema=bool(ema and checkpoint.names(EMA))):
@@ -63,15 +66,15 @@ def export_pretrained(
         verdict.enforce(_note, is_accepted=is_accepted or is_asked)
     what = "the model with its adapter merged" if hasattr(model, "peft_type") else "the model"
     if dtype == "stored":
-        dtype = _stored_dtype(task.folder) if job.task.kind else ""
+        dtype = _stored_dtype(tuned.folder) if tuned else ""
     with quiet(), _new_folder(folder) as draft:
-        if job.task.kind:
-            model.config.update(task.replaced_config)
+        if tuned:
+            model.config.update(tuned.replaced_config)
         if adapter:
             what = "the adapter"
-            if job.task.kind:
-                _note_base_of_adapter(job, task)
-            model.save_pretrained(draft, save_embedding_layers=False if job.task.kind else "auto")
+            if tuned:
+                _note_base_of_adapter(job, tuned)
+            model.save_pretrained(draft, save_embedding_layers=False if tuned else "auto")
         else:
             what += f" in {dtype}" * bool(dtype)
             save_merged(model, draft, getattr(torch, dtype, None), max_shard_size)
@@ -82,8 +85,8 @@ def export_pretrained(
                 what += f", and its {'tokenizer' if hasattr(preprocessor, 'get_vocab') else 'processor'}"
         if adapter and isinstance(task, Classifier):  # an adapter has no config of the model
             (draft / "labels.json").write_text(json.dumps(task.state_dict()["classes"]))
-        if job.task.kind and model.can_generate():
-            _write_generation_config(task, model, draft / "generation_config.json")
+        if tuned and model.can_generate():
+            _write_generation_config(tuned, model, draft / "generation_config.json")
     return what
 
 
@@ -132,7 +135,7 @@ def _check_model(model: Any, *, adapter: bool) -> None:
                 raise InputError(f"{name} was trained, but is no part of the adapter: omit --adapter")
 
 
-def _note_base_of_adapter(job: Job, task: Any) -> None:
+def _note_base_of_adapter(job: Job, task: PretrainedTask) -> None:
     if options := sorted(job.model.options.keys() - task.replaced_config):
         say(f"note: an adapter does not hold model.options: pass {', '.join(options)} to from_pretrained() too")
     if not task.commit and Path(job.model.pretrained).resolve() != task.folder.resolve():
@@ -145,7 +148,7 @@ def _stored_dtype(folder: Path) -> str:
     return str(dtype) if dtype in ("bfloat16", "float16") else "float32"
 
 
-def _write_generation_config(task: Any, model: Any, path: Path) -> None:
+def _write_generation_config(task: PretrainedTask, model: Any, path: Path) -> None:
     """Keep the settings of the pretrained model, and stop at the tokens with which training has ended its answers."""
     config = read_json_object(task.folder / path.name) or {**model.generation_config.to_diff_dict(), "use_cache": True}
     config.pop("_from_model_config", None)  # with it, transformers may take the end token from config.json again

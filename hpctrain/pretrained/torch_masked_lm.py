@@ -42,6 +42,7 @@ class MaskedLM(TokenLabelTask):
     """It predicts the tokens at the masks."""
 
     auto_class = "AutoModelForMaskedLM"
+    has_vocabulary = True
 
     def _config(self) -> Any:
         config = super()._config()

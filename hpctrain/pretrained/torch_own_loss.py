@@ -9,13 +9,14 @@ import torch
 
 from hpctrain.errors import ModelError
 from hpctrain.pretrained.hub import quiet
+from hpctrain.train.task import Task
 from hpctrain.train.tasks.torch_task_engine import upcast
 from hpctrain.train.tasks.torch_terms import LossTerms
 
 _ROUNDING = 1e-4
 
 
-def loss_difference(task: Any, model: Any, batch: Any, arguments: Any, name: str) -> ModelError | None:
+def loss_difference(task: Task, model: Any, batch: Any, arguments: Any, name: str) -> ModelError | None:
     """Return the error if they differ for a batch of two samples. `arguments`: see `PretrainedTask.own_arguments`."""
     if arguments is None:
         return None

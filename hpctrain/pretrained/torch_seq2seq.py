@@ -13,9 +13,9 @@ from hpctrain.data.sample_view import LEARNED, SampleView
 from hpctrain.errors import ModelError
 from hpctrain.pretrained.layout import RecordLayout
 from hpctrain.pretrained.records import CorpusRecord
-from hpctrain.pretrained.torch_generate import MAX_NEW_TOKENS, end_tokens, generate_with_decoder
+from hpctrain.pretrained.torch_generate import end_tokens, generate_with_decoder
 from hpctrain.pretrained.torch_padded_task import CorpusSamples, TokenLabelTask, first_among
-from hpctrain.pretrained.torch_prompt_batches import PromptBatches
+from hpctrain.pretrained.torch_text_task import GeneratingTask
 from hpctrain.pretrained.unknown_tokens import TARGETS
 
 _CUT = "cut"  # the label in the cache of a record whose text or answer is cut
@@ -29,13 +29,11 @@ class AnsweredTexts(CorpusSamples):
         return tokens[tokens >= 0], ~tokens[tokens < 0]
 
 
-class Seq2Seq(TokenLabelTask):
+class Seq2Seq(TokenLabelTask, GeneratingTask):
     """The text and its answer each have at most `data.max_tokens`."""
 
     auto_class = "AutoModelForSeq2SeqLM"
     peft_type = "SEQ_2_SEQ_LM"
-    max_new_tokens = MAX_NEW_TOKENS
-    prompt_batches = PromptBatches()
 
     def _config(self) -> Any:
         config = super()._config()

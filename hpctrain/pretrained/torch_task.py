@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from itertools import cycle, islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, Self
 from zlib import crc32
 
 import numpy as np
 import torch
 from torch.utils.data import Subset
 
-from hpctrain.data.class_counts import ClassCounts
+from hpctrain.checkpoint.reader import Checkpoint
+from hpctrain.collectives.group import Group
+from hpctrain.comm.solo import Solo
 from hpctrain.data.hold_out import recorded_split
 from hpctrain.data.order import hold_out, is_sorted, num_held_out
-from hpctrain.data.sample_view import SampleView
-from hpctrain.data.sources.source import ColumnUse
 from hpctrain.data.survey_record import UNRECORDED
 from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.job.settings import Data, Job, Model
@@ -45,39 +45,44 @@ from hpctrain.pretrained.torch_added_tokens import (
     trainable_rows,
 )
 from hpctrain.pretrained.torch_backbone import freeze_backbone, resize_config, resize_processor, sync_batch_norm
+from hpctrain.pretrained.torch_constant_weights import hold_constants
 from hpctrain.pretrained.torch_generate import end_of_turn
 from hpctrain.pretrained.torch_lora import head_layers, lora_notes, with_lora
 from hpctrain.pretrained.torch_own_loss import loss_difference
 from hpctrain.pretrained.torch_weights import load_unread, unchanged_weights
+from hpctrain.run.run import Run
+from hpctrain.run.tf32 import using_tf32
+from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.security.access import Access
+from hpctrain.security.signing import verify_signature
 from hpctrain.torch_support.tracing.torch_deferred_init import defer, deferred_init, materialize
-from hpctrain.train.task import Task
+from hpctrain.train.task_kind import IncludedTask
+from hpctrain.train.tasks.torch_task_model import trial_pass
+from hpctrain.train.weights_origin import pretrained_of, with_base_folder
 
 _ATTENTION_DROPOUT = ("attn_pdrop", "attention_dropout", "attention_probs_dropout_prob")
+RECORDS_AT_ONCE = 8
 
 
-class PretrainedTask(Task):
-    """All ranks create it, and call `datasets`, together.
+class PretrainedTask(IncludedTask):
+    """See `IncludedTask`.
 
     Attributes:
-        fingerprint, test_fingerprint, report: see `TrainingData`; `datasets` fills them.
-        column_use, class_counts: see `OpenedData`; `datasets` fills them.
-        canary_facts: see `Probe.facts`.
         commit: of the model on the hub; empty for a folder.
         saved_base, unchanged_weights: for `hold_constants`; `deferred_model` sets the second.
         replaced_config: the entries of the model's config that have other values in training.
-        model_notes: for the user; `model` fills them.
     """
 
     auto_class = ""
     peft_type: str | None = None
     is_classifier = False
     reads_images = False
-    pads = True
+    reads_records = True
+    access = Access()  # that of its run
+    has_privacy = False  # whether its run has DP-SGD
     _is_scoring = False
     _findings = UNRECORDED  # what the run has recorded of the data that `_split` gets
     _patches: tuple[int, int] | None = None  # see `resize_config`
-    column_use: ColumnUse | None = None
-    class_counts: ClassCounts | None = None
 
     def __init__(
         self,
@@ -93,6 +98,7 @@ class PretrainedTask(Task):
 
         `config_only`: no other file is needed, and the only model is `meta_model`.
         """
+        super().__init__()
         self._saved, self._is_resumed = saved, is_resumed
         self._data, self._settings, self._ranks = data, model, ranks
         self._name = f'model.pretrained "{model.pretrained}"'
@@ -114,9 +120,6 @@ class PretrainedTask(Task):
                 with_weights=not model.from_config,
             )
             self.commit = commit_of(model.pretrained, self.folder)
-        self.fingerprint: dict[str, int] = {}
-        self.test_fingerprint = ""
-        self.report: list[str] = []
         self.replaced_config: dict[str, Any] = {}
         self._lora_by_peft = bool(saved.get("lora_by_peft", not (saved or is_resumed)))
         self._files: dict[str, Any] = {}  # those of `FILES` that are not read from the folder
@@ -128,7 +131,6 @@ class PretrainedTask(Task):
         template = self._as_trained("chat template", getattr(self.preprocessor, "chat_template", None))
         if "chat template" in self._files:
             self.preprocessor.chat_template = template
-        self.canary_facts = {}
         if not self.reads_images:
             checksum = ranks.once(lambda: tokenizer_checksum(self.preprocessor))
             self.canary_facts["the tokenizer of model.pretrained"] = checksum
@@ -143,6 +145,43 @@ class PretrainedTask(Task):
                 "data.chat_template has no single end token after an answer, so generation may not stop: write "
                 "{{ eos_token }} there, or list its marker in model.added_tokens"
             )
+
+    @classmethod
+    def of_job(cls, job: Job, group: Group, saved: Mapping[str, Any], *, is_resumed: bool) -> Self:
+        """See `IncludedTask`."""
+        ranks = RankGroup(group.rank, group.size, group.comm.gather_objects)
+        if key := job.model.pretrained_key:
+            ranks.each(lambda: None if ranks.rank else verify_signature(job.model.pretrained, key))
+        saved = {**saved}
+        takes_new_classes = job.training.new_weights or job.run.has_old_meanings  # as a new head does
+        if takes_new_classes and not is_resumed:
+            saved.pop("classes", None)
+        task = cls(job.data, job.model, ranks, saved, is_resumed)
+        task.access = job.run.access
+        task.has_privacy = job.privacy.is_on or (is_resumed and saved.get("has_privacy", False))
+        task.choose_loss(job.training.loss, job.training.class_weights)
+        return task
+
+    @classmethod
+    def check_job(cls, job: Job) -> None:
+        """This also downloads the model, which compute nodes may be unable to."""
+        if not (job.checkpoint.keep_base and RunDir(Path(job.run.dir)).kept_bases()):
+            cls.of_job(job, Group(Solo()), {}, is_resumed=False)
+
+    @classmethod
+    def read_saved(cls, checkpoint: Checkpoint) -> Mapping[str, Any]:
+        """See `pretrained_of`."""
+        return pretrained_of(checkpoint)
+
+    @classmethod
+    def read_resumed(
+        cls, checkpoint: Checkpoint, pretrained: str, ranks: RankGroup, *, is_given: bool
+    ) -> Mapping[str, Any]:
+        """See `with_base_folder`."""
+        return with_base_folder(checkpoint, pretrained, ranks, is_given=is_given)
+
+    def choose_loss(self, loss: str, class_weights: Sequence[float]) -> None:
+        """Take these settings of the section training, before `datasets`. Only classifiers have a choice."""
 
     def _as_trained(self, name: str, present: Any) -> Any:
         """Return the content of one of `FILES`. A run keeps its own, unless data.changed accepts the present one."""
@@ -220,14 +259,19 @@ class PretrainedTask(Task):
         """The section `data`; after `datasets`, with the paths that were read."""
         return self._data
 
-    def describe_data(self) -> tuple[str, tuple[str, ...], Mapping[str, int], str]:
-        """Their name, and report and fingerprints of `TrainingData`. After `datasets`."""
-        name = self._data.path or " + ".join(self._data.mix) or self._data.source
-        return name, (*self.report,), self.fingerprint, self.test_fingerprint
+    @property
+    def data_name(self) -> str:
+        """For the header."""
+        return self._data.path or " + ".join(self._data.mix) or self._data.source
 
-    def describe_sample(self, sample: Any) -> SampleView:
-        """One sample of its data sets, before collation, as `hpctrain preview` shows it."""
-        raise NotImplementedError
+    @property
+    def model_name(self) -> str:
+        """For the header."""
+        return self._settings.pretrained + (" with LoRA" if self._settings.lora else "")
+
+    def checkpoint_entries(self) -> dict[str, Any]:
+        """See `describe_model`."""
+        return {"pretrained": self.describe_model()}
 
     def describe_model(self) -> dict[str, Any]:
         """The entry for checkpoints: the model's name, the revision that the run first asked for, and its commit."""
@@ -241,13 +285,19 @@ class PretrainedTask(Task):
         """Return the arguments for which the model computes its own loss; None if ours differs on purpose."""
         return {**batch[0], "labels": batch[1]}
 
-    def trial_precision(self, model: Any, job: Job) -> str:
-        """Return the precision for `prepare_model`: 16 bits hide small differences, but flash attention needs them."""
-        is_of_torch = model.config.get_text_config()._attn_implementation in ("eager", "sdpa")
-        return "full" if is_of_torch else job.training.precision
+    def hold_constants(self, model: torch.nn.Module, job: Job, run: Run, *, is_trial: bool) -> dict[str, Any]:
+        """They are the frozen weights below LoRA."""
+        return hold_constants(self, model, job, run, is_trial=is_trial) if job.model.lora else {}
 
     def prepare_model(self, model: Any, example: Any, job: Job) -> str:
-        """Refuse a model whose own loss is not ours; return the levers for the header. All ranks, in a `trial_pass`."""
+        """Its trials compare more digits than TF32 has, which NVIDIA's images turn on."""
+        # 16 bits hide small differences, but flash attention needs them.
+        is_of_torch = model.config.get_text_config()._attn_implementation in ("eager", "sdpa")
+        with using_tf32(False), trial_pass(model, "full" if is_of_torch else job.training.precision):
+            return self._try_model(model, example, job)
+
+    def _try_model(self, model: Any, example: Any, job: Job) -> str:
+        """Refuse a model whose own loss is not ours; return the levers for the header. All ranks."""
         if error := self._ranks.once(
             lambda: loss_difference(self, model, example, self.own_arguments(example), self._name)
         ):
@@ -269,16 +319,20 @@ class PretrainedTask(Task):
         raise NotImplementedError
 
     def canary_samples(self) -> list[Any]:
-        """Return short made-up samples, whose outputs show whether a rebuilt model is the same."""
+        """See `IncludedTask`."""
         return [self.example()]
 
     def canary_outputs(self, outputs: Any, batch: Any) -> Any:
-        """Return what is compared of their outputs, which must not depend on the levers."""
+        """See `IncludedTask`."""
         return outputs["logits"]
 
     def read_records(self, path: str) -> RecordFiles:
         """Find the unlabelled records at a path. All ranks."""
         raise NotImplementedError
+
+    def check_records(self, files: RecordFiles) -> tuple[str, ...]:
+        """Raise DataError for a record that would end hours of predictions. Returns notes. All ranks."""
+        return ()
 
     def as_records(self, samples: Sequence[Any]) -> list[CorpusRecord]:
         """Return records for the texts or images that a user passes to `load_model(...).predict`."""
@@ -287,6 +341,16 @@ class PretrainedTask(Task):
             CorpusRecord(f"sample {number}", dict(sample) if isinstance(sample, Mapping) else {field: sample})
             for number, sample in enumerate(samples)
         ]
+
+    def record_batches(self, samples: Sequence[Any], model: torch.nn.Module) -> Iterator[Any]:
+        """See `TaskKind`."""
+        records = self.as_records(samples)
+        at_once = self._records_at_once(model)
+        for start in range(0, len(records), at_once):
+            yield self.collate_records(records[start : start + at_once])
+
+    def _records_at_once(self, model: torch.nn.Module) -> int:
+        return RECORDS_AT_ONCE
 
     def _input_field(self) -> str:
         """Return the field for a sample that is no record."""
@@ -303,6 +367,10 @@ class PretrainedTask(Task):
         model = self.deferred_model()
         materialize(model.parameters())
         return model
+
+    def deferred_loader(self) -> Callable[[], torch.nn.Module]:
+        """See `TaskKind`."""
+        return self.deferred_model
 
     def deferred_model(self) -> torch.nn.Module:
         """The same, as `deferred_init` would return it."""

@@ -32,7 +32,9 @@ from hpctrain.pretrained.mix import CorpusMix
 from hpctrain.pretrained.record_files import RecordFiles
 from hpctrain.pretrained.records import CorpusRecord, blocks_of, corpus_files, source_of
 from hpctrain.pretrained.token_cache import Corpus, tokenised, writable_cache
-from hpctrain.pretrained.torch_task import PretrainedTask
+from hpctrain.pretrained.torch_generate import MAX_NEW_TOKENS
+from hpctrain.pretrained.torch_prompt_batches import PromptBatches
+from hpctrain.pretrained.torch_task import RECORDS_AT_ONCE, PretrainedTask
 from hpctrain.pretrained.unknown_tokens import UnknownTokens, unknown_notes
 from hpctrain.security.access import Access
 
@@ -62,9 +64,7 @@ def _private_cache(cache: Path) -> Path:
 class TextTask(PretrainedTask):
     """Subclasses define `_fields`, `_encode`, and `_corpus_datasets`, or `datasets` if they take no `data.mix`."""
 
-    access = Access()  # that of its run
-    has_privacy = False  # whether its run has DP-SGD
-    batches_vary_in_length = True  # see `attention_backends`
+    batches_vary_in_length = True
     _unused: Counter[str]  # the records with each part that `_encode` has left out of the present corpus
     _test_path_of_mix = ""
 
@@ -107,16 +107,8 @@ class TextTask(PretrainedTask):
             )
         return self._data.max_tokens or min(most, _DEFAULT_TOKENS)
 
-    def num_tokens(self, sample: Any) -> int:
-        """Return the number of tokens in a sample, without padding."""
-        raise NotImplementedError
-
     def shortened(self, inputs: Mapping[str, torch.Tensor], num_ranks: int = 1) -> dict[str, torch.Tensor]:
-        """Inputs for the checks of a mesh, which keep all activations and logits several times.
-
-        Their tokens all differ: texts may begin alike, or repeat one token, which would hide errors.
-        `num_ranks`: of `domain`, each of which needs some tokens.
-        """
+        """Their tokens all differ: texts may begin alike, or repeat one token, which would hide errors."""
         short = {
             name: tensor[:, : max(_CHECKED_TOKENS, 2 * num_ranks + 1)].contiguous() for name, tensor in inputs.items()
         }
@@ -380,3 +372,15 @@ class TextTask(PretrainedTask):
             self.report.append(
                 f"{path}: not used (in how many records): {parts}{', ...' * (len(counts) > _NAMED_PARTS)}"
             )
+
+
+class GeneratingTask(TextTask):
+    """Its predictions are generated texts. `predict` may set both attributes."""
+
+    has_vocabulary = True
+    max_new_tokens = MAX_NEW_TOKENS
+    prompt_batches = PromptBatches()
+
+    def _records_at_once(self, model: torch.nn.Module) -> int:
+        self.prompt_batches = PromptBatches.for_model(model, 1, RECORDS_AT_ONCE)
+        return self.prompt_batches.rows

@@ -43,6 +43,7 @@ class TokenClassification(TokenLabelTask, Classifier):
 
     auto_class = "AutoModelForTokenClassification"
     peft_type = "TOKEN_CLS"
+    tags_words = True
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Also choose the padding token."""

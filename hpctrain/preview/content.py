@@ -17,6 +17,8 @@ from hpctrain.job.settings import Job
 from hpctrain.preview.named_arrays import by_array, first_maps
 from hpctrain.train.engines.build_engine import import_library
 from hpctrain.train.job_data import JobData
+from hpctrain.train.task import Task
+from hpctrain.train.task_kind import IncludedTask
 
 _NUM_IMAGES, _NUM_DRAWS = 8, 3
 _NUM_VALUES = 8
@@ -68,10 +70,10 @@ def _of_task(job: Job) -> Preview:
     from hpctrain.train.tasks.torch_task_stream import TaskStream
 
     seed = job.run.seed
-    task: Any = seeded(seed, partial(create_task, job))
+    task: Task = seeded(seed, partial(create_task, job))
     data = seeded(seed, partial(TaskData.of, task, seed=seed, rank=0, workers=0, prefetch=0))
     samples = data.train
-    if job.task.kind:
+    if isinstance(task, IncludedTask):
         draws = _draws(lambda index, _: task.describe_sample(samples.reader.dataset[index]), len(samples))
         return Preview(data.summary, data.report, draws, task.column_use, task.class_counts)
     if isinstance(samples, TaskStream):

@@ -19,7 +19,7 @@ from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.saving.model_state import ModelState
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.forecast.workload import Workload
-from hpctrain.train.task import Callback
+from hpctrain.train.task import Callback, Task
 
 if TYPE_CHECKING:
     from hpctrain.costs.mesh_step import MeshStep
@@ -61,6 +61,7 @@ class TaskOnRank:
     Attributes:
         state: further entries of a checkpoint.
         domain: the part of each sample that this rank reads.
+        task: that of `task.factory`, `task.kind` or `fit`.
     """
 
     synchronizer: Synchronizer
@@ -78,6 +79,7 @@ class TaskOnRank:
     retries: Retries | None = None
     callbacks: Sequence[Callback] = ()
     domain: DomainPart = WHOLE
+    task: Task | None = None
 
 
 class JobTask(Protocol):
@@ -97,5 +99,10 @@ class JobTask(Protocol):
         `data` may be those of another mesh. After an exception nothing is closed, because that needs all ranks.
         """
 
-    def divide(self, job: Job, data: Any, mesh: Mesh, expected: MeshStep | None) -> TaskOnRank:
-        """Create this rank's part. `expected`: the forecast of a step, if the choice of the strategy has made one."""
+    def divide(
+        self, job: Job, data: Any, mesh: Mesh, expected: MeshStep | None, *, is_trial: bool = False
+    ) -> TaskOnRank:
+        """Create this rank's part. `expected`: the forecast of a step, if the choice of the strategy has made one.
+
+        `is_trial`: the run does not track the model, and it gets no notes.
+        """

@@ -5,8 +5,6 @@ from __future__ import annotations
 import contextlib
 import sys
 from importlib.util import find_spec
-from pathlib import Path
-from typing import Any, cast
 
 from hpctrain.data.open_sources import sample_shape
 from hpctrain.errors import HpctrainError, ModelError
@@ -16,13 +14,13 @@ from hpctrain.models.build import check_shape
 from hpctrain.models.factory import check_factory
 from hpctrain.parallel.plan import Plan, check_schedule, micro_batches_of
 from hpctrain.run.start.choose_services import check_installed
-from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.train.build_model import check_sequences
 from hpctrain.train.engines.build_engine import import_library
 from hpctrain.train.forecast.strategy_candidates import Candidates
 from hpctrain.train.scores.standard import check_scikit_learn
 from hpctrain.train.task import Task
-from hpctrain.train.tasks.find_task import check_methods, create_task, task_factory
+from hpctrain.train.tasks.find_task import check_methods, task_factory
+from hpctrain.train.tasks.kinds import task_class
 
 
 def check_files(job: Job, world_size: int, num_nodes: int = 1) -> None:
@@ -56,18 +54,15 @@ def check_packages(job: Job, on_gpus: bool) -> None:
     check_scikit_learn(job.training.metrics)
     if find_spec(job.model.engine) is None:
         import_library(job.model.engine)
-    has_copy = job.checkpoint.keep_base and RunDir(Path(job.run.dir)).kept_bases()
-    if job.task.is_tuning and not has_copy:  # this also downloads the model, which compute nodes may be unable to
-        create_task(job)
-    if job.task.forecasts_fields:
-        cast(Any, create_task(job)).check_files()
+    if included := task_class(job.task):
+        included.check_job(job)
     setting, factory = ("task.factory", job.task.factory) if job.task.factory else ("model.factory", job.model.factory)
     if not factory:
         return
     try:
         with contextlib.redirect_stdout(sys.stderr):  # output of an imported module must not be on our standard output
-            if job.task.forecasts_fields:
-                check_factory(job.model, "in_channels", "out_channels")
+            if included:
+                check_factory(job.model, *included.factory_arguments)
             elif not job.has_task:
                 check_factory(job.model)
             elif isinstance(task := task_factory(job.task), type) and issubclass(task, Task):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
 from hpctrain.errors import ModelError
@@ -163,6 +163,26 @@ def overrides(task: Task | type[Task], method: str) -> bool:
     """Whether the task defines this method itself."""
     found = getattr(task, method)
     return getattr(found, "__func__", found) is not getattr(Task, method)
+
+
+def class_names_of(task: Task) -> list[str] | None:
+    """Return its optional list `class_names`."""
+    import numpy as np
+
+    names = getattr(task, "class_names", None)
+    return [*map(str, names)] if isinstance(names, list | tuple | np.ndarray) else None
+
+
+def saved_state(task: Task) -> Any:
+    """Return the result of its optional `state_dict`; None if it has none."""
+    state_dict = getattr(task, "state_dict", None)
+    return state_dict() if state_dict else None
+
+
+def load_state(task: Task, read: Callable[[], Any]) -> None:
+    """Call its optional `load_state_dict` with the result of `read`."""
+    if load := getattr(task, "load_state_dict", None):
+        load(read())
 
 
 def arguments_of(task: Task) -> dict[str, str]:

@@ -35,7 +35,7 @@ def make_private(trainer: Trainer, job: Job) -> None:
     # Built-in models key all random numbers by the row of a sample. That of an image depends on the classes of others.
     needs_secret_key = job.has_own_model or job.data.source == "images"
     has_dropout = any("Dropout" in type(layer).__name__ for layer in trainer.engine.module.modules())
-    if needs_secret_key and (has_dropout or job.task.kind):  # their masks had a public key, and were others
+    if needs_secret_key and (has_dropout or job.model.pretrained):  # their masks had a public key, and were others
         budget.ledger.exclude_format_1()
 
     def draw(epoch: int, index: int) -> tuple[Indices, int]:

@@ -19,6 +19,9 @@ from hpctrain.data.open import OpenedData
 from hpctrain.data.order import Indices
 from hpctrain.errors import DataError
 from hpctrain.layout.rank_group import RankGroup
+from hpctrain.train.task import class_names_of
+from hpctrain.train.task_kind import kind_of
+from hpctrain.train.tasks.torch_task_data import TaskData
 
 _READ_AT_ONCE = 256  # samples
 _FRACTION = "a target that is no whole number"
@@ -53,7 +56,7 @@ def check_records(data: Any, source: str, predicts: str, ranks: RankGroup) -> No
         )
 
 
-def _count_in_task(data: Any, predicts: str, ranks: RankGroup) -> Counter[str]:
+def _count_in_task(data: TaskData, predicts: str, ranks: RankGroup) -> Counter[str]:
     records = data.train.reader.dataset
     if isinstance(records, Subset):
         records = records.dataset
@@ -62,21 +65,20 @@ def _count_in_task(data: Any, predicts: str, ranks: RankGroup) -> Counter[str]:
             f"{num_dropped:,} records have no token to predict, and with privacy the number of samples must not depend "
             "on their content: remove them, or raise data.max_tokens"
         )
-    if not hasattr(data.task, "state_dict"):  # it has no classes
-        return Counter()
-    if data.task.problem == "multi_label_classification":
+    kind = kind_of(data.task)
+    if kind.is_multi_label:
         raise DataError(
             "multi-label data cannot be combined with privacy, because one record can decide whether the lists of the "
             "others are names or flags: write a hpctrain.Task with fixed labels"
         )
-    if data.task.predicts_values:
+    if kind.predicts_values:
         if predicts == "auto":
             raise DataError(_GUESSED_TARGETS)
         return Counter()
-    classes = [f'the class "{name}"' for name in data.task.state_dict()["classes"]]
+    classes = [f'the class "{name}"' for name in class_names_of(data.task) or ()]
 
     def read(ids: Indices) -> Iterable[str]:
-        return (classes[number] for row in ids.tolist() for number in data.task.classes_of(records[row]))
+        return (classes[number] for row in ids.tolist() for number in kind.classes_of(records[row]))
 
     return _count(classes, read, len(records), None, ranks)
 

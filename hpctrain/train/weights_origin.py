@@ -22,8 +22,7 @@ from hpctrain.checkpoint.weights import tree_prefix
 from hpctrain.data.fingerprint import is_preparation_of
 from hpctrain.data.preparation_file import from_state, read_arrays
 from hpctrain.errors import CheckpointError, DataError
-from hpctrain.job.settings import Task
-from hpctrain.layout.rank_group import ALONE, RankGroup
+from hpctrain.layout.rank_group import RankGroup
 from hpctrain.run.run import Run
 from hpctrain.run.saving.model_state import ArraysBelow
 from hpctrain.run.saving.state_tree import decode
@@ -107,18 +106,7 @@ def state_of_task(checkpoint: Checkpoint) -> Mapping[str, Any]:
     return state if isinstance(state, dict) else {}
 
 
-def saved_of_kind(
-    task: Task, checkpoint: Checkpoint, pretrained: str, ranks: RankGroup = ALONE, *, is_given: bool = False
-) -> Mapping[str, Any] | None:
-    """What the task of `task.kind` must know before it creates its model. All ranks. See `with_base_folder`."""
-    if task.forecasts_fields:
-        return ranks.each(lambda: state_of_task(checkpoint))
-    return with_base_folder(checkpoint, pretrained, ranks, is_given=is_given) if task.kind else None
-
-
-def with_base_folder(
-    checkpoint: Checkpoint, pretrained: str, ranks: RankGroup = ALONE, *, is_given: bool = False
-) -> Mapping[str, Any]:
+def with_base_folder(checkpoint: Checkpoint, pretrained: str, ranks: RankGroup, *, is_given: bool) -> Mapping[str, Any]:
     """Return `pretrained_of`, with the "folder" of the frozen base if there is one. All ranks; raises ModelError.
 
     `pretrained`: the setting. `is_given`: by the user, and not by the record of the run.

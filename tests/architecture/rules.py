@@ -13,7 +13,7 @@ from typing import get_args
 
 from codebase import Codebase, Module
 from core_rules import features_chosen_by
-from hpctrain.job.settings import Parallel
+from hpctrain.job.settings import Parallel, Task
 
 Rule = Callable[[Codebase], Iterator[str]]
 
@@ -58,9 +58,9 @@ MAY_IMPORT = {
     "services": {*RUNS, "privacy"},
     "adopt": {*RUNS, "services"},
     "train": JOBS,
-    "pretrained": JOBS,
-    "fields": JOBS,
-    "inference": {*JOBS, "pretrained", "fields"},
+    "inference": JOBS,
+    "pretrained": {*JOBS, "inference"},
+    "fields": {*JOBS, "inference"},
     "compat": {*COMMUNICATION, "torch_support", "optim", "checkpoint", "resilience", "launch"},
     # Commands
     "slurm": {"layout", "job", "run_dir", "launch"},
@@ -104,6 +104,8 @@ STRATEGIES = {*get_args(Parallel.model_fields["strategy"].annotation)} - {"auto"
 DATA_PARALLELISM = ("hpctrain.parallel.data.", "hpctrain.strategies.", "hpctrain.sharding.")
 OF_PARALLELISM = {"parallel", "nn_adapter", "assembly", "model_parallel", "sharding", "strategies"}
 NAMING_STRATEGIES = {f"hpctrain.{name}" for name in ("job.strategies", "costs.strategy", "parallel.data.strategies")}
+KINDS = {*get_args(Task.model_fields["kind"].annotation)} - {""}
+TABLE_OF_KINDS = "hpctrain.train.tasks.kinds"
 OTHER_MEANINGS = {"all_reduce", "central", "gossip"}  # that these names have too
 WITHOUT_TEXT_OF_USERS = {"hpctrain.doctor.mpi_probe", "hpctrain.job.composition_table", "hpctrain.compat.horovod.keras"}
 ADAPTERS = ("hpctrain.parallel.adapters.", "hpctrain.nn_adapter.")
@@ -120,12 +122,13 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     *("inference.torch_restored_task", "inference.settings"),  # read one from its record
     "train.tasks.torch_task_model",  # its kind, batches, precision and mesh decide how the model is tried
     "train.tasks.torch_trained_task",  # creates it again
-    "train.tasks.torch_constant_weights",  # its model, precision and initial weights decide what checkpoints hold
+    "pretrained.torch_constant_weights",  # its model, precision and initial weights decide what checkpoints hold
     *("inference.file_data", "inference.file_inputs"),  # open new data for its model
     "pretrained.torch_export",  # creates its task again
     *("train.forecast.step_forecast", "costs.strategy_of"),  # forecast one
     *("train.forecast.choose_strategy", "train.forecast.strategy_candidates"),  # choose among several
     *("pretrained.torch_task", "pretrained.torch_causal_lm"),  # find the levers that fit one
+    *("train.task_kind", "fields.torch_task"),  # are created for one
     "train.scores.score",  # finds the metrics that fit one
     *("preview.__main__", "preview.content"),  # open its data
     *("pretrained.memory.torch_peak", "pretrained.memory.torch_advice"),  # find one that fits a GPU
@@ -307,6 +310,38 @@ def strategies_are_named_in_three_files(codebase: Codebase) -> Iterator[str]:
                 yield f'{module.name}:{node.lineno}: what depends on "{node.value}" belongs in job/strategies.py'
 
 
+def kinds_of_task_are_told_apart_in_the_table(codebase: Codebase) -> Iterator[str]:
+    """Outside `job/` and the table, code asks `TaskKind` or `KindCommands`, so a new kind needs no branch."""
+    for module in codebase.modules:
+        for node in module.nodes if module.subpackage != "job" and module.name != TABLE_OF_KINDS else ():
+            match node:
+                case ast.Constant(value=str(name)) if name in KINDS:
+                    yield f'{module.name}:{node.lineno}: what depends on "{name}" belongs in its task'
+                case ast.Attribute(attr="is_tuning" | "forecasts_fields"):
+                    yield f"{module.name}:{node.lineno}: declare what {node.attr} stands for in TaskKind"
+                case ast.Attribute(value=owner, attr="kind") if _is_task(owner):
+                    yield f"{module.name}:{node.lineno}: declare what task.kind stands for in TaskKind"
+
+
+def calls_of_a_task_are_typed(codebase: Codebase) -> Iterator[str]:
+    """Only `train/task.py` looks for the optional attributes that the manual names: a user may choose all others."""
+    for module in codebase.modules:
+        for node in module.nodes if module.name != "hpctrain.train.task" else ():
+            match node:
+                case ast.Call(func=ast.Name(id="getattr" | "hasattr"), args=[owner, ast.Constant(), *_]):
+                    untyped = owner
+                case ast.Call(func=ast.Name(id="cast"), args=[ast.Name(id="Any"), owner]):
+                    untyped = owner
+                case ast.AnnAssign(annotation=ast.Name(id="Any")):
+                    untyped = node.target if _is_task(node.target) or node.value is None else node.value
+                case ast.arg(arg=name, annotation=ast.Name(id="Any")):
+                    untyped = ast.Name(name)
+                case _:
+                    continue
+            if _is_task(untyped):
+                yield f"{module.name}:{node.lineno}: declare what is asked of the task in Task or TaskKind"
+
+
 def a_librarys_model_names_no_strategy(codebase: Codebase) -> Iterator[str]:
     """ADAPTERS ask the protocols of a Plan: they name no class that implements one, in whatever way."""
     strategies = {
@@ -359,6 +394,11 @@ def _library_of_file(module: Module) -> str | None:
     """The heavy library that a file is named after: torch for torch.py and torch_engine.py."""
     first = module.stem.partition("_")[0]
     return next((library for library in HEAVY if library.lower() == first), None)
+
+
+def _is_task(node: ast.expr) -> bool:
+    name = node.attr if isinstance(node, ast.Attribute) else node.id if isinstance(node, ast.Name) else ""
+    return name in {"task", "_task"}
 
 
 def _is_one(node: ast.expr) -> bool:

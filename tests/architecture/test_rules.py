@@ -26,6 +26,8 @@ RULES = [
     rules.a_world_of_one_is_no_special_case,
     rules.the_loop_names_no_strategy,
     rules.strategies_are_named_in_three_files,
+    rules.kinds_of_task_are_told_apart_in_the_table,
+    rules.calls_of_a_task_are_typed,
     rules.a_librarys_model_names_no_strategy,
     rules.components_take_their_own_settings,
     rules.modules_say_what_they_are,
@@ -93,6 +95,15 @@ PATCHES_OF_LIBRARIES = [
     "loop = type(trainer.fit_loop)\nloop.done = ours",
     "loader = self._library.utilities.CombinedLoader\nloader.reset = ours",
 ]
+BRANCHES_ON_THE_KIND = ["if job.task.kind: pass", "x = name == 'seq2seq'", "x = settings.is_tuning"]
+UNTYPED_TASKS = [
+    "hasattr(run.task.task, 'max_new_tokens')",
+    "getattr(self._task, 'levers', ())",
+    "cast(Any, task).pads",
+    "task: Any = create()",
+    "own: Any = data.task",
+    "def f(task: Any): ...",
+]
 BAD = [
     *((torch_rules.private_names_of_trainers_are_probed, "adopt.lightning_fit", text) for text in NAMES_OF_TRAINERS),
     *((torch_rules.torch_is_changed_in_one_file, "adopt.lightning_fit", text) for text in PATCHES_OF_LIBRARIES),
@@ -155,6 +166,8 @@ BAD = [
     ),
     (rules.a_librarys_model_names_no_strategy, ADAPTER, "type(plan.partition).__name__ == 'NodeShards'"),
     (rules.strategies_are_named_in_three_files, "job.composition", "x = job.parallel.strategy in ('hogwild',)"),
+    *((rules.kinds_of_task_are_told_apart_in_the_table, "train.step", text) for text in BRANCHES_ON_THE_KIND),
+    *((rules.calls_of_a_task_are_typed, "train.step", text) for text in UNTYPED_TASKS),
     (rules.modules_say_what_they_are, "layout.mesh", "x = 1"),
 ]
 

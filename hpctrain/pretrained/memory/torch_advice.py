@@ -40,7 +40,7 @@ class MemoryAdvice:
         total = sum(parts.values())
         trained = forecast.model.num_parameters(only_trainable=True)
         samples = count(forecast.num_samples(job, self._num_ranks), "sample")
-        unit = "pixels a side" if job.task.kind == "image_classification" else "tokens"
+        unit = "pixels a side" if job.data.source == "images" else "tokens"
         yield f"{job.model.pretrained}: {forecast.model.num_parameters():,} weights, {trained:,} trained"
         yield f"{count(self._num_ranks, 'GPU')}, micro-batches of {samples} of {forecast.length:,} {unit}"
         yield "\nmemory of a rank at its peak, from the config alone"

@@ -11,16 +11,18 @@ import torch
 from hpctrain.job.levers import chosen_levers, excluded_levers
 from hpctrain.job.settings import Job
 from hpctrain.layout.buckets import BucketParameter, cut_buckets
+from hpctrain.layout.rank_group import ALONE
 from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.adapters.torch_step_rounds import NUM_ROUNDS
 from hpctrain.parallel.data.gradient_sync.gradient_sync import BUCKETS_IN_BACKWARD, BUCKETS_ON_DEVICE
 from hpctrain.parallel.plan import DEFAULT_BUCKET_BYTES, DEVICE_BUCKET_BYTES, Plan
 from hpctrain.pretrained.memory.bucket_memory import BucketSize, bytes_in_pass
 from hpctrain.pretrained.memory.torch_shape_pass import PassShape, part_of_rank, trace_pass
+from hpctrain.pretrained.torch_task import PretrainedTask
 from hpctrain.sharding.torch_sharded_blocks import block_numbers
 from hpctrain.torch_support.tracing.torch_init_recorder import SMALL_BYTES
 from hpctrain.train.micro_batches import num_accumulated
-from hpctrain.train.tasks.find_task import task_of_config
+from hpctrain.train.tasks.kinds import task_class
 
 Parts = dict[str, float]
 
@@ -34,7 +36,10 @@ class PeakForecast:
     """
 
     def __init__(self, job: Job) -> None:
-        task = task_of_config(job)
+        included = task_class(job.task)
+        assert included is not None
+        assert issubclass(included, PretrainedTask)
+        task = included(job.data, job.model.model_copy(update={"added_tokens": []}), ALONE, {}, False, config_only=True)
         self.model = task.meta_model().to(getattr(torch, job.training.dtype))
         self.length: int = job.data.image_size or (_image_side(task.config) if task.reads_images else task.max_tokens)
         self._part = cache(partial(part_of_rank, self.model))
@@ -74,7 +79,6 @@ class PeakForecast:
         axes = Plan.fit(job.parallel, num_ranks).axes
         levers, _ = chosen_levers(training.levers, excluded_levers(job))
         shape = PassShape(
-            kind=job.task.kind,
             num_samples=self.num_samples(job, num_ranks),
             length=ceil(self.length / axes["domain"]),
             precision=training.precision,

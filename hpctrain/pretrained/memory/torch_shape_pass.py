@@ -23,8 +23,11 @@ from hpctrain.parallel.torch_activation_checkpointing import recompute_activatio
 from hpctrain.parallel.torch_split_block_inputs import SplitBlockInputs
 from hpctrain.pretrained.hub import quiet
 from hpctrain.pretrained.memory.torch_shape_trace import PassMoment, ShapeTensor, ShapeTrace
+from hpctrain.pretrained.torch_causal_lm import CausalLM
 from hpctrain.pretrained.torch_lever_pass import accept_layouts
 from hpctrain.pretrained.torch_lever_trials import attend_by_record
+from hpctrain.pretrained.torch_seq2seq import Seq2Seq
+from hpctrain.pretrained.torch_task import PretrainedTask
 from hpctrain.pretrained.torch_token_loss import token_losses
 from hpctrain.train.tasks.torch_task_engine import upcast
 
@@ -33,7 +36,6 @@ from hpctrain.train.tasks.torch_task_engine import upcast
 class PassShape:
     """All that decides the activations of a model. `length`: the tokens of a sample, or the side of an image."""
 
-    kind: str
     num_samples: int
     length: int
     precision: str
@@ -71,7 +73,7 @@ def part_of_rank(whole: torch.nn.Module, degree: int) -> torch.nn.Module:
     return model
 
 
-def trace_pass(task: Any, whole: torch.nn.Module, shape: PassShape) -> list[PassMoment]:
+def trace_pass(task: PretrainedTask, whole: torch.nn.Module, shape: PassShape) -> list[PassMoment]:
     """Return the moments of a forward and a backward pass. Raises ModelError."""
     model = part_of_rank(whole, shape.tensor)
     if shape.recomputes:
@@ -81,7 +83,7 @@ def trace_pass(task: Any, whole: torch.nn.Module, shape: PassShape) -> list[Pass
         with quiet(), in_precision(model, shape.precision):
             trace.watch(model)
             with trace:
-                if shape.kind == "causal_lm":
+                if isinstance(task, CausalLM):
                     _choose_levers(task, model, shape.levers)
                     trace.moments.clear()
                 _losses(task, model, shape).sum().backward()
@@ -99,7 +101,7 @@ def trace_pass(task: Any, whole: torch.nn.Module, shape: PassShape) -> list[Pass
     return trace.moments
 
 
-def _choose_levers(task: Any, model: Any, wanted: Sequence[str]) -> None:
+def _choose_levers(task: CausalLM, model: Any, wanted: Sequence[str]) -> None:
     """Training compares values to choose them. Shapes show whether the model changes the logits of its head."""
     levers = {*wanted}
     of_head = []
@@ -114,15 +116,15 @@ def _choose_levers(task: Any, model: Any, wanted: Sequence[str]) -> None:
     task.levers = tuple(levers)
 
 
-def _losses(task: Any, model: Any, shape: PassShape) -> Any:
+def _losses(task: PretrainedTask, model: Any, shape: PassShape) -> Any:
     tokens = torch.ones(shape.num_samples, shape.length, dtype=torch.int64)
-    if shape.kind == "causal_lm":
+    if isinstance(task, CausalLM):
         batch = task.collate([*tokens])
         losses = task.loss(upcast(model(**task.inputs(batch))), batch)
         return sum(losses.values()) if isinstance(losses, dict) else losses
     inputs = {"input_ids": tokens, "attention_mask": torch.ones_like(tokens)}
     inputs["attention_mask"][1:, -1] = 0  # padding needs a mask in each layer
-    if shape.kind == "seq2seq":
+    if isinstance(task, Seq2Seq):
         inputs["decoder_input_ids"] = tokens
     if task.reads_images:
         sizes = shape.num_samples, getattr(task.config, "num_channels", 3), shape.length, shape.length

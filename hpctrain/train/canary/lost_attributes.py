@@ -10,9 +10,10 @@ from typing import Any
 
 from hpctrain.base.formatting import listed
 from hpctrain.train.canary.canary import ENTRY, Canary
+from hpctrain.train.task import Task
 
 
-def restore_attributes(canary: Canary, task: Any, state: Mapping[str, Any], *, has_ema: bool) -> str:
+def restore_attributes(canary: Canary, task: Task, state: Mapping[str, Any], *, has_ema: bool) -> str:
     """Set those with which the canary agrees, and return a note. If there are none, the task stays as it is."""
     recorded = state.get(ENTRY, {}).get("attributes", {})
     present = {name: getattr(task, name) for name in recorded if isinstance(getattr(task, name, None), int | float)}

@@ -23,13 +23,10 @@ def canary_of(
     """
     plan, module = part.synchronizer.plan, part.engine.module
     probe: Probe
-    if task.kind or task.factory:
-        from hpctrain.train.canary.torch_probe import PretrainedProbe, TaskProbe
+    if part.task is not None:
+        from hpctrain.train.canary.torch_probe import probe_of
 
-        if task.kind:
-            probe = PretrainedProbe(data.task, module)
-        else:
-            probe = TaskProbe(data.task, module, data, is_private=is_private)
+        probe = probe_of(part.task, module, data, is_private=is_private)
     else:
         probe = NoiseProbe(data.train.sample_shape, data.preparation, model.factory, module, part.domain)
     replica, num_replicas = plan.part_of_batch(plan.axes["data"])

@@ -20,17 +20,18 @@ from hpctrain.launch.environment import detect_launcher
 from hpctrain.torch_support.tracing.torch_deferred_init import deferred_values, is_deferred, without_memory
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.train.canary.canary import Canary, why_unusable
-from hpctrain.train.canary.torch_probe import PretrainedProbe, TaskProbe
+from hpctrain.train.canary.torch_probe import probe_of
 from hpctrain.train.canary.torch_step_check import check_default_prediction
 from hpctrain.train.canary.verdicts import CanaryVerdict, not_compared
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.task import Task, overrides
+from hpctrain.train.task_kind import IncludedTask
 from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_engine import upcast
 from hpctrain.train.tasks.torch_task_model import seeded
 from hpctrain.train.tasks.torch_task_samples import CollatedBatch
 from hpctrain.train.tasks.torch_task_workload import trial_task
-from hpctrain.train.tasks.torch_trained_task import TrainedTask, tracked_state
+from hpctrain.train.tasks.torch_trained_task import TrainedTask, load_task_state
 
 _NEED_NO_VALUES = {"shape", "dtype", "device", "ndim", "requires_grad", "is_cuda", "size", "dim", "numel", "data_ptr"}
 
@@ -43,9 +44,9 @@ def check_loaded_task(
     def check(task: Task, data: TaskData | None) -> CanaryVerdict | None:
         return canary_alone(replace(trained, task=task), data, settings).check(checkpoint.state, has_ema=has_ema)
 
-    if settings.kind:
+    if isinstance(trained.task, IncludedTask):
         verdict = check(trained.task, None)
-        return [*cast(Any, trained.task).report, *([verdict.text] if verdict else [])]
+        return [*trained.task.report, *([verdict.text] if verdict else [])]
     try:
         data = _read_datasets(trained.task, checkpoint, seed)
     except Exception as error:  # the data may be gone, and the model needs none
@@ -77,15 +78,14 @@ def _read_datasets(task: Task, checkpoint: Checkpoint, seed: int) -> TaskData:
             data: TaskData = seeded(seed, partial(TaskData.of, other, seed=seed, rank=0, workers=0, prefetch=0))
         except Exception as error:
             raise DataError(f"datasets() of the task has raised {type(error).__name__}: {error}") from error
-        if "task" in checkpoint.state["tracked"]["objects"] and hasattr(other, "load_state_dict"):
-            other.load_state_dict(tracked_state(checkpoint, "task"))
+        load_task_state(other, checkpoint)
     return data
 
 
 def canary_alone(trained: TrainedTask, data: TaskData | None, settings: job.Task) -> Canary:
     """`data`: those of a user's task."""
     task, module = trained.task, trained.module
-    probe = PretrainedProbe(task, module) if settings.kind else TaskProbe(task, module, data)
+    probe = probe_of(task, module, data)
     has_step = overrides(task, "step")
 
     def outputs_for(collated: Any) -> Any:

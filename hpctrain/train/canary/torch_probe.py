@@ -20,7 +20,8 @@ from hpctrain.errors import DataError
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor
 from hpctrain.train.canary.probe import MADE_UP, error_factors, origins_of
 from hpctrain.train.canary.torch_user_state import attributes_kept, generators_seeded, own_generators
-from hpctrain.train.task import Task, arguments_of
+from hpctrain.train.task import Task, arguments_of, class_names_of
+from hpctrain.train.task_kind import IncludedTask
 from hpctrain.train.tasks.torch_task_data import TaskData, task_samples
 from hpctrain.train.tasks.torch_task_samples import TaskBatch, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
@@ -34,7 +35,7 @@ class TaskProbe:
 
     def __init__(self, task: Task, module: torch.nn.Module, data: TaskData | None, *, is_private: bool = False) -> None:
         """`is_private`: nothing that may be derived from the training data is recorded."""
-        self._task: Any = task
+        self._task = task
         self._module = module
         self._has_attributes = bool(data and not is_private)
         self._samples: dict[str, TaskSamples | None] = {}
@@ -45,9 +46,8 @@ class TaskProbe:
         if data and not is_private:
             self._samples[_TRAINING] = data.train
             self.arguments = arguments_of(task)
-            names = getattr(data.task, "class_names", None)
-            if isinstance(names, list | tuple | np.ndarray):
-                self.facts["the task's class_names"] = [*map(str, names)]
+            if (names := class_names_of(data.task)) is not None:
+                self.facts["the task's class_names"] = names
         self.may_be_shuffled = any(isinstance(samples, TaskStream) for samples in self._samples.values())
         classes = {*type(task).__mro__, *map(type, module.modules())}
         self.origins = origins_of((kind.__module__ for kind in classes), ["torch", "transformers", "peft"])
@@ -107,14 +107,15 @@ class TaskProbe:
             yield
 
 
-class PretrainedProbe(TaskProbe):
+class IncludedProbe(TaskProbe):
     """Implements `Probe` for a task of `task.kind`."""
 
-    def __init__(self, task: Task, module: torch.nn.Module) -> None:
+    def __init__(self, task: IncludedTask, module: torch.nn.Module) -> None:
         super().__init__(task, module, None)
-        self.facts = self._task.canary_facts
+        self.facts = task.canary_facts
+        self._compared = task.canary_outputs
         self._samples[MADE_UP] = task_samples(
-            self._task.canary_samples(), task.collate, seed=0, rank=0, workers=0, prefetch=0
+            task.canary_samples(), task.collate, seed=0, rank=0, workers=0, prefetch=0
         )
 
     def choose(self, most: int) -> tuple[str, list[int]]:
@@ -122,5 +123,12 @@ class PretrainedProbe(TaskProbe):
         return super().choose(len(self._samples[MADE_UP] or ()))
 
     def compared(self, outputs: Any, targets: Any) -> Any:
-        """See `PretrainedTask.canary_outputs`."""
-        return self._task.canary_outputs(outputs, targets)
+        """See `IncludedTask.canary_outputs`."""
+        return self._compared(outputs, targets)
+
+
+def probe_of(task: Task, module: torch.nn.Module, data: TaskData | None, *, is_private: bool = False) -> TaskProbe:
+    """`data`: those of a user's task."""
+    if isinstance(task, IncludedTask):
+        return IncludedProbe(task, module)
+    return TaskProbe(task, module, data, is_private=is_private)

@@ -69,7 +69,7 @@ def generators_seeded(generators: Iterable[Any], seed: int) -> Iterator[None]:
 
 
 @contextmanager
-def attributes_kept(task: Any) -> Iterator[None]:
+def attributes_kept(task: object) -> Iterator[None]:
     """A task may count its batches, collect their results, or keep running statistics."""
     attributes = vars(task)
     with ExitStack() as undo:

@@ -30,6 +30,8 @@ from hpctrain.train.scores.output_format import VOID, OutputFormat, format_of_da
 from hpctrain.train.scores.standard import OF_VALUES, StandardMetrics, check_scikit_learn
 from hpctrain.train.scores.tally import ClassTally
 from hpctrain.train.step import evaluate
+from hpctrain.train.task import class_names_of
+from hpctrain.train.task_kind import kind_of
 
 _STANDARD = "training.metrics"
 
@@ -74,7 +76,7 @@ class Scorer:
         """`adds_others`: see `StandardMetrics.choose`. Raises subclasses of InputError on all ranks."""
         self._engine = cast(Any, part.engine)  # with a task, a `TaskEngine`
         self._plan = part.synchronizer.plan
-        self._task = self._engine.task if job.has_task else None
+        self._task = part.task
         self._has_perplexity = "perplexity" in metrics_of(job)
         self._has_asked = bool(job.training.metrics)
         self._note = note
@@ -90,8 +92,9 @@ class Scorer:
             self.metric_objects = self._ranks.each(self._engine.metric_objects)
         self.names = [*dict.fromkeys(job.training.metrics), *self.metric_objects]
         self._entities: EntityTally | None = None
-        if job.task.kind == "token_classification" and are_entity_tags(self._engine.task.class_names):
-            self._entities = EntityTally(self._engine.task.class_names)
+        tags = class_names_of(self._task) if self._task is not None and kind_of(self._task).tags_words else None
+        if tags and are_entity_tags(tags):
+            self._entities = EntityTally(tags)
             self.names += ENTITY_METRICS
         if self.names:
             self._check_names(part)
@@ -115,7 +118,7 @@ class Scorer:
         try:
             form = self._format(data, job)
             has_vocabulary = form.rows_per_sample > 1 and (job.reads_text or form.width > MOST_IN_MATRIX)
-            if has_vocabulary or job.task.kind in ("causal_lm", "masked_lm", "seq2seq"):
+            if has_vocabulary or kind_of(self._task).has_vocabulary:
                 adds_others = False
             if adds_others and form.kind != "values" and find_spec("sklearn") is None:
                 self._note('figures by class need scikit-learn: pip install "hpctrain[report]"')
@@ -131,9 +134,9 @@ class Scorer:
         if self._task is None:
             return format_of_data(data, "adversarial" if job.draws else job.loss, reads_text=job.reads_text)
         asked = job.training.metrics
-        wants_values = asked[0] in OF_VALUES if asked else None
-        if job.task.kind == "text_classification":
-            wants_values = self._task.predicts_values
+        wants_values = kind_of(self._task).predicts_values
+        if wants_values is None and asked:
+            wants_values = asked[0] in OF_VALUES
         form: OutputFormat = self._engine.output_format(wants_values=wants_values)
         return form
 

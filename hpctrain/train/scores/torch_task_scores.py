@@ -8,13 +8,12 @@ from inspect import ismethod
 from math import prod
 from typing import Any
 
-import numpy as np
 import torch
 
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.run.metric_objects import MetricByRank
 from hpctrain.train.scores.output_format import OutputFormat
-from hpctrain.train.task import Task, overrides
+from hpctrain.train.task import Task, class_names_of, overrides
 
 _ADVICE = "define metric_inputs(self, outputs, batch) to return logits or values of shape (rows, columns), and targets"
 
@@ -48,8 +47,8 @@ def format_of_task(task: Task, example: OutputFormat | str, *, wants_values: boo
         raise SettingsError(f"{example}; {_ADVICE}")
     if example.kind != "classes" and wants_values is not None:
         example = replace(example, kind="values" if wants_values else "labels")
-    names = getattr(task, "class_names", None)
-    return replace(example, names=tuple(map(str, names))) if isinstance(names, list | tuple | np.ndarray) else example
+    names = class_names_of(task)
+    return example if names is None else replace(example, names=tuple(names))
 
 
 def metrics_of_task(task: Task, device: torch.device) -> dict[str, MetricByRank]:

@@ -4,29 +4,18 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, cast
+from typing import Any
 
+from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job import settings as job
-from hpctrain.job.pretrained import LOSSES_OF_CLASSIFIERS
 from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.models.factory import find_function
-from hpctrain.security.signing import verify_signature
 from hpctrain.train.task import Task, arguments_of, overrides
 from hpctrain.train.task_arguments import constructor_signature, inherited_signature
-
-_KINDS = {
-    "causal_lm": "hpctrain.pretrained.torch_causal_lm:CausalLM",
-    "masked_lm": "hpctrain.pretrained.torch_masked_lm:MaskedLM",
-    "seq2seq": "hpctrain.pretrained.torch_seq2seq:Seq2Seq",
-    "token_classification": "hpctrain.pretrained.torch_token_classification:TokenClassification",
-    "text_classification": "hpctrain.pretrained.torch_text_classification:TextClassification",
-    "image_classification": "hpctrain.pretrained.torch_image_classification:ImageClassification",
-}
-_OF_FIELDS = "hpctrain.fields.torch_task:FieldForecast"
-"""They stand on `Task` as those of users do, and are imported by name in the same way."""
+from hpctrain.train.tasks.kinds import task_class
 
 
 def task_factory(settings: job.Task) -> Callable[..., Any]:
@@ -56,25 +45,8 @@ def create_task(
     `saved`: for `task.kind`, the result of `saved_of_kind` for the weights that will be loaded.
     """
     settings = whole.task
-    if settings.forecasts_fields:
-        arguments = whole.data, whole.model, whole.training, whole.run.seed, group or Group(Solo()), saved
-        return cast(Task, find_function("task.kind", _OF_FIELDS)(*arguments, is_resumed=is_resumed))
-    if settings.kind:
-        ranks = RankGroup(group.rank, group.size, group.comm.gather_objects) if group else ALONE
-        if key := whole.model.pretrained_key:
-            ranks.each(lambda: None if ranks.rank else verify_signature(whole.model.pretrained, key))
-        saved = {**(saved or {})}
-        takes_new_classes = whole.training.new_weights or whole.run.has_old_meanings  # as a new head does
-        if takes_new_classes and not is_resumed:
-            saved.pop("classes", None)
-        pretrained = find_function("task.kind", _KINDS[settings.kind])(
-            whole.data, whole.model, ranks, saved, is_resumed
-        )
-        pretrained.access = whole.run.access
-        pretrained.has_privacy = whole.privacy.is_on or (is_resumed and saved.get("has_privacy", False))
-        if settings.kind in LOSSES_OF_CLASSIFIERS:
-            pretrained.choose_loss(whole.training.loss, whole.training.class_weights)
-        return cast(Task, pretrained)
+    if included := task_class(settings):
+        return included.of_job(whole, group or Group(Solo()), saved or {}, is_resumed=is_resumed)
     factory = find_function("task.factory", settings.factory)
     task = factory(**_options_for(factory, settings))
     if not isinstance(task, Task):
@@ -84,10 +56,12 @@ def create_task(
     return task
 
 
-def task_of_config(whole: job.Job) -> Any:
-    """Return the task of `task.kind` without weights, tokenizer and added tokens, for a forecast of its memory."""
-    model = whole.model.model_copy(update={"added_tokens": []})
-    return find_function("task.kind", _KINDS[whole.task.kind])(whole.data, model, ALONE, {}, False, config_only=True)
+def saved_of_kind(
+    whole: job.Job, checkpoint: Checkpoint, ranks: RankGroup = ALONE, *, is_given: bool = False
+) -> Mapping[str, Any] | None:
+    """See `IncludedTask.read_resumed`; None for the task of a user."""
+    included = task_class(whole.task)
+    return included.read_resumed(checkpoint, whole.model.pretrained, ranks, is_given=is_given) if included else None
 
 
 def check_arguments(task: Task, whole: job.Job, state: Mapping[str, Any], settings: Sequence[str]) -> list[str]:

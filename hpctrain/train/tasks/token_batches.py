@@ -13,6 +13,7 @@ from hpctrain.comm.operation import Op
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Training
 from hpctrain.parallel.plan import Plan
+from hpctrain.train.task_kind import TaskKind
 
 
 @dataclass(frozen=True)
@@ -34,8 +35,10 @@ class TokenBatches:
     lockstep: Group | None = None
 
     @classmethod
-    def of(cls, task: Any, training: Training, plan: Plan) -> TokenBatches:
-        """`task` is a `TextTask` whose model is distributed. Raises SettingsError."""
+    def of(cls, task: TaskKind, training: Training, plan: Plan) -> TokenBatches | None:
+        """For a task whose model is distributed; None if its samples are no texts. Raises SettingsError."""
+        if not task.max_tokens:
+            return None
         limit = training.micro_batch_tokens
         if not limit:
             return cls(task.num_tokens)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -15,7 +15,6 @@ from hpctrain.nn.torch_dropout import allow_masks_by_pass
 from hpctrain.parallel.distribute import distribute_with
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.run import Run
-from hpctrain.run.tf32 import using_tf32
 from hpctrain.torch_support.torch_layer_kinds import NormBase
 from hpctrain.torch_support.tracing.torch_pytree import is_tensor
 from hpctrain.train.engines.build_engine import check_lr_factors
@@ -23,13 +22,12 @@ from hpctrain.train.engines.torch_compile import compile_in_place
 from hpctrain.train.forecast.memory_check import agreed_room, size_check
 from hpctrain.train.micro_batches import num_accumulated
 from hpctrain.train.task import Task
-from hpctrain.train.tasks.torch_constant_weights import hold_constants
+from hpctrain.train.task_kind import kind_of
 from hpctrain.train.tasks.torch_task_engine import TaskModel, on_device
 from hpctrain.train.tasks.torch_task_model import (
     backbones_in_evaluation_mode,
     checked_inputs,
     create_module,
-    trial_pass,
     try_out_job,
 )
 from hpctrain.train.tasks.torch_task_samples import FirstSamples
@@ -66,7 +64,7 @@ def distribute_task(
         ranks.each(lambda: samples.example)  # all fail together
         with task_workload(task, job, samples, run.world) as workload:
             expected = forecast_on_rank_0(job, workload, fits)
-    has_base = bool(job.task.kind and job.model.lora)
+    has_base = bool(job.model.pretrained and job.model.lora)
     deferred = is_divided or job.parallel.shard == "parameters" or (has_base and job.training.precision != "full")
     module = ranks.each(
         lambda: create_module(
@@ -85,7 +83,7 @@ def distribute_task(
                 f'"{name}" learns in evaluation mode, as model.factory has returned it. To use its dropout and batch '
                 f"statistics, call train() on it, or set {WAY_BACK}"
             )
-    frozen_base = hold_constants(task, module, job, run, is_trial=is_trial) if has_base else None
+    frozen_base = kind_of(task).hold_constants(module, job, run, is_trial=is_trial)
     if not is_trial and (norms := _half_frozen_norms(module)):
         run.note(
             f'the layer "{norms[0]}" has frozen weights, but is in training mode, so its running statistics change. To '
@@ -95,11 +93,8 @@ def distribute_task(
         ranks.each(lambda: required_placements(module, mesh.axes["tensor"]))
     example = ranks.each(lambda: prepare(samples.example.collated))
     inputs = ranks.each(lambda: checked_inputs(task, example, job) if is_divided or mesh.axes["domain"] > 1 else ())
-    levers = ""
-    if job.task.is_tuning:  # after `checked_inputs`: the checks of a mesh take single samples out of a padded batch
-        # NVIDIA's images turn TF32 on, and these trials compare more digits than it has.
-        with using_tf32(False), trial_pass(module, cast(Any, task).trial_precision(module, job)):
-            levers = cast(Any, task).prepare_model(module, example, job)
+    # After `checked_inputs`: the checks of a mesh take single samples out of a padded batch.
+    levers = kind_of(task).prepare_model(module, example, job)
     terms = ranks.each(lambda: try_out_job(task, module, job, samples, prepare, mesh.axes["data"]))
     if terms.constant_terms and not is_trial:
         run.note(

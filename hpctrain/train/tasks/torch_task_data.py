@@ -14,6 +14,7 @@ from hpctrain.run.loading.source_choice import num_samples_of
 from hpctrain.run.loading.torch_reader import Collate, SampleReader
 from hpctrain.run.loading.torch_stream_source import is_stream
 from hpctrain.train.task import Task, overrides
+from hpctrain.train.task_kind import IncludedTask
 from hpctrain.train.tasks.torch_task_samples import TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
 
@@ -45,12 +46,11 @@ class TaskData:
         train, test = samples(found[0]), None if found[1] is None else samples(found[1])
         if not train:
             raise DataError(f"the training data of the task {type(task).__name__} have no samples")
-        summary = f"{type(found[0]).__name__}: {train.amount} training and {test.amount if test else 0} test samples"
-        if (described := getattr(task, "describe_data", None)) is not None:  # the tasks of task.kind
-            name, report, fingerprint, test_fingerprint = described()
-            summary = f"{name}:{summary.partition(':')[2]}"
-            return cls(task, train, test or None, summary, report, {}, fingerprint, test_fingerprint)
-        return cls(task, train, test or None, summary)
+        amounts = f"{train.amount} training and {test.amount if test else 0} test samples"
+        if not isinstance(task, IncludedTask):
+            return cls(task, train, test or None, f"{type(found[0]).__name__}: {amounts}")
+        summary = f"{task.data_name}: {amounts}"
+        return cls(task, train, test or None, summary, (*task.report,), {}, task.fingerprint, task.test_fingerprint)
 
 
 def task_samples(

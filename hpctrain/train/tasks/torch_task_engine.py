@@ -41,6 +41,7 @@ from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.scores.output_format import OutputFormat
 from hpctrain.train.scores.torch_task_scores import format_of_task, metrics_of_task
 from hpctrain.train.task import Task, overrides
+from hpctrain.train.task_kind import kind_of
 from hpctrain.train.tasks.torch_task_draws import DrawsByLayer, KeyedByLayer, SeededDraws
 from hpctrain.train.tasks.torch_task_rates import step_at_rate
 from hpctrain.train.tasks.torch_task_samples import CollatedBatch
@@ -59,7 +60,7 @@ class TaskModel:
         prepare: moves a batch to the device.
         expected: the forecast of a step, if there is one.
         levers: for the header; empty for a task that has none.
-        frozen_base: the result of `hold_constants`, with LoRA.
+        frozen_base: see `TaskKind.hold_constants`.
     """
 
     module: torch.nn.Module
@@ -91,7 +92,7 @@ class TaskEngine(LoopChunks):
             super().__init__(stage.model if stage else module, stage.chunks if stage else {0: whole}, loss, stage=stage)
         self.module, self.optimizer = module, synchronizer.optimizers
         self.levers = model.levers
-        self.joins_samples = bool(model.levers) and not cast(Any, task).pads
+        self.joins_samples = bool(model.levers) and not kind_of(task).pads
         self._current = SeededDraws(0, 0)
         self._task, self._synchronizer, self._terms = task, synchronizer, terms
         self._seed, self._prepare, self._has_own_schedule = seed, model.prepare, has_own_schedule
@@ -316,8 +317,7 @@ class TaskEngine(LoopChunks):
 
 def attention_backends(task: Task) -> AbstractContextManager[None]:
     """Context for the passes of a task, with their recomputation. Only those of `task.kind` know their lengths."""
-    varies = getattr(task, "batches_vary_in_length", False)
-    return without_attention_plans() if varies else nullcontext()
+    return without_attention_plans() if kind_of(task).batches_vary_in_length else nullcontext()
 
 
 @contextmanager

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import torch
 
@@ -35,6 +35,7 @@ from hpctrain.torch_support.tracing.torch_initial_state import WithoutInitialSta
 from hpctrain.torch_support.tracing.torch_pytree import call_with
 from hpctrain.train.engines.build_engine import check_rates
 from hpctrain.train.task import Task, overrides
+from hpctrain.train.task_kind import kind_of
 from hpctrain.train.tasks.torch_factory_task import FactoryTask
 from hpctrain.train.tasks.torch_task_engine import evaluation_mode, upcast
 from hpctrain.train.tasks.torch_task_rates import groups_with_rate
@@ -64,7 +65,7 @@ def create_module(
     `size_check`: see `torch_weight_count`.
     """
     in_float64 = dtype == "float64"
-    own = getattr(task, "deferred_model", None)  # of a task that reads its weights from files
+    own = kind_of(task).deferred_loader()
     can_wait = deferred and not (own and in_float64)
     make = (own or partial(deferred_init, task.model)) if can_wait else task.model
     module = seeded(seed, partial(checked_model, make, own or task.model, size_check) if size_check else make)
@@ -120,8 +121,8 @@ def try_out_job(
     training = job.training
     num_samples = 2
     batch = samples.example.collated
-    if job.task.kind == "causal_lm":  # the whole model may have no room for a long text
-        batch = task.collate([cast(Any, task).example()] * num_samples)
+    if (short := kind_of(task).short_batch(num_samples)) is not None:
+        batch = short
     elif (training.batch_per_rank or training.batch_size / num_replicas) <= training.accumulate:
         num_samples = 1
         batch = samples.first(num_samples).collated
@@ -156,11 +157,7 @@ def trial_pass(module: torch.nn.Module, precision: str = "full") -> Iterator[Non
 
 def checked_inputs(task: Task, example: Any, job: Job) -> Any:
     """Those with which a division of the model is checked. Short texts are enough."""
-    inputs, shortened = task.inputs(example), getattr(task, "shortened", None)
-    parallel = job.parallel
-    if shortened and job.task.kind:
-        return shortened(inputs, parallel.domain)
-    return shortened(inputs) if shortened and parallel.tensor != 1 and parallel.domain == 1 else inputs
+    return kind_of(task).shortened(task.inputs(example), job.parallel.domain)
 
 
 def optimizer_of(task: Task, module: torch.nn.Module, settings: Optimizer, dtype: str) -> tuple[Any, float]:

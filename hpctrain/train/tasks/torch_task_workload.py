@@ -45,7 +45,7 @@ from hpctrain.torch_support.tracing.torch_initial_state import allocate_initial_
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot, unchanged
 from hpctrain.train.engines.torch_engine import TorchEngine
-from hpctrain.train.task import Task, overrides
+from hpctrain.train.task import Task, load_state, overrides, saved_state
 from hpctrain.train.tasks.find_task import check_methods, create_task
 from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_engine import on_device, upcast
@@ -95,9 +95,8 @@ def task_workload_alone(job: Job) -> AbstractContextManager[TaskWorkload]:
 def trial_task(task: Task) -> Iterator[Task]:
     """Context with a copy of the task. Afterwards its state and the buffers of its modules are as before."""
     with ExitStack() as undo, CountedSamples(count=False):
-        own: Any = task
-        if hasattr(own, "state_dict") and hasattr(own, "load_state_dict"):
-            undo.callback(own.load_state_dict, deepcopy(own.state_dict()))
+        if (state := deepcopy(saved_state(task))) is not None:
+            undo.callback(load_state, task, lambda: state)
         for value in vars(task).values():
             if isinstance(value, torch.nn.Module):
                 buffers = BufferSnapshot(value)

@@ -20,13 +20,12 @@ from hpctrain.run.saving.state_tree import decode
 from hpctrain.torch_support.torch_dtypes import cast_module
 from hpctrain.torch_support.tracing.torch_deferred_init import defer, device_of, is_deferred
 from hpctrain.torch_support.tracing.torch_pytree import call_with
-from hpctrain.train.task import Task, overrides
-from hpctrain.train.tasks.find_task import create_task
+from hpctrain.train.task import Task, load_state, overrides
+from hpctrain.train.task_kind import IncludedTask, kind_of
+from hpctrain.train.tasks.find_task import create_task, saved_of_kind
+from hpctrain.train.tasks.kinds import task_class
 from hpctrain.train.tasks.torch_task_engine import attention_backends, on_device
 from hpctrain.train.tasks.torch_task_model import seeded
-from hpctrain.train.weights_origin import saved_of_kind
-
-_RECORDS_AT_ONCE = 8
 
 
 @dataclass(frozen=True)
@@ -43,7 +42,6 @@ class TrainedTask:
     task: Task
     step: int
     _in_float64: bool
-    _is_pretrained: bool = False
 
     def outputs(self, inputs: Any) -> Any:
         """Those of the model, without gradients, for `inputs` as the task's `inputs()` returns them."""
@@ -56,18 +54,12 @@ class TrainedTask:
         The model of `task.kind` also takes texts, chats, records, images or their paths. For these, and for a task
         that defines its predictions, the result is the column "prediction" of `hpctrain predict`.
         """
-        task: Any = self.task
+        task, kind = self.task, kind_of(self.task)
         samples = [samples] if isinstance(samples, str | Path) else [*samples]
-        if self._is_pretrained and not (samples and isinstance(samples[0], tuple | torch.Tensor)):
-            records = task.as_records(samples)
-            at_once = _RECORDS_AT_ONCE
-            if hasattr(task, "prompt_batches"):
-                task.prompt_batches = task.prompt_batches.for_model(self.module, 1, _RECORDS_AT_ONCE)
-                at_once = task.prompt_batches.rows
-            batches = (records[start : start + at_once] for start in range(0, len(records), at_once))
-            return [entry for batch in batches for entry in self._predicted(task.collate_records(batch))]
+        if kind.reads_records and not (samples and isinstance(samples[0], tuple | torch.Tensor)):
+            return [entry for batch in kind.record_batches(samples, self.module) for entry in self._predicted(batch)]
         batch = task.collate(samples)
-        if not self._is_pretrained and (overrides(task, "prediction_columns") or overrides(task, "prediction_step")):
+        if not kind.reads_records and (overrides(task, "prediction_columns") or overrides(task, "prediction_step")):
             return self._predicted(batch)
         return self.outputs(task.inputs(self.prepared(batch)))
 
@@ -87,6 +79,12 @@ def tracked_state(checkpoint: Checkpoint, name: str) -> Any:
     return decode(ArraysBelow(checkpoint, tree_prefix(checkpoint, name)).read)
 
 
+def load_task_state(task: Task, checkpoint: Checkpoint) -> None:
+    """Give the task the state that it had in the checkpoint, if it had any."""
+    if "task" in checkpoint.state["tracked"]["objects"]:
+        load_state(task, partial(tracked_state, checkpoint, "task"))
+
+
 def load_task(
     job: Job, checkpoint: Checkpoint, given: Task | None, *, ema: bool, deferred: bool = False, changed: str = "refuse"
 ) -> TrainedTask:
@@ -98,30 +96,29 @@ def load_task(
     advice = "pass the task that was trained, as in hpctrain.load_model(run, task=Rain(...))"
     in_float64, objects = job.training.dtype == "float64", checkpoint.state["tracked"]["objects"]
 
-    tree = partial(tracked_state, checkpoint)
-
     def read(array: str) -> torch.Tensor:
         return torch.from_numpy(checkpoint.read(array))
 
     job = job.model_copy(update={"data": job.data.model_copy(update={"changed": changed})})
-    if job.task.is_tuning and job.model.options.get("attn_implementation", "eager") != "eager":
+    if job.model.pretrained and job.model.options.get("attn_implementation", "eager") != "eager":
         # The kernel of training may need a GPU and 16 bits.
         options = {name: value for name, value in job.model.options.items() if name != "attn_implementation"}
         job = job.model_copy(update={"model": job.model.model_copy(update={"options": options})})
     with generators_kept():
         try:
-            saved = saved_of_kind(job.task, checkpoint, job.model.pretrained)
+            saved = saved_of_kind(job, checkpoint)
             create = partial(create_task, job, saved=saved, is_resumed=True)
-            task: Any = given or seeded(job.run.seed, create)
+            task: Task = given or seeded(job.run.seed, create)
         except ModelError as error:
-            raise ModelError(f"{error}" if job.task.kind else f"{error}; or {advice}") from None
-        if job.task.kind and "task" in objects:  # the classes of its model
-            task.load_state_dict(tree("task"))
-        module = seeded(job.run.seed, task.deferred_model if deferred and "layout" in objects["model"] else task.model)
+            raise ModelError(f"{error}" if task_class(job.task) else f"{error}; or {advice}") from None
+        if isinstance(task, IncludedTask):  # the classes of its model
+            load_task_state(task, checkpoint)
+        load_deferred = kind_of(task).deferred_loader() if deferred and "layout" in objects["model"] else None
+        module = seeded(job.run.seed, load_deferred or task.model)
     if in_float64:
         cast_module(module, torch.float64)
 
-    weights = {} if "layout" in objects["model"] else tree("model")["model"]
+    weights = {} if "layout" in objects["model"] else tracked_state(checkpoint, "model")["model"]
     waiting = {name: p for name, p in module.named_parameters(remove_duplicate=False) if is_deferred(p)}
     for name, array in weight_arrays(checkpoint, ema=ema).items():
         if name in waiting:
@@ -134,6 +131,5 @@ def load_task(
     except RuntimeError as error:
         cause = " ".join(str(error).split())[:600]
         raise ModelError(f"the model of the task does not fit {checkpoint.path}: {advice}. {cause}") from None
-    if "task" in objects and hasattr(task, "load_state_dict"):
-        task.load_state_dict(tree("task"))
-    return TrainedTask(module.eval(), task, checkpoint.step, in_float64, job.task.is_tuning)
+    load_task_state(task, checkpoint)
+    return TrainedTask(module.eval(), task, checkpoint.step, in_float64)

@@ -32,7 +32,9 @@ from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.node_storage import NodeStorage
 from hpctrain.train.task import Callback, Task, overrides
-from hpctrain.train.tasks.find_task import check_methods, create_task
+from hpctrain.train.task_kind import kind_of
+from hpctrain.train.tasks.find_task import check_methods, create_task, saved_of_kind
+from hpctrain.train.tasks.kinds import task_class
 from hpctrain.train.tasks.token_batches import TokenBatches
 from hpctrain.train.tasks.torch_distribute_task import distribute_task
 from hpctrain.train.tasks.torch_task_data import TaskData
@@ -49,7 +51,7 @@ from hpctrain.train.tasks.torch_task_rates import (
 from hpctrain.train.tasks.torch_task_sampler import SamplerLoader, task_sampling
 from hpctrain.train.tasks.torch_task_samples import TaskLoader, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream, task_loader
-from hpctrain.train.weights_origin import pretrained_of, read_origin, saved_of_kind, state_of_task
+from hpctrain.train.weights_origin import read_origin
 
 if TYPE_CHECKING:
     from hpctrain.costs.mesh_step import MeshStep
@@ -65,13 +67,11 @@ class UserTask:
         self._ranks.each(lambda: run.device)  # before the task allocates on a GPU
         saved = None
         if run.checkpoint is not None and task is None:
-            saved = saved_of_kind(job.task, run.checkpoint, job.model.pretrained, self._ranks, is_given=True)
-        elif job.task.kind and task is None:
-            saved = read_origin(
-                run, job.training.initial_weights, pretrained_of if job.task.is_tuning else state_of_task
-            )
+            saved = saved_of_kind(job, run.checkpoint, self._ranks, is_given=True)
+        elif task is None and (included := task_class(job.task)):
+            saved = read_origin(run, job.training.initial_weights, included.read_saved)
         create = partial(create_task, job, run.world, saved, is_resumed=run.checkpoint is not None)
-        self._task = self._ranks.each(lambda: task or seeded(run.seed, create))
+        self._task: Task = self._ranks.each(lambda: task or seeded(run.seed, create))
         self._ranks.each(lambda: check_methods(self._task, job))
         run.metric_objects.watch()  # the module of the task may have imported torchmetrics
 
@@ -122,6 +122,7 @@ class UserTask:
     ) -> TaskOnRank:
         """Also loads the model, the optimizers and the callbacks, if the run is continued."""
         run, task, ranks = self._run, self._task, self._ranks
+        kind = kind_of(task)
 
         def optimizer_for(module: torch.nn.Module, example: Any) -> tuple[Any, float]:
             optimizer, base_lr = optimizer_of(task, module, job.optimizer, job.training.dtype)
@@ -139,15 +140,15 @@ class UserTask:
             passes, costs = ranks.each(
                 lambda: task_sampling(task, data.train, run, batch_size, is_batch_divided=is_divided)
             )
-        if job.task.kind and "balanced" in getattr(task, "levers", ()) and plan.num_replicas > 1:
-            costs = SampleCosts(lambda index: cast(Any, task).sample_cost(data.train.reader.dataset[index]), None)
+        if (cost := kind.sample_cost()) and plan.num_replicas > 1:
+            costs = SampleCosts(lambda index: cost(data.train.reader.dataset[index]), None)
         if passes:
             passes.agree(run.world)
             steps_per_epoch = passes.length or 0
         total_steps = job.training.max_steps or job.training.epochs * steps_per_epoch
-        if job.task.kind and hasattr(task, "keep_decoded") and total_steps > steps_per_epoch and not is_trial:
+        if total_steps > steps_per_epoch and not is_trial:
             # Only here, so that the copy takes its share of the memory that the model has left.
-            for note in task.keep_decoded(NodeStorage(run.world, job.data.decoded_copy)):
+            for note in kind.keep_decoded(NodeStorage(run.world, job.data.decoded_copy)):
                 run.note(note)
         scheduler = None if is_trial else ranks.each(lambda: task.schedule(optimizer, total_steps))
         callbacks = [] if is_trial else ranks.each(lambda: _callbacks_of(task))
@@ -159,8 +160,8 @@ class UserTask:
             self._track(module, optimizer, callbacks, keeps_options=scheduler is None)
 
         tokens = None
-        if job.task.kind and hasattr(task, "num_tokens") and not job.privacy.is_on:  # lengths would reveal samples
-            tokens = ranks.each(lambda: TokenBatches.of(task, job.training, plan))
+        if not job.privacy.is_on:  # lengths would reveal samples
+            tokens = ranks.each(lambda: TokenBatches.of(kind, job.training, plan))
         loader = partial(
             task_loader,
             run=run,
@@ -178,15 +179,10 @@ class UserTask:
         if passes:
             train_loader = partial(SamplerLoader, passes=passes, costs=costs, **loader.keywords)
         of_settings = partial(learning_rate, job.schedule, model.base_lr, num_replicas=plan.num_replicas)
-        model_name = f"{type(module).__name__} of {type(task).__name__}"
-        if job.task.forecasts_fields:
-            model_name = cast(Any, task).model_name
-        elif job.task.is_tuning:
-            model_name = job.model.pretrained + (" with LoRA" if job.model.lora else "")
-            if not is_trial:
-                for note in cast(Any, task).model_notes:
-                    run.note(note)
-        state = {"pretrained": cast(Any, task).describe_model()} if job.task.is_tuning else {}
+        if not is_trial:
+            for note in kind.model_notes:
+                run.note(note)
+        state = kind.checkpoint_entries()
         if model.frozen_base:
             state[FROZEN_BASE] = model.frozen_base
             run.tracked.constants = model.frozen_base["arrays"]
@@ -198,11 +194,12 @@ class UserTask:
             train_loader=_train_loader(train_loader, data.train, plan),
             test_loader=partial(_test_loader, loader, data.test, plan),
             learning_rate=partial(next_rate, optimizer, None if has_own_schedule else of_settings),
-            model_name=model_name,
+            model_name=kind.model_name or f"{type(module).__name__} of {type(task).__name__}",
             numbers="float64" if job.training.dtype == "float64" else "torch",
             state=state,
             expected=model.expected,
             callbacks=callbacks,
+            task=task,
         )
 
     def _choose_memory_format(self, module: Any, optimizer: Any, example: Any, job: Job, mesh: Mesh) -> None:

@@ -54,7 +54,7 @@ def losses(run):
 
 def in_one_process(trainer, job):
     """The losses and the weights of a plain loop over the same batches."""
-    task = FieldForecast(job.data, job.model, job.training, job.run.seed, Group(Solo()), None, is_resumed=False)
+    task = FieldForecast(job, Group(Solo()), {}, is_resumed=False)
     windows, _ = task.datasets()
     model = task.model()
     optimizer, values = torch.optim.SGD(model.parameters(), 0.05), []

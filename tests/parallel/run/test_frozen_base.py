@@ -47,7 +47,7 @@ class Project:
     def train_whole(self, *arguments):
         """Like releases whose checkpoints hold the base."""
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("hpctrain.train.tasks.torch_distribute_task.hold_constants", lambda *_, **__: None)
+            patch.setattr("hpctrain.pretrained.torch_task.hold_constants", lambda *_, **__: {})
             return self.train(*arguments)
 
     def checkpoint(self, *words):

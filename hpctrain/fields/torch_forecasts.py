@@ -27,7 +27,8 @@ class FieldForecasts:
     def __init__(self, run: RestoredRun, leads: int | None, batch_size: int | None, *, needs_truth: bool) -> None:
         """`leads`, `batch_size`: the options."""
         self._run = run
-        self.task: FieldForecast = run.task.task
+        assert isinstance(run.task.task, FieldForecast)
+        self.task = run.task.task
         self.task.use_for(leads, needs_truth=needs_truth)
         self._data = run.open_labelled()
         self.windows: FieldWindows = self._data.test.reader.dataset

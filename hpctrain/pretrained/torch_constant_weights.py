@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from pathlib import Path
+from typing import Any, Protocol
 
 import torch
 
@@ -15,7 +16,19 @@ from hpctrain.torch_support.tracing.torch_deferred_init import materialize_as
 _SIXTEEN_BITS = {"bf16_mixed": torch.bfloat16, "fp16_mixed": torch.float16}
 
 
-def hold_constants(task: Any, module: torch.nn.Module, job: Job, run: Run, *, is_trial: bool) -> dict[str, Any]:
+class BaseFiles(Protocol):
+    """The part of a `PretrainedTask` that knows the files of its model."""
+
+    folder: Path
+    commit: str
+    saved_base: Any
+    unchanged_weights: dict[str, Any]
+
+    def model_files(self) -> list[str]:
+        """Return their names."""
+
+
+def hold_constants(task: BaseFiles, module: torch.nn.Module, job: Job, run: Run, *, is_trial: bool) -> dict[str, Any]:
     """Prepare the undistributed module of a `PretrainedTask`. All ranks.
 
     Returns the entry that `checkpoint/frozen_base.py` describes; nothing if checkpoints must hold all weights.
@@ -35,7 +48,7 @@ def hold_constants(task: Any, module: torch.nn.Module, job: Job, run: Run, *, is
     return entry if arrays else {}
 
 
-def _describe(task: Any, arrays: dict[str, Any], job: Job, run: Run) -> dict[str, Any]:
+def _describe(task: BaseFiles, arrays: dict[str, Any], job: Job, run: Run) -> dict[str, Any]:
     ranks = run.session.world.ranks
     saved = task.saved_base or {"files": {}, "arrays": {}}
     files = saved["files"]  # a resumed run has compared them

@@ -15,10 +15,10 @@ from hpctrain.base.printable import shell_line
 from hpctrain.errors import InputError, Preempted
 from hpctrain.fields.forecast_layout import ForecastLayout
 from hpctrain.fields.forecast_store import ForecastStore
+from hpctrain.fields.torch_forecasts import FieldForecasts
 from hpctrain.inference.progress import SampleProgress, tell_supervisor
 from hpctrain.inference.restored_run import RestoredRun
 from hpctrain.inference.settings import result_options
-from hpctrain.inference.torch_field_forecasts import FieldForecasts
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.security.access import Access
 from hpctrain.train.outputs import SampleOutputs
@@ -29,11 +29,7 @@ _RECORD_SECONDS = 1.0  # a kill loses the starts of so long a time, or of one ro
 def write_forecasts(run: RestoredRun, given: argparse.Namespace, store: ForecastStore) -> int:
     """Return the exit code. All ranks."""
     ranks = run.world.ranks
-    for flag, value in (
-        ("--keep", given.keep),
-        ("--embeddings", given.embeddings),
-        ("--max-new-tokens", given.max_new_tokens),
-    ):
+    for flag, value in (("--keep", given.keep), ("--embeddings", given.embeddings)):
         if value:
             raise InputError(f"{flag} is not for forecasts of fields: omit it")
     _check_not_data(store.path, given.data or run.job.data.test_path or run.job.data.path)

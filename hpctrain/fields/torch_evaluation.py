@@ -14,11 +14,13 @@ from hpctrain.fields.pictures import draw_curves, draw_maps
 from hpctrain.fields.schema import TARGET
 from hpctrain.fields.scores import FORECASTS, FieldScores, error_sums
 from hpctrain.fields.time_axis import label_in_words
-from hpctrain.inference.evaluation import MAPS, Evaluation
+from hpctrain.fields.torch_forecasts import FieldForecasts
+from hpctrain.inference.evaluation import Evaluation
 from hpctrain.inference.progress import SampleProgress
 from hpctrain.inference.restored_run import RestoredRun
-from hpctrain.inference.torch_field_forecasts import FieldForecasts
 from hpctrain.train.outputs import host_copy
+
+MAPS = "-maps"
 
 
 def evaluate_fields(run: RestoredRun, given: argparse.Namespace, data_name: str) -> Evaluation:
