@@ -16,7 +16,7 @@ from urllib.parse import unquote
 
 import numpy as np
 
-from hpctrain.data.sources.files import visible_files
+from hpctrain.data.sources.files import list_folder
 from hpctrain.data.sources.kinds import open_source
 from hpctrain.data.sources.source import SourceOptions, import_for
 from hpctrain.errors import DataError
@@ -81,7 +81,7 @@ def _csv(settings: Data) -> dict[str, Any]:
 def _parquet(settings: Data) -> dict[str, Any]:
     """All columns of the first file and of its folders were features, also the index of pandas."""
     root = Path(settings.path)
-    files = [root] if root.is_file() else [Path(str(file)) for file in visible_files(root)]
+    files = [root] if root.is_file() else [Path(str(file)) for file in list_folder(root).files]
     first = next((file for file in files if file.suffix in (".parquet", ".parq") or file.name[:5] == "part-"), root)
     folders = first.relative_to(root).parts[:-1]
     names = import_for("parquet", "pyarrow.parquet", "pyarrow").read_schema(first).names

@@ -16,7 +16,7 @@ from hpctrain.data.preparation_file import from_arrays, stored_layout, trained_m
 from hpctrain.data.sources.as_trained import AsTrained
 from hpctrain.data.sources.channels import ChannelsFirst
 from hpctrain.data.sources.csv_numbers import NumberFormat
-from hpctrain.data.sources.files import place_of, reading, visible_files
+from hpctrain.data.sources.files import list_folder, place_of, reading
 from hpctrain.data.sources.kinds import open_together
 from hpctrain.data.sources.names import TARGET_NAMES
 from hpctrain.data.sources.source import Source
@@ -112,7 +112,7 @@ def _kind(settings: Data) -> str:
         return "text"
     with reading("the data"):
         place = place_of(settings.path)
-        files = visible_files(place) if settings.source in _TABLES and place.is_dir() else [place]
+        files = list_folder(place).files if settings.source in _TABLES and place.is_dir() else [place]
     kinds = {kind for file in files for kind, end in _ENDINGS.items() if re.search(rf"\.({end})$", file.name.lower())}
     return kinds.pop() if len(kinds) == 1 else settings.source
 

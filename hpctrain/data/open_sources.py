@@ -136,6 +136,7 @@ def source_options(settings: Data, predicts: str) -> SourceOptions:
         is_streamed=settings.order == "chunks" and settings.source == "parquet",
         marks=Marks(settings.missing_marks),
         other_grid=_among_first_files(settings),
+        legacy_files=settings.legacy_files,
     )
 
 

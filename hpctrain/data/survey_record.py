@@ -169,6 +169,9 @@ def findings_about(
     if record is None or not ranks.once(lambda: files is not None):
         return UNRECORDED
     conditions = settings.model_dump(mode="json", exclude=_WITHOUT_EFFECT, exclude_defaults=True)
+    # The findings of 0.3.0 do not name this setting, and hold only if it is true.
+    if not conditions.pop("legacy_files", False) and settings.source in ("csv", "images"):
+        conditions["legacy_files"] = False
     return record.identify(files or (), [path for path in paths if path], ranks).given(sorted(conditions.items()))
 
 

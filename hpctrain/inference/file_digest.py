@@ -7,7 +7,7 @@ from operator import add
 from pathlib import Path
 from zlib import crc32
 
-from hpctrain.data.sources.files import existing, num_bytes, parts_below, reading, visible_files
+from hpctrain.data.sources.files import HIDDEN, existing, list_folder, num_bytes, parts_below, reading
 from hpctrain.layout.blocks import block
 from hpctrain.layout.rank_group import RankGroup
 
@@ -15,16 +15,17 @@ _PIECE_BYTES = 2**20
 _MOST_PIECES = 1024
 
 
-def files_digest(path: str, ranks: RankGroup) -> str:
+def files_digest(path: str, ranks: RankGroup, hidden: tuple[str, ...] = HIDDEN) -> str:
     """A digest of the names, sizes and bytes of a file or a folder. All ranks, each of which reads a part.
 
     Of large data only evenly spread pieces are read, and the times of local files stand for the rest.
+    `hidden`: see `list_folder`.
     """
     root = ranks.each(lambda: existing(path, "a file or a folder"))
 
     def choose_pieces() -> tuple[str, list[tuple[str, int]]]:
         with reading(str(root)):
-            files = [root] if root.is_file() else visible_files(root)
+            files = [root] if root.is_file() else list_folder(root, hidden).files
             sizes = {"/".join(parts_below(root, file)): num_bytes(file) for file in files}
             pieces = [(name, start) for name, size in sizes.items() for start in range(0, size, _PIECE_BYTES)]
             step = 1 + len(pieces) // _MOST_PIECES

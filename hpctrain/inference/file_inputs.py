@@ -17,6 +17,8 @@ from hpctrain.data.new_data import missing_error, open_new
 from hpctrain.data.open import OpenedData
 from hpctrain.data.order import Indices
 from hpctrain.data.sources.encrypted import share_data_keys
+from hpctrain.data.sources.files import HIDDEN
+from hpctrain.data.sources.image_files import HIDDEN_AMONG_IMAGES
 from hpctrain.data.sources.images import Images
 from hpctrain.data.sources.marks import Replaced
 from hpctrain.data.sources.retries import Retries
@@ -61,7 +63,8 @@ class FileInputs(ArrayInputs):
         self.num_incomplete = 0
         self._columns = KeptColumns(self._new.stored)
         self._columns.find_types(keep, ranks)
-        self.identity = files_digest(self._settings.path, ranks)
+        has_underscores = isinstance(self._new.stored, Images) and not self._settings.legacy_files
+        self.identity = files_digest(self._settings.path, ranks, HIDDEN_AMONG_IMAGES if has_underscores else HIDDEN)
         zeros = self._zeros().to_reconstruct() if job.reconstructs else self._zeros()
         stored = self._new.stored
         self.prediction_metadata = prediction_metadata(

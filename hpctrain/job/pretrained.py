@@ -21,7 +21,7 @@ OF_PRETRAINED = frozenset(
         *("data.split", "data.split_column", "data.time_format", "data.mix", "data.legacy_records"),
         *("model.pretrained", "model.revision", "model.pretrained_key", "model.lora", "model.options"),
         *("model.from_config", "model.added_tokens", "model.freeze_backbone", "model.sync_batch_norm"),
-        *("data.image_size", "data.shrink_to", "data.digits_as_dates", "data.decoded_copy"),
+        *("data.image_size", "data.shrink_to", "data.digits_as_dates", "data.decoded_copy", "data.legacy_files"),
     }
 )
 ENDINGS: Mapping[str, tuple[str, ...]] = {

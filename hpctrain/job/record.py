@@ -172,6 +172,8 @@ def _when_lacking(settings: Mapping[str, Any]) -> dict[str, Any]:
         values["data.legacy_records"] = True
     if settings.get("data.source") == "csv" and not settings.get("task.kind"):
         values["data.missing_marks"] = "everywhere"
+    if settings.get("data.source") in ("csv", "images") or settings.get("data.mix"):
+        values["data.legacy_files"] = True
     if settings.get("data.split") == "time":
         values["data.digits_as_dates"] = False
     if settings.get("data.source") == "hdf5":

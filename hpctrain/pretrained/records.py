@@ -13,13 +13,15 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
 from hpctrain.base.text import TextError, decode_lines
-from hpctrain.data.sources.files import Place, left_out_files, parts_below, place_of, visible_files
+from hpctrain.data.sources.csv_cells import is_missing
+from hpctrain.data.sources.csv_quotes import NUM_SAMPLED_RECORDS, quoted_columns, stored_cells
+from hpctrain.data.sources.files import HIDDEN, FolderListing, Place, list_folder, listing_of, parts_below, place_of
 from hpctrain.data.sources.stdlib import library_files
 from hpctrain.errors import DataError
 from hpctrain.job.pretrained import ENDINGS
@@ -74,18 +76,17 @@ class CorpusRecord:
         return value.encode("utf-16", "surrogatepass").decode("utf-16", "replace")  # JSON may hold half of an emoji
 
 
-def files_below(folder: Place, hidden: tuple[str, ...] = (".", "_"), *, legacy: bool = False) -> list[Place]:
-    """Return `visible_files`; with data.legacy_records, without those in linked or unreadable folders."""
+def listing_below(folder: Place, hidden: tuple[str, ...] = HIDDEN, *, legacy: bool = False) -> FolderListing:
+    """Return `list_folder`; with data.legacy_records, without the files in linked or unreadable folders."""
     if legacy and isinstance(folder, Path):
-        files = filter(Path.is_file, sorted(folder.rglob("*")))
-        return [file for file in files if not any(part.startswith(hidden) for part in parts_below(folder, file))]
-    return visible_files(folder, hidden)
+        return listing_of(folder, sorted(path for path in folder.rglob("*") if path.is_file()), hidden)
+    return list_folder(folder, hidden)
 
 
 def source_of(path: str, default: str) -> str:
     """Return the format that the name of a file shows, or those of most files in a folder."""
     root = place_of(path)
-    files = visible_files(root) if root.is_dir() else [root]
+    files = list_folder(root).files if root.is_dir() else [root]
     return max([default, *ENDINGS], key=lambda source: sum(_has_ending(file, source) for file in files))
 
 
@@ -121,10 +122,11 @@ def corpus_files(
         return [folder / name for name in library_files(folder)]
     if not (root := place_of(path)).is_dir():
         return [root]
-    visible = files_below(root, legacy=legacy)
+    listing = listing_below(root, legacy=legacy)
+    visible = listing.files
     if held_out and not Path(path).resolve().is_relative_to(Path(held_out).resolve()):
         test_root = place_of(held_out)
-        test_files = files_below(test_root, legacy=legacy) if test_root.is_dir() else [test_root]
+        test_files = listing_below(test_root, legacy=legacy).files if test_root.is_dir() else [test_root]
         tests = {Path(str(file)).resolve() for file in test_files}
         visible = [file for file in visible if Path(str(file)).resolve() not in tests]
     files = [file for file in visible if source == "text" or _has_ending(file, source)]
@@ -135,7 +137,7 @@ def corpus_files(
     if len(files) > 1:
         names = ", ".join("/".join(parts_below(root, file)) for file in files[:5]) + ", ..." * (len(files) > 5)
         note(f"{len(files):,} files of {path} are read as one corpus: {names}")
-    for remark in left_out_files(root, visible, files):
+    for remark in replace(listing, files=visible).notes_on_rest(files):
         note(remark)
     return files
 
@@ -147,13 +149,14 @@ def blocks_of(
     by_line: bool,
     encoding: str = "",
     legacy: bool = False,
+    legacy_files: bool = False,
     with_empty_rows: bool = False,
     note: Callable[[str], None] = lambda remark: None,
 ) -> Iterator[list[CorpusRecord]]:
     """The same on every rank. Raises DataError.
 
     Plain text has the field "text": a line, or else a piece of a file, with the fields "begins" and "ends".
-    `encoding` and `legacy` are settings, and `note` is told of each file whose encoding or quoting is inferred.
+    `encoding`, `legacy` and `legacy_files` are settings. `note` is told of each inferred encoding or quoting.
     `with_empty_rows`: those of a CSV file are records, except at its end, so that later ones keep their numbers.
     """
     for file in files:
@@ -169,7 +172,15 @@ def blocks_of(
                 records = _parquet(file)
             elif source == "csv":
                 is_quoted = legacy or _is_quoted(file, encoding, note)
-                records = _csv(file, numbered, is_quoted=is_quoted, legacy=legacy, with_empty_rows=with_empty_rows)
+                has_marks = is_quoted and not (legacy or legacy_files)
+                records = _csv(
+                    file,
+                    numbered,
+                    is_quoted=is_quoted,
+                    has_marks=has_marks,
+                    legacy=legacy,
+                    with_empty_rows=with_empty_rows,
+                )
             elif source == "jsonl":
                 records = _json(file, numbered)
             elif source == "conll":
@@ -298,37 +309,59 @@ def _is_quoted(file: Place, encoding: str, note: Callable[[str], None]) -> bool:
     return all(are_enclosed)
 
 
-def _csv(
-    file: Place, numbered: Lines, *, is_quoted: bool, legacy: bool, with_empty_rows: bool
-) -> Iterator[CorpusRecord]:
-    """The first line has the names, and shows the delimiter."""
-    lines = (line for _, line in numbered)
-    header = next(lines, "")
+def _csv_rows(
+    file: Place, lines: Iterator[str], delimiter: str, is_quoted: bool
+) -> Iterator[tuple[int, list[str], str]]:
+    """Yield the number of the last line of each row, its cells, and its text."""
+    stored: list[str] = []
+
+    def remembered() -> Iterator[str]:
+        for line in lines:
+            stored.append(line)
+            yield line
+
     csv.field_size_limit(2**31 - 1)
     rows = csv.reader(
-        chain([header], lines),
-        delimiter=_delimiter(header),
-        quoting=csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE,
-        strict=True,
+        remembered(), delimiter=delimiter, quoting=csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE, strict=True
     )
-    if re.fullmatch(r"sep=.\s*", header):  # a line for Excel, above the names
+    try:
+        for row in rows:
+            yield rows.line_num, row, "".join(stored)
+            stored.clear()
+    except csv.Error as error:
+        raise DataError(f"{file}, line {rows.line_num} is not CSV: {error}") from None
+
+
+def _csv(
+    file: Place, numbered: Lines, *, is_quoted: bool, has_marks: bool, legacy: bool, with_empty_rows: bool
+) -> Iterator[CorpusRecord]:
+    """The first line has the names, and shows the delimiter. `has_marks`: a bare NA among quoted words is null."""
+    lines = (line for _, line in numbered)
+    first_line = next(lines, "")
+    delimiter = _delimiter(first_line)
+    rows = _csv_rows(file, chain([first_line], lines), delimiter, is_quoted)
+    if re.fullmatch(r"sep=.\s*", first_line):  # a line for Excel, above the names
         next(rows)
-    names = [name.strip() for name in next(rows, [])]
+    _, names, header = next(rows, (0, [], ""))
+    names = [name.strip() for name in names]
     repeated = [name for name, count in Counter(names).items() if name and count > 1]
     if repeated and not legacy:
         raise DataError(f'{file} has several columns called "{repeated[0]:.60}": rename all but one')
+    head = [*islice(rows, NUM_SAMPLED_RECORDS if has_marks else 0)]
+    quoted = quoted_columns(header, [text for *_, text in head], delimiter, len(names))
     empty_rows: list[CorpusRecord] = []
-    try:
-        for row in rows:
-            place = f"{file}, line {rows.line_num}"
-            if not "".join(row).strip():
-                if with_empty_rows and len(row) == len(names):
-                    empty_rows.append(CorpusRecord(place, dict.fromkeys(names)))
-                continue
-            yield from empty_rows
-            empty_rows.clear()
-            if len(row) != len(names):
-                raise DataError(f"{place} has {len(row)} values, but the first line has {len(names)} names")
-            yield CorpusRecord(place, {name: cell or None for name, cell in zip(names, row, strict=True)})
-    except csv.Error as error:
-        raise DataError(f"{file}, line {rows.line_num} is not CSV: {error}") from None
+    for number, row, text in chain(head, rows):
+        place = f"{file}, line {number}"
+        if not "".join(row).strip():
+            if with_empty_rows and len(row) == len(names):
+                empty_rows.append(CorpusRecord(place, dict.fromkeys(names)))
+            continue
+        yield from empty_rows
+        empty_rows.clear()
+        if len(row) != len(names):
+            raise DataError(f"{place} has {len(row)} values, but the first line has {len(names)} names")
+        if marked := [column for column in quoted if row[column] and is_missing(row[column])]:
+            for column, cell in enumerate(stored_cells(text, delimiter)):
+                if column in marked and is_missing(cell):
+                    row[column] = ""
+        yield CorpusRecord(place, {name: cell or None for name, cell in zip(names, row, strict=True)})

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import multiprocessing
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -19,12 +19,13 @@ from hpctrain.data.sample_view import LEARNED, SampleView
 from hpctrain.data.sources.catalog import PackedList
 from hpctrain.data.sources.decoded_array import DecodedArray
 from hpctrain.data.sources.encrypted import EncryptedPath, share_data_keys
-from hpctrain.data.sources.files import Place, num_bytes, parts_below, place_of
+from hpctrain.data.sources.files import Place, num_bytes, parts_below, place_of, reading
+from hpctrain.data.sources.image_files import LegacyReader, list_images, read_image
 from hpctrain.errors import DataError
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.pretrained.kept_images import KeptImages, sampled_rows, sizes_of, slot_pixels
 from hpctrain.pretrained.record_files import RecordFiles
-from hpctrain.pretrained.records import CorpusRecord, files_below
+from hpctrain.pretrained.records import CorpusRecord, listing_below
 from hpctrain.pretrained.torch_classifier import Classifier
 from hpctrain.pretrained.torch_image_inputs import ImageInputs, shrunk_size
 from hpctrain.pretrained.torch_image_inputs import _random_box as _random_box  # for scripts that crop alike
@@ -35,9 +36,12 @@ _TRAIN, _TESTS = "train", ("validation", "val", "valid", "test")
 class LabelledImages:
     """Pairs of the model's input and a class."""
 
-    def __init__(self, root: Place, files: PackedList, numbers: Mapping[str, int], inputs: ImageInputs) -> None:
+    def __init__(
+        self, root: Place, files: PackedList, numbers: Mapping[str, int], inputs: ImageInputs, legacy: LegacyReader = ""
+    ) -> None:
         """`files`: names below `root`, each with its label."""
         self._root, self._files, self._numbers, self._inputs = root, files, numbers, inputs
+        self._legacy = legacy
         self._kept: KeptImages | None = None
 
     def __len__(self) -> int:
@@ -47,7 +51,7 @@ class LabelledImages:
         name, label = self._files[index]
         image = self._kept.get(index) if self._kept else None
         if image is None:
-            image = self._inputs.prepare(read_image(self._root / name, self._inputs.shrink_to))
+            image = self._inputs.prepare(read_image(self._root / name, self._inputs.shrink_to, legacy=self._legacy))
             if self._kept:
                 self._kept.put(index, image)
         return self._inputs.finish(image), self._numbers[label]
@@ -107,18 +111,39 @@ class ImageClassification(Classifier):
             data = self._data = data.model_copy(update=paths)
         share_data_keys((data.path, data.test_path), ranks)
         root, test_root = ranks.each(lambda: (place_of(data.path), place_of(data.test_path or data.path)))
-        train, labels, checksum = ranks.once(lambda: _listed(root, data.legacy_records))
+        sizes = self._list(root, has_classes=True)
+        train, labels, checksum = ranks.once(lambda: _labelled(sizes))
         test, test_labels, test_checksum = train, labels, checksum
         if data.test_path:
-            test, test_labels, test_checksum = ranks.once(lambda: _listed(test_root, data.legacy_records))
+            test_sizes = self._list(test_root, has_classes=True)
+            test, test_labels, test_checksum = ranks.once(lambda: _labelled(test_sizes))
         numbers = self._number_classes(labels, test_labels)
         self.fingerprint["names or sizes of the images"] = checksum
         self._sides = self._split(
-            LabelledImages(root, train, numbers, ImageInputs(self.preprocessor, data.augment, data.shrink_to)),
-            LabelledImages(test_root, test, numbers, self._test_inputs),
+            LabelledImages(
+                root, train, numbers, ImageInputs(self.preprocessor, data.augment, data.shrink_to), self._legacy
+            ),
+            LabelledImages(test_root, test, numbers, self._test_inputs, self._legacy),
             test_checksum,
         )
         return self._sides
+
+    @property
+    def _legacy(self) -> LegacyReader:
+        return "tuning" if self._data.legacy_files or self._data.legacy_records else ""
+
+    def _list(self, root: Place, *, has_classes: bool) -> PackedList:
+        """The name and the size of each image below a folder. All ranks."""
+
+        def find() -> tuple[PackedList, tuple[str, ...]]:
+            walk = partial(listing_below, legacy=self._data.legacy_records)
+            with reading(str(root)):
+                images, notes = list_images(root, has_classes=has_classes, legacy=self._legacy, walk=walk)
+                return PackedList(("/".join(parts_below(root, file)), num_bytes(file)) for file in images), notes
+
+        sizes, notes = self._ranks.once(find)
+        self.report += [note for note in notes if note not in self.report]
+        return sizes
 
     def keep_decoded(self, storage: CopyStorage) -> tuple[str, ...]:
         """Decode the images of `datasets` once for each node; return notes. All ranks, before workers start."""
@@ -150,12 +175,13 @@ class ImageClassification(Classifier):
         root = self._ranks.each(lambda: place_of(path))
         if not root.is_dir():
             raise DataError(f"{path} is no folder: name one with images")
-        files = self._ranks.once(lambda: PackedList([*_images_below(root)]))
+        files = self._list(root, has_classes=False)
         return RecordFiles(path, partial(_image_records, root, files), always_kept=("file",))
 
     def collate_records(self, records: list[CorpusRecord]) -> Any:
         """All get the first class, which nothing reads."""
-        return self.collate([(self._test_inputs(_image_of(record)), 0) for record in records])
+        images = (read_image(_image_of(record), legacy=self._legacy) for record in records)
+        return self.collate([(self._test_inputs(image), 0) for image in images])
 
 
 def _image_records(root: Place, files: PackedList) -> Iterator[list[CorpusRecord]]:
@@ -165,77 +191,21 @@ def _image_records(root: Place, files: PackedList) -> Iterator[list[CorpusRecord
 
 
 def _image_of(record: CorpusRecord) -> Any:
-    from PIL import Image, ImageOps
+    """The file or the image of Pillow in a record. Raises DataError."""
+    from PIL import Image
 
-    if record.file:
-        return read_image(record.file)
-    image = record.fields().get("image")
-    if isinstance(image, str | Path):
-        return read_image(Path(image).expanduser())
+    image = record.file or record.fields().get("image")
     if isinstance(image, np.ndarray) and image.dtype == np.uint8:
         image = Image.fromarray(image)
-    if not isinstance(image, Image.Image):
+    if not record.file and not isinstance(image, str | Path | Image.Image):
         raise DataError(f"{record.place} is a {type(image).__name__}: pass a path, a PIL image, or an array of bytes")
-    return _in_rgb(ImageOps.exif_transpose(image), record.place)
+    return image
 
 
-def read_image(path: Place, shrink_to: int = 0) -> Any:
-    """Upright, in RGB, on white where it is transparent. Raises DataError.
-
-    With `shrink_to`, a JPEG is decoded at the smallest scale whose sides still have so many pixels.
-    """
-    from PIL import Image, ImageOps
-
-    try:
-        with path.open("rb") as file, Image.open(file) as image:
-            if shrink_to:
-                image.draft(None, (shrink_to, shrink_to))
-            image.load()
-            ImageOps.exif_transpose(image, in_place=True)
-    except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
-        raise DataError(f"{path} cannot be read as an image ({error}): remove or replace it") from None
-    return _in_rgb(image, path)
-
-
-def _in_rgb(image: Any, path: object) -> Any:
-    from PIL import Image
-
-    if image.mode == "F":
-        raise DataError(f"{path} has real numbers as pixels, whose range is unknown: save it with 8 or 16 bits")
-    if image.mode.startswith("I"):  # Pillow would clip 16 bits at 255
-        image = Image.fromarray((np.asarray(image).clip(0, 65535) >> 8).astype(np.uint8))
-    if image.mode in ("RGBA", "LA", "PA") or "transparency" in image.info:
-        image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
-    return image if image.mode == "RGB" else image.convert("RGB")
-
-
-def _images_below(path: Place, legacy: bool = False) -> Iterator[tuple[str, int]]:
-    """Yield the name and the size of each image, folder by folder. Raises DataError."""
-    from PIL import Image
-
-    endings = {ending for ending, kind in Image.registered_extensions().items() if kind in Image.OPEN}
-    endings -= {".h5", ".hdf", ".ps", ".eps", ".mpg", ".mpeg"}
-    hidden = (".", "__MACOSX")  # cameras write names such as _DSC0001.JPG
-    try:
-        inside: Iterable[Place] = path.iterdir()
-        for entry in sorted(inside, key=lambda entry: entry.name):
-            if entry.name.startswith(hidden):
-                continue
-            files = files_below(entry, hidden, legacy=legacy) if entry.is_dir() else [entry]
-            for file in files:
-                if file.suffix.lower() in endings:
-                    yield "/".join(parts_below(path, file)), num_bytes(file)
-    except OSError as error:
-        raise DataError(f"{error.filename} cannot be read: {error.strerror}") from None
-
-
-def _listed(path: Place, legacy: bool) -> tuple[PackedList, list[str], int]:
+def _labelled(sizes: PackedList) -> tuple[PackedList, list[str], int]:
     """The images with their labels, the distinct labels, and a checksum of their names and sizes."""
     files, checksum = [], 0
-    for name, size in _images_below(path, legacy):
-        if "/" in name:
-            files.append((name, name.partition("/")[0]))
-            checksum = crc32(repr((name, size)).encode(), checksum)
-    if not files:
-        raise DataError(f"{path} has no images in folders: it needs one for each class, as in {path}/cat/1.jpg")
+    for name, size in sizes:
+        files.append((name, name.partition("/")[0]))
+        checksum = crc32(repr((name, size)).encode(), checksum)
     return PackedList(files), sorted({label for _, label in files}), checksum

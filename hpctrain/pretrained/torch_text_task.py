@@ -174,8 +174,9 @@ class TextTask(PretrainedTask):
         """Each line of a plain text is a record."""
         data = self._data
         share_data_keys((path,), self._ranks)
-        files = self._ranks.once(lambda: corpus_files(data.source, path))
-        blocks = partial(blocks_of, data.source, files, by_line=True, encoding=data.encoding, with_empty_rows=True)
+        files = self._corpus_files(path, legacy=False)
+        options: dict[str, Any] = {"encoding": data.encoding, "legacy_files": data.legacy_files}
+        blocks = partial(blocks_of, data.source, files, by_line=True, with_empty_rows=True, **options)
         return RecordFiles(path, blocks, has_only_texts=data.source == "csv")
 
     def check_records(self, files: RecordFiles) -> tuple[str, ...]:
@@ -228,9 +229,27 @@ class TextTask(PretrainedTask):
         """The names of the fields besides `_fields` that the model gets if a record has them."""
         return ()
 
+    def _corpus_files(self, path: str, held_out: str = "", *, legacy: bool) -> list[Place]:
+        """Return `corpus_files`, and report its notes. All ranks."""
+
+        def find() -> tuple[list[Place], list[str]]:
+            notes: list[str] = []
+            return corpus_files(self._data.source, path, held_out, legacy=legacy, note=notes.append), notes
+
+        files, notes = self._ranks.once(find)
+        self.report += [note for note in notes if note not in self.report]
+        return files
+
     def _blocks(self, files: Sequence[Place], **options: Any) -> Iterator[list[CorpusRecord]]:
         data = self._data
-        return blocks_of(data.source, files, encoding=data.encoding, legacy=data.legacy_records, **options)
+        return blocks_of(
+            data.source,
+            files,
+            encoding=data.encoding,
+            legacy=data.legacy_records,
+            legacy_files=data.legacy_files,
+            **options,
+        )
 
     def _split_keys(self, samples: Any) -> np.ndarray:
         """The word in `data.split_column` of each record, if that is set. All ranks."""
@@ -278,14 +297,15 @@ class TextTask(PretrainedTask):
             key.append(data.encoding)
         if not data.legacy_records:  # a legacy run finds the entry that it began with, and no other run does
             key += [tokenizer.truncation_side, tokenizer.split_special_tokens, self.config.get_text_config().vocab_size]
+        if data.source == "csv" and not (data.legacy_records or data.legacy_files):
+            key.append("a bare NA is null")
         inferred: list[str] = []
         has_fields = data.source not in ("text", "stdlib")
         cache = self._cache
         share_data_keys((data.path, data.test_path), ranks)
 
         def corpus(path: str, held_out: str = "", *, is_learned: bool = False) -> Corpus:
-            files, notes = ranks.once(lambda: listed(path, held_out))
-            self.report += notes
+            files = self._corpus_files(path, held_out, legacy=data.legacy_records)
             findings = findings_about([files], [path], data, ranks)
             first, layout, counts = ranks.once(lambda: recorded_first(findings, files, path, is_learned))
             if is_learned and self._has_layouts and layout not in self._layouts:
@@ -310,10 +330,6 @@ class TextTask(PretrainedTask):
             self._note_unused(path, entry)
             self.report += self._notes_on(path, entry.counts)
             return entry
-
-        def listed(path: str, held_out: str) -> tuple[list[Place], list[str]]:
-            notes: list[str] = []
-            return corpus_files(data.source, path, held_out, legacy=data.legacy_records, note=notes.append), notes
 
         def recorded_first(
             findings: RecordedFindings, files: Sequence[Place], path: str, is_learned: bool

@@ -23,7 +23,7 @@ from hpctrain.data.preparation_file import trained_marks
 from hpctrain.data.sources.categories import one_hot
 from hpctrain.data.sources.channels import channels_first
 from hpctrain.data.sources.csv_cells import as_numbers, is_missing
-from hpctrain.data.sources.images import decode_image, is_image_shape
+from hpctrain.data.sources.images import decode_image, is_image_shape, legacy_reader
 from hpctrain.data.sources.marks import Marks, MarksSetting, notes_on_replaced, usual_marks_at
 from hpctrain.data.sources.names import shown
 from hpctrain.data.transform import is_joined
@@ -70,6 +70,7 @@ class TrainedModel:
     _missing_marks: MarksSetting = "auto"
     _ignores_unseen: bool = False
     _grids: GridRecord | None = None
+    _legacy_files: bool = False
 
     @property
     def _decoding(self) -> Decoding:
@@ -141,7 +142,7 @@ class TrainedModel:
             return np.array([[*text.ljust(shape[0], b"\0")] for text in texts])
         model_shape = self._prepare.transform.shape
         if is_image_shape(model_shape) and (images := _listed(samples, _is_image)):
-            return np.stack([decode_image(image, model_shape) for image in images])
+            return np.stack([decode_image(image, model_shape, legacy_reader(self._legacy_files)) for image in images])
         table = _named_columns(samples) if self.features else None
         what = 'samples without names of columns, as in {"column": [...]}' if self.features else "samples"
         marks = Marks(self._missing_marks)
@@ -259,7 +260,7 @@ def load_model(
     shapes = decoding.sample_shape, decoding.target_shape, decoding.channels_last
     kinds = draw, decoding.is_binary, job.reads_text
     model = TrainedModel(module, checkpoint.step, features, prepare, compute, job.reconstructs, *shapes, *kinds)
-    model = replace(model, _grids=GridRecord.from_arrays(arrays))
+    model = replace(model, _grids=GridRecord.from_arrays(arrays), _legacy_files=job.data.legacy_files)
     marks = trained_marks(job.data, arrays).setting
     return replace(model, _missing_marks=marks, _ignores_unseen=job.data.unseen_categories == "ignore")
 

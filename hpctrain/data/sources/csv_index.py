@@ -69,8 +69,11 @@ class CsvIndex:
         starts, stops = self._spans(records)
         if len(records) and (starts[1:] == stops[:-1]).all():
             return self._content[starts[0] : stops[-1]].tobytes()
-        bounds = zip(starts.tolist(), stops.tolist(), strict=True)
-        return b"".join(self._content[start:stop].tobytes() for start, stop in bounds)
+        return b"".join(self._slices(starts, stops))
+
+    def texts(self, records: Indices) -> Iterator[bytes]:
+        """Each of the records with these ascending numbers."""
+        return self._slices(*self._spans(records))
 
     def text_between(self, first: int, last: int) -> bytes:
         """Two records and all between them, including empty ones. The blocks between them are not searched."""
@@ -117,6 +120,11 @@ class CsvIndex:
         Reads the file up to there, so use it only for messages.
         """
         return line_of(self._content, int(self._spans(np.array([record]))[0][0])) + self._skipped
+
+    def _slices(self, starts: Indices, stops: Indices) -> Iterator[bytes]:
+        return (
+            self._content[start:stop].tobytes() for start, stop in zip(starts.tolist(), stops.tolist(), strict=True)
+        )
 
     def _find_blocks(self) -> tuple[Indices, Indices, bool]:
         """The first byte and the first record of each block, with their totals; and whether any line is left out."""

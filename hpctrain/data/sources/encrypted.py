@@ -62,7 +62,7 @@ class EncryptedPath(RemotePath):
         first, end = (bisect_left(names, self.path + next_character) for next_character in "/0")
         return names[first:end] if self.path else names
 
-    def _find(self) -> Iterator[tuple[str, dict[str, Any]]]:
+    def _find(self, hidden: tuple[str, ...]) -> Iterator[tuple[str, dict[str, Any]]]:
         return ((name, {"type": "file", "size": self.store.sizes[name]}) for name in self._below())
 
     def _kind(self) -> str | None:

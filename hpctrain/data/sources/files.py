@@ -7,13 +7,14 @@ import gzip
 import io
 import mmap
 import os
+import re
 import struct
 import tempfile
 import tokenize
 import zipfile
 import zlib
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -32,6 +33,14 @@ from hpctrain.errors import DataError, HpctrainError
 Place: TypeAlias = Path | RemotePath
 """The location of data: on this machine, or at a URL."""
 
+HIDDEN = (".", "_")
+"""The beginnings of names that are not read in a folder, as in Spark and Arrow."""
+
+# What operating systems, tools and the writers of tables leave in a folder. It is no data, so it needs no note.
+_SYSTEM_NAMES = re.compile(
+    r"\.DS_Store|\._.*|__MACOSX|Thumbs\.db|desktop\.ini|\.git(attributes|ignore|keep)?|\.ipynb_checkpoints|__pycache__"
+    r"|\..*\.crc|_SUCCESS|_(common_|spark_)?metadata|_temporary|_(started|committed)_.*|_predictions\.json"
+)
 _PIECE_BYTES = 16 * 2**20
 _SMALL_BYTES = 16 * 2**10  # such files are not mapped: Linux allows a process 65,530 mappings
 _GZIP = b"\x1f\x8b"
@@ -72,6 +81,42 @@ class FileList:
     def _file(self, name: str, size: int | None) -> Place:
         file = self.root / name if name else self.root
         return replace(file, sizes={file.path: size}) if isinstance(file, RemotePath) and size is not None else file
+
+
+@dataclass(frozen=True)
+class FolderListing:
+    """The sorted `files` below `root`, and the `hidden` files and folders that their names have kept out of them."""
+
+    root: Place
+    files: list[Place]
+    hidden: list[Place]
+
+    def notes_on_rest(self, chosen: Collection[Place]) -> tuple[str, ...]:
+        """Notes that count all that is not among the `chosen` files, except the files of systems and tools."""
+        notes = []
+        others = _without_system_files({*self.files} - {*chosen})
+        if endings := Counter(path.suffix.lower() or "without an ending" for path in others):
+            most_first = sorted(endings.items(), key=lambda its: (-its[1], its[0]))
+            counts = ", ".join(f"{count:,} {ending}" for ending, count in most_first)
+            notes.append(f"{self.root}: files that are not read: {counts}")
+        if hidden := _without_system_files(self.hidden):
+            notes.append(
+                f"{self.root}: files and folders that are not read because of the first character of their name: "
+                f"{len(hidden):,}, such as {'/'.join(parts_below(self.root, hidden[0]))}"
+            )
+        return (*notes,)
+
+    def describe(self) -> str:
+        """For a message on a folder without the expected files: which ones it has."""
+        if self.files:
+            return f"found {len(self.files):,} others, such as {self.files[0].name}"
+        if hidden := _without_system_files(self.hidden):
+            return f"found only names that are hidden by their first character, such as {hidden[0].name}"
+        return "found no files at all"
+
+
+def _without_system_files(paths: Iterable[Place]) -> list[Place]:
+    return [path for path in paths if not _SYSTEM_NAMES.fullmatch(path.name)]
 
 
 def place_of(path: str) -> Place:
@@ -174,17 +219,15 @@ def release_pages(part: np.ndarray) -> None:
             base.madvise(mmap.MADV_DONTNEED, first, start - first + part.nbytes)
 
 
-def visible_files(folder: Place, hidden: tuple[str, ...] = (".", "_")) -> list[Place]:
-    """All files in a folder and its subfolders, sorted; names that begin with one of `hidden` are left out.
+def list_folder(folder: Place, hidden: tuple[str, ...] = HIDDEN) -> FolderListing:
+    """All files in a folder and its subfolders; names that begin with one of `hidden` are left out.
 
     Links to folders are followed, except those that lead back into this folder, whose files are already included.
     Raises DataError for a folder that cannot be listed, and for a broken link that may stand for one.
     """
     if isinstance(folder, RemotePath):
-        return [
-            file for file in folder.files() if not any(part.startswith(hidden) for part in parts_below(folder, file))
-        ]
-    root, found = folder.resolve(), []
+        return listing_of(folder, folder.files(hidden), hidden)
+    root, found, left_out = folder.resolve(), [], []
     entered = {root}
 
     def is_new(path: Path) -> bool:
@@ -201,6 +244,7 @@ def visible_files(folder: Place, hidden: tuple[str, ...] = (".", "_")) -> list[P
 
     for place, folders, names in os.walk(folder, onerror=refuse, followlinks=True):
         note_progress()
+        left_out += [Path(place, name) for name in (*folders, *names) if name.startswith(hidden)]
         folders[:] = [name for name in sorted(folders) if not name.startswith(hidden) and is_new(Path(place, name))]
         for path in (Path(place, name) for name in names if not name.startswith(hidden)):
             if path.is_file():
@@ -208,7 +252,21 @@ def visible_files(folder: Place, hidden: tuple[str, ...] = (".", "_")) -> list[P
             elif path.is_symlink():
                 _refuse_lost_folder(path)
                 found.append(path)  # reading reports a broken link to a file
-    return [*sorted(found)]
+    return FolderListing(folder, [*sorted(found)], [*sorted(left_out)])
+
+
+def listing_of(folder: Place, files: Iterable[Place], hidden: tuple[str, ...]) -> FolderListing:
+    """The listing of these sorted files, among which may be hidden ones."""
+    visible = []
+    left_out: dict[str, None] = {}
+    for file in files:
+        parts = parts_below(folder, file)
+        depth = next((depth for depth, part in enumerate(parts, 1) if part.startswith(hidden)), 0)
+        if depth:
+            left_out["/".join(parts[:depth])] = None
+        else:
+            visible.append(file)
+    return FolderListing(folder, visible, [folder / name for name in left_out])
 
 
 def _refuse_lost_folder(link: Path) -> None:
@@ -218,19 +276,6 @@ def _refuse_lost_folder(link: Path) -> None:
             f"{link} is a link to {link.readlink()}, which does not exist here: mount that folder, or bind it into "
             "the container, or remove the link"
         )
-
-
-def files_found(files: Sequence[Place]) -> str:
-    """For a message on a folder without the expected files: which ones it has."""
-    return f"found {len(files):,} others, such as {files[0].name}" if files else "found no files at all"
-
-
-def left_out_files(root: Place, files: Collection[Place], chosen: Collection[Place]) -> tuple[str, ...]:
-    """A note on the visible files of a folder that are not read, counted by their extensions; none if all are read."""
-    endings = Counter(path.suffix.lower() or "without an ending" for path in {*files} - {*chosen})
-    most_first = sorted(endings.items(), key=lambda its: (-its[1], its[0]))
-    counts = ", ".join(f"{count:,} {ending}" for ending, count in most_first)
-    return (f"{root}: files that are not read: {counts}",) if endings else ()
 
 
 def decompressed(name: str, content: np.ndarray) -> np.ndarray:

@@ -1,12 +1,11 @@
 """Image folders: one folder for each class, `folder/class/*.png` or `*.jpg`, decoded when read.
 
-The EXIF rotation is applied. Each image is decoded once if the node has room for a copy; with `data.partition="range"`,
-each rank keeps its own images.
+Each image is decoded once if the node has room for a copy; with `data.partition="range"`, each rank keeps its own
+images. `image_files.py` says which files are read, and how.
 """
 
 from __future__ import annotations
 
-import io
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -19,13 +18,11 @@ from hpctrain.data.order import Indices
 from hpctrain.data.sources.catalog import PackedList
 from hpctrain.data.sources.decoded_array import DecodedArray, Region
 from hpctrain.data.sources.encrypted import EncryptedPath
-from hpctrain.data.sources.files import FileList, Place, existing, left_out_files, parts_below, reading, visible_files
-from hpctrain.data.sources.remote import RemotePath
-from hpctrain.data.sources.source import Source, SourceOptions, import_for, no_targets, without_names
+from hpctrain.data.sources.files import FileList, Place, existing, parts_below
+from hpctrain.data.sources.image_files import LegacyReader, list_images, read_image
+from hpctrain.data.sources.source import Source, SourceOptions, no_targets, without_names
 from hpctrain.errors import DataError
 
-_ENDINGS = (".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".webp")
-_GREY_MODES = ("1", "L", "LA")
 _TRAINED = "each training image"
 _PARTS = {"train", "training", "test", "testing", "val", "valid", "validation", "dev"}
 
@@ -34,14 +31,12 @@ class Images(Source):
     """Inputs (n, channels, height, width) uint8, targets the names of the folders.
 
     The first image decides: all must have its size, and all are read as grey (1 channel) or all as colour (3 channels).
-    Images are rotated according to their EXIF orientation. Transparency is ignored: the colour values are used as
-    stored.
     """
 
     decoded_when_read = True
 
     def __init__(
-        self, files: FileList, classes: Mapping[str, int], notes: tuple[str, ...], trained_shape: tuple[int, ...] = ()
+        self, files: FileList, classes: Mapping[str, int], notes: tuple[str, ...], options: SourceOptions
     ) -> None:
         """`classes`: the number of files of each, in their order; empty if there are none."""
         self.notes = notes
@@ -50,19 +45,20 @@ class Images(Source):
         self._classes = np.array([*classes]) if classes else None
         self._ends = np.cumsum([*classes.values()])
         self.labels = None if self._classes is None else np.unique(self._classes)
-        if is_image_shape(trained_shape):
-            self.input_shape = trained_shape
+        self._legacy = legacy_reader(options.legacy_files)
+        if is_image_shape(options.trained_shape):
+            self.input_shape = options.trained_shape
             self._pattern = _TRAINED
         else:
-            with _opened(files[0]) as image:
-                self.input_shape = (1 if image.mode in _GREY_MODES else 3, image.height, image.width)
+            image = read_image(files[0], keeps_grey=True)
+            self.input_shape = (len(image.getbands()), image.height, image.width)
             self._pattern = f"the first image, {files[0]},"
         self._decoded = DecodedArray(
             self.name,
             (len(files), *self.input_shape),
             np.dtype(np.uint8),
             (1, *self.input_shape),
-            partial(_decode_region, files, self.input_shape, self._pattern),
+            partial(_decode_region, files, self.input_shape, self._legacy, self._pattern),
             is_encrypted=isinstance(files.root, EncryptedPath),
             advice="Images are decoded again in each epoch; with data.partition=range, the ranks divide and keep them",
         )
@@ -77,7 +73,7 @@ class Images(Source):
             return self._decoded[rows], self.read_targets(rows)
         inputs = np.empty((len(rows), *self.input_shape), np.uint8)
         for place, row in enumerate(rows):
-            inputs[place] = decode_image(self._files[row], self.input_shape, self._pattern)
+            inputs[place] = decode_image(self._files[row], self.input_shape, self._legacy, self._pattern)
         return inputs, self.read_targets(rows)
 
     def read_targets(self, rows: Indices) -> np.ndarray:
@@ -96,9 +92,11 @@ class Images(Source):
         return np.array([os.fsencode(name).decode(errors="backslashreplace") for name in names], np.str_)
 
 
-def _decode_region(files: FileList, shape: tuple[int, ...], pattern: str, region: Region) -> Iterator[np.ndarray]:
+def _decode_region(
+    files: FileList, shape: tuple[int, ...], legacy: LegacyReader, pattern: str, region: Region
+) -> Iterator[np.ndarray]:
     for row in range(region[0].start, region[0].stop):
-        yield decode_image(files[row], shape, pattern)[None]
+        yield decode_image(files[row], shape, legacy, pattern)[None]
 
 
 def is_image_shape(shape: tuple[int, ...]) -> bool:
@@ -106,35 +104,23 @@ def is_image_shape(shape: tuple[int, ...]) -> bool:
     return len(shape) == 3 and shape[0] in (1, 3)
 
 
-def decode_image(file: Any, shape: tuple[int, ...], pattern: str = _TRAINED) -> np.ndarray:
+def legacy_reader(legacy_files: bool) -> LegacyReader:
+    """The reader of a job with this value of `data.legacy_files`."""
+    return "job" if legacy_files else ""
+
+
+def decode_image(file: Any, shape: tuple[int, ...], legacy: LegacyReader = "", pattern: str = _TRAINED) -> np.ndarray:
     """A file or an image of Pillow as (channels, height, width). Raises DataError if it is unlike `pattern`."""
     channels, height, width = shape
-    with _opened(file) as image:
-        if image.size != (width, height):
-            raise DataError(
-                f"{file} is {_pixels(image.size)}, but {pattern} is {_pixels((width, height))}: all images must have "
-                "the same size"
-            )
-        if channels == 1 and image.mode not in _GREY_MODES:
-            raise DataError(f"{file} is in colour ({image.mode}), but {pattern} is greyscale")
-        with reading(str(file)):
-            pixels = np.asarray(image.convert("L" if channels == 1 else "RGB"))
-    return pixels[None] if channels == 1 else np.moveaxis(pixels, -1, 0)
-
-
-def _opened(file: Any) -> Any:
-    pillow = import_for("images", "PIL.Image", "Pillow")
-    with reading(str(file), pillow.DecompressionBombError):
-        if isinstance(file, pillow.Image):
-            image = file.copy()
-        else:
-            image = pillow.open(io.BytesIO(file.read().data) if isinstance(file, RemotePath) else file)
-        stored = str(image.tile[0][3]) if getattr(image, "tile", ()) else ""  # Pillow silently truncates 16-bit colours
-        if image.mode[0] in "IF" or ";16" in stored:
-            image.close()
-            raise DataError(f"{file} has more than 8 bits per colour (mode {image.mode}), which is not supported")
-        import_for("images", "PIL.ImageOps", "Pillow").exif_transpose(image, in_place=True)
-    return image
+    image = read_image(file, legacy=legacy, keeps_grey=channels == 1)
+    if image.size != (width, height):
+        raise DataError(
+            f"{file} is {_pixels(image.size)}, but {pattern} is {_pixels((width, height))}: all images must have "
+            "the same size"
+        )
+    if channels == 1 and image.mode != "L":
+        raise DataError(f"{file} is in colour ({image.mode}), but {pattern} is greyscale")
+    return np.moveaxis(np.atleast_3d(image), -1, 0)
 
 
 def open_source(options: SourceOptions) -> Images:
@@ -142,19 +128,14 @@ def open_source(options: SourceOptions) -> Images:
     without_names(options, "images")
     root = existing(options.path, "a folder that holds one folder of images for each class")
     entries, classes, notes = options.catalog.get("files", lambda: _list_images(root, options))
-    return Images(FileList(root, entries), classes, notes, options.trained_shape)
+    return Images(FileList(root, entries), classes, notes, options)
 
 
 def _list_images(root: Place, options: SourceOptions) -> tuple[PackedList, Mapping[str, int], tuple[str, ...]]:
     has_classes = options.targets == "read"
     if options.is_streamed and root.is_file():
         return FileList.entries_of(root, [root]), {}, ()
-    files = visible_files(root) if root.is_dir() else []
-    images = [file for file in files if file.suffix.lower() in _ENDINGS and len(parts_below(root, file)) > has_classes]
-    if not images and not has_classes:
-        raise DataError(f"{root} contains no images: expected a folder with *.png or *.jpg")
-    if not images:
-        raise DataError(f"{root} contains no folders with images: expected {root}/<class>/*.png or *.jpg")
+    images, notes = list_images(root, has_classes=has_classes, legacy=legacy_reader(options.legacy_files))
     classes = Counter(parts_below(root, file)[0] for file in images)
     if {name.lower() for name in classes} <= _PARTS and not options.is_streamed:
         first, *_ = sorted(classes, key=lambda name: "train" not in name.lower())
@@ -162,12 +143,7 @@ def _list_images(root: Place, options: SourceOptions) -> tuple[PackedList, Mappi
             f"{root} contains the parts of a data set ({', '.join(sorted(classes))}), each with a folder for "
             f'each class: set data.path to "{root / first}", and data.test_path'
         )
-    if not has_classes:
-        return FileList.entries_of(root, images), {}, left_out_files(root, files, images)
-    folders = [] if isinstance(root, RemotePath) else [folder.name for folder in root.iterdir() if folder.is_dir()]
-    empty = sorted(name for name in folders if name not in classes and name[0] not in "._")
-    notes = (f"{root}: no images, and so no class, in {', '.join(empty)}",) if empty else ()
-    return FileList.entries_of(root, images), classes, (*notes, *left_out_files(root, files, images))
+    return FileList.entries_of(root, images), classes if has_classes else {}, notes
 
 
 def _pixels(size: tuple[int, int]) -> str:

@@ -23,11 +23,10 @@ from hpctrain.data.sources.files import (
     Place,
     check_memory,
     existing,
-    files_found,
+    list_folder,
     mapped,
     opened,
     reading,
-    visible_files,
 )
 from hpctrain.data.sources.names import TARGET_NAMES, Names, shown
 from hpctrain.data.sources.remote import RemotePath
@@ -61,7 +60,7 @@ def open_source(options: SourceOptions) -> ArraySource:
 def _open_folder(options: SourceOptions, path: Place) -> ArraySource:
     files = _arrays_in(path, options.catalog)
     if not files:
-        raise DataError(f"{path} contains no .npy files; {files_found(visible_files(path))}")
+        raise DataError(f"{path} contains no .npy files; {list_folder(path).describe()}")
     names = Names(files, "array", path)
 
     opened_files: list[Place] = []
@@ -81,7 +80,8 @@ def _arrays_in(folder: Place, catalog: Catalog) -> dict[str, Place]:
 
     def names() -> list[str]:
         inside: Iterable[Place] = folder.iterdir()
-        return sorted(file.name for file in inside if file.suffix.lower() == ".npy")
+        # macOS keeps the attributes of x.npy in ._x.npy.
+        return sorted(file.name for file in inside if file.suffix.lower() == ".npy" and file.name[:2] != "._")
 
     return {name[: -len(".npy")]: folder / name for name in catalog.get("files", names)}
 

@@ -23,12 +23,10 @@ from hpctrain.data.sources.files import (
     FileList,
     Place,
     existing,
-    files_found,
-    left_out_files,
+    list_folder,
     opened,
     parts_below,
     reading,
-    visible_files,
 )
 from hpctrain.data.sources.marks import Marks
 from hpctrain.data.sources.names import (
@@ -457,11 +455,11 @@ def _parquet_files(root: Place) -> tuple[PackedList, tuple[str, ...]]:
                 f"{root} is a {kind} table, whose folder also contains files that are no longer part of it (see "
                 f"{log}): write the table to a folder of Parquet files"
             )
-    files = visible_files(root)
-    chosen = [path for path in files if path.suffix.lower() in _ENDINGS or path.name.startswith("part-")]
+    listing = list_folder(root)
+    chosen = [path for path in listing.files if path.suffix.lower() in _ENDINGS or path.name.startswith("part-")]
     if not chosen:
-        raise DataError(f"{root} contains no Parquet files (*.parquet or part-*); {files_found(files)}")
-    return FileList.entries_of(root, chosen), left_out_files(root, files, chosen)
+        raise DataError(f"{root} contains no Parquet files (*.parquet or part-*); {listing.describe()}")
+    return FileList.entries_of(root, chosen), listing.notes_on_rest(chosen)
 
 
 def _partition(path: Place, root: Place, schema: Any) -> dict[str, str]:

@@ -118,16 +118,16 @@ class RemotePath:
         """What the store says about a file: its size, and perhaps a time or a checksum."""
         return {**self.request(lambda: self.system.info(self.path)), "size": self.num_bytes()}
 
-    def details_below(self) -> dict[str, dict[str, Any]]:
+    def details_below(self, hidden: tuple[str, ...] = (".", "_")) -> dict[str, dict[str, Any]]:
         """What the listing of a folder says about each of its `files`, by path."""
-        return dict(self._find())
+        return dict(self._find(hidden))
 
-    def files(self) -> list[RemotePath]:
+    def files(self, hidden: tuple[str, ...] = (".", "_")) -> list[RemotePath]:
         """All files in a folder and its subfolders, in the order in which pathlib sorts them.
 
-        Those in hidden folders, whose names begin with a dot or an underscore, may be left out.
+        A folder whose name begins with one of `hidden` may be listed in place of its files.
         """
-        entries = self.details_below()
+        entries = self.details_below(hidden)
         found = [self / str(replace(self, path=path).relative_to(self)) for path in entries]
         for file, entry in zip(found, entries.values(), strict=True):
             self._note(file.path, entry)
@@ -211,7 +211,7 @@ class RemotePath:
         if errors:
             raise max(errors, key=_seconds_until_gone)
 
-    def _find(self) -> Iterator[tuple[str, dict[str, Any]]]:
+    def _find(self, hidden: tuple[str, ...]) -> Iterator[tuple[str, dict[str, Any]]]:
         """The path and fsspec's details of each file below this folder."""
         from fsspec import AbstractFileSystem
         from fsspec.asyn import AsyncFileSystem
@@ -227,7 +227,11 @@ class RemotePath:
                 path = entry["name"].rstrip("/")
                 if entry["type"] != "directory":
                     yield path, entry
-                elif path != folder.rstrip("/") and not PurePosixPath(path).name.startswith((".", "_")):
+                elif path == folder.rstrip("/"):
+                    continue
+                elif PurePosixPath(path).name.startswith(hidden):
+                    yield path, entry
+                else:
                     folders.append(path)
 
     def _note(self, path: str, details: dict[str, Any]) -> None:

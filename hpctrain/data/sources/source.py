@@ -60,6 +60,7 @@ class SourceOptions:
         marks: of missing values in a table; each table needs its own, which counts them.
         trained_columns, trained_target: the names in the training data, for a CSV without a header.
         empty_rows: those of a CSV that are samples; "inner": those above the last row with a value.
+        legacy_files: that setting.
         catalog: of these files; `kinds.open_source` sets it.
     """
 
@@ -90,6 +91,7 @@ class SourceOptions:
     trained_columns: tuple[str, ...] = ()
     trained_target: str = ""
     empty_rows: Literal["none", "inner", "all"] = "none"
+    legacy_files: bool = False
     catalog: Catalog = field(default_factory=Catalog, compare=False, repr=False)
 
 

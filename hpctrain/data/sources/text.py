@@ -12,14 +12,15 @@ from hpctrain.data.order import Indices
 from hpctrain.data.sources.catalog import Catalog, PackedList, changed_file, note_progress
 from hpctrain.data.sources.files import (
     FileList,
+    FolderListing,
     Place,
     check_format,
     existing,
+    list_folder,
     mapped,
     num_bytes,
     reading,
     unpacked,
-    visible_files,
 )
 from hpctrain.data.sources.formats import ENCRYPTED
 from hpctrain.data.sources.remote import RemotePath
@@ -99,7 +100,7 @@ def open_source(options: SourceOptions) -> Text:
     without_names(options, "text")
     path = existing(options.path, "a text file or a folder of them")
     catalog = Catalog() if path.is_file() else options.catalog
-    entries, stored_sizes, to_check = catalog.get("files", lambda: _list_texts(path))
+    entries, stored_sizes, to_check, on_others = catalog.get("files", lambda: _list_texts(path))
     files, sizes = FileList(path, entries), stored_sizes.copy()
     contents, notes = {}, []
     for number in to_check:
@@ -112,15 +113,16 @@ def open_source(options: SourceOptions) -> Text:
         if encoding not in ("", "utf-8-sig"):
             notes.append(f"{file} is in {encoding.upper()}, and the model learns its bytes: save it as UTF-8")
     text = Text(str(path), files, sizes, options.context, contents)
-    text.notes += tuple(notes[:1])
+    text.notes += (*notes[:1], *on_others)
     return text
 
 
-def _list_texts(path: Place) -> tuple[PackedList, np.ndarray, list[int]]:
-    """The files, their sizes, and the numbers of those whose format is checked: among many, only archives by name."""
-    files = [path] if path.is_file() else visible_files(path)
+def _list_texts(path: Place) -> tuple[PackedList, np.ndarray, list[int], tuple[str, ...]]:
+    """The files, their sizes, the numbers of those whose format is checked (among many, only archives), and notes."""
+    listing = FolderListing(path, [path], []) if path.is_file() else list_folder(path)
+    files = listing.files
     if not files:
-        raise DataError(f"{path} holds no files")
+        raise DataError(f"{path} holds no files to read; {listing.describe()}")
     for file in (files[0], *(file for file in files if file.name == INDEX)):  # a model would learn any bytes
         with file.open("rb") as opened:
             if opened.read(len(MAGIC)) == MAGIC:
@@ -131,4 +133,4 @@ def _list_texts(path: Place) -> tuple[PackedList, np.ndarray, list[int]]:
         sizes[number] = num_bytes(file)
         if sizes[number] and (file.suffix.lower() in _PACKED or (len(files) == 1 and isinstance(file, Path))):
             to_check.append(number)
-    return FileList.entries_of(path, files), sizes, to_check
+    return FileList.entries_of(path, files), sizes, to_check, listing.notes_on_rest(files)

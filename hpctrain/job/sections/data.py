@@ -176,8 +176,8 @@ class Data(Section):
     ] = Field(
         "auto",
         description="csv, parquet: the cells that are missing values, besides empty ones. auto: NA, None, null, ? and "
-        "the like in columns of numbers; everywhere: these also among classes and categories; a list: its entries in "
-        "all columns, and no others among classes and categories",
+        "the like in columns of numbers, and if they are bare among quoted words; everywhere: these also among classes "
+        "and categories; a list: its entries in all columns, and no others among classes and categories",
     )
     unseen_categories: Literal["refuse", "ignore"] = Field(
         "refuse",
@@ -253,6 +253,11 @@ class Data(Section):
         False,
         description="task.kind: read records and folders as runs did whose job.json lacks this setting; "
         "they resume with true",
+    )
+    legacy_files: bool = Field(
+        False,
+        description="images, csv: find and read files as runs did whose job.json lacks this setting; they resume with "
+        "true",
     )
     chat_template: str = Field("", description="causal_lm: a Jinja template for chats; empty: that of the tokenizer")
     cache_dir: FilePath = Field(

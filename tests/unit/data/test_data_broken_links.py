@@ -1,6 +1,6 @@
 import pytest
 
-from hpctrain.data.sources.files import visible_files
+from hpctrain.data.sources.files import list_folder
 from hpctrain.errors import DataError
 
 
@@ -8,10 +8,10 @@ from hpctrain.errors import DataError
 def test_a_broken_link_that_may_be_a_folder_is_refused(tmp_path, name):
     (tmp_path / name).symlink_to("/not/mounted")
     with pytest.raises(DataError, match=f"{name} is a link to /not/mounted, which does not exist here"):
-        visible_files(tmp_path)
+        list_folder(tmp_path)
 
 
 def test_a_broken_link_to_a_file_is_left_to_its_reader(tmp_path):
     (tmp_path / "README.md").symlink_to("/not/mounted")
     (tmp_path / ".#lock").symlink_to("/not/mounted")
-    assert visible_files(tmp_path) == [tmp_path / "README.md"]
+    assert list_folder(tmp_path).files == [tmp_path / "README.md"]

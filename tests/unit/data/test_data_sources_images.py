@@ -28,7 +28,7 @@ def save(root: Path, pixels: np.ndarray, names: list[str]) -> None:
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
     save(tmp_path, PIXELS, ["cat/1.png", "cat/2.PNG", "dog/old/a.png", "dog/z.png", "eel/1.png", "eel/2.png"])
-    (tmp_path / "cat" / ".hidden.png").write_bytes(b"")
+    (tmp_path / "cat" / "._1.png").write_bytes(b"")
     (tmp_path / "README.txt").touch()
     return tmp_path
 
@@ -76,9 +76,6 @@ def test_images_that_cannot_be_used(open_one: Open, folder: Path, tmp_path: Path
         DataError, match=r"cat/1.png is in colour \(RGB\), but the first image, .*cat/0.png, is greyscale"
     ):
         open_one(source="images", path=str(folder))
-    image.fromarray(PIXELS[0, ..., 0].astype(np.uint16) * 256).save(folder / "cat" / "0.png")
-    with pytest.raises(DataError, match=r"cat/0.png has more than 8 bits per colour"):
-        open_one(source="images", path=str(folder))
     content = (folder / "cat" / "1.png").read_bytes()
     (folder / "cat" / "0.png").write_bytes(content)
     (folder / "cat" / "1.png").write_bytes(content[: len(content) // 2])
@@ -107,10 +104,11 @@ def png(pixels: np.ndarray, size: tuple[int, int]) -> bytes:
     return b"\x89PNG\r\n\x1a\n" + b"".join(parts)
 
 
-def test_colours_of_16_bits_and_images_of_400_megapixels(open_one: Open, folder: Path) -> None:
+def test_colours_of_16_bits_and_images_of_400_megapixels(open_one: Open, everything: Open, folder: Path) -> None:
     (folder / "cat" / "1.png").write_bytes(png(PIXELS[0].astype(np.uint16) * 257, (5, 4)))
-    with pytest.raises(DataError, match=r"cat/1.png has more than 8 bits per colour \(mode RGB\)"):
-        open_one(source="images", path=str(folder))
+    opened = open_one(source="images", path=str(folder), test_fraction=0.0, normalize="none")
+    np.testing.assert_array_equal(everything([opened])[1], np.moveaxis(PIXELS, -1, 1))
+    assert "of 16 bits per colour, the highest 8 are read" in opened.report[-1]
     (folder / "cat" / "1.png").write_bytes(png(PIXELS[0], (20_000, 20_000)))
     with pytest.raises(DataError, match=r"cat/1.png cannot be read: Image size \(400000000 pixels\)"):
         open_one(source="images", path=str(folder))
@@ -127,11 +125,11 @@ def test_images_stand_as_the_camera_was_held(open_one: Open, everything: Open, f
 
 def test_what_is_not_read_is_told(open_one: Open, folder: Path, tmp_path: Path) -> None:
     (folder / "fox").mkdir()
-    (folder / "fox" / "1.tiff").touch()
+    (folder / "fox" / "1.heic").touch()
     opened = open_one(source="images", path=str(folder))
     assert opened.report == (
         f"{folder}: no images, and so no class, in fox",
-        f"{folder}: files that are not read: 1 .tiff, 1 .txt",
+        f"{folder}: files that are not read: 1 .heic, 1 .txt",
     )
     save(tmp_path / "set", PIXELS[:2], ["train/cat/1.png", "test/cat/1.png"])
     with pytest.raises(

@@ -33,6 +33,7 @@ from hpctrain.job.settings import Data, Job
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.rank_group import ALONE
 from hpctrain.layout.slabs import WHOLE
+from hpctrain.pretrained.records import blocks_of
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.trained_model import TrainedModel
 
@@ -216,6 +217,54 @@ def test_a_mark_among_numeric_targets_is_missing(write, labels, size):
     assert len(run.data.train) == 2
     for notes in (run.notes, "\n".join(run.evaluate(path).report)):
         assert '"None" is taken for a missing value (data.missing_marks) in 2 cells of "label" (2)' in notes
+
+
+@pytest.mark.parametrize(("delimiter", "end"), [(",", "\n"), (";", "\r\n"), ("\t", "\n")])
+def test_a_bare_na_among_quoted_words_is_missing_for_every_reader(write, delimiter, end):
+    lines = [
+        '"a"|"note"|"site"|"label"',
+        '1|"x|""NA""|NA"|NA|"NA"',
+        '2|NA|"NA"|"ill"',
+        '3|"y"|"FR"|NA',
+        '4|"z"|NULL|"ill"',
+    ]
+    path = write("".join(line.replace("|", delimiter) + end for line in lines))
+    settings = {"categories": ["site"], "ignore": ["note"], "missing": "drop"}
+    run = Run(path, 2, **settings)
+    assert (run.features, run.classes) == (["a", "site=", "site=FR", "site=NA"], ["NA", "ill"])
+    assert '"NA" is taken for a missing value (data.missing_marks) in 2 cells of "label" (1), "site" (1)' in run.notes
+    expected = [[1, 1, 0, 0], [2, 0, 0, 1], [3, 0, 1, 0], [4, 1, 0, 0]]
+    assert everything(run.evaluate(path).test) == [[*expected[:2], expected[3]], [0, 1, 1]]
+    assert run.predict(path) == expected
+    assert run.open(path).kept(range(4), ["site"])["site"].to_pylist() == [None, "NA", "FR", None]
+    (block,) = blocks_of("csv", [path], by_line=True)
+    words = [(record.content["site"], record.content["label"]) for record in block]
+    assert words == [(None, "NA"), ("NA", "ill"), ("FR", None), (None, "ill")]
+
+    record = read_record(Path("job.json"), json.dumps({"data": {"source": "csv", "missing_marks": "auto"}}))
+    older = Run(path, legacy_files=record.settings["data.legacy_files"], **settings)
+    assert older.samples == [[[1, 0, 1, 0], [2, 0, 1, 0], [3, 1, 0, 0], [4, 0, 0, 1]], [0, 1, 0, 1]]
+    assert older.predict(path) == older.samples[0]
+    (block,) = blocks_of("csv", [path], by_line=True, legacy_files=True)
+    assert [record.content["site"] for record in block] == ["NA", "NA", "FR", "NULL"]
+
+
+@pytest.mark.parametrize(
+    ("text", "first_site"),
+    [
+        ('a,site\n1,NA\n2,"Paris, FR"\n', "NA"),  # pandas quotes only what it must
+        ('"a","site"\n1,NA\n2,FR\n', "NA"),
+        ('a,site,name\n1,NA,"Ann"\n', "NA"),
+        ('a,site\n1,NA\n2,"FR"\n', None),
+        ('"a","site"\n1,NA\n', None),
+        ('"a","site","day"\n1,NA,2020-01-01\n2,"Paris, FR",2020-01-02\n', None),
+        ("a,site\n" + "1,NA\n" * 300 + '2,"FR"\n', None),
+    ],
+    ids=range(7),
+)
+def test_only_quotes_that_are_not_needed_make_a_bare_na_missing(write, text, first_site):
+    inputs = Run(write("a,label\n1,p\n2,q\n", "train.csv")).open(write(text))
+    assert inputs.kept(range(1), ["site"])["site"].to_pylist() == [first_site]
 
 
 def test_an_empty_list_makes_none_a_class_among_numbers(write):

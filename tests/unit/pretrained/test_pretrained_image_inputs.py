@@ -67,7 +67,9 @@ def test_the_copy_changes_no_bit_and_saves_the_decoding(tmp_path, monkeypatch, n
     images = LabelledImages(tmp_path, files, {"a": 0}, inputs)
     read = []
     monkeypatch.setattr(
-        torch_image_classification, "read_image", lambda path, side: read.append(path.stem) or read_image(path, side)
+        torch_image_classification,
+        "read_image",
+        lambda path, side, legacy: read.append(path.stem) or read_image(path, side),
     )
 
     def epoch():

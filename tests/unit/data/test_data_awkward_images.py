@@ -1,0 +1,159 @@
+"""The same awkward image files give the same pixels to a job, to tuning, and to the trained models of both."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+from support.tiny_pretrained import save_model
+
+from hpctrain import load_job
+from hpctrain.collectives.group import Group
+from hpctrain.comm.solo import Solo
+from hpctrain.data.preparation_file import from_arrays
+from hpctrain.data.sources.image_files import list_images, read_image
+from hpctrain.errors import DataError
+from hpctrain.inference.file_data import open_labelled
+from hpctrain.inference.file_inputs import open_unlabelled
+from hpctrain.inference.settings import restored_job
+from hpctrain.job.record import read_record
+from hpctrain.layout.mesh import Mesh
+from hpctrain.layout.slabs import WHOLE
+from hpctrain.train.job_data import JobData
+from hpctrain.train.tasks.find_task import create_task
+from hpctrain.train.trained_model import TrainedModel
+
+MESH = Mesh(dict.fromkeys(("data", "experts", "pipeline", "tensor", "domain"), 1))
+INK = np.zeros((8, 16), np.uint8)
+INK[:, :8] = 255  # a whole block of JPEG, which keeps it exactly
+SEEN, BLACK, WHITE = 255 - INK, 0 * INK, 0 * INK + 255
+# Names, in their order, with what a person sees.
+IMAGES = {
+    "_other/plain.png": SEEN,
+    "a/_DSC0001.JPG": SEEN,
+    "a/alpha.png": SEEN,
+    "a/cmyk.tif": SEEN,
+    "a/deep.png": SEEN // 255 * 200,
+    "a/grey_alpha.png": SEEN,
+    "b/key.png": SEEN,
+    "b/palette.gif": SEEN,
+    "b/palette.png": SEEN,
+    "b/turned.PNG": SEEN,
+    "b/white_ink.png": INK,
+}
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    root = tmp_path / "images"
+    for name in ("_other", "a", "b/.old", "__MACOSX/a"):
+        (root / name).mkdir(parents=True)
+    for name in ("a/._DSC0001.JPG", "a/Thumbs.db", ".DS_Store", "__MACOSX/a/1.png", "b/.old/1.png", "b/1.heic"):
+        (root / name).write_text("no image")
+    seen = Image.fromarray(SEEN)
+    seen.convert("RGB").save(root / "_other/plain.png")
+    seen.convert("RGB").save(root / "a/_DSC0001.JPG", quality=100)
+    Image.fromarray(np.dstack([BLACK, BLACK, BLACK, INK])).save(root / "a/alpha.png")
+    seen.convert("CMYK").save(root / "a/cmyk.tif")
+    Image.fromarray(SEEN.astype(np.uint16) // 255 * 200 * 257).save(root / "a/deep.png")
+    Image.fromarray(np.dstack([BLACK, INK])).save(root / "a/grey_alpha.png")
+    Image.fromarray(SEEN // 255).save(root / "b/key.png", transparency=1)
+    palette = Image.fromarray(SEEN // 255)
+    palette.putpalette([0, 0, 0, 9, 9, 9])
+    for name in ("b/palette.gif", "b/palette.png"):
+        palette.save(root / name, transparency=1)
+    orientation = Image.Exif()
+    orientation[0x0112] = 6
+    seen.transpose(Image.Transpose.ROTATE_90).save(root / "b/turned.PNG", exif=orientation)
+    Image.fromarray(np.dstack([WHITE, WHITE, WHITE, INK])).save(root / "b/white_ink.png")
+    return root
+
+
+def recorded(settings: list[str], *, is_legacy: bool):
+    """The job of a later command. A record of 0.3.0 lacks data.legacy_files."""
+    tables = load_job(None, [*settings, "data.test_fraction=0"]).model_dump()
+    if is_legacy:
+        del tables["data"]["legacy_files"]
+    return restored_job(read_record(Path("job.json"), json.dumps(tables)), [], "")
+
+
+def check_job(folder: Path, expected: dict[str, np.ndarray], *, is_legacy: bool) -> tuple[str, ...]:
+    """Compare the pixels of training, evaluate, predict and load_model. Returns the notes, which all share."""
+    settings = ["data.source=images", f"data.path={folder}", "data.normalize=none", "data.scale=1", "model.kind=mlp"]
+    job = recorded(settings, is_legacy=is_legacy)
+    data = JobData(job.data, job.training, job.predicts, job.sees_images, job.draws).open_alone()
+    scored = open_labelled(job, data.preparation, str(folder), Group(Solo()), MESH)
+    unlabelled = open_unlabelled(job, data.preparation, str(folder), Group(Solo()), MESH)
+    kinds = np.asarray, False, (3, *INK.shape), (), False, None
+    model = TrainedModel(None, 0, (), from_arrays(data.preparation), *kinds, _legacy_files=job.data.legacy_files)
+    rows = np.arange(len(data.train))
+    for pixels in (
+        data.train.read(rows)[0],
+        scored.test.read(rows)[0],
+        next(unlabelled.batches(range(len(unlabelled)), 99, WHOLE)).inputs,
+        model.outputs([folder / name for name in expected]),
+    ):
+        np.testing.assert_array_equal(pixels, [[values] * 3 for values in expected.values()])
+    assert {*unlabelled.data.report} <= {*scored.report} == {*data.report}
+    return data.report
+
+
+def check_tuning(folder: Path, expected: dict[str, np.ndarray], *, is_legacy: bool) -> tuple[str, ...]:
+    """The same for a pretrained model."""
+    base = save_model(folder.parent / "vit", "vit")
+    settings = ["task.kind=image_classification", f"model.pretrained={base}", f"data.path={folder}"]
+    task = create_task(recorded([*settings, "data.augment=none"], is_legacy=is_legacy))
+    train, scored = task.datasets()[0], task.read_data(str(folder))
+    records = [record for (record,) in task.read_records(str(folder)).blocks()]
+    assert [record.place for record in records] == [*expected]
+    images = [Image.fromarray(values).convert("RGB") for values in expected.values()]
+    for inputs, _ in (
+        task.collate([train[row] for row in range(len(train))]),
+        task.collate([scored[row] for row in range(len(scored))]),
+        task.collate_records(records),
+        task.collate_records(task.as_records([Image.open(folder / name).copy() for name in expected])),
+    ):
+        wanted = task.preprocessor(images, return_tensors="pt")["pixel_values"]
+        np.testing.assert_allclose(inputs["pixel_values"], wanted, atol=1e-6)
+    return task.report
+
+
+@pytest.mark.parametrize("check", [check_job, check_tuning])
+def test_every_way_in_sees_what_a_person_sees(folder: Path, check) -> None:
+    notes = [note for note in check(folder, IMAGES, is_legacy=False) if note.startswith(f"{folder}: ")]
+    assert notes == [
+        f"{folder}: the classes include _other; to leave a folder out, begin its name with a dot",
+        f"{folder}: files that are not read: 1 .heic",
+        f"{folder}: files and folders that are not read because of the first character of their name: 1, such as "
+        "b/.old",
+    ]
+
+
+def test_older_runs_keep_their_files_and_pixels(folder: Path) -> None:
+    check_tuning(folder, IMAGES | {"b/white_ink.png": WHITE}, is_legacy=True)
+    (folder / "a/deep.png").unlink()  # such a job refused it
+    without_alpha = {
+        "a/alpha.png": BLACK,
+        "a/grey_alpha.png": BLACK,
+        "b/key.png": SEEN // 255,
+        "b/palette.png": SEEN // 255 * 9,
+        "b/turned.PNG": SEEN,
+        "b/white_ink.png": WHITE,
+    }
+    assert "first character of their name: 3, such as _other" in check_job(folder, without_alpha, is_legacy=True)[-1]
+
+
+def test_more_than_8_bits_are_not_lost_silently(tmp_path: Path) -> None:
+    (path := tmp_path / "a" / "1.tif").parent.mkdir()
+    Image.fromarray(INK.astype(np.uint16) * 16).save(path)
+    assert "the highest 8 are read" in list_images(tmp_path, has_classes=True)[1][0]
+    Image.fromarray(INK.astype(np.uint16)).save(path)
+    with pytest.raises(DataError, match="so they would be black"):
+        list_images(tmp_path, has_classes=True)
+    for values, reason in ((INK.astype(np.int32) - 9, "outside of 0 to 65,535"), (np.float32(INK), "real numbers")):
+        Image.fromarray(values).save(path)
+        with pytest.raises(DataError, match=reason):
+            read_image(path)
