@@ -81,8 +81,7 @@ class ModelAxes:
     @property
     def ranks(self) -> RankGroup:
         """Those of `world`, or only this process."""
-        world = self.world
-        return RankGroup(world.rank, world.size, world.comm.gather_objects) if world else ALONE
+        return self.world.rank_group if self.world else ALONE
 
 
 def tensor_axis(group: Group, communication: str = "distributed") -> TensorAxis:

@@ -47,6 +47,7 @@ from hpctrain.comm.solo import Solo
 from hpctrain.comm.traffic_counter import TrafficCounter
 from hpctrain.deprecated import RenamedAttribute
 from hpctrain.errors import CommunicationError
+from hpctrain.layout.rank_group import RankGroup
 
 if TYPE_CHECKING:
     import torch
@@ -173,6 +174,11 @@ class Group:
         """Which of so many visible GPUs is this rank's. Parts of a launch keep apart if it has a GPU for each rank."""
         in_turn = self.places_on_node[-1][0] % num_gpus
         return next((rank for rank, size in self.places_on_node if size <= num_gpus), in_turn)
+
+    @property
+    def rank_group(self) -> RankGroup:
+        """For work that all ranks fail together."""
+        return RankGroup(self.rank, self.size, self.comm.gather_objects)
 
     @property
     def device_path(self) -> str:

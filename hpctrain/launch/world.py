@@ -68,7 +68,7 @@ class World:
     @property
     def ranks(self) -> RankGroup:
         """For work that all ranks fail together."""
-        return RankGroup(self.group.rank, self.group.size, self.group.comm.gather_objects)
+        return self.group.rank_group
 
 
 @dataclass(frozen=True)

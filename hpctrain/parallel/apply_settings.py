@@ -12,7 +12,6 @@ from hpctrain.errors import InputError
 from hpctrain.job.settings import Comm, Parallel, Training
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import Parts
-from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.checks.agreement import agree, describe
 from hpctrain.parallel.division import Division
 from hpctrain.parallel.plan import DEFAULT_BUCKET_BYTES, Plan
@@ -50,8 +49,7 @@ def build_plan(
     `notes`: for the user, about the model. `loop_parts`, `parts`: see `Plan`.
     """
     parallel, training, comm, seed = settings
-    ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
-    ranks.each(lambda: agree(groups["data"], lambda: describe(model, one_or_more(optimizer))))
+    world.rank_group.each(lambda: agree(groups["data"], lambda: describe(model, one_or_more(optimizer))))
     plan = Plan.build(
         world,
         model,

@@ -21,7 +21,6 @@ from hpctrain.launch.environment import has_allocator_settings
 from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.world import init
 from hpctrain.layout.mesh import Mesh
-from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.apply_settings import LoopSettings, apply_plan, build_plan, groups_of
 from hpctrain.parallel.checks.agreement import Description, agree, describe, describe_settings
 from hpctrain.parallel.division import divides_model
@@ -252,7 +251,7 @@ def _plan_for_replicas(
 ) -> Plan:
     """Prepare a model that each replica has whole, and build its plan. All ranks."""
     parallel, training, _, _ = settings
-    ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
+    ranks = world.rank_group
     notes: Sequence[str] = ()
     if is_torch(model):
         from hpctrain.parallel.adapters.torch_checks import check_trained

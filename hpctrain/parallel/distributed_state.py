@@ -8,7 +8,6 @@ from itertools import chain
 from math import prod
 from typing import TYPE_CHECKING, Protocol, cast
 
-from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.division import Division
 from hpctrain.parallel.loaded_boxes import Prefetch, loaded_boxes
 from hpctrain.parallel.open_contexts import OpenContexts
@@ -184,7 +183,7 @@ class DistributedState:
                 prefetch(loaded_boxes(own, self._trainable, self._plan.weight_sync, self._parts))
             world.comm.idle_barrier()  # no rank uses shared weights any more
             # The state may fit one stage and not another. Then all raise, after waiting for ranks with shared memory.
-            RankGroup(world.rank, world.size, world.comm.gather_objects).each(lambda: self._load(own))
+            world.rank_group.each(lambda: self._load(own))
 
     def _load(self, source: StateSource) -> None:
         self._trainable.state.load(source)

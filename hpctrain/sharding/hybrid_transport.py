@@ -11,7 +11,6 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Parallel
-from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.model_channels import ModelChannel
 from hpctrain.sharding.partitions import NodeShards
 
@@ -55,7 +54,7 @@ class HybridTransport:
                     f"shard_group to a divisor of {data.size}"
                 )
 
-        RankGroup(world.rank, world.size, world.comm.gather_objects).each(check)
+        world.rank_group.each(check)
         size = settings.num_shards(data.size, fewest)
         return cls(data, size, like) if like is not None and size < data.size else None
 

@@ -132,8 +132,7 @@ def load_initial_weights(
     """`load_weights` for a job whose checkpoints have this `state`; returns a note."""
     world, path = synchronizer.plan.world, Path(settings.initial_weights)
     if key := settings.initial_weights_key:
-        ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
-        ranks.each(lambda: None if world.rank else verify_signature(path, key))
+        world.rank_group.each(lambda: None if world.rank else verify_signature(path, key))
     labels = "training.initial_weights", "training.new_weights"
     return _load(path, settings.new_weights, synchronizer, module, labels, state, by_position=by_position)
 
@@ -150,7 +149,7 @@ def _load(
 ) -> str:
     """`labels`: what messages call the path and the patterns."""
     world = synchronizer.plan.world
-    ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
+    ranks = world.rank_group
     try:
         given, description, checkpoint = _open(path, world, ranks)
         if checkpoint and checkpoint.base:

@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.memory import is_torch
 
 if TYPE_CHECKING:
@@ -41,7 +40,7 @@ def _torch_trainable(model: Any, optimizers: Sequence[Any], plan: Plan, warn: Ca
     from hpctrain.torch_support.patches import see_ends_of_passes
 
     check_torch_version(warn if plan.world.rank == 0 else lambda _: None)
-    ranks = RankGroup(plan.world.rank, plan.world.size, plan.world.comm.gather_objects)
+    ranks = plan.world.rank_group
     degrees = {axis: group.size for axis, group in plan.axes.items()}
     ranks.each(lambda: require_features(degrees, shards_weights=plan.weight_sync.on_demand is not None))
     ranks.each(lambda: refuse_token_counts(model, plan))  # stages have different layers

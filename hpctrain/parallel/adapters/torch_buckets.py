@@ -10,7 +10,6 @@ import torch
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.layout.buckets import BucketParameter, Slot
-from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.adapters.gradients.torch_gradients import (
     Gradients,
     GradientsAddedToMeans,
@@ -174,7 +173,7 @@ def readers_in_turn(buckets: Sequence[Sequence[torch.Tensor]], group: Group) -> 
             readers = dict(zip(readable, ranks, strict=False))
             del readable[: len(ranks)]
             local = [p for bucket, rank in readers.items() if rank == group.rank for p in buckets[bucket]]
-            RankGroup(group.rank, group.size, group.comm.gather_objects).each(partial(read_ahead, local))
+            group.rank_group.each(partial(read_ahead, local))
         reader = readers.get(number, 0)
         for parameter in parameters:
             if reader and not is_deferred(parameter):

@@ -20,7 +20,6 @@ from hpctrain.checkpoint.snapshot import Held, take_snapshot
 from hpctrain.checkpoint.tensor_file import num_bytes
 from hpctrain.collectives.group import Group
 from hpctrain.errors import CheckpointError, ModelError, is_out_of_memory
-from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.shards import Shard, whole
 from hpctrain.run.not_finite import nan_parameters, not_finite_parts
 from hpctrain.run.saving.checkpoint_saver import Snapshots
@@ -64,7 +63,7 @@ class TrackedState:
     def __init__(self, world: Group, checkpoint: Checkpoint | None, note: Callable[[str], None]) -> None:
         """`checkpoint`: the one that the run continues. Raises SettingsError if it has a newer format."""
         self._world = world
-        self._ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
+        self._ranks = world.rank_group
         self.objects: dict[str, Any] = {}
         self.kept: set[str] = set()
         self.constants: Collection[str] = ()

@@ -15,7 +15,6 @@ from hpctrain.checkpoint.node_memory import UnreadableSnapshotError
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.collectives.group import Group
 from hpctrain.errors import HpctrainError, ModelError, SettingsError
-from hpctrain.layout.rank_group import RankGroup
 from hpctrain.run.saving.model_state import ArraysBelow, ModelState
 from hpctrain.run.saving.nested_objects import NestedObjects, reuse_nested
 from hpctrain.run.saving.state_tree import TREE, Arrays, decode, encode
@@ -86,7 +85,7 @@ class TrackedLoader:
         self._world, self._checkpoint = world, checkpoint
         self._objects, self._models, self._stateful = objects, models, stateful
         self._note = cache(note)  # an object may be loaded several times, but each message is shown once
-        self._ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
+        self._ranks = world.rank_group
         before = checkpoint.state.get("tracked", {})
         if before.get("format", FORMAT) != FORMAT:
             raise SettingsError(

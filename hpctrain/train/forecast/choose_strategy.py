@@ -22,7 +22,6 @@ from hpctrain.costs.mesh_step import MeshStep
 from hpctrain.errors import MemoryShortage, ModelError, SettingsError
 from hpctrain.job.settings import Job
 from hpctrain.job.strategies import STRATEGY_FACTS
-from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.parallel.plan import Plan
@@ -216,7 +215,7 @@ def choose(
 def choose_together(job: Job, workload: Workload, size_check: SizeCheck | None = None) -> StrategyChoice:
     """The same choice on every rank, based on measurements of rank 0 while the others wait. All ranks."""
     group = workload.group
-    ranks = RankGroup(group.rank, group.size, group.comm.gather_objects)
+    ranks = group.rank_group
     nodes = time_nodes(group, gpu := use_gpu(job.model.engine, job.run.device, group))
     free = min(group.comm.gather_objects(nodes.free_bytes()))
 

@@ -10,7 +10,6 @@ from hpctrain.assembly.divisible import Blocks
 from hpctrain.base.formatting import duration, listed
 from hpctrain.collectives.group import Group
 from hpctrain.job.settings import Parallel, Training
-from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.layout.schedules.placement import Placement
 from hpctrain.parallel.plan import Plan
@@ -91,7 +90,7 @@ def cut_model(
     mesh = Plan.fit(parallel, world.size)
     if mesh.axes["pipeline"] == 1:
         return None
-    ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
+    ranks = world.rank_group
     schedule = step_schedule(training, parallel, mesh.axes["data"], mesh.axes["pipeline"])
     num_blocks, num_chunks = len(blocks.names), schedule.placement.num_chunks
 

@@ -19,7 +19,6 @@ from hpctrain.data.order import num_batches
 from hpctrain.job.settings import Job, Training
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import held_shape
-from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.layout.schedules.schedule import Schedule
 from hpctrain.models.model_size import SizeCheck
@@ -75,7 +74,7 @@ def forecast(
 def time_model(job: Job, workload: Workload, blocks: Blocks) -> ModelTimings:
     """Time the nodes, and the blocks of the model on rank 0. All ranks; returns the same on each."""
     world = workload.group
-    ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
+    ranks = world.rank_group
     axes = Plan.fit(job.parallel, world.size).axes
     replicas = axes["data"] * axes["experts"]
     schedule = step_schedule(job.training, job.parallel, replicas, axes["pipeline"])
@@ -116,7 +115,7 @@ def forecast_run(
 def forecast_on_rank_0(job: Job, workload: Workload, size_check: SizeCheck) -> MeshStep:
     """Time a model that chooses its own cut, and predict a step. All ranks; only rank 0 creates the model."""
     world = workload.group
-    ranks, mesh = RankGroup(world.rank, world.size, world.comm.gather_objects), Plan.fit(job.parallel, world.size)
+    ranks, mesh = world.rank_group, Plan.fit(job.parallel, world.size)
     num_chunks = step_schedule(job.training, job.parallel, 1, mesh.axes["pipeline"]).placement.num_chunks
 
     def open_blocks() -> Any:
