@@ -1,4 +1,4 @@
-"""Decodes the text files of users.
+"""Decodes the text files of users, and those of the kernel.
 
 The first bytes decide if they show UTF-8, UTF-16 or UTF-32; then the encoding that the user has set; then UTF-8. Data
 that is not UTF-8 is read as Windows-1252, in which Excel saves western languages, if it looks so, and with a note.
@@ -54,6 +54,14 @@ def decode(content: bytes, asked: str = "", errors: str = "strict") -> str:
 def read_text(path: Path, errors: str = "strict") -> str:
     """A file of settings, with line feeds whatever its lines end in. Raises OSError and TextError."""
     return decode(path.read_bytes(), errors=errors).replace("\r\n", "\n").replace("\r", "\n")
+
+
+def system_text(file: Path) -> str:
+    """A file of /proc or /sys, decoded like the paths that it may list; empty if this system does not show it."""
+    try:
+        return file.read_text(errors="surrogateescape")
+    except OSError:
+        return ""
 
 
 def decode_lines(

@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from hpctrain.base.text import system_text
+
 _MEMINFO = Path("/proc/meminfo")
 _ROOT = Path("/sys/fs/cgroup")
 _MEMBERSHIP = Path("/proc/self/cgroup")
@@ -29,7 +31,7 @@ def free_memory_with_swap() -> float:
 
 def free_swap() -> int:
     """The free bytes of the node's swap space."""
-    found = re.search(r"^SwapFree:\s+(\d+) kB", _text(_MEMINFO), re.MULTILINE)
+    found = re.search(r"^SwapFree:\s+(\d+) kB", system_text(_MEMINFO), re.MULTILINE)
     return int(found[1]) * 1024 if found else 0
 
 
@@ -48,14 +50,14 @@ def left_by_ulimit(kind: int = resource.RLIMIT_AS) -> float:
 
 def node_room(meminfo: Path = _MEMINFO) -> float:
     """The bytes that all processes of the node may still allocate without swapping; infinite if unknown."""
-    found = re.search(r"^MemAvailable:\s+(\d+) kB", _text(meminfo), re.MULTILINE)
+    found = re.search(r"^MemAvailable:\s+(\d+) kB", system_text(meminfo), re.MULTILINE)
     return float(found[1]) * 1024 if found else float("inf")
 
 
 def cgroup_room(root: Path = _ROOT, membership: Path = _MEMBERSHIP) -> float:
     """The bytes that the tightest control group of this process still allows, of version 1 or 2; infinite if none."""
     rooms = [float("inf")]
-    for controllers, path in re.findall(r"^\d+:(.*?):/(.*)$", _text(membership), re.MULTILINE):
+    for controllers, path in re.findall(r"^\d+:(.*?):/(.*)$", system_text(membership), re.MULTILINE):
         if not controllers:
             rooms += [_room_v2(folder) for top in (root, root / "unified") for folder in _nested(top, path)]
         elif "memory" in controllers.split(","):
@@ -100,12 +102,12 @@ def _room(limit: int, used: int | None, cached: int) -> float:
 
 
 def _statistics(folder: Path) -> dict[str, int]:
-    lines = re.findall(r"^(\w+) (\d+)$", _text(folder / "memory.stat"), re.MULTILINE)
+    lines = re.findall(r"^(\w+) (\d+)$", system_text(folder / "memory.stat"), re.MULTILINE)
     return {name: int(number) for name, number in lines}
 
 
 def _number(file: Path) -> int | None:
-    text = _text(file).strip()
+    text = system_text(file).strip()
     return int(text) if text.isdecimal() else None
 
 
@@ -113,10 +115,3 @@ def _is_folder(path: Path) -> bool:
     with suppress(OSError):  # a folder around it may be closed to this user
         return path.is_dir()
     return False
-
-
-def _text(file: Path) -> str:
-    try:
-        return file.read_text(errors="surrogateescape")
-    except OSError:
-        return ""

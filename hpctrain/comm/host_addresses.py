@@ -9,6 +9,8 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
+from hpctrain.base.text import system_text
+
 _SIOCGIFADDR = 0x8915  # netdevice(7)
 
 
@@ -36,12 +38,14 @@ def interface_addresses() -> dict[str, str]:
     return addresses
 
 
+def boot_id(file: Path = Path("/proc/sys/kernel/random/boot_id")) -> str:
+    """The id that the Linux kernel draws at each boot; empty: unknown."""
+    return system_text(file).strip()
+
+
 def kernel_id() -> str:
     """Differs between machines, even if their containers have the same host name."""
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_bytes().strip().decode()
-    except OSError:
-        return socket.gethostname()
+    return boot_id() or socket.gethostname()
 
 
 def network_id() -> str:
@@ -61,8 +65,5 @@ def _addresses_of_name() -> list[str]:
 
 
 def _default_interfaces() -> list[str]:
-    try:
-        routes = [line.split() for line in Path("/proc/net/route").read_bytes().splitlines()]
-    except OSError:
-        return []
-    return [os.fsdecode(interface) for interface, destination, *_ in routes if destination == b"00000000"]
+    routes = [line.split() for line in system_text(Path("/proc/net/route")).splitlines()]
+    return [interface for interface, destination, *_ in routes if destination == "00000000"]

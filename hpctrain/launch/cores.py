@@ -13,6 +13,7 @@ from fractions import Fraction
 from pathlib import Path
 
 from hpctrain.base.formatting import count
+from hpctrain.base.text import system_text
 from hpctrain.comm.numa import own_cores
 from hpctrain.launch.ancestors import ancestors
 
@@ -86,19 +87,15 @@ def throttled_seconds(root: Path = Path("/sys/fs/cgroup"), membership: Path = Pa
 
     The processes of a group are counted together, so this may be longer than the time that has passed. 0 if unknown.
     """
-    try:
-        groups = re.findall(r"^\d+:(.*?):/(.*)$", membership.read_text(), re.MULTILINE)
-    except OSError:
-        return 0.0
+    groups = re.findall(r"^\d+:(.*?):/(.*)$", system_text(membership), re.MULTILINE)
     longest = 0.0
     for controllers, path in groups:
         if controllers and "cpu" not in controllers.split(","):
             continue
         top = root / "cpu" if controllers else root  # version 1, version 2
         for folder in [top / path, *(top / path).parents]:
-            with contextlib.suppress(OSError):
-                for unit, found in re.findall(r"throttled_(time|usec) (\d+)", (folder / "cpu.stat").read_text()):
-                    longest = max(longest, int(found) / (1e9 if unit == "time" else 1e6))
+            for unit, found in re.findall(r"throttled_(time|usec) (\d+)", system_text(folder / "cpu.stat")):
+                longest = max(longest, int(found) / (1e9 if unit == "time" else 1e6))
     return longest
 
 

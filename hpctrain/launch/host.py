@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from hpctrain.comm.communicator import Communicator
+from hpctrain.comm.host_addresses import boot_id
 from hpctrain.launch.cores import cores_of_node, cores_together, usable_cores
 from hpctrain.launch.environment import Launcher
 
@@ -84,14 +85,6 @@ def by_node(hosts: Sequence[Host]) -> list[tuple[Host, list[int]]]:
     for rank, host in enumerate(hosts):
         ranks.setdefault(host.name, []).append(rank)
     return [(hosts[members[0]], members) for members in ranks.values()]
-
-
-def boot_id(file: Path = Path("/proc/sys/kernel/random/boot_id")) -> str:
-    """The id that the Linux kernel draws at each boot; empty: unknown."""
-    try:
-        return file.read_text().strip()
-    except OSError:
-        return ""
 
 
 def cpu_model(cpuinfo: Path = Path("/proc/cpuinfo")) -> str:

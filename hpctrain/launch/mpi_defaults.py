@@ -11,6 +11,8 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
+from hpctrain.base.text import system_text
+
 _MCA = "OMPI_MCA_"
 # For each shared window, Open MPI's one-sided component for UCX prints a warning on every rank, and is then not used.
 _WINDOWS = {"osc": "^ucx"}
@@ -72,11 +74,7 @@ def open_mpi_parameters(prefix: Path, environ: Mapping[str, str]) -> dict[str, s
 
 def loaded_libmpi() -> str:
     """The path of the MPI library that this process has loaded; empty: none, or unknown."""
-    try:
-        maps = Path("/proc/self/maps").read_text(errors="surrogateescape")
-    except OSError:
-        return ""
-    found = re.search(r"/.*/libmpi(?:_\w+)?\.so.*", maps)
+    found = re.search(r"/.*/libmpi(?:_\w+)?\.so.*", system_text(Path("/proc/self/maps")))
     return found[0] if found else ""
 
 

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpctrain.base.text import system_text
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import PROFILED_MATMUL, is_ordinary_backward, is_transformed
 from hpctrain.torch_support.torch_lost_hooks import safe_to_save
@@ -116,10 +117,7 @@ def _numbers(matrix: torch.Tensor) -> np.ndarray:
 @cache
 def is_openblas_faster(cpuinfo: Path = Path("/proc/cpuinfo")) -> bool:
     """Whether this is an AMD processor, torch uses MKL, and NumPy uses OpenBLAS."""
-    try:
-        is_amd = "AuthenticAMD" in cpuinfo.read_text(errors="replace")
-    except OSError:  # not Linux
-        return False
+    is_amd = "AuthenticAMD" in system_text(cpuinfo)
     blas = np.show_config(mode="dicts")["Build Dependencies"]["blas"]["name"]
     has_mkl = torch.backends.mkl.is_available()  # type: ignore[no-untyped-call]
     return is_amd and has_mkl and "openblas" in blas and torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import numpy as np
 
+from hpctrain.base.text import system_text
 from hpctrain.base.whole_file import whole_file
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.flight_log import FILE_BYTES, encode_copy
@@ -35,10 +36,7 @@ def is_on_local_disk(folder: Path, mounts: Path = Path("/proc/self/mounts")) -> 
 
 def file_system_of(folder: Path, mounts: Path = Path("/proc/self/mounts")) -> str:
     """The kind of a folder's file system, such as "ext4"; empty if it is unknown."""
-    try:
-        lines = [line.split(" ") for line in mounts.read_text(errors="surrogateescape").splitlines()]
-    except OSError:
-        return ""
+    lines = [line.split(" ") for line in system_text(mounts).splitlines()]
     kinds, path = {Path(fields[1].replace(r"\040", " ")): fields[2] for fields in lines}, folder.resolve()
     return next((kinds[above] for above in (path, *path.parents) if above in kinds), "")
 

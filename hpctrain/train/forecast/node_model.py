@@ -16,10 +16,11 @@ from hpctrain.arrays.library import library_of
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.tuning.shape import Shape
 from hpctrain.collectives.tuning.tuning import Tuning
+from hpctrain.comm.host_addresses import boot_id
 from hpctrain.costs.links import OVERHEAD_BYTES, Link, Links
 from hpctrain.costs.timings import median_and_spread
 from hpctrain.errors import SharedMemoryError
-from hpctrain.launch.host import boot_id, cpu_model
+from hpctrain.launch.host import cpu_model
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.partners import steps_to_reach
 from hpctrain.layout.segments import segments

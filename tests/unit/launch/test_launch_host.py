@@ -9,8 +9,9 @@ from typing import Any, cast
 import pytest
 
 from hpctrain.comm.communicator import Communicator
+from hpctrain.comm.host_addresses import boot_id
 from hpctrain.launch.environment import Launcher, detect_launcher
-from hpctrain.launch.host import Host, boot_id, by_node, cpu_model, gather_hosts, gpu_names, link_speeds, look_at_host
+from hpctrain.launch.host import Host, by_node, cpu_model, gather_hosts, gpu_names, link_speeds, look_at_host
 
 
 def test_this_host() -> None:
