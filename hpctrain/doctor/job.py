@@ -23,6 +23,7 @@ from hpctrain.slurm.account import Account
 from hpctrain.slurm.chain import ChainProgress
 from hpctrain.slurm.follow import Lines, follow
 from hpctrain.slurm.resources import SlurmResources
+from hpctrain.slurm.script import CHAIN_PREFIX
 from hpctrain.slurm.site import Site
 
 _NAME = "doctor"
@@ -131,7 +132,7 @@ def _report(log: Path, state: queue.JobState | None) -> int:
 
 
 def _chain_file(log: Path) -> Path:
-    return log.with_name(f".chain-{log.stem.removeprefix('slurm-')}")
+    return log.with_name(CHAIN_PREFIX + log.stem.removeprefix("slurm-"))
 
 
 def _text(file: Path) -> str:

@@ -23,6 +23,9 @@ from hpctrain.slurm.snapshot import place_in_snapshot
 from hpctrain.slurm.template import filled, quoted
 from hpctrain.slurm.user_shell import OWN_SHELL, has_user_shell, python_in_path, user_shell
 
+CHAIN_PREFIX = ".chain-"
+"""With the number of the first job, the name of a `chain_file`. It lies beside the log."""
+
 _RANKS_OF_MPIRUN = '"${SLURM_NTASKS:-$SLURM_JOB_NUM_NODES}"'
 # Since Slurm 22.05 srun does not take over the cores that sbatch was asked for.
 _CORES_OF_SRUN = "${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK}"
@@ -103,7 +106,7 @@ def code_dir(job_dir: Path) -> Path:
 
 def chain_file(batch: SlurmResources, site: Site, first_job: str) -> Path:
     """The file that lists the jobs of a chain while its run goes on."""
-    return _runs(site) / batch.name / f".chain-{first_job}"
+    return _runs(site) / batch.name / f"{CHAIN_PREFIX}{first_job}"
 
 
 def log_pattern(name: str, array: str, site: Site) -> Path:
