@@ -25,7 +25,7 @@ from hpctrain.rehearsal.experiment import Rehearsal
 from hpctrain.rehearsal.launches import RehearsedProgram, default_launcher
 from hpctrain.rehearsal.report import closing_lines, wrapped
 from hpctrain.rehearsal.runs import RehearsalRuns
-from hpctrain.slurm.interpreter_flags import add_interpreter_flags, interpreter_of, launcher_of
+from hpctrain.slurm.interpreter_flags import add_interpreter_flags, interpreter_and_launcher
 
 _DESCRIPTION = """\
 Check that a job or a script gives the same result when it is stopped and resumed, also on another number of ranks,
@@ -56,12 +56,6 @@ def _parser() -> Parser:
     parser.add_argument("--ranks", type=positive, required=True, metavar="N")
     parser.add_argument("--steps", type=at_least(4), default=40, metavar="K", help="of each run (default: 40)")
     parser.add_argument(
-        "--launcher",
-        default="",
-        metavar="COMMAND",
-        help="local, or mpirun or srun with their options (default: mpirun; else srun in a Slurm job, or local)",
-    )
-    parser.add_argument(
         "--timeout",
         type=positive,
         default=300,
@@ -69,7 +63,7 @@ def _parser() -> Parser:
         help="without a step, after which a run counts as hung (default: 300)",
     )
     parser.add_argument("--keep", metavar="FOLDER", help="make the runs below this folder, and do not remove them")
-    add_interpreter_flags(parser)
+    add_interpreter_flags(parser, default_launcher="mpirun; else srun in a Slurm job, or local")
     return parser
 
 
@@ -97,8 +91,8 @@ def _rehearse(given: argparse.Namespace, script: UserScript | None) -> int:
 
 
 def _program(given: argparse.Namespace, script: UserScript | None) -> RehearsedProgram:
-    interpreter = interpreter_of(given)
-    launcher = _launcher(launcher_of(given), interpreter)
+    interpreter, asked = interpreter_and_launcher(given)
+    launcher = _launcher(asked, interpreter)
     if script:
         settings = script.settings(given.job)
         script.partial_job(settings)

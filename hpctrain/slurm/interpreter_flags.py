@@ -1,4 +1,4 @@
-"""The flags by which commands that start ranks themselves are told the ranks' Python."""
+"""The flags by which commands that start ranks themselves are told their launcher and the ranks' Python."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from hpctrain.launch.interpreter import Interpreter
 from hpctrain.slurm.site import load_site
 
 
-def add_interpreter_flags(parser: argparse.ArgumentParser) -> None:
-    """Add the flags that `interpreter_of` reads."""
+def add_interpreter_flags(parser: argparse.ArgumentParser, default_launcher: str) -> None:
+    """Add the flags that `interpreter_and_launcher` reads. `default_launcher`: the command's choice, for its help."""
+    words = f"local, or mpirun or srun with their options (default: {default_launcher})"
+    parser.add_argument("--launcher", default="", metavar="COMMAND", help=words)
     flags = parser.add_argument_group("the Python of the ranks")
     flags.add_argument(
         "--enter", default="", metavar="COMMAND", help='runs each rank in a container: "apptainer exec image.sif"'
@@ -23,20 +25,15 @@ def add_interpreter_flags(parser: argparse.ArgumentParser) -> None:
     flags.add_argument("--site", default="", help="a profile with both, and a launcher for Slurm; setup is not run")
 
 
-def interpreter_of(given: argparse.Namespace) -> Interpreter:
-    """The one that a command line names. Raises InputError."""
+def interpreter_and_launcher(given: argparse.Namespace) -> tuple[Interpreter, list[str]]:
+    """Those that a command line names; the launcher is empty if the command is to choose. Raises InputError."""
     site = load_site(given.site)
     enter = _shell_words("--enter", given.enter) or _expanded("enter", site.enter)
     python = _shell_words("--python", given.python) or _expanded("python", site.python)
-    return Interpreter(tuple(enter), tuple(python))
-
-
-def launcher_of(given: argparse.Namespace) -> list[str]:
-    """That of --launcher; else in a Slurm job that of the profile, which may be what starts the container; or none."""
-    if words := _shell_words("--launcher", given.launcher):
-        return words
-    site = load_site(given.site)
-    return site.launcher_words if slurm_nodes() and not site.has_default_launcher else []
+    launcher = _shell_words("--launcher", given.launcher)
+    if not launcher and slurm_nodes() and not site.has_default_launcher:
+        launcher = site.launcher_words  # it may be what starts the container
+    return Interpreter(tuple(enter), tuple(python)), launcher
 
 
 def _shell_words(option: str, text: str) -> list[str]:

@@ -26,7 +26,7 @@ from hpctrain.launch.command import find_mpirun
 from hpctrain.launch.environment import LOCAL, SETTINGS, detect_launcher, slurm_job_id, slurm_nodes, submitted_job_text
 from hpctrain.launch.interpreter import Interpreter
 from hpctrain.launch.user_script import UserScript, split_script
-from hpctrain.slurm.interpreter_flags import add_interpreter_flags, interpreter_of, launcher_of
+from hpctrain.slurm.interpreter_flags import add_interpreter_flags, interpreter_and_launcher
 from hpctrain.slurm.ranks_python import starts_container
 from hpctrain.supervise.container_checks import container_checks, shared_memory_check, working_directory_check
 from hpctrain.supervise.guard import LOCK
@@ -76,17 +76,11 @@ def _parser() -> Parser:
         "--restarts", type=count, metavar="K", help="the most (default: any number, while the run makes progress)"
     )
     parser.add_argument(
-        "--launcher",
-        default="",
-        metavar="COMMAND",
-        help="local, or mpirun or srun with their options (default: local; on several nodes mpirun, else srun)",
-    )
-    parser.add_argument(
         "--standby",
         action=argparse.BooleanOptionalAction,
         help="keep the next launch waiting with its imports done, if memory allows (default: outside of Slurm)",
     )
-    add_interpreter_flags(parser)
+    add_interpreter_flags(parser, default_launcher="local; on several nodes mpirun, else srun")
     return parser
 
 
@@ -104,8 +98,8 @@ def _supervisor(given: argparse.Namespace, script: UserScript | None) -> Supervi
     if script and slurm_job_id():
         script = replace(script, arguments=tuple(map(with_variables, script.arguments)))
     nodes = slurm_nodes()
-    interpreter = interpreter_of(given)
-    launcher = launcher_of(given) or [_default_launcher(len(nodes), given, interpreter)]
+    interpreter, asked = interpreter_and_launcher(given)
+    launcher = asked or [_default_launcher(len(nodes), given, interpreter)]
     nodes = [] if launcher[0] == LOCAL else nodes
     _check(given, nodes)
     request = parse(script.settings(given.job) if script else given.job)

@@ -24,7 +24,7 @@ from hpctrain.launch.interpreter import Interpreter
 from hpctrain.launch.step_gpus import StepGpus
 from hpctrain.launch.user_script import UserScript, split_script
 from hpctrain.run_dir.trust import check_writers
-from hpctrain.slurm.interpreter_flags import add_interpreter_flags, interpreter_of, launcher_of
+from hpctrain.slurm.interpreter_flags import add_interpreter_flags, interpreter_and_launcher
 from hpctrain.slurm.ranks_python import starts_container
 from hpctrain.sweep.changes import is_backup_of_other_job
 from hpctrain.sweep.grid import Grid, add_sweep_flags
@@ -64,16 +64,10 @@ def _parser() -> Parser:
     parser = Parser("python -m hpctrain.sweep", description=_DESCRIPTION, epilog=_EPILOG)
     parser.add_argument("job", nargs="*", metavar="JOB.toml section.key=value", help="as for python -m hpctrain.train")
     parser.add_argument("--ranks", type=positive, required=True, metavar="N", help="of all runs that train at a time")
-    parser.add_argument(
-        "--launcher",
-        default="",
-        metavar="COMMAND",
-        help="local, or mpirun or srun with their options (default: local; for other nodes mpirun, else srun)",
-    )
     parser.add_argument("--restarts", type=count, metavar="K", help="the most for a run, as for hpctrain supervise")
     parser.add_argument("--dry-run", action="store_true", help="check and list the runs, and exit")
     add_sweep_flags(parser)
-    add_interpreter_flags(parser)
+    add_interpreter_flags(parser, default_launcher="local; for other nodes mpirun, else srun")
     return parser
 
 
@@ -112,8 +106,8 @@ def _check_job(job: Job, slot: RunSlot, interpreter: Interpreter) -> None:
 
 
 def _sweep(given: argparse.Namespace, script: UserScript | None) -> int:
-    interpreter = interpreter_of(given)
-    launcher = _launcher(launcher_of(given), interpreter)
+    interpreter, asked = interpreter_and_launcher(given)
+    launcher = _launcher(asked, interpreter)
     has_container = bool(interpreter.enter) or starts_container(launcher)
     grid = Grid(given, script, lambda path: has_container and _is_absent(path), environment.submitted_job_text())
     if not grid.out:

@@ -13,7 +13,7 @@ import pytest
 from hpctrain import submit
 from hpctrain.errors import EnvironmentProblem, SettingsError
 from hpctrain.slurm.container import folders_to_bind
-from hpctrain.slurm.interpreter_flags import launcher_of
+from hpctrain.slurm.interpreter_flags import interpreter_and_launcher
 from hpctrain.slurm.site import load_site
 from hpctrain.study.__main__ import main as study_main
 from hpctrain.study.runs.continuation import as_it_is_here
@@ -135,13 +135,16 @@ def test_keys_and_backups_need_no_package_of_this_python(dry_run, monkeypatch):
 
 
 def test_in_a_job_a_profile_gives_commands_its_launcher(monkeypatch):
+    def launcher_of(**flags):
+        return interpreter_and_launcher(Namespace(enter="", python="", **flags))[1]
+
     Path("centre.toml").write_text('launcher = "srun --environment=a.toml"')
     monkeypatch.delenv("SLURM_JOB_NODELIST", raising=False)
-    assert launcher_of(Namespace(launcher="", site="centre")) == []
+    assert launcher_of(launcher="", site="centre") == []
     monkeypatch.setenv("SLURM_JOB_NODELIST", "n1")
-    assert launcher_of(Namespace(launcher="", site="centre")) == ["srun", "--environment=a.toml"]
-    assert launcher_of(Namespace(launcher="local", site="centre")) == ["local"]
-    assert launcher_of(Namespace(launcher="", site="")) == []
+    assert launcher_of(launcher="", site="centre") == ["srun", "--environment=a.toml"]
+    assert launcher_of(launcher="local", site="centre") == ["local"]
+    assert launcher_of(launcher="", site="") == []
 
 
 def test_a_virtual_environment_that_hides_that_of_setup(dry_run, monkeypatch):
