@@ -16,8 +16,8 @@ from tempfile import TemporaryDirectory
 
 from hpctrain.base.formatting import count, size
 from hpctrain.base.printable import say
-from hpctrain.errors import DataError, EnvironmentProblem, HpctrainError, InputError
-from hpctrain.job.arguments import Parser
+from hpctrain.errors import DataError, EnvironmentProblem, InputError
+from hpctrain.job.arguments import Parser, reporting_errors
 from hpctrain.launch.environment import crypt4gh_passphrase
 from hpctrain.launch.user_key import key_source
 from hpctrain.security.cipher import MAGIC, EncryptingWriter
@@ -33,6 +33,7 @@ Encrypt a file, or all files of a folder, into a new folder. They keep their nam
 _CRYPT4GH = b"crypt4gh\1\0\0\0"
 
 
+@reporting_errors
 def main(arguments: Sequence[str] | None = None) -> int:
     """Returns the exit code."""
     parser = Parser("python -m hpctrain.encrypt", description=_DESCRIPTION, epilog="See docs/encryption.md.")
@@ -40,16 +41,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("folder", metavar="FOLDER", type=Path, help="is created")
     parser.add_argument("--key-file", default="", help="from `hpctrain key new`; default: by the environment")
     parser.add_argument("--crypt4gh-key", default="", metavar="FILE", help="your private key for files in Crypt4GH")
+    given = parser.parse_args(arguments)
+    private_key = _crypt4gh_key(given.crypt4gh_key) if given.crypt4gh_key else None
     try:
-        given = parser.parse_args(arguments)
-        private_key = _crypt4gh_key(given.crypt4gh_key) if given.crypt4gh_key else None
-        try:
-            _encrypt(given.source, given.folder, key_source(given.key_file), private_key)
-        except OSError as error:
-            raise DataError(f"nothing is encrypted: {error.filename or given.folder}: {error.strerror}") from None
-    except HpctrainError as error:
-        say(f"hpctrain: {error}", file=sys.stderr)
-        return error.exit_code
+        _encrypt(given.source, given.folder, key_source(given.key_file), private_key)
+    except OSError as error:
+        raise DataError(f"nothing is encrypted: {error.filename or given.folder}: {error.strerror}") from None
     return 0
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from hpctrain.base.printable import say
 from hpctrain.base.whole_file import read_json_object, write_json
-from hpctrain.errors import HpctrainError, InputError
-from hpctrain.job.arguments import Parser
+from hpctrain.errors import InputError
+from hpctrain.job.arguments import Parser, reporting_errors
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.user_key import source_for
 from hpctrain.run_dir.run_dir import RunDir
@@ -20,6 +20,7 @@ from hpctrain.security.keys import WRAPPED_KEY, KeySource, read_wrapped, write_w
 from hpctrain.services.backup.commands import replace_wrapped_key
 
 
+@reporting_errors
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command; returns the exit code."""
     parser = Parser("python -m hpctrain.key", description="Create and rotate keys.", epilog="See docs/encryption.md.")
@@ -32,16 +33,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     new = rotate.add_mutually_exclusive_group(required=True)
     new.add_argument("--new-key-file", default="", metavar="NEW", help="from `hpctrain key new`")
     new.add_argument("--new-key-command", default="", metavar="COMMAND", help="that prints the new key")
-    try:
-        given = parser.parse_args(arguments)
-        if given.command == "new":
-            _new(Path(given.file))
-        else:
-            source = KeySource(given.new_key_file and os.path.abspath(given.new_key_file), given.new_key_command)
-            _rotate(given.path.resolve(), given.key_file, source, given.backup)
-    except HpctrainError as error:
-        say(f"hpctrain: {error}", file=sys.stderr)
-        return error.exit_code
+    given = parser.parse_args(arguments)
+    if given.command == "new":
+        _new(Path(given.file))
+    else:
+        source = KeySource(given.new_key_file and os.path.abspath(given.new_key_file), given.new_key_command)
+        _rotate(given.path.resolve(), given.key_file, source, given.backup)
     return 0
 
 

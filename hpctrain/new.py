@@ -14,8 +14,8 @@ from pathlib import Path
 
 from hpctrain.base.printable import say
 from hpctrain.base.whole_file import write_whole
-from hpctrain.errors import HpctrainError, InputError
-from hpctrain.job.arguments import Parser
+from hpctrain.errors import InputError
+from hpctrain.job.arguments import Parser, reporting_errors
 from hpctrain.job.describe import nearest
 
 _PACKAGE = Path(__file__).parent
@@ -97,19 +97,16 @@ STARTING_POINTS = {
 }
 
 
+@reporting_errors
 def main(arguments: Sequence[str] | None = None) -> int:
     """Write the file, or list the names; return the exit code."""
-    try:
-        options = _parser().parse_args(arguments)
-        if options.kind in STARTING_POINTS:
-            say(_start_from(STARTING_POINTS[options.kind], options.name))
-        elif options.name is None:
-            say("\n\n".join(map(_listing, [options.kind] if options.kind else [*KINDS, *STARTING_POINTS])))
-        else:
-            say(_write(options.kind, options.name))
-    except HpctrainError as error:
-        say(f"hpctrain: {error}", file=sys.stderr)
-        return error.exit_code
+    options = _parser().parse_args(arguments)
+    if options.kind in STARTING_POINTS:
+        say(_start_from(STARTING_POINTS[options.kind], options.name))
+    elif options.name is None:
+        say("\n\n".join(map(_listing, [options.kind] if options.kind else [*KINDS, *STARTING_POINTS])))
+    else:
+        say(_write(options.kind, options.name))
     return 0
 
 

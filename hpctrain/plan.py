@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING
 from hpctrain.base.formatting import columns, count, duration, interval, percent, rate, size
 from hpctrain.base.printable import say
 from hpctrain.comm.rank_ranges import ranges
-from hpctrain.errors import HpctrainError, InputError, is_out_of_memory
-from hpctrain.job.arguments import Parser, positive
+from hpctrain.errors import InputError, is_out_of_memory
+from hpctrain.job.arguments import Parser, positive, reporting_errors
 from hpctrain.job.command_line import parse
 from hpctrain.job.load import load_job
 from hpctrain.job.pretrained import setting_that_needs_weights
@@ -53,18 +53,15 @@ make it fit. With --gpu-link, it loads the model and the data as for other jobs.
 """
 
 
+@reporting_errors
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print the plan; return the exit code: 0 done, 2 bad input."""
-    try:
-        given = _parser().parse_intermixed_args(sys.argv[1:] if arguments is None else arguments)
-        request = parse(given.job)
-        job = load_job(request.job, request.overrides)
-        with keyring_of(job.checkpoint).in_use():
-            say(_text(job, given))
-        return 0
-    except HpctrainError as error:
-        say(f"hpctrain: {error}", file=sys.stderr)
-        return error.exit_code
+    given = _parser().parse_intermixed_args(sys.argv[1:] if arguments is None else arguments)
+    request = parse(given.job)
+    job = load_job(request.job, request.overrides)
+    with keyring_of(job.checkpoint).in_use():
+        say(_text(job, given))
+    return 0
 
 
 def _parser() -> Parser:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from hpctrain.base.printable import say
 from hpctrain.errors import HpctrainError, InputError
-from hpctrain.job.arguments import Parser, at_least, positive
+from hpctrain.job.arguments import Parser, at_least, positive, reporting_errors
 from hpctrain.job.command_line import parse
 from hpctrain.job.load import load_job
 from hpctrain.launch.command import launch_command
@@ -37,14 +37,12 @@ and on N ranks as on one. It makes short runs, and compares their samples, losse
 _EPILOG = "Exit codes: 0 the runs agree; 1 they differ, or one has failed; 2 bad input. See docs/rehearse.md."
 
 
+@reporting_errors
 def main(arguments: Sequence[str] | None = None) -> int:
     """Rehearse, and print the result; return the exit code."""
     try:
         words, script = split_script(sys.argv[1:] if arguments is None else arguments)
         return _rehearse(_parser().parse_intermixed_args(words), script)
-    except HpctrainError as error:
-        say(f"hpctrain: {error}", file=sys.stderr)
-        return error.exit_code
     except KeyboardInterrupt:
         say("hpctrain: the rehearsal was interrupted", file=sys.stderr)
         return HpctrainError.exit_code

@@ -14,8 +14,8 @@ from pathlib import Path
 from hpctrain.base.printable import say
 from hpctrain.base.whole_file import read_json_object
 from hpctrain.doctor.job import as_doctor_job, run_doctor_job, with_sizes
-from hpctrain.errors import EnvironmentProblem, HpctrainError, InputError
-from hpctrain.job.arguments import Parser, count, positive
+from hpctrain.errors import EnvironmentProblem, InputError
+from hpctrain.job.arguments import Parser, count, positive, reporting_errors
 from hpctrain.job.command_line import parse, refuse_credentials
 from hpctrain.job.load import job_of
 from hpctrain.job.settings import Job
@@ -68,40 +68,37 @@ With --doctor: 0 if everything works, else 2.
 See docs/slurm.md."""
 
 
+@reporting_errors
 def main(arguments: Sequence[str] | None = None) -> int:
     """Submit a job; return the exit code."""
-    try:
-        own, user_script = split_script(sys.argv[1:] if arguments is None else arguments)
-        given = _parser().parse_intermixed_args(own)
-        site = _site(given)
+    own, user_script = split_script(sys.argv[1:] if arguments is None else arguments)
+    given = _parser().parse_intermixed_args(own)
+    site = _site(given)
+    if given.doctor:
+        user_script = as_doctor_job(given, site, user_script)
+    batch, job = _batch(given, site, user_script)
+    if given.doctor:
+        batch = with_sizes(batch, site)
+    batch = with_gpu_needs(_with_job_text(batch), site, asks_slurm=not given.dry_run)
+    batch = replace(batch, opens_log=not given.dry_run and queue.needs_log_folder())
+    script = render(batch, site)
+    if given.dry_run or not given.doctor:
+        say(script, end="")
+    show_account(batch, site, job.cpu_setting, f"each start of {'an element' if batch.array else 'this job'} holds")
+    _warn(early_signal_warning(batch))
+    _warn(user_script.warning() if user_script and not given.doctor else "")
+    if any(option.startswith("--signal") for option in site.options):
+        _warn("the option --signal has no effect: the script needs its own; set its time with --warn-seconds")
+    if "--no-requeue" in site.options and not batch.chain:
+        _warn("with --no-requeue, the run ends at the time limit; --chain N continues it in further jobs")
+    if given.dry_run:
+        if batch.chain > 1:
+            _warn(f"this is the first of {batch.chain} jobs; the others follow by --dependency=afterany")
+        return 0
+    with batch.access.umask():  # Slurm creates the log with that of sbatch
         if given.doctor:
-            user_script = as_doctor_job(given, site, user_script)
-        batch, job = _batch(given, site, user_script)
-        if given.doctor:
-            batch = with_sizes(batch, site)
-        batch = with_gpu_needs(_with_job_text(batch), site, asks_slurm=not given.dry_run)
-        batch = replace(batch, opens_log=not given.dry_run and queue.needs_log_folder())
-        script = render(batch, site)
-        if given.dry_run or not given.doctor:
-            say(script, end="")
-        show_account(batch, site, job.cpu_setting, f"each start of {'an element' if batch.array else 'this job'} holds")
-        _warn(early_signal_warning(batch))
-        _warn(user_script.warning() if user_script and not given.doctor else "")
-        if any(option.startswith("--signal") for option in site.options):
-            _warn("the option --signal has no effect: the script needs its own; set its time with --warn-seconds")
-        if "--no-requeue" in site.options and not batch.chain:
-            _warn("with --no-requeue, the run ends at the time limit; --chain N continues it in further jobs")
-        if given.dry_run:
-            if batch.chain > 1:
-                _warn(f"this is the first of {batch.chain} jobs; the others follow by --dependency=afterany")
-            return 0
-        with batch.access.umask():  # Slurm creates the log with that of sbatch
-            if given.doctor:
-                return run_doctor_job(lambda: enqueue(batch, site, script), site.poll_seconds, given.follow)
-            return submit_and_follow(batch, site, script, given.follow)
-    except HpctrainError as error:
-        say(f"hpctrain: {error}", file=sys.stderr)
-        return error.exit_code
+            return run_doctor_job(lambda: enqueue(batch, site, script), site.poll_seconds, given.follow)
+        return submit_and_follow(batch, site, script, given.follow)
 
 
 def _warn(text: str) -> None:

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from collections.abc import Callable
-from typing import Any, NoReturn
+from functools import wraps
+from typing import Any, NoReturn, ParamSpec
 
-from hpctrain.errors import InputError
+from hpctrain.base.printable import say
+from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.limits import check_flags
+
+P = ParamSpec("P")
 
 
 class Parser(argparse.ArgumentParser):
@@ -35,6 +40,20 @@ class Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         """Raise InputError, so that the command prints one line, once for all ranks."""
         raise InputError(f"{message}; see {self.prog} --help")
+
+
+def reporting_errors(command: Callable[P, int]) -> Callable[P, int]:
+    """Decorator for a command that returns its exit code: an HpctrainError becomes one message, and its exit code."""
+
+    @wraps(command)
+    def run(*arguments: P.args, **options: P.kwargs) -> int:
+        try:
+            return command(*arguments, **options)
+        except HpctrainError as error:
+            say(f"hpctrain: {error}", file=sys.stderr)
+            return error.exit_code
+
+    return run
 
 
 def at_least(least: int) -> Callable[[str], int]:

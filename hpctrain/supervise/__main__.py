@@ -15,9 +15,8 @@ from itertools import pairwise
 from pathlib import Path
 
 from hpctrain.base.path_variables import with_variables
-from hpctrain.base.printable import say
 from hpctrain.errors import HpctrainError, InputError
-from hpctrain.job.arguments import Parser, count, positive
+from hpctrain.job.arguments import Parser, count, positive, reporting_errors
 from hpctrain.job.command_line import parse
 from hpctrain.job.load import validate
 from hpctrain.job.settings import Data
@@ -46,14 +45,12 @@ Exit codes: 0 completed; 2 bad input, which is never retried; 75 stopped, or too
 See docs/failures.md."""
 
 
+@reporting_errors
 def main(arguments: Sequence[str] | None = None) -> int:
     """Supervise a run; return the exit code."""
     try:
         own, script = split_script(sys.argv[1:] if arguments is None else arguments)
         return _supervisor(_parser().parse_intermixed_args(own), script).run()
-    except HpctrainError as error:
-        say(f"hpctrain: {error}", file=sys.stderr)
-        return error.exit_code
     except KeyboardInterrupt:
         return HpctrainError.exit_code
 

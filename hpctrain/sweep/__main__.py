@@ -15,7 +15,7 @@ from hpctrain.base.formatting import count as counted
 from hpctrain.base.patterns import matches_a_file
 from hpctrain.base.printable import say, shell_line
 from hpctrain.errors import EnvironmentProblem, HpctrainError, InputError, Preempted
-from hpctrain.job.arguments import Parser, count, positive
+from hpctrain.job.arguments import Parser, count, positive, reporting_errors
 from hpctrain.job.settings import Job
 from hpctrain.launch import environment
 from hpctrain.launch.command import find_mpirun, is_srun, launch_command
@@ -44,15 +44,13 @@ Exit codes: 0 all runs are completed; 1 some have failed; 2 bad input; 75 stoppe
 See docs/sweeps.md."""
 
 
+@reporting_errors
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a sweep; return the exit code."""
     try:
         words, script = split_script(sys.argv[1:] if arguments is None else arguments, fills_others=True)
         given = _parser().parse_intermixed_args(words)
         return _sweep(given, script)
-    except HpctrainError as error:
-        say(f"hpctrain: {error}", file=sys.stderr)
-        return error.exit_code
     except OSError as error:
         say(f"hpctrain: the sweep cannot use its files: {error}", file=sys.stderr)
         return InputError.exit_code
