@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -12,7 +11,7 @@ from hpctrain.bench.arguments import BenchOptions, parse
 from hpctrain.errors import HpctrainError
 from hpctrain.launch.environment import detect_launcher
 from hpctrain.launch.fast_exit import fast_exit
-from hpctrain.resilience.fatal import SECONDS_FOR_RANK_0, end_world
+from hpctrain.resilience.fatal import end_world, refuse
 
 if TYPE_CHECKING:
     from hpctrain.launch.world import World
@@ -30,13 +29,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
         world = join(tuning=str(asked.grade or ""))
     except HpctrainError as error:
-        if prints:
-            say(f"hpctrain: {error}", file=sys.stderr)
-        else:
-            time.sleep(
-                SECONDS_FOR_RANK_0
-            )  # a launcher ends all ranks when the first one fails: rank 0 should print first
-        return error.exit_code
+        return refuse(error, prints)
     try:
         return _run(world, asked)
     except HpctrainError as error:

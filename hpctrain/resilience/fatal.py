@@ -42,6 +42,15 @@ def describe(error: BaseException, comm: Communicator, log: Path | None) -> str:
     return f"hpctrain: rank {comm.rank} of {comm.size} on {socket.gethostname()} failed: {words}{where}"
 
 
+def refuse(error: HpctrainError, prints: bool) -> int:
+    """Return the exit code for an error that all ranks have, and that one of them `prints`. Needs no connection."""
+    if prints:
+        say(f"hpctrain: {error}", file=sys.stderr)
+    else:
+        time.sleep(SECONDS_FOR_RANK_0)  # a launcher ends all ranks when the first has failed: let rank 0 print first
+    return error.exit_code
+
+
 def end_world(error: BaseException, comm: Communicator, log: Path | None) -> NoReturn:
     """Write the traceback to `log`, print one message, and end every rank with the error's exit code.
 

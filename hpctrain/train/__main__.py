@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import sys
-import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -16,7 +15,7 @@ from hpctrain.errors import HpctrainError, Preempted, StoreUnavailableError
 from hpctrain.job.command_line import ParsedArguments, parse
 from hpctrain.launch.environment import LOCAL, Launcher, detect_launcher
 from hpctrain.launch.fast_exit import fast_exit
-from hpctrain.resilience.fatal import SECONDS_FOR_RANK_0, end_world
+from hpctrain.resilience.fatal import end_world, refuse
 
 if TYPE_CHECKING:
     from hpctrain.job.settings import Job
@@ -32,7 +31,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         request = parse(sys.argv[1:] if argv is None else argv)
     except HpctrainError as error:
-        return _refuse(error, prints)
+        return refuse(error, prints)
     if request.help or request.version:
         if prints:
             with contextlib.suppress(BrokenPipeError):  # `| head` closes the pipe when it has read enough
@@ -49,14 +48,6 @@ def _information(request: ParsedArguments) -> str:
     from hpctrain.version import __version__
 
     return f"hpctrain {__version__}"
-
-
-def _refuse(error: HpctrainError, prints: bool) -> int:
-    if prints:
-        say(f"hpctrain: {error}", file=sys.stderr)
-    else:
-        time.sleep(SECONDS_FOR_RANK_0)  # a launcher ends all ranks when the first has failed: let rank 0 print first
-    return error.exit_code
 
 
 def _train(request: ParsedArguments, launcher: Launcher) -> int:
@@ -83,18 +74,18 @@ def _train(request: ParsedArguments, launcher: Launcher) -> int:
             stalls = comm.stall_seconds, comm.stall_action
             world = join(_threads(job), comm.tuning_file, comm.device_path, *stalls, thread_level=comm.thread_level)
     except HpctrainError as error:
-        return _refuse(error, launcher.rank == 0)
+        return refuse(error, launcher.rank == 0)
     # A job file may exist on some nodes only: then all ranks refuse it, so that none waits.
     for refused in world.group.comm.gather_objects(job if isinstance(job, HpctrainError) else None):
         if refused is not None:
-            return _refuse(refused, world.group.rank == 0)
+            return refuse(refused, world.group.rank == 0)
     assert not isinstance(loaded, HpctrainError)
     try:
         loaded = backup.after_joining(loaded, world.ranks)
         job = loaded.job
         _agree(job, world)
     except HpctrainError as error:
-        return _refuse(error, world.group.rank == 0)
+        return refuse(error, world.group.rank == 0)
     staged = _stage(job, world)
     with importing():
         from hpctrain.train.run import run_job, run_of
@@ -105,7 +96,7 @@ def _train(request: ParsedArguments, launcher: Launcher) -> int:
         run_job(run, loaded, staged)
     except BaseException as failure:
         if isinstance(failure, StoreUnavailableError) and failure.is_everywhere:
-            return _refuse(failure, world.group.rank == 0)
+            return refuse(failure, world.group.rank == 0)
         run_dir = run.session.run_dir
         end_world(failure, world.group.comm, run_dir.rank_log(world.group.rank) if run_dir else None)
     return Preempted.exit_code if run.summary["status"] == "preempted" else 0
@@ -134,7 +125,7 @@ def _start_ranks(job: Job, launcher: Launcher) -> int | None:
         check_local_launch(launcher, size)
         return start_local_ranks(sys.orig_argv[1:], size, imports_of_job(job.run, job.model.engine), _threads(job))
     except HpctrainError as error:
-        return _refuse(error, launcher.rank == 0)
+        return refuse(error, launcher.rank == 0)
 
 
 def _load(request: ParsedArguments, launcher: Launcher, *, asks_backup: bool) -> LoadedJob:
