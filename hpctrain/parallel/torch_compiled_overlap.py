@@ -22,6 +22,7 @@ import torch
 from hpctrain.parallel.registry import distributed_models
 from hpctrain.torch_support import patches
 from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.torch_eager import uncompiled
 
 if TYPE_CHECKING:
     from hpctrain.parallel.synchronizer import Synchronizer
@@ -38,7 +39,7 @@ def watch_compilation(model: torch.nn.Module, synchronizer: Synchronizer) -> Non
         return
     patches.hook_submodules(_on_submodule)
     synchronizer.after_first_step = partial(_check_compiled_in_place, model)
-    if "_orig_mod" in model._modules:
+    if uncompiled(model) is not model:
         _cut_graphs(model, model, synchronizer)
 
 

@@ -1,4 +1,4 @@
-"""Runs a compiled model without compiling, for passes that are made too rarely to repay that."""
+"""A compiled model without its compiler: the module in the wrapper, and passes too rare to repay compiling."""
 
 from __future__ import annotations
 
@@ -6,6 +6,12 @@ import sys
 from contextlib import AbstractContextManager, nullcontext
 
 import torch
+
+
+def uncompiled(module: torch.nn.Module) -> torch.nn.Module:
+    """The module inside a wrapper of `torch.compile`; any other module itself."""
+    inner = module._modules.get("_orig_mod")
+    return module if inner is None else inner
 
 
 def without_compiling() -> AbstractContextManager[object]:

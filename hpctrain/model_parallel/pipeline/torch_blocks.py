@@ -16,7 +16,7 @@ from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.assembly.divisible import Stage
 from hpctrain.errors import ModelError
 from hpctrain.model_parallel.pipeline.torch_listed_chunk import ListedChunk
-from hpctrain.model_parallel.pipeline.torch_module_chunk import ModuleChunk, uncompiled
+from hpctrain.model_parallel.pipeline.torch_module_chunk import ModuleChunk
 from hpctrain.model_parallel.pipeline.torch_other_stages import OfOtherStage, can_be_nan, forget_derived, give_away
 from hpctrain.model_parallel.pipeline.torch_stage_checks import (
     are_alike,
@@ -32,6 +32,7 @@ from hpctrain.model_parallel.pipeline.torch_stage_checks import (
 )
 from hpctrain.nn.torch_dropout import key_dropout
 from hpctrain.torch_support.torch_bypasses import watch_assignments
+from hpctrain.torch_support.torch_eager import uncompiled
 from hpctrain.torch_support.torch_layer_kinds import ConvBase
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged

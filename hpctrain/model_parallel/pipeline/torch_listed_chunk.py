@@ -20,9 +20,10 @@ from torch.utils import checkpoint
 
 from hpctrain.errors import ModelError
 from hpctrain.model_parallel.parts.torch_user_hooks import HookedCall, hooks_called_by
-from hpctrain.model_parallel.pipeline.torch_module_chunk import ChunkEnded, ModuleChunk, uncompiled
+from hpctrain.model_parallel.pipeline.torch_module_chunk import ChunkEnded, ModuleChunk
 from hpctrain.model_parallel.pipeline.torch_other_stages import OfOtherStage, computing_with
 from hpctrain.model_parallel.pipeline.torch_stage_checks import forked_random, tolerating_errors
+from hpctrain.torch_support.torch_eager import uncompiled
 from hpctrain.torch_support.torch_part import TensorPart, name_of
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, is_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged

@@ -15,7 +15,7 @@ from hpctrain.errors import ModelError
 from hpctrain.model_parallel.pipeline.torch_other_stages import computing_with, stage_of
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
-from hpctrain.torch_support.torch_eager import without_compiling
+from hpctrain.torch_support.torch_eager import uncompiled, without_compiling
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import call_with
 
@@ -176,12 +176,6 @@ def trial_passes() -> Iterator[None]:
 def is_trial() -> bool:
     """Whether this is such a context."""
     return _IS_CHECKING.get()
-
-
-def uncompiled(module: torch.nn.Module) -> torch.nn.Module:
-    """The module inside a wrapper of `torch.compile`; any other module itself."""
-    inner = module._modules.get("_orig_mod")
-    return module if inner is None else inner
 
 
 @eager

@@ -25,7 +25,7 @@ from hpctrain.model_parallel.pipeline.torch_borrowed_weights import Loans
 from hpctrain.model_parallel.pipeline.torch_earlier_activations import EarlierActivations
 from hpctrain.model_parallel.pipeline.torch_finite_weights import FiniteWeights
 from hpctrain.model_parallel.pipeline.torch_forward_chunk import ForwardChunk
-from hpctrain.model_parallel.pipeline.torch_module_chunk import ModuleChunk, is_trial, refuse_call, uncompiled
+from hpctrain.model_parallel.pipeline.torch_module_chunk import ModuleChunk, is_trial, refuse_call
 from hpctrain.model_parallel.pipeline.torch_other_stages import (
     OfOtherStage,
     forget_derived,
@@ -37,6 +37,7 @@ from hpctrain.model_parallel.pipeline.torch_stage_checks import batch_norms, ref
 from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.plan import Plan
 from hpctrain.torch_support import internals
+from hpctrain.torch_support.torch_eager import uncompiled
 from hpctrain.torch_support.torch_part import TensorPart, plain
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 

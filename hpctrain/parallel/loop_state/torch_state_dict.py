@@ -39,6 +39,7 @@ from hpctrain.parallel.optimizers.torch_custom_optimizer import (
 )
 from hpctrain.parallel.registry import is_synchronized
 from hpctrain.parallel.state import checksum
+from hpctrain.torch_support.torch_eager import uncompiled
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 if TYPE_CHECKING:
@@ -247,11 +248,9 @@ class TorchStateDict:
 
 def _load_model(model: torch.nn.Module, state: Any) -> None:
     """The wrapper of `torch.compile` prefixes all keys. A state fits whether or not it was saved from one."""
-    inner = model._modules.get("_orig_mod")
-    has_prefix = any(str(key).startswith("_orig_mod.") for key in state)
-    if inner is not None and not has_prefix:
-        model = inner
-    elif inner is None and has_prefix:
+    if not any(str(key).startswith("_orig_mod.") for key in state):
+        model = uncompiled(model)
+    elif uncompiled(model) is model:
         given, state = state, OrderedDict(state)
         state._metadata = OrderedDict(getattr(given, "_metadata", {}))
         consume_prefix_in_state_dict_if_present(state, "_orig_mod.")
