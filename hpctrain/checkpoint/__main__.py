@@ -20,6 +20,7 @@ if TYPE_CHECKING:  # --help loads no NumPy
     from hpctrain.checkpoint.frozen_base import FrozenBase
     from hpctrain.checkpoint.reader import Checkpoint
 
+_EXPORT_SETTINGS = "task.options.NAME=..., task.factory=..., model.pretrained=... and data.changed=accept"
 _EPILOG = """\
 PATH is a run directory, its checkpoints, or one checkpoint; `show` and `export` take the newest that is complete.
 A PATH without a command is verified.
@@ -68,7 +69,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="pretrained: of the weights; stored: that of model.pretrained; default: as trained, usually float32",
     )
     its.add_argument("--max-shard-size", default="", metavar="SIZE", help="pretrained: of each file, such as 5GB")
-    its.add_argument("settings", nargs="*", default=[], metavar="SETTING", help="pretrained: task.options.NAME=VALUE")
+    its.add_argument("settings", nargs="*", default=[], metavar="SETTING", help=f"pretrained: {_EXPORT_SETTINGS}")
     its.add_argument("--sign", type=Path, metavar="KEY", help="with this private key: see hpctrain signature --help")
     its.add_argument("--best", action="store_true", help="the checkpoint that checkpoint.keep_best has kept")
     its.add_argument("--no-ema", dest="ema", action="store_false", help="the weights, not their moving average")
@@ -205,10 +206,7 @@ def _check_export_options(given: Namespace) -> None:
     of_weights = given.dtype or given.max_shard_size
     for setting in given.settings:
         if not re.match(r"(task\.options[^=]*|task\.factory|model\.pretrained|data\.changed)=", setting):
-            raise InputError(
-                f'"{setting}" is none of task.options.NAME=..., task.factory=..., model.pretrained=... and '
-                "data.changed=accept"
-            )
+            raise InputError(f'"{setting}" is none of {_EXPORT_SETTINGS}')
     if given.adapter and given.format != "pretrained":
         raise InputError("--adapter needs --format pretrained")
     if (of_weights or given.settings) and given.format != "pretrained":
