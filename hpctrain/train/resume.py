@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 from hpctrain.base.formatting import listed
@@ -12,7 +13,7 @@ from hpctrain.checkpoint.weights import EMA
 from hpctrain.comm.communicator import Communicator
 from hpctrain.data.fingerprint import TOKENIZER, differences, differences_in_files
 from hpctrain.data.first_release import as_first_release, check_class_order
-from hpctrain.errors import DataError, SettingsError
+from hpctrain.errors import CheckpointMismatchError, DataError, SettingsError
 from hpctrain.job.record import JobRecord
 from hpctrain.job.settings import Data, Optimizer
 from hpctrain.job.unused import missing_kind
@@ -101,6 +102,23 @@ def resume(
     trainer.start_at(checkpoint.step, checkpoint.state, is_newest=is_newest)
     log.info("continues from %s", checkpoint.path)
     return notes
+
+
+@contextmanager
+def explaining_other_engine(loaded: LoadedJob, checkpoint: Checkpoint) -> Iterator[None]:
+    """Context for `resume`. Both kinds of engines name their weights alike, but not the state of their optimizers."""
+    try:
+        yield
+    except CheckpointMismatchError as error:
+        now = loaded.job.model.engine
+        before = loaded.record.settings.get("model.engine", now) if loaded.record else now
+        if (before == "torch") == (now == "torch"):
+            raise
+        raise CheckpointMismatchError(
+            f"model.engine was {before} and is {now}, but torch stores the optimizer's state differently from numpy "
+            f"and cupy. Restore model.engine={before}, or start a new run from these weights in another run.dir, with "
+            f"training.initial_weights={checkpoint.path}"
+        ) from error
 
 
 def _check_lanes(trainer: Trainer, checkpoint: Checkpoint, changed: str) -> tuple[str, ...]:

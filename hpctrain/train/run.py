@@ -26,7 +26,13 @@ from hpctrain.run.timing.pipeline_bubble import find_bubble
 from hpctrain.train.build_trainer import build_trainer
 from hpctrain.train.forecast.memory_check import explained
 from hpctrain.train.recorded_survey import survey_of_run
-from hpctrain.train.resume import check_same_task, first_release_settings, resume, with_order_of
+from hpctrain.train.resume import (
+    check_same_task,
+    explaining_other_engine,
+    first_release_settings,
+    resume,
+    with_order_of,
+)
 from hpctrain.train.summary import job_summary, run_info
 from hpctrain.train.trainer import Trainer
 
@@ -93,9 +99,9 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies | None, task: Task 
         start = run.loaded.start
         notes += check_same_task(run.loaded, trainer, checkpoint)
         only_evaluates = start.has_saved and checkpoint.step >= trainer.total_steps
-        notes += resume(
-            trainer, checkpoint, changed=job.data.changed, is_newest=only_evaluates or not start.loads_other_run
-        )
+        is_newest = only_evaluates or not start.loads_other_run
+        with explaining_other_engine(run.loaded, checkpoint):
+            notes += resume(trainer, checkpoint, changed=job.data.changed, is_newest=is_newest)
     elif job.training.initial_weights:
         from hpctrain.train.initial_weights import load_initial_weights
 

@@ -91,3 +91,14 @@ def test_what_cannot_be_continued(train, changed, words):
     train("model.engine=numpy", "training.max_steps=1")
     with pytest.raises(HpctrainError, match=words):
         train("model.engine=numpy", "training.max_steps=2", "run.resume=auto", changed)
+
+
+@pytest.mark.parametrize(("before", "now"), [("torch", "numpy"), ("numpy", "torch")])
+def test_a_change_of_the_engine_is_named_with_the_way_round(train, folder, before, now):
+    train("model.kind=mlp", f"model.engine={before}", "training.max_steps=1")
+    job = "model.kind=mlp", f"model.engine={now}", "training.max_steps=2"
+    with pytest.raises(InputError, match=f"model.engine was {before} and is {now}") as refusal:
+        train(*job, "run.resume=auto")
+    advice = str(refusal.value).split()[-1]
+    assert advice == f"training.initial_weights={folder}/run/checkpoints/step-00000001"
+    train(*job, advice, f"run.dir={folder}/new")
