@@ -153,7 +153,7 @@ class Padded(Centred):
 def test_tasks(world, folder, task):
     run = hpctrain.fit(task(), f"run.dir={folder / 'run'}", "run.curves=false", *SHORT).dir
     meshes = ["tensor=2", "pipeline=2", "shard=parameters"] if task is Centred else []
-    assert_no_alarm(world, run, meshes, [] if task in (Autocast, Padded) else ["bf16_mixed"])
+    assert_no_alarm(world, run, meshes, [] if task is Autocast else ["bf16_mixed"])
 
 
 class Noisy(torch.utils.data.Dataset):
