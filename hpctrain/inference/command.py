@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import argparse
-import sys
-import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, redirect_stdout
 from io import StringIO
 from typing import TYPE_CHECKING
 
 from hpctrain.base.importing import importing
-from hpctrain.base.printable import say
 from hpctrain.errors import HpctrainError
 from hpctrain.job.arguments import Parser, positive
 from hpctrain.launch.environment import detect_launcher
 from hpctrain.launch.supervision import tell_failure
-from hpctrain.resilience.fatal import SECONDS_FOR_RANK_0, end_world, exit_code
+from hpctrain.resilience.fatal import end_world, exit_code, refuse
 
 if TYPE_CHECKING:
     from hpctrain.launch.world import World
@@ -63,11 +60,7 @@ def run_on_ranks(
         stalls = comm.stall_seconds, comm.stall_action
         world = join(job.run.threads, comm.tuning_file, comm.device_path, *stalls, thread_level=comm.thread_level)
     except HpctrainError as error:
-        if is_first:
-            say(f"hpctrain: {error}", file=sys.stderr)
-        else:
-            time.sleep(SECONDS_FOR_RANK_0)  # a launcher ends all ranks when the first has failed
-        return error.exit_code
+        return refuse(error, is_first)
     try:
         return work(given, world)
     except BaseException as failure:

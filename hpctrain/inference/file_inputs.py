@@ -44,9 +44,8 @@ def open_unlabelled(
     """
     if job.draws:
         raise InputError("a gan does not predict: generate samples with hpctrain.load_model(run).draw(labels)")
-    ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
     with Retries(job.data.retries, job.data.timeout_seconds).in_use():
-        return FileInputs(job, preparation, path, ranks, keep)
+        return FileInputs(job, preparation, path, world.rank_group, keep)
 
 
 class FileInputs(ArrayInputs):

@@ -24,6 +24,7 @@ from hpctrain.pretrained.torch_classifier import Classifier
 from hpctrain.pretrained.torch_export_weights import save_merged
 from hpctrain.pretrained.torch_generate import end_tokens
 from hpctrain.pretrained.torch_task import PretrainedTask
+from hpctrain.torch_support.torch_eager import uncompiled
 from hpctrain.train.canary.canary import ENTRY
 from hpctrain.train.canary.torch_alone import canary_alone
 from hpctrain.train.canary.verdicts import asks_for_change
@@ -53,7 +54,7 @@ def export_pretrained(
     data = None if task_class(job.task) else _data_of_user_task(job, checkpoint, settings)
     changed = "accept" if is_accepted else "refuse"
     trained = load_task(job, checkpoint, data.task if data else None, ema=ema, deferred=not data, changed=changed)
-    model: Any = getattr(trained.module, "_orig_mod", trained.module)  # inside torch.compile
+    model: Any = uncompiled(trained.module)
     task = trained.task
     tuned = task if isinstance(task, PretrainedTask) else None
     _check_model(model, adapter=adapter)

@@ -149,7 +149,7 @@ class PretrainedTask(IncludedTask):
     @classmethod
     def of_job(cls, job: Job, group: Group, saved: Mapping[str, Any], *, is_resumed: bool) -> Self:
         """See `IncludedTask`."""
-        ranks = RankGroup(group.rank, group.size, group.comm.gather_objects)
+        ranks = group.rank_group
         if key := job.model.pretrained_key:
             ranks.each(lambda: None if ranks.rank else verify_signature(job.model.pretrained, key))
         saved = {**saved}

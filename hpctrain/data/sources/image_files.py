@@ -64,6 +64,8 @@ def list_images(
             f"{root}: of 16 bits per colour, the highest 8 are read. If the images use only a part of the range up to "
             f"{_WHITE_16_BITS:,}, rescale them"
         )
+    if _has_frames(images[0]):
+        notes.append(f"{images[0]} has several frames or pages: of each such file, only the first is read")
     return images, (*notes,)
 
 
@@ -92,6 +94,13 @@ def _has_16_bits(file: Place) -> bool:
     with suppress(DataError), _opened(file) as image:
         # Pillow has no mode for colours of 16 bits, so only the arguments of its decoder show them.
         return image.mode.startswith("I") or any(re.search(r";16[BLN]", str(tile[3])) for tile in image.tile)
+    return False
+
+
+def _has_frames(file: Place) -> bool:
+    """Cameras add a preview to a photograph, which Pillow calls MPO."""
+    with suppress(DataError), _opened(file) as image:
+        return image.format != "MPO" and bool(getattr(image, "is_animated", False))
     return False
 
 

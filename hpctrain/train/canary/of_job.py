@@ -6,7 +6,6 @@ from typing import Any
 
 from hpctrain.data.batch import Batch
 from hpctrain.job import settings
-from hpctrain.layout.rank_group import RankGroup
 from hpctrain.train.canary.canary import Canary
 from hpctrain.train.canary.probe import NoiseProbe, Probe
 from hpctrain.train.job_task import TaskOnRank
@@ -36,6 +35,5 @@ def canary_of(
         return [] if replica else outputs
 
     world = plan.world
-    ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
     is_divided = plan.passes_are_collective or num_replicas < world.size
-    return Canary(probe, module, compute, task.options, ranks, is_divided)
+    return Canary(probe, module, compute, task.options, world.rank_group, is_divided)

@@ -20,7 +20,6 @@ from hpctrain.data.loader import Loader
 from hpctrain.errors import DataError, SettingsError
 from hpctrain.job.metrics import metrics_of
 from hpctrain.job.settings import Job
-from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.outputs import SampleOutputs, host_copy
@@ -86,8 +85,7 @@ class Scorer:
         self._tally: Any = None
         self.metric_objects: dict[str, Any] = {}
         self.notes: list[str] = []
-        world = self._plan.world
-        self._ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
+        self._ranks = self._plan.world.rank_group
         if self._task is not None:
             self.metric_objects = self._ranks.each(self._engine.metric_objects)
         self.names = [*dict.fromkeys(job.training.metrics), *self.metric_objects]

@@ -157,3 +157,12 @@ def test_more_than_8_bits_are_not_lost_silently(tmp_path: Path) -> None:
         Image.fromarray(values).save(path)
         with pytest.raises(DataError, match=reason):
             read_image(path)
+
+
+def test_further_pages_of_a_file_get_a_note(tmp_path):
+    pages = [Image.fromarray(INK), Image.fromarray(SEEN)]
+    pages[0].save(tmp_path / "stack.tif", save_all=True, append_images=pages[1:])
+    _, notes = list_images(tmp_path, has_classes=False)
+    assert notes == (
+        f"{tmp_path / 'stack.tif'} has several frames or pages: of each such file, only the first is read",
+    )
