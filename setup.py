@@ -55,6 +55,7 @@ setup(
         "data": ["h5py>=3.11", "pillow>=10", "pyarrow>=16"],
         "fields": [
             "cftime>=1.6.3",
+            "h5py>=3.11",
             "matplotlib>=3.8.4",
             "netCDF4>=1.7.2",
             "torch>=2.8.0a0",

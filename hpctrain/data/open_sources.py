@@ -129,6 +129,7 @@ def source_options(settings: Data, predicts: str) -> SourceOptions:
         targets="read" if are_read else "ignored" if settings.labelled else "absent",
         num_inputs=math.prod(settings.shape) if settings.shape else 0,
         netcdf=settings.netcdf,
+        legacy_netcdf=settings.legacy_netcdf,
         decimal=settings.decimal,
         encoding=settings.encoding,
         skip_lines=settings.skip_lines,

@@ -7,17 +7,22 @@ import warnings
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
+from functools import cache
 from glob import glob
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from hpctrain.data.sources.files import reading
+from hpctrain.data.sources.files import HIDDEN, FolderListing, Place, reading
+from hpctrain.data.sources.hdf5_filters import filters_in, lacking_filters, plugin_folder
+from hpctrain.data.sources.netcdf import Coding, default_fill
 from hpctrain.errors import DataError, EnvironmentProblem
 from hpctrain.fields.wrf import with_coordinates
+from hpctrain.job.settings import Data
 
 _ENDINGS = (".nc", ".nc3", ".nc4", ".cdf", ".netcdf")
 _OF_ZARR = ("zarr.json", ".zgroup")
+_AS_STORED = "as_stored"  # the key in the `encoding` of a dataset for its variables before xarray decodes them
 _LIBRARY_CACHE_BYTES = 2**20  # netCDF's own cache is for each variable of each open file, and `StoredField` has one
 
 
@@ -28,29 +33,36 @@ def require(*packages: str) -> None:
             raise EnvironmentProblem(f'fields need {package}, which is not installed: pip install "hpctrain[fields]"')
 
 
-def find_files(path: str) -> list[Path]:
-    """The files and stores at a path, which may be a folder or a pattern. Raises DataError if there are none."""
-    named = [path] if os.path.exists(path) else sorted(glob(path, recursive=True))
+def find_files(path: str) -> tuple[list[Path], tuple[str, ...]]:
+    """The files and stores at a path, which may be a folder or a pattern, and a note on other files in its folders.
+
+    Raises DataError if there are none.
+    """
+    named = [*map(Path, [path] if os.path.exists(path) else sorted(glob(path, recursive=True)))]
+    hidden: list[Place] = []
     with reading(path):
-        files = [file for place in map(Path, named) for file in (_below(place) if place.is_dir() else [place])]
+        listed = [file for place in named for file in (_below(place, hidden) if place.is_dir() else [place])]
+    by_name = {*named}
+    files = [file for file in listed if file in by_name or file.suffix.lower() in _ENDINGS or file.is_dir()]
     if not named:
         raise DataError(f'no file or folder matches "{path}" (in {Path.cwd()})')
     if not files:
         raise DataError(f"{path} has no Zarr store, and no file that ends with .nc: name the files with a pattern")
-    return [*dict.fromkeys(files)]
+    return [*dict.fromkeys(files)], FolderListing(Path(os.path.commonpath(named)), [*listed], hidden).notes_on_rest(
+        files
+    )
 
 
-def _below(folder: Path) -> Iterator[Path]:
+def _below(folder: Path, hidden: list[Place]) -> Iterator[Path]:
+    """Yield the visible files, and add the others to `hidden`. A Zarr store counts as one, and is not entered."""
     if any((folder / name).is_file() for name in _OF_ZARR):
         yield folder
         return
     for place in sorted(folder.iterdir()):
-        if place.name.startswith((".", "_")):
-            continue
-        if place.is_dir():
-            yield from _below(place)
-        elif place.suffix.lower() in _ENDINGS:
-            yield place
+        if place.name.startswith(HIDDEN):
+            hidden.append(place)
+        else:
+            yield from _below(place, hidden) if place.is_dir() else [place]
 
 
 def stored_files(files: list[Path], names: list[str]) -> Iterator[Path]:
@@ -64,17 +76,63 @@ def stored_files(files: list[Path], names: list[str]) -> Iterator[Path]:
 
 
 def open_file(file: Path) -> Any:
-    """An `xarray.Dataset` that has read only its coordinates. Times stay numbers. Raises InputError."""
+    """An `xarray.Dataset` that has read only its coordinates. Times stay numbers. Raises InputError.
+
+    The values of fields are read through `stored_variable`.
+    """
     require("xarray", "cftime", "zarr" if file.is_dir() else "netCDF4")
     import xarray
 
     engine = "zarr" if file.is_dir() else "netcdf4"
-    with reading(str(file)), warnings.catch_warnings(), nullcontext() if file.is_dir() else _small_cache():
+    with reading_values(file), warnings.catch_warnings(), nullcontext() if file.is_dir() else _small_cache():
         warnings.simplefilter("ignore")  # such as for a store without consolidated metadata
-        dataset = xarray.open_dataset(file, engine=engine, cache=False, decode_times=False, decode_timedelta=False)
+        if engine == "netcdf4":
+            _add_plugins()
+        stored = xarray.open_dataset(file, engine=engine, cache=False, decode_cf=False)
+        dataset = xarray.decode_cf(stored, decode_times=False, decode_timedelta=False)
         if engine == "netcdf4":
             _check_length(file, dataset)
-        return with_coordinates(dataset)
+        dataset = with_coordinates(dataset)
+    dataset.encoding[_AS_STORED] = stored.variables
+    return dataset
+
+
+def stored_variable(dataset: Any, name: str, file: Path, settings: Data) -> tuple[Any, Coding]:
+    """An `xarray.Variable` with the numbers as they are stored in this file, and their coding."""
+    variable = dataset.encoding.get(_AS_STORED, dataset.variables)[name]  # data in memory have no coding
+    fill = default_fill(variable.attrs, variable.dtype)
+    if variable.dtype.kind != "f" and (settings.legacy_netcdf or file.is_dir()):
+        fill = None  # Zarr has no default, so any integer may be a value
+    return variable, Coding.of(variable.attrs, variable.dtype, settings.netcdf, fill)
+
+
+def legacy_variable(dataset: Any, name: str) -> tuple[Any, Coding]:
+    """The same for data.legacy_netcdf: xarray decodes it, and knows neither valid ranges nor default fill values."""
+    variable = dataset.variables[name]
+    fill = default_fill({}, variable.dtype) if variable.dtype.kind == "f" else None
+    return variable, Coding.of({}, variable.dtype, "all", fill)
+
+
+@cache
+def _add_plugins() -> None:
+    """Let netCDF4 also find the compressions of hdf5plugin. Its older versions take only HDF5_PLUGIN_PATH."""
+    import netCDF4
+
+    if (folder := plugin_folder("hdf5plugin")) and getattr(netCDF4, "__has_plugin_path__", False):
+        netCDF4.set_plugin_path([*netCDF4.get_plugin_path(), str(folder)])
+
+
+@contextmanager
+def reading_values(file: Path, name: str = "") -> Iterator[None]:
+    """`reading` for a file or one of its variables. The netCDF library does not say which compression it lacks."""
+    what = f'{file}: "{name}"' if name else str(file)
+    try:
+        with reading(what):
+            yield
+    except DataError as error:
+        if "undefined filter" not in str(error):
+            raise
+        raise DataError(f"{what} {lacking_filters(filters_in(file, name))}") from None
 
 
 @contextmanager

@@ -10,7 +10,8 @@ from __future__ import annotations
 import os.path
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
+from functools import reduce
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +20,13 @@ import numpy as np
 from hpctrain.base.formatting import count
 from hpctrain.data.sources.files import reading
 from hpctrain.data.sources.names import Names, shown
+from hpctrain.data.sources.unstored import Unstored
 from hpctrain.errors import DataError
 from hpctrain.fields.dimensions import is_member, time_coordinate, time_dimension
-from hpctrain.fields.files import OpenFiles
+from hpctrain.fields.files import OpenFiles, stored_variable
 from hpctrain.fields.times import FieldTimes
+from hpctrain.fields.unstored import add_unstored
+from hpctrain.job.settings import Data
 from hpctrain.layout.blocks import block
 from hpctrain.layout.rank_group import RankGroup
 
@@ -51,34 +55,44 @@ class StoredPart:
 
 
 def find_parts(
-    path: str, files: Sequence[Path], names: Sequence[str], series: str, opened: OpenFiles, ranks: RankGroup
-) -> tuple[dict[str, list[StoredPart]], list[str]]:
-    """The parts of these variables, and the names of all others. All ranks, each of which opens some of the files."""
+    path: str, files: Sequence[Path], names: Sequence[str], settings: Data, opened: OpenFiles, ranks: RankGroup
+) -> tuple[dict[str, list[StoredPart]], list[str], list[str]]:
+    """The parts of these variables, the names of all others, and notes on missing values.
 
-    def of_own_files() -> tuple[list[tuple[str, StoredPart]], list[str]]:
-        parts = []
+    All ranks, each of which opens some of the files.
+    """
+
+    def of_own_files() -> tuple[list[tuple[str, StoredPart]], list[str], Unstored, set[str]]:
+        parts, unstored, with_range = [], Unstored(), set[str]()
         available: dict[str, None] = {}
         for file in files[block(len(files), ranks.size, ranks.rank)]:
             dataset = opened[file]
             available |= dict.fromkeys(map(str, dataset.data_vars))
             with reading(str(file)):
+                codings = {}
                 for name in filter(dataset.variables.__contains__, names):
-                    parts += [(name, part) for part in _parts_in(file, dataset, name, series) if len(part)]
-        return parts, [*available]
+                    parts += [(name, part) for part in _parts_in(file, dataset, name, settings.series) if len(part)]
+                    _, codings[name] = stored_variable(dataset, name, file, settings)
+                add_unstored(unstored, file, codings)
+                with_range.update(name for name, coding in codings.items() if coding.has_range)
+        return parts, [*available], unstored, with_range
 
-    of_ranks = ranks.collect(of_own_files)
-    available = Names((name for _, of_rank in of_ranks for name in of_rank), "variable", Path(path))
+    parts, available_names, unstored, with_range = zip(*ranks.collect(of_own_files), strict=True)
+    available = Names(chain(*available_names), "variable", Path(path))
     by_name: dict[str, list[StoredPart]] = {name: [] for name in names}
-    for of_rank, _ in of_ranks:
-        for name, part in of_rank:
-            by_name[name].append(part)
+    for name, part in chain(*parts):
+        by_name[name].append(part)
     if not names:
         raise DataError(f"data.target is not set: name the variables to predict, among {shown([*available.places])}")
-    for name, parts in by_name.items():
-        if not parts:
+    for name, of_name in by_name.items():
+        if not of_name:
             spelling = available.pick(name)
             raise DataError(f'{path} has no values of "{name}"' + (f', but "{spelling}"' if spelling != name else ""))
-    return by_name, [name for name in available.places if name not in by_name]
+    notes = reduce(Unstored.merge, unstored).notes(accepts_faults=settings.legacy_netcdf)
+    limited = [f'"{name}"' for name in sorted({*chain(*with_range)})]
+    if limited and not settings.legacy_netcdf:  # conversions of units often leave a range behind that is wrong
+        notes.append(f"values of {shown(limited)} outside their valid range count as missing (data.netcdf)")
+    return by_name, [name for name in available.places if name not in by_name], notes
 
 
 def _parts_in(file: Path, dataset: Any, name: str, series: str) -> Iterable[StoredPart]:

@@ -169,7 +169,7 @@ def _rows_with_values(series: FieldSeries, empty_rows: Mapping[str, np.ndarray])
         if not (is_present[variable.name].all() if variable.role == CONSTANT else is_present[variable.name].any()):
             raise DataError(
                 f'{series.path} has no value of "{variable.name}" at the times of "{schema.variables[0].name}": check '
-                "its values and its times"
+                "its values, its times and its valid range (data.netcdf)"
             )
     has_values = {role: np.ones(len(axis), bool) for role in (TARGET, FORCING)}
     for role, has_all in has_values.items():

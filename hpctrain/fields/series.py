@@ -35,17 +35,16 @@ class FieldSeries:
     ) -> None:
         """`trained`: what the data must fit. `opened`: has the data at `path` in memory. Raises InputError."""
         self.path = path
-        self.files = [Path(path)] if opened else ranks.once(partial(find_files, path))
+        self.files, on_files = ([Path(path)], ()) if opened else ranks.once(partial(find_files, path))
         names = [variable.name for variable in trained.variables] if trained else settings.field_names
         self._opened = opened = opened or OpenFiles(num_variables=len(names))
-        parts, self.unused = find_parts(path, self.files, names, settings.series, opened, ranks)
+        parts, self.unused, on_values = find_parts(path, self.files, names, settings, opened, ranks)
         parts, self.axis, self.schema, self.notes = ranks.once(partial(self._describe, parts, settings, trained))
+        self.notes += [*on_files, *on_values]
         reference = "in training" if trained else f"in {parts[names[0]][0].file}"
         self._fields = ranks.each(
             lambda: {
-                variable.name: StoredField(
-                    variable, parts[variable.name], self.schema, settings.series, opened, reference
-                )
+                variable.name: StoredField(variable, parts[variable.name], self.schema, settings, opened, reference)
                 for variable in self.schema.variables
             }
         )

@@ -17,11 +17,11 @@ from hpctrain.data.sources.decoded_array import DecodedArray, Region, piece_of
 from hpctrain.data.sources.files import reading
 from hpctrain.errors import DataError
 from hpctrain.fields.dimensions import latitude_of, single_levels, space_dimensions, time_dimension
-from hpctrain.fields.files import OpenFiles
+from hpctrain.fields.files import OpenFiles, legacy_variable, reading_values, stored_variable
 from hpctrain.fields.parts import StoredPart
 from hpctrain.fields.schema import FieldSchema, FieldVariable, axis_of, coordinate_of
+from hpctrain.job.settings import Data
 
-_DEFAULT_FILL = 9.969209968386869e36  # netCDF's value where nothing was written, which xarray does not mask
 _CACHE_BYTES = 2**26  # of all variables, for the rows that were read last
 _SAME_LATITUDE = 1e-3  # degrees
 
@@ -41,13 +41,13 @@ class StoredField:
         variable: FieldVariable,
         parts: Sequence[StoredPart],
         schema: FieldSchema,
-        series: str,
+        settings: Data,
         opened: OpenFiles,
         reference: str,
     ) -> None:
-        """`series`: the setting data.series. `reference`: says in messages where `schema` is from."""
+        """`reference`: says in messages where `schema` is from."""
         self._variable, self._parts, self._schema = variable, parts, schema
-        self._series, self._opened, self._reference = series, opened, reference
+        self._settings, self._opened, self._reference = settings, opened, reference
         self._starts = [0, *accumulate(map(len, parts))]
         self._alignments: dict[Path, tuple[list[str], Alignment]] = {}
 
@@ -114,19 +114,26 @@ class StoredField:
     def _read(self, part: StoredPart, times: slice, space: Sequence[slice]) -> np.ndarray:
         name, dataset = self._variable.name, self._opened[part.file]
         dims, alignment = self._aligned(part.file)
-        stored, time = dataset.variables[name], time_dimension(dataset, name)
+        time = time_dimension(dataset, name)
+        if self._settings.legacy_netcdf:
+            stored, coding = legacy_variable(dataset, name)
+        else:
+            stored, coding = stored_variable(dataset, name, part.file, self._settings)
         selection: dict[str, Any] = dict.fromkeys(stored.dims, 0) | {**part.member}
         if time:
             selection[time] = times
         # Libraries read a list of positions slowly, so the whole axis is read, and then reordered.
         for axis, (dim, cut) in enumerate(zip(dims, space, strict=True)):
             selection[dim] = slice(None) if axis in alignment.positions else cut
-        with reading(f'{part.file}: "{name}"'):
+        with reading_values(part.file, name):
             values = stored.isel(selection).load().transpose(*filter(None, [time]), *dims).values
-        values = values.astype(self.decoded.dtype) if time else values.astype(self.decoded.dtype)[None]
+        # By CF, the type of the scale is that of the values, and xarray has found it.
+        unpacked = np.result_type(dataset.variables[name].dtype, np.float32)
+        values, is_missing = coding.decoded(values if time else values[None], unpacked)
+        values = values.astype(self.decoded.dtype)
+        values[is_missing | np.isinf(values)] = np.nan
         for axis, positions in alignment.positions.items():
             values = values.take(positions[space[axis]], axis + 1)
-        values[np.isinf(values) | (values == _DEFAULT_FILL)] = np.nan
         return np.asarray(values)
 
     def _aligned(self, file: Path) -> tuple[list[str], Alignment]:
@@ -145,7 +152,7 @@ class StoredField:
                     f'{file} has "{name}" at {key}={level:g}, but {self._reference} it is at {expected:g}: take one '
                     "level, or join the levels along a dimension in each file"
                 )
-        dims = space_dimensions(dataset, name, self._series)
+        dims = space_dimensions(dataset, name, self._settings.series)
         coordinates = {dim: coordinate_of(dataset.variables[dim], dims) for dim in dims if dim in dataset.variables}
         axes = tuple(axis_of(coordinates, dim, dataset.sizes[dim]) for dim in dims)
         present = SampleGrid(axes, str(dataset.variables[name].attrs.get("units", "")))

@@ -66,11 +66,11 @@ class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
     ) -> tuple[FieldWindows, FieldWindows | None]:
         """Return the windows for training, and those for validation, which are the latest times.
 
-        The arguments are settings of the section `data`, and so are `test_fraction`, `test_path`, `series` and
-        `decoded_copy`. With `group=hpctrain.init()` all ranks must call; they then read the data once together, and
+        The arguments are settings of the section `data`, and so are `test_fraction`, `test_path`, `series`, `netcdf`
+        and `decoded_copy`. With `group=hpctrain.init()` all ranks must call; they then read the data once together, and
         share a decoded copy on each node. Raises SettingsError and DataError.
         """
-        if unknown := sorted(settings.keys() - {"test_fraction", "test_path", "series", "decoded_copy"}):
+        if unknown := sorted(settings.keys() - {"test_fraction", "test_path", "series", "netcdf", "decoded_copy"}):
             raise SettingsError(f"FieldWindows.split() has no argument {unknown[0]}")
         if leads < 1:
             raise SettingsError(f"leads is {leads}, but must be at least 1")

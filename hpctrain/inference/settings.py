@@ -28,7 +28,7 @@ _RECORDED = {
 }
 _CHANGEABLE = {
     "data": "source target text missing header delimiter decimal encoding skip_lines max_tokens packing cache_dir "
-    "missing_marks unseen_categories workers prefetch retries timeout_seconds changed series decoded_copy",
+    "missing_marks unseen_categories workers prefetch retries timeout_seconds changed series netcdf decoded_copy",
     "model": "engine factory pretrained",
     "task": "factory options",
     "run": "device threads",

@@ -178,6 +178,8 @@ def _when_lacking(settings: Mapping[str, Any]) -> dict[str, Any]:
         values["data.digits_as_dates"] = False
     if settings.get("data.source") == "hdf5":
         values["data.netcdf"] = "packing" if "data.header" in settings else "none"
+    if settings.get("data.source") in ("hdf5", "fields"):
+        values["data.legacy_netcdf"] = True
     if settings.get("checkpoint.every_steps") == settings.get("checkpoint.every_minutes") == 0:
         values["checkpoint.automatic"] = False
     if "data.source" in settings and (settings.get("privacy.noise") or settings.get("privacy.epsilon")):

@@ -22,10 +22,13 @@ from hpctrain.data.sources.arrays import ArraySource, array_source, choose_array
 from hpctrain.data.sources.decoded_array import DecodedArray, Region, piece_of
 from hpctrain.data.sources.encrypted import EncryptedPath
 from hpctrain.data.sources.files import Place, existing_file, opened, reading
+from hpctrain.data.sources.hdf5_filters import filters_of, load_filters
+from hpctrain.data.sources.hdf5_virtual import file_of, find_file, is_pattern, mapped_file, mappings
 from hpctrain.data.sources.joined import JoinedPart, JoinedRows, merge_parts
 from hpctrain.data.sources.names import TARGET_NAMES, Names, shown
-from hpctrain.data.sources.netcdf import Coding, Variables, units_and_calendar
+from hpctrain.data.sources.netcdf import Variables, coding_of, units_and_calendar
 from hpctrain.data.sources.source import RowArray, SourceOptions, StoredLayout, by_piece, import_for
+from hpctrain.data.sources.unstored import Unstored
 from hpctrain.errors import DataError
 
 _DENSE = 8  # rows with a smaller mean distance are read as one slab: HDF5 selects single rows very slowly
@@ -75,8 +78,9 @@ class HdfRows:
         conventions: str = "all",
         is_target: bool = False,
         sample_axis: int = 0,
+        is_legacy: bool = False,
     ) -> None:
-        """`sample_axis`: the axis of the dataset that is read as the first."""
+        """`sample_axis`: the axis of the dataset that is read as the first. `is_legacy`: data.legacy_netcdf."""
         self._path, self._dataset, self._sample_axis = path, dataset, sample_axis
         self.metadata = {} if conventions == "none" else units_and_calendar(dataset)
         self.files = _files_of(dataset, path)
@@ -90,7 +94,7 @@ class HdfRows:
         if sample_axis:
             self.shape = (self.shape[sample_axis], *self.shape[:sample_axis], *self.shape[sample_axis + 1 :])
         self.dtype: np.dtype = np.dtype(np.str_) if is_text else dataset.dtype
-        self._coding = Coding.of(dataset, conventions) if self.dtype.kind in "iuf" else None
+        self._coding = coding_of(dataset, conventions, is_legacy=is_legacy) if self.dtype.kind in "iuf" else None
         self.has_gaps = bool(self._coding and self._coding.has_gaps)
         self._is_text = is_text and not self._are_letters
         is_plain = not (is_text or dataset.is_virtual or dataset.chunks)  # chunks have the decoded copy
@@ -140,9 +144,8 @@ class HdfRows:
         with reading(f"{self._path}: the layout of a dataset"), _nothing_collected():
             dataset = self._virtual.dataset if self._virtual else self._dataset
             row_bytes = dataset.nbytes // max(self.shape[0], 1)
-            sources = dataset.virtual_sources() if dataset.is_virtual else []
-            named = [source for source in sources if "%" not in source.file_name + source.dset_name]
-            corners = filter(None, (source.vspace.get_select_bounds() for source in named))
+            sources = mappings(dataset) if dataset.is_virtual else []
+            corners = (source.vspace.get_select_bounds() for source in sources if not is_pattern(source))
             starts = tuple(sorted({0, *(first[self._sample_axis] for first, _ in corners)}))
             chunk = _chunk_shape(dataset, self._path)
             if not chunk:
@@ -154,6 +157,13 @@ class HdfRows:
             has_filters = dataset.is_virtual or dataset.id.get_create_plist().get_nfilters()
             is_read_whole = has_filters or math.prod(chunk) * dataset.dtype.itemsize <= cache_bytes
             return StoredLayout(row_bytes, height * row_bytes if is_read_whole else row_bytes, height, starts)
+
+    def unstored(self) -> Unstored:
+        """What the dataset lacks. It opens each file of a virtual dataset. Raises DataError."""
+        unstored = Unstored()
+        with _nothing_collected():
+            unstored.add_dataset(self._virtual.dataset if self._virtual else self._dataset, self._path, self._coding)
+        return unstored
 
     def close(self) -> None:
         """Free the handles of the dataset. No row can be read afterwards."""
@@ -217,8 +227,7 @@ def _chunk_shape(dataset: Any, path: Place) -> tuple[int, ...] | None:
         return cast(tuple[int, ...] | None, dataset.chunks)
     for source in dataset.virtual_sources()[:1]:
         with suppress(OSError, KeyError, DataError):  # the name may be a pattern; reading reports a damaged file
-            place = path if source.file_name == "." else _find_file(dataset, path, source.file_name)
-            with import_for("hdf5", "h5py", "h5py").File(opened(place), "r", locking=False) as file:
+            with mapped_file(dataset, path, source) as file:
                 chunk = file[source.dset_name].chunks
             if chunk and len(chunk) <= dataset.ndim:
                 return (*[1] * (dataset.ndim - len(chunk)), *chunk)  # a file may be one sample
@@ -244,7 +253,7 @@ def open_source(options: SourceOptions) -> ArraySource:
 
 
 def _source(h5py: Any, file: Any, path: Place, options: SourceOptions) -> ArraySource:
-    datasets = _datasets(h5py, file, options)
+    datasets, is_legacy = _datasets(h5py, file, options), options.legacy_netcdf
     variables = Variables(datasets, str(path), options.trained_grids) if options.netcdf == "all" else None
     datasets = variables.datasets if variables else datasets
     names = Names(datasets, "array", path)
@@ -266,13 +275,17 @@ def _source(h5py: Any, file: Any, path: Place, options: SourceOptions) -> ArrayS
 
     read_whole = cache(partial(_read_whole, h5py, path))
     files: list[Place | None] = [path]
+    lacks: dict[str, list[str]] = {}
 
     def load(name: str) -> RowArray:
         dataset = existing(name)
         is_text = h5py.check_string_dtype(dataset.dtype) is not None
         with reading(f'{path}: the description of "{name}"'):
             sample_axis = variables.axis_of(name, samples) if variables else 0
-            rows = HdfRows(dataset, path, is_text, options.netcdf, name == chosen.target, sample_axis)
+            rows = HdfRows(dataset, path, is_text, options.netcdf, name == chosen.target, sample_axis, is_legacy)
+            unstored = options.catalog.get(f"storage of {name}", rows.unstored)
+            lacks[name] = unstored.notes(accepts_faults=is_legacy)
+            load_filters(unstored.filters, f'{path}: "{name}"')
             files.extend(rows.files)
             if not (variables and rows.shape):
                 return rows
@@ -294,28 +307,29 @@ def _source(h5py: Any, file: Any, path: Place, options: SourceOptions) -> ArrayS
     if variables and any(variables.axis_of(name, samples) for name in used):
         notes.append(f'the samples are read along the axis "{samples}", as in training')
     source = array_source(options, names, chosen, load, notes)
+    source.notes += tuple(note for of_dataset in lacks.values() for note in of_dataset)
     source.files = None if None in files else sorted({file for file in files if file}, key=str)
     return source
 
 
 def _read_whole(h5py: Any, path: Place, dataset: Any) -> np.ndarray:
-    rows = HdfRows(dataset, path, h5py.check_string_dtype(dataset.dtype) is not None)
+    """The values of a coordinate. One rule reads them in all runs, because they are compared with recorded grids."""
+    load_filters(filters_of(dataset), f'{path}: "{dataset.name}"')
+    rows = HdfRows(dataset, path, h5py.check_string_dtype(dataset.dtype) is not None, is_legacy=True)
     return rows[np.arange(rows.shape[0])]
 
 
 def _joined_parts(h5py: Any, dataset: Any, path: Place) -> Iterator[JoinedPart]:
     """The files that give whole samples to a virtual dataset, in the order of these samples."""
     sample_shape = dataset.shape[1:]
-    sources = [
-        source for source in dataset.virtual_sources() if source.file_name != "." and "%" not in source.file_name
-    ]
-    for source in sorted(sources, key=lambda source: source.vspace.get_select_bounds() or ()):
-        first, last = source.vspace.get_select_bounds() or ((0,), (-1,))
+    sources = [source for source in mappings(dataset) if source.file_name != "." and not is_pattern(source)]
+    for source in sorted(sources, key=lambda source: source.vspace.get_select_bounds()):
+        first, last = source.vspace.get_select_bounds()
         rows = range(first[0], last[0] + 1)
-        if not rows or source.vspace.get_select_npoints() != len(rows) * math.prod(sample_shape):
+        if source.vspace.get_select_npoints() != len(rows) * math.prod(sample_shape):
             continue
         name = source.dset_name.lstrip("/")
-        with h5py.File(_find_file(dataset, path, source.file_name), "r", locking=False) as file:
+        with mapped_file(dataset, path, source) as file:
             variables = Variables(_datasets(h5py, file, SourceOptions("", target=name)), source.file_name)
             if variables.datasets.get(name) is None:
                 continue
@@ -354,11 +368,8 @@ def _datasets(h5py: Any, file: Any, options: SourceOptions) -> dict[str, Any]:
 
 
 def _files_of(dataset: Any, path: Place) -> list[Place | None]:
-    """Raises DataError if a file with values of a virtual dataset is not where HDF5 looks for it.
-
-    HDF5 returns fill values for a file that it cannot open, without an error.
-    """
-    files: list[Place | None] = [Path(dataset.file.filename) if isinstance(path, Path) else path]  # it may be linked
+    """Raises DataError if a file with values of a virtual dataset is not where HDF5 looks for it."""
+    files: list[Place | None] = [file_of(dataset, path)]
     if dataset.external:
         files.append(None)
     if not dataset.is_virtual:
@@ -367,23 +378,8 @@ def _files_of(dataset: Any, path: Place) -> list[Place | None]:
         if "%" in name:  # a pattern for as many files as there are
             files.append(None)
         elif name != ".":  # the same file
-            files.append(_find_file(dataset, path, name))
+            files.append(find_file(dataset, path, name))
     return files
-
-
-def _find_file(dataset: Any, path: Place, name: str) -> Path:
-    """A file of a virtual dataset, looked for in the order of HDF5. Raises DataError."""
-    if not isinstance(path, Path):
-        raise DataError(f'{path}: "{dataset.name}" is a virtual dataset: copy its files to a local folder')
-    prefixes = os.fsdecode(dataset.id.get_access_plist().get_virtual_prefix()).split(":")
-    folders = (*map(Path, filter(None, prefixes)), path.parent, Path(), path.resolve().parent)
-    candidates = [folder / name for folder in folders]
-    if Path(name).is_absolute():
-        candidates = [Path(name), *(folder / Path(name).name for folder in folders)]
-    for file in candidates:
-        if os.access(file, os.R_OK):
-            return file
-    raise DataError(f'{path}: "{dataset.name}" has values in {name}, which does not exist or cannot be read')
 
 
 class VirtualRows:
@@ -396,8 +392,7 @@ class VirtualRows:
         """Takes over the dataset, which must have no other handle."""
         self.dataset = dataset
         self._file, self._name = dataset.file, dataset.name
-        corners = (source.vspace.get_select_bounds() for source in dataset.virtual_sources())
-        starts = sorted(found[0][0] for found in corners if found)
+        starts = sorted(source.vspace.get_select_bounds()[0][0] for source in mappings(dataset))
         self._bounds = np.unique([0, *starts[::_FILES_IN_BLOCK], len(dataset)])
         self._open_blocks: set[int] = set()
 

@@ -4,7 +4,7 @@ See the NetCDF User's Guide, "Attribute Conventions", and the CF conventions, se
 are those of h5py.
 
 Samples lie along the first dimension of the target. Coordinates, and variables without that dimension, are left out.
-Fill values, and values outside the valid range, count as missing.
+Fill values, and values outside the valid range, count as missing. `Coding` is that rule, for fields too.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+from numpy.typing import DTypeLike
 
 from hpctrain.data.grid import Axis, SampleGrid, short_name
 from hpctrain.data.grid_record import GridRecord
@@ -24,7 +25,7 @@ from hpctrain.data.targets import is_number
 from hpctrain.errors import DataError
 
 _ONLY_A_DIMENSION = "This is a netCDF dimension but not a netCDF variable"
-_RENAMED = "_nc4_non_coord_"  # the prefix of a variable that is called like a dimension, but is not its coordinate
+RENAMED = "_nc4_non_coord_"  # the prefix of a variable that is called like a dimension, but is not its coordinate
 _PACKING = (("scale_factor", 1), ("add_offset", 0))
 _LIMITS = ("valid_min", "valid_max")
 _NAMING_COORDINATES = ("coordinates", "bounds", "climatology", "grid_mapping")
@@ -55,18 +56,20 @@ class Coding:
     offset: float = 0.0
 
     @classmethod
-    def of(cls, dataset: Any, conventions: str) -> Coding:
-        """The coding of a dataset by `data.netcdf`. Raises ValueError for a scale or offset that is not a number."""
-        if conventions == "none":
-            return cls(dataset.dtype)
-        attributes, dtype = dataset.attrs, dataset.dtype
-        sign = {"true": "u", "false": "i"}.get(_text(attributes.get("_Unsigned", "")).lower())
-        if conventions == "all" and sign and dtype.kind in "iu":
-            dtype = np.dtype(f"{dtype.byteorder}{sign}{dtype.itemsize}")
-        scale, offset = (float(np.ravel(attributes.get(name, usual))[0]) for name, usual in _PACKING)
+    def of(cls, attributes: Mapping[str, Any], in_file: np.dtype, conventions: str, fill: float | None) -> Coding:
+        """The coding of a variable by `data.netcdf`. Raises ValueError for a scale or offset that is not a number.
+
+        `fill`: a further mark of missing values: see `default_fill`.
+        """
+        dtype = in_file
+        if conventions == "none" or dtype.kind == "b":
+            return cls(dtype)
+        if conventions == "all":
+            dtype = _with_sign(attributes, in_file)
+        scale, offset = packing_of(attributes)
 
         def stored(name: str) -> list[np.generic]:
-            return _as_stored(attributes[name], dataset.dtype, dtype) if name in attributes else []
+            return _as_stored(attributes[name], in_file, dtype) if name in attributes else []
 
         def limits(name: str) -> list[np.generic]:
             """Some files give the limits of packed integers as real values, which are rounded: they are ignored."""
@@ -76,9 +79,8 @@ class Coding:
         marks = [*stored("_FillValue"), *stored("missing_value")]
         if conventions != "all":
             return cls(dtype, (*marks,), scale=scale, offset=offset)
-        default = _DEFAULT_FILLS.get(dataset.dtype.str[1:])
-        if "_FillValue" not in attributes and default is not None and dataset.fillvalue == default:
-            marks += _as_stored(dataset.fillvalue, dataset.dtype, dtype)
+        if fill is not None:
+            marks += _as_stored(fill, in_file, dtype)
         both = limits("valid_range")
         least, most = both if len(both) == 2 else (next(iter(limits(name)), None) for name in _LIMITS)
         return cls(dtype, (*marks,), least, most, scale, offset)
@@ -89,12 +91,17 @@ class Coding:
         return (self.scale, self.offset) != (1, 0)
 
     @property
+    def has_range(self) -> bool:
+        """Whether numbers can be missing because they are too small or too large."""
+        return self.least is not None or self.most is not None
+
+    @property
     def has_gaps(self) -> bool:
         """Whether some stored numbers mean that a value is missing."""
-        return bool(self.marks) or self.least is not None or self.most is not None
+        return bool(self.marks) or self.has_range
 
-    def decoded(self, stored: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """The values, float64 if they are packed, and which of them are missing."""
+    def decoded(self, stored: np.ndarray, unpacked: DTypeLike = np.float64) -> tuple[np.ndarray, np.ndarray]:
+        """The values, and which of them are missing. `unpacked`: the type in which packed ones are computed."""
         stored = stored.astype(self.dtype, copy=False)
         is_missing = np.zeros(stored.shape, bool)
         for mark in self.marks:
@@ -103,7 +110,43 @@ class Coding:
             is_missing |= stored < self.least
         if self.most is not None:
             is_missing |= stored > self.most
-        return stored.astype(np.float64) * self.scale + self.offset if self.is_packed else stored, is_missing
+        return stored.astype(unpacked) * self.scale + self.offset if self.is_packed else stored, is_missing
+
+
+def packing_of(attributes: Mapping[str, Any]) -> tuple[float, float]:
+    """The scale and the offset of a variable. Raises ValueError if one is not a number."""
+    scale, offset = (float(np.ravel(attributes.get(name, usual))[0]) for name, usual in _PACKING)
+    return scale, offset
+
+
+def default_fill(attributes: Mapping[str, Any], dtype: np.dtype) -> float | None:
+    """What the netCDF library has stored for missing values of a variable that names no mark; None if nothing is.
+
+    That of real numbers is never a value, and xarray keeps it when it copies a variable and adds a `_FillValue`.
+    That of integers is a usual value if `_Unsigned` moves it into the middle of their range.
+    """
+    if dtype.kind != "f" and ("_FillValue" in attributes or _with_sign(attributes, dtype).kind != dtype.kind):
+        return None
+    return _DEFAULT_FILLS.get(dtype.str[1:])
+
+
+def coding_of(dataset: Any, conventions: str, *, is_legacy: bool) -> Coding:
+    """That of a dataset of h5py. In HDF5 files that are not netCDF, a number such as 65535 is a value.
+
+    `is_legacy`: the setting data.legacy_netcdf.
+    """
+    attributes, dtype = dataset.attrs, dataset.dtype
+    is_filled = dataset.fillvalue == _DEFAULT_FILLS.get(dtype.str[1:])
+    if is_legacy:
+        fill = dataset.fillvalue if is_filled and "_FillValue" not in attributes else None
+    else:
+        fill = default_fill(attributes, dtype) if is_filled or "_NCProperties" in dataset.file.attrs else None
+    return Coding.of(attributes, dtype, conventions, fill)
+
+
+def _with_sign(attributes: Mapping[str, Any], dtype: np.dtype) -> np.dtype:
+    sign = {"true": "u", "false": "i"}.get(_text(attributes.get("_Unsigned", "")).lower())
+    return np.dtype(f"{dtype.byteorder}{sign}{dtype.itemsize}") if sign and dtype.kind in "iu" else dtype
 
 
 class Variables:
@@ -121,11 +164,11 @@ class Variables:
             dataset: name for name, dataset in datasets.items() if dataset is not None and dataset.is_scale
         }
         self.datasets = {
-            name.replace(_RENAMED, ""): dataset
+            name.replace(RENAMED, ""): dataset
             for name, dataset in datasets.items()
             if dataset is None or not _text(dataset.attrs.get("NAME", "")).startswith(_ONLY_A_DIMENSION)
         }
-        named = {*self._dimensions.values(), *(name.replace(_RENAMED, "") for name in datasets if _RENAMED in name)}
+        named = {*self._dimensions.values(), *(name.replace(RENAMED, "") for name in datasets if RENAMED in name)}
         for name, dataset in self.datasets.items():
             if dataset is not None:
                 words = [word for key in _NAMING_COORDINATES for word in _text(dataset.attrs.get(key, "")).split()]

@@ -48,6 +48,7 @@ class SourceOptions:
             none.
         num_inputs: numbers in a sample, if the job says it; else 0.
         netcdf: which conventions of netCDF apply to an HDF5 file.
+        legacy_netcdf: the setting.
         are_values: the loss takes no classes, so a sample may have several whole numbers as targets.
         trained_shape: of a sample, if the data are for a model that is trained already.
         is_streamed: ranges of rows are read, mostly in ascending order, and memory must not grow with the files.
@@ -92,6 +93,7 @@ class SourceOptions:
     trained_target: str = ""
     empty_rows: Literal["none", "inner", "all"] = "none"
     legacy_files: bool = False
+    legacy_netcdf: bool = False
     catalog: Catalog = field(default_factory=Catalog, compare=False, repr=False)
 
 

@@ -142,9 +142,13 @@ class Data(Section):
     )
     netcdf: Literal["all", "packing", "none"] = Field(
         "all",
-        description="hdf5: the conventions of netCDF that apply. all: also coordinates, dimensions, _Unsigned, valid "
-        "ranges and default fill values; packing: only scale_factor, add_offset, _FillValue and missing_value; none: "
-        "numbers as stored",
+        description="hdf5, fields: the conventions of netCDF that apply. all: also coordinates, dimensions, _Unsigned, "
+        "valid ranges and default fill values; packing: only scale_factor, add_offset, _FillValue and missing_value; "
+        "none: numbers as stored",
+    )
+    legacy_netcdf: bool = Field(
+        False,
+        description="hdf5, fields: find missing values as runs did whose job.json lacks this setting; they keep true",
     )
     shape: list[Width] = Field([], description="shape of one sample, e.g. [1, 28, 28]; empty: as stored in the source")
     channels: Literal["auto", "first", "last"] = Field(

@@ -70,7 +70,8 @@ def test_the_conventions_can_be_limited() -> None:
 @pytest.mark.parametrize(("recorded", "conventions"), [({}, "none"), ({"header": "auto"}, "packing")])
 def test_a_run_of_a_release_keeps_its_conventions(tmp_path: Path, recorded: dict[str, str], conventions: str) -> None:
     (tmp_path / "job.json").write_text(json.dumps({"data": {"source": "hdf5", "path": CODED, **recorded}}))
-    assert read_record(tmp_path / "job.json").job().data.netcdf == conventions
+    data = read_record(tmp_path / "job.json").job().data
+    assert (data.netcdf, data.legacy_netcdf) == (conventions, True)
 
 
 @pytest.mark.parametrize("size", [1, 3])

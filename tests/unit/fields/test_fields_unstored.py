@@ -1,0 +1,96 @@
+"""Fields name the values that their files have never stored, and the files that they do not read."""
+
+import shutil
+from pathlib import Path
+
+import h5py
+import netCDF4
+import numpy as np
+import pytest
+import zarr
+from support.fields import weather
+
+from hpctrain import DataError, FieldWindows
+
+PACKING = {"dtype": "i2", "scale_factor": 0.01, "add_offset": 273.15, "_FillValue": -32767}
+
+
+@pytest.fixture(autouse=True)
+def in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def notes(path, name="t2m"):
+    return FieldWindows.split(path, name, decoded_copy="none")[0].period.series.notes
+
+
+def write_store(version, **encoding):
+    encoding = {"t2m": {"chunks": (4, 7, 5), **encoding}}
+    weather()[["t2m"]].to_zarr("a.zarr", zarr_format=version, encoding=encoding, consolidated=False)
+    assert not notes("a.zarr")
+
+
+@pytest.mark.parametrize(
+    ("version", "encoding", "lost", "meaning"),
+    [
+        (2, PACKING, "2.0.1", "count as missing"),
+        (3, PACKING, "c/2/0/1", "are read as 273.15"),
+        (3, {}, "c/2/0/1", "count"),
+    ],
+)
+def test_a_lost_chunk_of_zarr_is_named(version, encoding, lost, meaning):
+    write_store(version, **encoding)
+    Path("a.zarr/t2m", lost).unlink()
+    (note,) = notes("a.zarr")
+    assert f'"t2m" lacks 1 of 16 chunks, the first at [8, 0, 5], in the rows 8 to 11. These values {meaning}' in note
+
+
+def test_lost_shards_and_chunks_that_a_shard_lacks_are_named():
+    write_store(3, shards=(12, 7, 10), **PACKING)
+    shutil.rmtree("a.zarr/t2m/c/2")
+    zarr.open_array("a.zarr/t2m")[4:8, :, 5:] = 0  # the writer leaves out a chunk that equals the fill value
+    assert "lacks 5 of 16 chunks, the first at [4, 0, 5], in the rows 4 to 7, 24 to 29" in notes("a.zarr")[0]
+
+
+@pytest.mark.parametrize("fill", [None, False])
+def test_a_half_written_netcdf_file(fill):
+    weather()[["sst"]].to_netcdf("a.nc")
+    with netCDF4.Dataset("a.nc", "a") as file:
+        variable = file.createVariable("t2m", "i2", ("time", "lat", "lon"), chunksizes=(3, 7, 9), fill_value=fill)
+        variable[:27] = weather().t2m.values[:27]
+    lack = '"t2m" lacks 1 of 10 chunks, the first at .27, 0, 0., in the rows 27 to 29'
+    if fill is False:
+        with pytest.raises(DataError, match=f"{lack}, and has no fill value"):
+            notes("a.nc")
+    else:
+        assert "in the rows 27 to 29. These values count as missing" in notes("a.nc")[0]
+
+
+def test_a_virtual_dataset_without_its_source_is_refused():
+    layout = h5py.VirtualLayout((30, 7, 9), "f4")
+    layout[:] = h5py.VirtualSource("lost.h5", "t2m", (30, 7, 9))
+    weather()[["sst"]].to_netcdf("a.nc")
+    with h5py.File("a.nc", "a") as file:
+        variable = file.create_virtual_dataset("t2m", layout)
+        for dimension, name in zip(variable.dims, ("time", "lat", "lon"), strict=True):
+            dimension.attach_scale(file[name])
+    with pytest.raises(DataError, match=r"has values in lost\.h5, which does not exist"):
+        notes("a.nc")
+
+
+def test_a_compression_that_netcdf_lacks_is_named():
+    weather()[["sst"]].to_netcdf("a.nc")
+    with h5py.File("a.nc", "a") as file:
+        variable = file.create_dataset("t2m", data=np.ones((30, 7, 9)), compression="lzf")
+        for dimension, name in zip(variable.dims, ("time", "lat", "lon"), strict=True):
+            dimension.attach_scale(file[name])
+    with pytest.raises(DataError, match=r'"t2m" is compressed with lzf \(HDF5 filter 32000\).*hdf5plugin'):
+        notes("a.nc")
+
+
+def test_files_that_are_left_out_are_counted():
+    Path("data").mkdir()
+    for name in ("a.nc", "b.nc.part", "c.h5"):
+        weather().to_netcdf(f"data/{name}")
+    assert notes("data") == ["data: files that are not read: 1 .h5, 1 .part"]
+    assert not notes("data/c.h5")
