@@ -8,6 +8,7 @@ import numpy as np
 
 from hpctrain.data.lanes import Lanes
 from hpctrain.data.order import Indices
+from hpctrain.data.rounds import Rounds
 
 _NONE = -1
 
@@ -15,14 +16,17 @@ _NONE = -1
 class ChunkBuffer:
     """Reads whole chunks into arrays of a fixed size, from which a batch is gathered at once. For one thread."""
 
-    def __init__(self, read: Callable[[Indices], tuple[np.ndarray, ...]], lanes: Lanes, num_slots: int) -> None:
+    def __init__(
+        self, read: Callable[[Indices], tuple[np.ndarray, ...]], lanes: Lanes | Rounds, num_slots: int
+    ) -> None:
         """`read` returns arrays with a row for each of some consecutive samples. This rank has `num_slots` slots."""
         self._read, self._bounds = read, lanes.bounds
         num_chunks = len(self._bounds) - 1
         shape = min(lanes.most_for(num_slots) + 1, num_chunks), int(np.diff(self._bounds).max())
         self._arrays = [np.empty((*shape, *array.shape[1:]), array.dtype) for array in read(self._bounds[:0])]
         self._chunk_in_place = np.full(shape[0], _NONE)
-        self._place_of_chunk = np.full(num_chunks, _NONE)
+        self._loaded_at = np.zeros(shape[0], np.int64)
+        self._place_of_chunk = np.full(num_chunks + 1, _NONE)  # the last is for lanes that have no chunk yet
         self._chunk_of_lane = np.full(len(lanes), num_chunks)
 
     def read(self, ids: Indices, lanes: Indices) -> tuple[np.ndarray, ...]:
@@ -40,10 +44,13 @@ class ChunkBuffer:
     def _load(self, chunk: int) -> int:
         """Read a chunk into the first place that no lane needs, and return that. Other places take no memory.
 
-        A short last batch may find none, and then needs the first place no longer.
+        If there is none, the oldest chunk gives way: it is of an earlier round, or this is a short last batch.
         """
         arrays = self._read(np.arange(self._bounds[chunk], self._bounds[chunk + 1]))
-        place = int(np.isin(self._chunk_in_place, self._chunk_of_lane).argmin())
+        is_needed = np.zeros(len(self._loaded_at) + 1, bool)  # the last is for _NONE
+        is_needed[self._place_of_chunk[self._chunk_of_lane]] = True
+        place = int(np.where(is_needed[:-1], self._loaded_at, 0).argmin())
+        self._loaded_at[place] = self._loaded_at.max() + 1
         if self._chunk_in_place[place] != _NONE:
             self._place_of_chunk[self._chunk_in_place[place]] = _NONE
         self._chunk_in_place[place], self._place_of_chunk[chunk] = chunk, place

@@ -9,7 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
-from math import prod
+from math import ceil, prod
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -18,13 +19,18 @@ from hpctrain.data.order import Indices
 from hpctrain.data.rows import Rows
 from hpctrain.data.sources.source import Source, bounds_of
 
+if TYPE_CHECKING:
+    from hpctrain.job.settings import Data
+
 _NUMBER_BYTES = 4  # also for float64, so that the order does not depend on the dtype
 _WANTED_BYTES = 2**20  # for smaller chunks, the calls cost more than the bytes
 _WANTED_IN_BUFFER, _WANTED_IN_DATA, _MOST_IN_DATA = 1024, 256, 2**20
+_WANTED_IN_ROUND, _FEWEST_ROWS = 4096, 16  # several chunks for each of 1,000 classes, unless they get tiny
 _FEWEST_IN_BUFFER = 8
 _NOTED_IN_BUFFER = 32
 _MINOR_ARRAY = 4  # the chunks of an array that is so many times narrower than the widest one are not followed
 _NOTED_READS = 4
+_NOTED_CROWDING = 1.2  # at 1.24, an MLP loses 4 points of accuracy on 1,000 classes
 
 
 @dataclass(frozen=True)
@@ -37,6 +43,9 @@ class SampleChunks:
         stored_bytes: of the largest one in the buffer, if it were not cut.
         num_pieces: into which that one is cut. Each piece may need all of it to be decoded.
         capacity: of the buffer, in samples.
+        sample_bytes: in the buffer, with float32.
+        in_rounds: the setting data.chunk_order.
+        crowding: see `crowding_of_classes`; None if it is unknown.
     """
 
     bounds: Indices
@@ -44,12 +53,15 @@ class SampleChunks:
     stored_bytes: int
     num_pieces: int
     capacity: int
+    sample_bytes: int
+    in_rounds: bool
+    crowding: float | None = None
 
     @classmethod
-    def of(cls, source: Source, buffer_bytes: int) -> SampleChunks:
+    def of(cls, source: Source, settings: Data) -> SampleChunks:
         """Those of all rows of a source."""
         sample_size = sum(prod(array.shape[1:]) for array in source.read(np.empty(0, np.int64)))
-        return cls.starting_at(partial(_stored_starts, source.as_stored()), len(source), sample_size, buffer_bytes)
+        return cls.starting_at(partial(_stored_starts, source.as_stored()), len(source), sample_size, settings)
 
     @classmethod
     def starting_at(
@@ -57,7 +69,7 @@ class SampleChunks:
         stored_starts: Callable[[int], Indices],
         length: int,
         sample_size: int,
-        buffer_bytes: int,
+        settings: Data,
         wanted_height: int = 1,
     ) -> SampleChunks:
         """Those of `length` rows with `sample_size` numbers each.
@@ -66,8 +78,11 @@ class SampleChunks:
         `wanted_height`: that of a chunk, as far as the buffer and the data still hold enough chunks to mix them.
         """
         sample_bytes = _NUMBER_BYTES * max(sample_size, 1)
-        capacity = max(buffer_bytes // sample_bytes, 1)
+        capacity = max(settings.shuffle_bytes // sample_bytes, 1)
+        in_rounds = settings.chunk_order == "rounds"
         height = min(_WANTED_BYTES // sample_bytes, capacity // _WANTED_IN_BUFFER, length // _WANTED_IN_DATA)
+        if in_rounds and length > capacity:
+            height = min(height, max(capacity // _WANTED_IN_ROUND, _FEWEST_ROWS))
         wanted_height = min(wanted_height, min(capacity, length) // _NOTED_IN_BUFFER)
         height = max(height, wanted_height, length // _MOST_IN_DATA, 1)
         starts = merged(stored_starts(height), height)
@@ -80,11 +95,16 @@ class SampleChunks:
         starts = np.repeat(starts, pieces) + np.repeat(lengths, pieces) * numbers // np.repeat(pieces, pieces)
         bounds = np.append(starts, length)
         most_kept = capacity // int(np.diff(bounds).max())
-        return cls(bounds, most_kept, tallest * sample_bytes, int(pieces.max()), capacity)
+        return cls(bounds, most_kept, tallest * sample_bytes, int(pieces.max()), capacity, sample_bytes, in_rounds)
 
     def at(self, rows: Rows) -> SampleChunks:
         """Those of the data set whose sample k is in row `rows[k]`."""
         return replace(self, bounds=np.unique(rows.searchsorted(self.bounds)))
+
+    @property
+    def num_rounds(self) -> int:
+        """The fewest of which each fits into the buffer."""
+        return -(-(len(self.bounds) - 1) // self.most_kept)
 
     @property
     def is_small(self) -> bool:
@@ -92,21 +112,30 @@ class SampleChunks:
         return 4 * int(self.bounds[-1]) <= self.capacity
 
     def notes(self, num_readers: int) -> list[str]:
-        """A note if too few chunks are in use at a time to mix well, or to give each of the readers its own."""
-        num_chunks = len(self.bounds) - 1
+        """Notes if too few chunks are in use at a time to mix well, or to give each of the readers its own."""
+        num_chunks, notes = len(self.bounds) - 1, []
+        if self.crowding and self.crowding > _NOTED_CROWDING:
+            enough = min(ceil(2 * self.crowding * num_chunks / self.num_rounds), num_chunks)
+            notes.append(
+                f"the samples are sorted by class, and mixed poorly: data.shuffle_bytes holds {self.most_kept:,} of "
+                f"{num_chunks:,} chunks, so training sees about {1 / self.crowding:.0%} of the classes at a time, and "
+                "forgets the others. Store the samples in a random order, or set at least "
+                f"data.shuffle_bytes={ceil(enough / self.most_kept) * self.capacity * self.sample_bytes}"
+            )
         reads = self.num_pieces * -(-num_readers // min(self.most_kept, num_chunks))
         problems = []
-        if self.most_kept < min(_NOTED_IN_BUFFER, num_chunks):
+        if self.crowding is None and self.most_kept < min(_NOTED_IN_BUFFER, num_chunks):
             problems.append("sorted data would be mixed poorly")
         if reads > _NOTED_READS:
             problems.append(f"an epoch reads the files up to {reads:,} times")
         if not problems:
-            return []
+            return notes
         cause, advice = f"the data have only {count(num_chunks, 'chunk')}", "write smaller chunks"
         if self.most_kept < num_chunks or self.num_pieces > 1:
             cause = f"data.shuffle_bytes holds only {self.most_kept:,} chunks or pieces of chunks"
             advice = f"raise the setting, or {advice}"
-        return [f"{cause}, so {' and '.join(problems)}. A stored chunk takes {size(self.stored_bytes)}: {advice}"]
+        stored = f"A stored chunk takes {size(self.stored_bytes)}"
+        return [*notes, f"{cause}, so {' and '.join(problems)}. {stored}: {advice}"]
 
 
 def is_read_in_chunks(source: Source) -> bool:

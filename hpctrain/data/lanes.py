@@ -12,6 +12,8 @@ Every other lane runs backwards: two lanes that share a chunk then need it at th
 If memory allows fewer lanes than there are slots, neighbouring slots share a lane. In a small batch, each slot takes
 from several lanes in turn.
 
+Lanes keep few chunks, which suits evaluations. Training mixes more in `Rounds`, unless `data.chunk_order=lanes`.
+
 Stored runs depend on every constant here.
 """
 
@@ -21,7 +23,8 @@ from zlib import crc32
 
 import numpy as np
 
-from hpctrain.data.order import Indices, Purpose, keyed_order
+from hpctrain.data.order import Indices, Purpose, keyed_order, permuted_each
+from hpctrain.data.rounds import Rounds
 from hpctrain.data.rows import hashed
 
 _ENOUGH_LANES = 64
@@ -81,10 +84,10 @@ class Lanes:
 class ChunkOrder:
     """The order of the samples in one epoch. It takes 16 bytes for each chunk, and none for a sample."""
 
-    def __init__(self, lanes: Lanes, seed: int, epoch: int) -> None:
+    def __init__(self, lanes: Lanes | Rounds, seed: int, epoch: int) -> None:
         self.lanes = lanes
         self._keys = hashed(np.arange(_ROUNDS) + epoch * _ROUNDS, seed, 2**63).tolist()
-        self._chunks = _shuffled_chunks(lanes, seed, epoch)
+        self._chunks = lanes.chunks if isinstance(lanes, Rounds) else _shuffled_chunks(lanes, seed, epoch)
         self._starts = np.concatenate([[0], np.diff(lanes.bounds)[self._chunks].cumsum()])
 
     def at(self, positions: Indices) -> tuple[Indices, Indices]:
@@ -93,20 +96,7 @@ class ChunkOrder:
         numbers = self._starts.searchsorted(places, side="right") - 1
         chunks, offsets = self._chunks[numbers], places - self._starts[numbers]
         first = self.lanes.bounds[chunks]
-        return first + self._permuted(offsets, self.lanes.bounds[chunks + 1] - first, chunks), lanes
-
-    def _permuted(self, offsets: Indices, lengths: Indices, chunks: Indices) -> Indices:
-        """As `FeistelPermutation`, with another permutation for each chunk."""
-        sides = np.ceil(np.sqrt(lengths)).astype(np.int64)
-        pending = np.arange(len(offsets))
-        while len(pending):
-            side, salt = sides[pending], chunks[pending] << 32
-            left, right = np.divmod(offsets[pending], side)
-            for key in self._keys:
-                left, right = right, (left + hashed(right + salt, key, 2**62)) % side
-            offsets[pending] = left * side + right
-            pending = pending[offsets[pending] >= lengths[pending]]
-        return offsets
+        return first + permuted_each(offsets, self.lanes.bounds[chunks + 1] - first, chunks, self._keys), lanes
 
 
 def _shuffled_chunks(lanes: Lanes, seed: int, epoch: int) -> Indices:

@@ -26,6 +26,7 @@ from hpctrain.data.order import (
     num_batches,
 )
 from hpctrain.data.prefetch import ahead
+from hpctrain.data.rounds import Rounds
 from hpctrain.data.rows import LazyIndices, RowRange
 from hpctrain.errors import DataError, HpctrainError, StoreUnavailableError
 from hpctrain.layout.blocks import block, proportional_blocks
@@ -78,7 +79,7 @@ class Loader:
     Attributes:
         error: with `defer_errors`, why a batch of the latest epoch or evaluation could not be read; else None.
         draw: if it is set, it chooses the samples of each batch of an epoch.
-        lanes: of the order, if the data set is read in chunks.
+        lanes: of the first epoch, if the data set is read in chunks.
     """
 
     def __init__(
@@ -115,7 +116,7 @@ class Loader:
         self._seed, self._shuffle = seed, shuffle
         self._prefetch, self.has_thread = prefetch, prefetch > 0
         self._chunks = dataset.chunks
-        self.lanes = Lanes(self._chunks.bounds, batch_size, self._chunks.most_kept) if self._chunks else None
+        self.lanes = self._lanes_of(self._chunks, 0) if self._chunks else None
 
     @property
     def batches_per_epoch(self) -> int:
@@ -150,8 +151,9 @@ class Loader:
         """
         self.error = None
         places = self._epoch(number, start, stop)
-        if self.lanes:
-            places = self._in_lanes(places, ChunkOrder(self.lanes, self._seed, number), self.full_batch()[0])
+        if self._chunks:
+            order = ChunkOrder(self._lanes_of(self._chunks, number), self._seed, number)
+            places = self._in_lanes(places, order, self.full_batch()[0])
         return self._read_all(places)
 
     def evaluation(self, batch_size: int) -> Generator[Batch]:
@@ -168,6 +170,11 @@ class Loader:
             places = self._in_lanes(places, order, share.stop - share.start, keeps_all=self._chunks.is_small)
         return self._read_all(places)
 
+    def _lanes_of(self, chunks: SampleChunks, epoch: int) -> Lanes | Rounds:
+        if chunks.in_rounds:
+            return Rounds(chunks.bounds, self.batch_size, chunks.num_rounds, self._seed, epoch)
+        return Lanes(chunks.bounds, self.batch_size, chunks.most_kept)
+
     def _in_lanes(
         self, places: Iterator[BatchPlace], order: ChunkOrder, num_slots: int, *, keeps_all: bool = False
     ) -> Iterator[BatchPlace]:
@@ -180,7 +187,7 @@ class Loader:
                 read = partial(buffer.read, lanes=lanes[start:stop]) if buffer else None
                 yield replace(place, ids=ids[start:stop], read=read)
 
-    def _chunk_buffer(self, lanes: Lanes, num_slots: int, *, keeps_all: bool) -> ChunkBuffer | None:
+    def _chunk_buffer(self, lanes: Lanes | Rounds, num_slots: int, *, keeps_all: bool) -> ChunkBuffer | None:
         """None if the data set keeps its chunks itself."""
         dataset = cast(Dataset, self._dataset)
         return ChunkBuffer(dataset.read_and_keep if keeps_all else dataset.read, lanes, num_slots)

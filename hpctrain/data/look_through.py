@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hpctrain.base.formatting import count
-from hpctrain.data.chunks import is_read_in_chunks
+from hpctrain.data.chunks import SampleChunks, is_read_in_chunks
 from hpctrain.data.clean import TARGET, CleaningReport
 from hpctrain.data.masks import find_mask
 from hpctrain.data.rows import RowRange, Rows, RowsExcept
@@ -189,7 +189,8 @@ def _count_replaced(share: Share, are_words: bool, ranks: RankGroup) -> Replaced
 def _share(settings: Data, source: Source, ranks: RankGroup, of_classes: bool) -> Share:
     """This rank's share of a source. All ranks."""
     if settings.order == "chunks" and is_read_in_chunks(source):
-        return replace(Share.in_chunks(source, ranks.rank, ranks.size, settings.shuffle_bytes), of_classes=of_classes)
+        share = Share.in_chunks(source, ranks.rank, ranks.size, SampleChunks.of(source, settings))
+        return replace(share, of_classes=of_classes)
     automatic: Partition = "batch" if source.random_access else "range"
     asked = settings.partition
     partition: Partition = automatic if asked == "auto" or asked == "feature" else asked

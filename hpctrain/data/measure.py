@@ -13,12 +13,14 @@ import numpy as np
 
 from hpctrain.data import id_columns
 from hpctrain.data.checksums import Checksums, checksums_at
+from hpctrain.data.chunks import SampleChunks
 from hpctrain.data.class_counts import ClassCounts, count_classes, has_one_class_each
 from hpctrain.data.fingerprint import compared_rows, digested_rows
 from hpctrain.data.hold_out import divide_rows
 from hpctrain.data.masks import without_mask
 from hpctrain.data.open_sources import model_shape
 from hpctrain.data.order import Indices, SampleOrder
+from hpctrain.data.rounds import rounds_of_chunks
 from hpctrain.data.rows import RowRange, Rows
 from hpctrain.data.scan import ScannedShare, ScanPlan, scan
 from hpctrain.data.share import Share
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
     from hpctrain.job.settings import Data
 
 _FEW_VALUES = 2**18  # reading them only for a checksum costs nothing
+_MOST_COUNTS = 2**18
 
 
 def plan_scan(settings: Data, share: Share, role: str, predicts: str, ranks: RankGroup) -> ScanPlan | None:
@@ -134,6 +137,30 @@ def class_counts_of(settings: Data, sides: list[tuple[Share, Rows]], targets: Ta
         return count_classes(lambda chunk: targets.encode(share.read_targets(chunk)), chunks, targets.outputs, ranks)
 
     return ClassCounts([*map(str, targets.classes)], *(count_in(*side) for side in sides))
+
+
+def crowding_of_classes(
+    settings: Data, share: Share, rows: Rows, chunks: SampleChunks, targets: Targets, ranks: RankGroup
+) -> float:
+    """How many times as often as by chance two samples of a round have the same class, at least. All ranks.
+
+    It is 1 for samples in a random order, and 4 if each round has a quarter of the classes.
+    """
+    num_classes, first_rows = targets.outputs, rows[chunks.bounds[:-1]]
+    num_counted = min(chunks.num_rounds, _MOST_COUNTS // num_classes + 1)  # later rounds only add to the totals
+    rounds = rounds_of_chunks(len(first_rows), chunks.num_rounds, keys=range(6)).clip(max=num_counted)
+
+    def cells_at(some: Indices) -> Indices:
+        classes = targets.encode(share.read_targets(some))
+        return np.asarray(rounds[first_rows.searchsorted(some, side="right") - 1] * num_classes + classes)
+
+    pieces = share.chunks(share.own(measured_rows(rows, settings.split_seed, settings.order)))
+    counts = count_classes(cells_at, pieces, (num_counted + 1) * num_classes, ranks).reshape(-1, num_classes)
+    totals, counts = counts.sum(axis=0), counts[:-1].astype(np.float64)
+    num_pairs = max((counts.sum(axis=1) * (counts.sum(axis=1) - 1)).sum(), 1)
+    chances = np.maximum(totals - 1, 1) / max(totals.sum() - 1, 1)
+    standard_error = np.sqrt(2 * num_classes / num_pairs)
+    return float((counts * (counts - 1) / chances).sum() / num_pairs - 4 * standard_error)
 
 
 def checksums_of(share: Share, train_rows: Rows, targets: Targets, ranks: RankGroup) -> Checksums:

@@ -18,7 +18,14 @@ from hpctrain.data.held_memory import check_memory
 from hpctrain.data.hold_out import divide_rows
 from hpctrain.data.id_columns import notes_on_ids
 from hpctrain.data.look_through import SurveyedSource, check_shapes, look_through, report_on, target_encoding
-from hpctrain.data.measure import checksums_of, class_counts_of, fit_transform, normalized_targets, plan_scan
+from hpctrain.data.measure import (
+    checksums_of,
+    class_counts_of,
+    crowding_of_classes,
+    fit_transform,
+    normalized_targets,
+    plan_scan,
+)
 from hpctrain.data.open_sources import open_sources
 from hpctrain.data.preparation_file import from_arrays, name_arrays, to_arrays
 from hpctrain.data.rows import RowRange, Rows, RowsAt, positions_in
@@ -205,6 +212,9 @@ def open_data(
     dataset_of = partial(prepared_dataset, prepare=prepare, is_resumed=bool(saved and saved.is_resumed))
     train_set = ranks.each(lambda: dataset_of(main.share, train_rows))
     test_set = ranks.each(lambda: dataset_of(parts[-1].share, test_rows)) if len(test_rows) else None
+    if counts and (chunks := train_set.chunks) and chunks.in_rounds and chunks.num_rounds > 1:
+        measure = partial(crowding_of_classes, settings, trained, train_rows, chunks, targets, ranks)
+        train_set = replace(train_set, chunks=replace(chunks, crowding=findings.get("crowding", measure)))
     is_read_by_row = isinstance(train_set.reader, OnDemandReader) and not train_set.chunks
     if storage and is_read_by_row and settings.shuffle and not copy.notes:  # these give the same advice
         notes += ranks.once(partial(notes_on_rereading, main.share.source))

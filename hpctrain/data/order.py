@@ -10,7 +10,7 @@ Stored runs depend on every constant here.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 from math import isqrt
 from typing import Literal
@@ -26,7 +26,7 @@ _ROUNDS = 6
 _MOST_IN_PATTERN = 2**16
 
 SampleOrder = Literal["auto", "sorted", "chunks"]
-"""The setting `data.order`. "chunks" is "auto" for all but the order of an epoch; see `hpctrain.data.lanes`."""
+"""The setting `data.order`. "chunks" is "auto" for all but the order of an epoch; see `hpctrain.data.rounds`."""
 
 Indices = np.ndarray
 """Numbers of samples, rows or columns, from 0: (n,) int64."""
@@ -72,6 +72,20 @@ class FeistelPermutation(LazyIndices):
         for key in self._keys:
             left, right = right, (left + hashed(right, key, self._side).view(np.uint64)) % side
         return np.asarray(left * side + right)
+
+
+def permuted_each(offsets: Indices, lengths: Indices, groups: Indices, keys: Sequence[int]) -> Indices:
+    """As `FeistelPermutation`, with another permutation and length for each group. It overwrites `offsets`."""
+    sides = np.ceil(np.sqrt(lengths)).astype(np.int64)
+    pending = np.arange(len(offsets))
+    while len(pending):
+        side, salt = sides[pending], groups[pending] << 32
+        left, right = np.divmod(offsets[pending], side)
+        for key in keys:
+            left, right = right, (left + hashed(right + salt, key, 2**62)) % side
+        offsets[pending] = left * side + right
+        pending = pending[offsets[pending] >= lengths[pending]]
+    return offsets
 
 
 def is_sorted(length: int, order: SampleOrder) -> bool:

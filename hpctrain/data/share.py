@@ -58,10 +58,10 @@ class Share:
         return cls(source, held, True, _load(source, held))
 
     @classmethod
-    def in_chunks(cls, source: Source, rank: int, size: int, shuffle_bytes: int) -> Share:
+    def in_chunks(cls, source: Source, rank: int, size: int, chunks: SampleChunks) -> Share:
         """This rank's part of a source that stays in its files."""
         rows = _held(source, "range", rank, size, 0, "chunks")
-        return cls(source, rows, False, None, whole_chunks=SampleChunks.of(source, shuffle_bytes))
+        return cls(source, rows, False, None, whole_chunks=chunks)
 
     def own(self, rows: Rows) -> Rows:
         """Those of some rows that this rank checks."""

@@ -49,8 +49,8 @@ class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
         self._areas = period.series.schema.areas().astype(np.float32)
         self.chunk_keeper = None
         if reading.is_in_chunks:
-            first_rows, buffer_bytes = self.start_rows - self._history + 1, reading.settings.shuffle_bytes
-            self.chunk_keeper = WindowChunks(period.series, first_rows, self._history + leads, buffer_bytes)
+            first_rows = self.start_rows - self._history + 1
+            self.chunk_keeper = WindowChunks(period.series, first_rows, self._history + leads, reading.settings)
 
     @classmethod
     def split(

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from dataclasses import replace
 
 import numpy as np
 
 from hpctrain.data.chunks import SampleChunks
 from hpctrain.fields.schema import FORCING, TARGET
 from hpctrain.fields.series import FieldSeries
+from hpctrain.job.settings import Data
 
 _WANTED_WINDOWS = 16  # in a chunk, so that the rows that it shares with the next one are few
 
@@ -21,12 +23,14 @@ class WindowChunks:
         num_kept: a loader sets it to the number of chunks that its batches are drawn from at a time.
     """
 
-    def __init__(self, series: FieldSeries, first_rows: np.ndarray, window_length: int, buffer_bytes: int) -> None:
+    def __init__(self, series: FieldSeries, first_rows: np.ndarray, window_length: int, settings: Data) -> None:
         self._series, self._first_rows, self._window_length = series, first_rows, window_length
         of_rows = SampleChunks.starting_at(
-            series.chunk_starts, len(series.axis), series.row_size, buffer_bytes, _WANTED_WINDOWS
+            series.chunk_starts, len(series.axis), series.row_size, settings, _WANTED_WINDOWS
         )
-        self.chunks = of_rows.at(first_rows)
+        chunks = of_rows.at(first_rows)
+        num_rows = len(first_rows) + (len(chunks.bounds) - 1) * (window_length - 1)  # each keeps its last window whole
+        self.chunks = replace(chunks, sample_bytes=chunks.sample_bytes * num_rows // len(first_rows))
         self.num_kept = 0
         self._kept: OrderedDict[int, dict[str, np.ndarray]] = OrderedDict()
 

@@ -14,10 +14,8 @@ from hpctrain.job.settings import Job
 OF_FIELDS = frozenset(
     {
         *(f"data.{key}" for key in ("source", "path", "test_path", "test_fraction", "split", "decoded_copy")),
-        *(
-            f"data.{key}"
-            for key in ("features", "target", "history", "series", "shuffle_bytes", "netcdf", "legacy_netcdf")
-        ),
+        *(f"data.{key}" for key in ("features", "target", "history", "series", "shuffle_bytes", "chunk_order")),
+        *("data.netcdf", "data.legacy_netcdf"),
         *(f"model.{key}" for key in ("kind", "channels", "kernel_size", "norm", "factory", "options")),
     }
 )

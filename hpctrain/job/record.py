@@ -163,6 +163,8 @@ def _when_lacking(settings: Mapping[str, Any]) -> dict[str, Any]:
         values["data.labelled"] = True
     if "data.source" in settings:
         values["data.order"] = "sorted"
+    if settings.get("data.order") == "chunks":
+        values["data.chunk_order"] = "lanes"
     if "training.epochs" in settings:
         values["training.channels_last"] = False
         values["training.dropout_masks"] = "by_sample"

@@ -45,6 +45,7 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "data.normalize_per": {"data.source": _NUMBERS, "data.normalize": ("standard",)},
     "data.mix": {"task.kind": ("causal_lm", "masked_lm", "seq2seq")},
     "data.shuffle_bytes": {"data.order": ("chunks",)},
+    "data.chunk_order": {"data.order": ("chunks",)},
     "data.grid": {"data.source": ("burgers",)},
     "data.context": {"data.source": _TOKENS},
     "data.text": {"task.kind": _TEXT_TASKS, "data.source": (*_TABLES, "jsonl", "conll")},

@@ -80,7 +80,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         **({"chosen": {"num_nodes": group.num_nodes, **job.parallel.model_dump(mode="json")}} if is_auto else {}),
     }
     if lanes := part.train_loader.lanes:
-        state["lanes"] = lanes.checksum
+        state |= {"lanes": lanes.checksum, "chunk_order": job.data.chunk_order}
         notes += data.train.chunks.notes(plan.num_replicas)
     scorer = Scorer(part, job, run.note)
     run.reports.find_device_path(part.synchronizer)

@@ -67,6 +67,8 @@ def with_order_of(data: Data, checkpoint: Checkpoint) -> Data:
     order = checkpoint.state.get("order", "sorted")
     if "order" in data.model_fields_set:
         _check_position({"data.order": order}, {"data.order": data.order})
+    if order == "chunks" and "chunk_order" not in data.model_fields_set:
+        data = data.model_copy(update={"chunk_order": checkpoint.state.get("chunk_order", "lanes")})
     return data.model_copy(update={"order": order})
 
 
@@ -125,7 +127,7 @@ def _check_lanes(trainer: Trainer, checkpoint: Checkpoint, changed: str) -> tupl
     """Raise DataError if an epoch that has begun would go on in another order of chunks; else return notes."""
     if checkpoint.state.get("lanes") == trainer.state.get("lanes"):
         return ()
-    cause = 'the chunks of the data or data.shuffle_bytes have changed, so data.order="chunks" gives another order'
+    cause = "data.chunk_order, the chunks of the data or data.shuffle_bytes have changed, which gives another order"
     if checkpoint.step % trainer.train_loader.batches_per_epoch == 0:
         return (f"{cause} from this epoch on",)
     effect = "the rest of this epoch repeats some samples and omits others"

@@ -210,6 +210,11 @@ class Data(Section):
         description="data.order=chunks: the size of the chunks that batches are drawn from, on all ranks together, at "
         "4 bytes for a number. It decides the order, so a continued run may change it only between epochs",
     )
+    chunk_order: Literal["rounds", "lanes"] = Field(
+        "rounds",
+        description="data.order=chunks: rounds mixes as many chunks as data.shuffle_bytes holds; lanes, which runs of "
+        "0.3.0 keep, mixes 64 or one for each sample of a batch",
+    )
     changed: Literal["refuse", "accept"] = Field(
         "refuse",
         description="what to do if a continued run (run.resume) finds other data than before, or if arrays have other "

@@ -77,6 +77,7 @@ def size_check(
 
     A decoded `copy` of the data is given up, with a `note`, if the model may need its memory.
     """
+    buffer = _least_buffer_bytes(job, train, mesh)
 
     def check(model: ModelSize) -> None:
         nonlocal room
@@ -84,23 +85,38 @@ def size_check(
         if copy and copy.spare_bytes and why_too_large(job, train, mesh, with_margin, model):
             room = Room(room.node_bytes + copy.spare_bytes, room.ranks_per_node, room.process_bytes + copy.spare_bytes)
             note(copy.give_way())
-        if reason := why_too_large(job, train, mesh, room, model):
+        if reason := why_too_large(job, train, mesh, room, model, buffer):
             raise MemoryShortage(reason)
 
     return SizeCheck(check, _SMALL_SHARE * room.rank_bytes)
 
 
-def why_too_large(job: Job, train: SampleSizes, mesh: Mesh, room: Room, model: ModelSize) -> str:
-    """The message for a job that cannot fit into `room`; empty if it may."""
+def _least_buffer_bytes(job: Job, train: SampleSizes, mesh: Mesh) -> float:
+    """A rank's part of a round of chunks. Ranks that share layers by `parallel.tensor` each hold the same samples."""
+    if not (train.chunks and train.chunks.in_rounds):
+        return 0
+    copies = 1 if job.data.partition == "feature" else mesh.axes["tensor"]
+    widening = 2 if job.training.dtype == "float64" and not job.has_task else 1  # fields are kept as float32
+    return len(train) / train.chunks.num_rounds * train.chunks.sample_bytes * widening * copies / mesh.size
+
+
+def why_too_large(job: Job, train: SampleSizes, mesh: Mesh, room: Room, model: ModelSize, buffer: float = 0) -> str:
+    """The message for a job that cannot fit into `room`, with a `buffer` of so many bytes; empty if it may."""
     need = least_memory(job.training, job.parallel, _least_optimizer(job), train, mesh, room.ranks_per_node, model)
     # A GPU reports its own shortage at once. Only torch creates the weights in host memory.
     if job.model.engine == "cupy":
-        return ""
-    if need.total > room.rank_bytes and has_gpu(job.model.engine, job.run.device):
+        need = LeastMemory(0)
+    elif need.total + buffer > room.rank_bytes and has_gpu(job.model.engine, job.run.device):
         is_sharded = job.parallel.shard == "parameters"  # weights pass through the host one at a time
         need = LeastMemory(0 if is_sharded else need.weights)
-    if need.total <= room.rank_bytes:
+    if need.total + buffer <= room.rank_bytes:
         return ""
+    if need.total <= room.rank_bytes:
+        return (
+            f"the buffer of chunks does not fit into memory: with data.shuffle_bytes={job.data.shuffle_bytes} a rank "
+            f"needs at least {size(buffer)} for it, and {size(need.total)} for the model, but {room}. Lower that "
+            "setting, or use more nodes"
+        )
     has = f"a rank needs at least {need}, but {room}"
     if need.total - need.activations > room.rank_bytes:
         return (

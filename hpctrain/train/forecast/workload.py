@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from hpctrain.assembly.divisible import Blocks
     from hpctrain.collectives.group import Group
     from hpctrain.data.batch import Batch
+    from hpctrain.data.chunks import SampleChunks
     from hpctrain.job.settings import Job, Training
     from hpctrain.models.model_size import SizeCheck
     from hpctrain.train.engines.build_engine import Build
@@ -28,6 +29,10 @@ class SampleSizes(Protocol):
     @property
     def num_outputs(self) -> int:
         """Of the model, for a sample; 0 if unknown."""
+
+    @property
+    def chunks(self) -> SampleChunks | None:
+        """With `data.order="chunks"`, those that are read whole."""
 
 
 class Workload(Protocol):

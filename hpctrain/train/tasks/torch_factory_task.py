@@ -42,6 +42,7 @@ class FactoryTask(Task):
         self._data = data
         self.sample_shape = data.train.sample_shape
         self.num_outputs = data.train.num_outputs
+        self.chunks = data.train.chunks
         self.terms = BuiltInTerms(loss, training, data.train)
 
     def model(self) -> torch.nn.Module:

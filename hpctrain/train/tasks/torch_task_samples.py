@@ -18,6 +18,7 @@ from hpctrain.data.chunks import SampleChunks
 from hpctrain.data.lanes import Lanes
 from hpctrain.data.loader import BatchPlace, Loader
 from hpctrain.data.order import Indices, ids_at
+from hpctrain.data.rounds import Rounds
 from hpctrain.data.rows import LazyIndices
 from hpctrain.layout.blocks import blocks
 from hpctrain.run.loading.sample_costs import SampleCosts
@@ -179,7 +180,7 @@ class TaskLoader(Loader):
         self._costs = None
         return super().without_samples()
 
-    def _chunk_buffer(self, lanes: Lanes, num_slots: int, *, keeps_all: bool) -> None:
+    def _chunk_buffer(self, lanes: Lanes | Rounds, num_slots: int, *, keeps_all: bool) -> None:
         assert self._samples.keeper
         self._samples.keeper.num_kept = len(lanes.bounds) if keeps_all else lanes.most_for(num_slots) + 1
 

@@ -7,6 +7,8 @@ import re
 from math import inf
 from typing import Any
 
+import h5py
+import numpy as np
 import pytest
 import torch
 
@@ -17,7 +19,7 @@ from hpctrain.models.factory import call_factory
 from hpctrain.models.model_size import BlockSize, ModelSize, SizeCheck
 from hpctrain.parallel.plan import Plan
 from hpctrain.train.build_trainer import workload_alone
-from hpctrain.train.forecast.memory_check import explained, why_too_large
+from hpctrain.train.forecast.memory_check import explained, size_check, why_too_large
 from hpctrain.train.forecast.size_forecast import least_memory
 from hpctrain.train.free_memory import Room
 from hpctrain.train.task import Task
@@ -107,6 +109,26 @@ def test_activations_are_those_of_a_micro_batch_of_the_samples_that_exist(train:
     assert re.match("the activations do not fit .* with training.batch_size=1000 ", why("training.batch_size=1000"))
     assert why("training.batch_size=1000", "training.accumulate=5") == ""
     assert why(f"training.batch_size={10**12}", "training.accumulate=6") == ""
+
+
+def test_the_buffer_of_chunks_counts_beside_the_model(tmp_path: Any) -> None:
+    with h5py.File(tmp_path / "a.h5", "w") as file:
+        file["x"], file["label"] = np.zeros((1000, 99), np.float32), np.arange(1000) % 2
+    data = ["data.source=hdf5", f"data.path={tmp_path}/a.h5", "data.test_fraction=0", "data.order=chunks"]
+
+    def check(*settings: str, ranks: int = 1, weights: int = 1) -> None:
+        job = load_job(None, [*MLP, *data, *settings])
+        with workload_alone(job) as workload:
+            fits = size_check(job, workload.train, Plan.fit(job.parallel, ranks), Room(500_000, 1, inf))
+        fits.check(ModelSize([BlockSize(weights)]))
+
+    check()
+    with pytest.raises(MemoryShortage, match=r"data\.shuffle_bytes=1073741824 .* 400 kB for it, and 185 kB for"):
+        check(weights=10_000)
+    with pytest.raises(MemoryShortage, match="800 kB for it"):
+        check("training.dtype=float64")
+    check("data.shuffle_bytes=200000", weights=10_000)
+    check(ranks=2, weights=10_000)
 
 
 def test_only_a_failed_allocation_is_explained() -> None:
