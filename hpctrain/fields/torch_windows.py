@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from os import PathLike, fspath
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpctrain.base.printable import one_line, say
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.errors import SettingsError
@@ -18,6 +20,7 @@ from hpctrain.fields.schema import CONSTANT, FORCING, TARGET
 from hpctrain.fields.window_chunks import WindowChunks
 from hpctrain.job.load import load_section
 from hpctrain.job.settings import Data
+from hpctrain.launch.environment import detect_launcher
 
 
 class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
@@ -79,12 +82,14 @@ class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
         data = load_section(Data, {**paths, **names, "history": history, **settings})
         reading = FieldReading(data, group or Group(Solo()))
         split, validation = reading.open_training(None)
+        _print_notes(split.earlier, validation or split.earlier)
         training = cls(reading, split.earlier, split.scaling, leads, leads)
         return training, cls(reading, validation, split.scaling, leads, leads) if validation else None
 
     def like(self, path: str | PathLike[str]) -> FieldWindows:
         """Return the windows of other data, with this grid and scaling, such as for `Task.read_data`."""
         period = self._reading.open_whole(fspath(path), self.period.series.schema)
+        _print_notes(period)
         return FieldWindows(self._reading, period, self.scaling, self.leads, self.leads)
 
     @property
@@ -133,6 +138,13 @@ class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
         if num_rows == length:
             return values
         return np.concatenate([values, np.full((length - num_rows, *values.shape[1:]), np.nan, np.float32)])
+
+
+def _print_notes(*periods: FieldPeriod) -> None:
+    """A user's task has no report, but must hear of gaps and lost chunks too."""
+    if detect_launcher().rank == 0:
+        for note in dict.fromkeys(note for period in periods for note in period.series.notes):
+            say(one_line(f"note: {note}"), file=sys.stderr)
 
 
 def _without_nan(values: np.ndarray) -> np.ndarray:

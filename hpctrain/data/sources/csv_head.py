@@ -26,6 +26,8 @@ def find_delimiter(lines: Sequence[str]) -> str:
     """
 
     def score(delimiter: str) -> tuple[float, float, int]:
+        if re.match(rf'"[^"]*"[^" {re.escape(delimiter)}]', lines[0] if lines else ""):
+            return 0, 0, 0  # the delimiter must follow the quoted name of the first column
         records = [cells for cells in csv.reader(lines, delimiter=delimiter, skipinitialspace=True) if cells]
         widths = Counter(len(cells) for cells in records if len(cells) > 1)  # a title may have many lines
         if not widths:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -58,12 +59,16 @@ def list_images(
     notes = [*_notes_on_classes(root, images)] if has_classes else []
     notes += listing.notes_on_rest(images)
     if _has_16_bits(images[0]):
-        if has_classes and not legacy:
+        if not legacy:
             _refuse_black(root, images)
         notes.append(
             f"{root}: of 16 bits per colour, the highest 8 are read. If the images use only a part of the range up to "
             f"{_WHITE_16_BITS:,}, rescale them"
         )
+    endings_read = Counter(file.suffix.lower() for file in images)
+    if not legacy and len(endings_read) > 1 and endings_read.keys() - _LEGACY_ENDINGS:  # such as masks, or icons
+        counts = ", ".join(f"{count:,} {ending}" for ending, count in endings_read.most_common())
+        notes.append(f"{root}: all of these files are read as samples: {counts}")
     if _has_frames(images[0]):
         notes.append(f"{images[0]} has several frames or pages: of each such file, only the first is read")
     return images, (*notes,)
@@ -105,7 +110,7 @@ def _has_frames(file: Place) -> bool:
 
 
 def _refuse_black(root: Place, images: Sequence[Place]) -> None:
-    """Some programs save values up to 255 in 16 bits. A few images stand for all, since one may really be dark."""
+    """Pillow hides the low bits of colours. So a few images stand for all, since one may really be black."""
     if not any(read_image(file).getbbox() for file in images[:: 1 + len(images) // _NUM_SAMPLED_IMAGES]):
         raise DataError(
             f"the images in {root} have 16 bits per colour, but only values below 256, so they would be black: save "
@@ -139,6 +144,8 @@ def _with_8_bits(image: Any, file: object, legacy: LegacyReader) -> Any:
     values = np.asarray(image)
     if not legacy and (values.min() < 0 or values.max() > _WHITE_16_BITS):
         raise DataError(f"{file} has pixels outside of 0 to {_WHITE_16_BITS:,}: save it with 8 or 16 bits and no sign")
+    if not legacy and values.min() < values.max() < 256:
+        raise DataError(f"{file} has 16 bits, but only values below 256, so it would be black: save it with 8 bits")
     if not legacy and "transparency" in image.info:
         values = np.where(values == image.info["transparency"], _WHITE_16_BITS, values)
     return _pillow().fromarray((values.clip(0, _WHITE_16_BITS) >> 8).astype(np.uint8))
@@ -147,6 +154,8 @@ def _with_8_bits(image: Any, file: object, legacy: LegacyReader) -> Any:
 def _opaque(image: Any, legacy: LegacyReader) -> Any:
     """An RGBA image on white, as a viewer shows it; but on black if it has only white shapes, which would vanish."""
     pillow = _pillow()
+    if not legacy and not image.getchannel("A").getbbox() and image.convert("RGB").getcolors(1) is None:
+        return image  # some programs leave the fourth channel at 0, although there is a picture
     on_white = pillow.alpha_composite(pillow.new("RGBA", image.size, "white"), image)
     is_blank = all(least == 255 for least, _ in on_white.getextrema())
     if is_blank and not legacy and image.getchannel("A").getbbox():

@@ -116,7 +116,7 @@ def decode_image(file: Any, shape: tuple[int, ...], legacy: LegacyReader = "", p
     if image.size != (width, height):
         raise DataError(
             f"{file} is {_pixels(image.size)}, but {pattern} is {_pixels((width, height))}: all images must have "
-            "the same size"
+            "the same size. To leave a file or a folder out, begin its name with a dot"
         )
     if channels == 1 and image.mode != "L":
         raise DataError(f"{file} is in colour ({image.mode}), but {pattern} is greyscale")

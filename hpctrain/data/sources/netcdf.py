@@ -123,9 +123,8 @@ def default_fill(attributes: Mapping[str, Any], dtype: np.dtype) -> float | None
     """What the netCDF library has stored for missing values of a variable that names no mark; None if nothing is.
 
     That of real numbers is never a value, and xarray keeps it when it copies a variable and adds a `_FillValue`.
-    That of integers is a usual value if `_Unsigned` moves it into the middle of their range.
     """
-    if dtype.kind != "f" and ("_FillValue" in attributes or _with_sign(attributes, dtype).kind != dtype.kind):
+    if dtype.kind != "f" and "_FillValue" in attributes:
         return None
     return _DEFAULT_FILLS.get(dtype.str[1:])
 

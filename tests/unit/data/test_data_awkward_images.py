@@ -129,6 +129,7 @@ def test_every_way_in_sees_what_a_person_sees(folder: Path, check) -> None:
         f"{folder}: files that are not read: 1 .heic",
         f"{folder}: files and folders that are not read because of the first character of their name: 1, such as "
         "b/.old",
+        f"{folder}: all of these files are read as samples: 8 .png, 1 .jpg, 1 .tif, 1 .gif",
     ]
 
 
@@ -151,8 +152,10 @@ def test_more_than_8_bits_are_not_lost_silently(tmp_path: Path) -> None:
     Image.fromarray(INK.astype(np.uint16) * 16).save(path)
     assert "the highest 8 are read" in list_images(tmp_path, has_classes=True)[1][0]
     Image.fromarray(INK.astype(np.uint16)).save(path)
-    with pytest.raises(DataError, match="so they would be black"):
+    with pytest.raises(DataError, match="would be black"):
         list_images(tmp_path, has_classes=True)
+    with pytest.raises(DataError, match="would be black"):  # also among others, and for a prediction
+        read_image(path)
     for values, reason in ((INK.astype(np.int32) - 9, "outside of 0 to 65,535"), (np.float32(INK), "real numbers")):
         Image.fromarray(values).save(path)
         with pytest.raises(DataError, match=reason):
@@ -165,4 +168,18 @@ def test_further_pages_of_a_file_get_a_note(tmp_path):
     _, notes = list_images(tmp_path, has_classes=False)
     assert notes == (
         f"{tmp_path / 'stack.tif'} has several frames or pages: of each such file, only the first is read",
+    )
+
+
+def test_a_picture_with_an_unused_fourth_channel_stays_visible():
+    unused, empty = (Image.fromarray(np.dstack([colour] * 3 + [BLACK])) for colour in (SEEN, BLACK))
+    assert np.array_equal(np.asarray(read_image(unused))[..., 0], SEEN)
+    assert np.array_equal(np.asarray(read_image(empty))[..., 0], WHITE)
+
+
+def test_masks_beside_photographs_are_counted(tmp_path):
+    for name in ("1.png", "1_mask.tif"):
+        Image.fromarray(INK).save(tmp_path / name)
+    assert list_images(tmp_path, has_classes=False)[1] == (
+        f"{tmp_path}: all of these files are read as samples: 1 .png, 1 .tif",
     )

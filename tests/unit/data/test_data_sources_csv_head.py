@@ -59,3 +59,7 @@ def test_the_first_record_holds_names(first: str, below: list[list[str]], expect
 )
 def test_the_delimiter_is_found(text: str, delimiter: str) -> None:
     assert find_delimiter(text.split("\n")) == delimiter
+
+
+def test_the_delimiter_follows_the_quoted_name_of_the_first_column() -> None:
+    assert find_delimiter(['"x";"label"', *['0,126;"a"'] * 50]) == ";"

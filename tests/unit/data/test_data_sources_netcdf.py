@@ -105,3 +105,12 @@ def test_samples_along_a_later_axis_are_refused_even_if_the_lengths_agree(tmp_pa
             file[variable].dims[axis].attach_scale(file[name])
     with pytest.raises(DataError, match=r'"x" has the dimensions \(level, time\), but that of the samples, "time"'):
         read(tmp_path / "a.nc")
+
+
+def test_unsigned_numbers_that_were_never_written_are_missing(tmp_path: Path) -> None:
+    with h5py.File(tmp_path / "half.h5", "w") as file:
+        x = file.create_dataset("x", (4, 1), "i2", fillvalue=-32767)
+        x[:2] = 5
+        x.attrs["_Unsigned"] = "true"
+        file["y"] = np.arange(4) % 2
+    np.testing.assert_array_equal(read(tmp_path / "half.h5")[0][:, 0], [5, 5, NAN, NAN])

@@ -38,11 +38,12 @@ def write_store(version, **encoding):
         (3, {}, "c/2/0/1", "count"),
     ],
 )
-def test_a_lost_chunk_of_zarr_is_named(version, encoding, lost, meaning):
+def test_a_lost_chunk_of_zarr_is_named(version, encoding, lost, meaning, capsys):
     write_store(version, **encoding)
     Path("a.zarr/t2m", lost).unlink()
     (note,) = notes("a.zarr")
     assert f'"t2m" lacks 1 of 16 chunks, the first at [8, 0, 5], in the rows 8 to 11. These values {meaning}' in note
+    assert capsys.readouterr().err == f"note: {note}\n"
 
 
 def test_lost_shards_and_chunks_that_a_shard_lacks_are_named():
