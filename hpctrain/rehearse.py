@@ -71,7 +71,8 @@ def _rehearse(given: argparse.Namespace, script: UserScript | None) -> int:
     runs = RehearsalRuns(program, given.ranks, given.steps, folder)
     try:
         say(f"Rehearsal of about {given.steps} steps, from step 0, in {folder}")
-        say("The real run is not touched. What your own code writes is undone after each run.")
+        for paragraph in runs.inventory.take():
+            say("\n".join(wrapped(paragraph)))
         if script and script.warning():
             say("\n".join(wrapped(f"note: {script.warning()}")))
         say("")
@@ -80,11 +81,13 @@ def _rehearse(given: argparse.Namespace, script: UserScript | None) -> int:
             say(row)
             rows.append(row)
         say("\n".join(closing_lines(rows, runs.notes)))
+        runs.inventory.undo_repeated_changes()
         return int(any(row.is_failure for row in rows))
     finally:
+        say("\n".join(["", *runs.inventory.check()]))
         if runs.not_restored:
             say("\n".join(["These files could not be put back:", *runs.not_restored]), file=sys.stderr)
-        elif not given.keep:
+        elif not (given.keep or runs.inventory.holds_files):
             shutil.rmtree(folder, ignore_errors=True)
 
 

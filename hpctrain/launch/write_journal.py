@@ -5,6 +5,7 @@ Ranks make the entries, and the command undoes the changes by them. So it remove
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 from dataclasses import dataclass
@@ -13,11 +14,30 @@ from pathlib import Path
 
 
 @dataclass(frozen=True)
-class JournalEntry:
-    """A path that a rank was about to write, remove or create. `original` is the copy, if it was a file or a link."""
+class FileCopy:
+    """`original` is a copy of the file or link at `path`. `inode`: see `shared_inode`."""
 
     path: Path
-    original: Path | None
+    original: Path
+    inode: int
+
+    def put_back(self) -> None:
+        """Raises OSError. It writes through no link that has come since, which would change another file."""
+        if Path(os.path.realpath(self.path.parent)) != self.path.parent:
+            raise OSError(errno.ELOOP, "its folder has become a link")
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        if self.path.is_symlink() or self.original.is_symlink() or shared_inode(self.path) not in (0, self.inode):
+            self.path.unlink(missing_ok=True)
+        shutil.copyfile(self.original, self.path, follow_symlinks=False)
+        shutil.copystat(self.original, self.path, follow_symlinks=False)
+
+
+@dataclass(frozen=True)
+class JournalEntry:
+    """A path that a rank was about to write, remove or create. It has a `copy` if it was a file or a link."""
+
+    path: Path
+    copy: FileCopy | None
 
 
 class WriteJournal:
@@ -38,6 +58,7 @@ class WriteJournal:
             (draft / "path").write_bytes(os.fsencode(path))
             if path.is_symlink() or path.is_file():
                 shutil.copy2(path, draft / "original", follow_symlinks=False)
+                (draft / "inode").write_bytes(b"%d" % shared_inode(path))
             draft.rename(entry)
         except OSError:
             shutil.rmtree(draft, ignore_errors=True)
@@ -58,8 +79,16 @@ class WriteJournal:
         for folder in self._folder.glob("[!.]*"):
             original = folder / "original"
             path = Path(os.fsdecode((folder / "path").read_bytes()))
-            entries.append(JournalEntry(path, original if os.path.lexists(original) else None))
+            copy = FileCopy(path, original, int((folder / "inode").read_bytes())) if os.path.lexists(original) else None
+            entries.append(JournalEntry(path, copy))
         return sorted(entries, key=lambda entry: entry.path)
+
+
+def shared_inode(path: Path) -> int:
+    """The inode of a file that has further hard links; else 0."""
+    if not path.is_file() or path.lstat().st_nlink < 2:
+        return 0
+    return path.lstat().st_ino
 
 
 def file_stamp(path: Path) -> str:

@@ -67,9 +67,9 @@ def compare_files(first: _Files, second: _Files, resumed: _Files, *, is_exact: b
     kinds = {*map(_without_numbers, first)}
     extra = [name for name in extra if not (_OF_ONE_START.search(name) and _without_numbers(name) in kinds)]
     if extra:
-        result.notes.append(f"only the resumed run has written {_some(extra)}")
+        result.notes.append(f"only the resumed run has written {some_names(extra)}")
     if left_out:
-        result.notes.append(f"files left out, because they vary or could not be read: {_some(left_out)}")
+        result.notes.append(f"files left out, because they vary or could not be read: {some_names(left_out)}")
     return result
 
 
@@ -136,7 +136,8 @@ def _quoted(line: str) -> str:
     return f'"{line.strip()[:50]}"'
 
 
-def _some(names: Sequence[str]) -> str:
+def some_names(names: Sequence[str]) -> str:
+    """The first few as in a sentence, and the number of the others."""
     if len(names) > _MOST_NAMES:
         return listed([*names[:_MOST_NAMES], f"{len(names) - _MOST_NAMES} more"])
     return listed(names)

@@ -11,6 +11,7 @@ from typing import Any
 
 from hpctrain.launch.rehearsal_orders import RehearsalOrders
 from hpctrain.rehearsal.file_content import FileContent
+from hpctrain.rehearsal.file_inventory import FileInventory
 from hpctrain.rehearsal.launches import LaunchResult, RehearsedProgram
 from hpctrain.rehearsal.recording import RecordedFacts, Recording, StepId
 from hpctrain.rehearsal.written_files import ProgramFiles
@@ -19,7 +20,7 @@ _COMPARED = ("first", "second", "stopped")  # the runs whose files are read
 
 
 class RehearsalRuns:
-    """A run has a name, which is that of its folder, and one launch or several. Each finds the user's files unchanged.
+    """A run has a name, which is that of its folder, and one launch or several.
 
     Attributes:
         reference: the recording of the first run, with the `facts` of those of its runs that have made steps.
@@ -28,6 +29,7 @@ class RehearsalRuns:
         files: for some runs, those that the program has written, by their names.
         notes: for the user, on what the comparisons leave out.
         not_restored: a line for each file of the user that could not be put back.
+        inventory: for the changes that the journals miss.
     """
 
     def __init__(self, program: RehearsedProgram, ranks: int, steps: int, folder: Path) -> None:
@@ -43,6 +45,7 @@ class RehearsalRuns:
         self.files: dict[str, dict[str, FileContent]] = {}
         self.notes: list[str] = []
         self.not_restored: list[str] = []
+        self.inventory = FileInventory(program.words, folder)
 
     def run(self, name: str, ranks: int, **orders: Any) -> LaunchResult:
         """A run of one launch. `orders`: see `RehearsalOrders`."""
@@ -81,6 +84,9 @@ class RehearsalRuns:
     def undoing_files(self, name: str) -> Iterator[None]:
         """Context of the launches of a run, which share the files that the program writes."""
         began = time.time()
+        # This line stays if the undoing is interrupted, and keeps the folder with the copies from being removed.
+        unfinished = f"  some of those that the run has changed: their copies are in {self.orders(name).journal}"
+        self.not_restored.append(unfinished)
         try:
             yield
         finally:
@@ -90,8 +96,10 @@ class RehearsalRuns:
                     self.files[name] = written.read(self.program.words)
                 if name == "first" and (saves := written.replaced_saves()):
                     self.notes.append(
-                        f"the script has replaced {saves[0]}, which was put back. If it also loads that file, every "
-                        "run has begun there: give it an empty output folder"
+                        f"the script has replaced {saves[0]}. If it also loads that file, every run has begun there: "
+                        "give it an empty output folder"
                     )
             finally:
                 self.not_restored += written.undo()
+                self.not_restored.remove(unfinished)
+                self.inventory.after_run(time.time() - began)

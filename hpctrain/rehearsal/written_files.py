@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import os
-import shutil
 import time
-from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from hpctrain.launch.rehearsal_orders import NO_RESULTS, RehearsalOrders
+from hpctrain.launch.rehearsal_orders import RehearsalOrders
 from hpctrain.launch.saved_files import folders_in, looks_like_save
-from hpctrain.launch.write_journal import JournalEntry, WriteJournal, file_stamp
+from hpctrain.launch.write_journal import WriteJournal, file_stamp
 from hpctrain.rehearsal.file_content import FileContent, read_content
+from hpctrain.rehearsal.file_search import search_files
 from hpctrain.rehearsal.recording import Recording
 from hpctrain.run_dir.run_dir import RunDir
 
-_SECONDS_TO_SEARCH = 2
 _SECONDS_TO_READ = 20
 
 
@@ -61,25 +59,14 @@ class ProgramFiles:
 
     def _search(self, arguments: Sequence[str]) -> Iterator[Path]:
         """Files that have changed meanwhile. The journal lacks those of libraries in C, and of other programs."""
-        folders = deque(dict.fromkeys(map(os.path.realpath, [*folders_in(arguments), Path.cwd()])))
-        deadline = time.monotonic() + _SECONDS_TO_SEARCH
-        while folders:
-            with suppress(OSError), os.scandir(folders.popleft()) as entries:
-                for entry in entries:
-                    if time.monotonic() > deadline:
-                        return
-                    if entry.name.startswith((".", "rehearsal-", "site-packages")) or NO_RESULTS.search(
-                        "/" + entry.name
-                    ):
-                        continue
-                    if entry.is_dir(follow_symlinks=False):
-                        folders.append(entry.path)
-                    elif entry.stat(follow_symlinks=False).st_mtime >= self._began:
-                        yield Path(entry.path)
+        for path in search_files([*folders_in(arguments), Path.cwd()])[0]:
+            with suppress(OSError):
+                if path.lstat().st_mtime >= self._began:
+                    yield path
 
     def replaced_saves(self) -> list[Path]:
         """The files like checkpoints that were there before, and that the program has overwritten or removed."""
-        return [entry.path for entry in self._entries if entry.original and looks_like_save(entry.path.name)]
+        return [entry.path for entry in self._entries if entry.copy and looks_like_save(entry.path.name)]
 
     def undo(self) -> list[str]:
         """Remove new outputs, and put back what was there. Returns a line for each file that could not be put back.
@@ -87,7 +74,7 @@ class ProgramFiles:
         Only paths in the journal are touched. A new folder with an output loses the files of the set-up too, since a
         logger's folder would be damaged without a part of its files.
         """
-        new = [entry.path for entry in self._entries if entry.original is None]
+        new = [entry.path for entry in self._entries if entry.copy is None]
         new = [path for path in new if path.parent.resolve() == path.parent]  # a later link may lead to other files
         outputs = {path for path in new if self._is_output(path)}
         output_folders = {path.parent for path in outputs}.intersection(new)
@@ -98,22 +85,15 @@ class ProgramFiles:
                 elif path in outputs or not output_folders.isdisjoint(path.parents):
                     path.unlink()
         problems = []
-        for entry in self._entries:
+        for copy in (entry.copy for entry in self._entries if entry.copy):
+            # Such a copy is not the original: a writer that the ranks did not see came first. See `FileInventory`.
+            is_late = self._began < copy.original.lstat().st_mtime <= time.time()
             try:
-                self._put_back(entry)
+                if not is_late and file_stamp(copy.original) != file_stamp(copy.path):
+                    copy.put_back()
             except OSError as error:
-                problems.append(f"  {entry.path} ({error.strerror}): its copy is {entry.original}")
+                problems.append(f"  {copy.path} ({error.strerror}): its copy is {copy.original}")
         return problems
-
-    def _put_back(self, entry: JournalEntry) -> None:
-        if entry.original is None or file_stamp(entry.original) == file_stamp(entry.path):
-            return
-        if self._began < entry.original.lstat().st_mtime <= time.time():  # a writer that the ranks did not see made it
-            return
-        entry.path.parent.mkdir(parents=True, exist_ok=True)
-        if entry.path.is_symlink() or entry.original.is_symlink():
-            entry.path.unlink(missing_ok=True)
-        shutil.copy2(entry.original, entry.path, follow_symlinks=False)
 
 
 def _of_script(run_dir: Path) -> Iterator[Path]:

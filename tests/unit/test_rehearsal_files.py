@@ -12,7 +12,7 @@ import pytest
 
 from hpctrain.launch.environment import REHEARSAL
 from hpctrain.launch.rehearsal_orders import RehearsalOrders
-from hpctrain.rehearsal import written_files
+from hpctrain.rehearsal import file_search
 from hpctrain.rehearsal.compare_files import compare_files
 from hpctrain.rehearsal.file_content import FileContent, read_content
 from hpctrain.rehearsal.written_files import ProgramFiles
@@ -33,6 +33,10 @@ os.remove("latest")
 os.symlink("new/step-1", "latest")
 os.symlink("data", "link")
 os.rename("link", "renamed link")
+os.remove("best.pt")
+os.link("last.pt", "best.pt")
+open("last.pt", "w").write("step 1")
+open("linked", "w").write("step 1")
 subprocess.run("echo 1 > of_another_program", shell=True)
 """
 
@@ -60,6 +64,9 @@ def test_only_the_changes_of_the_ranks_are_undone(orders):
     for name in ("model.safetensors", "history.txt", "old/deep/file", "best/file", "data/file", "train.py"):
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).write_text(SCRIPT)
+    for name in ("best.pt", "last.pt", "linked"):
+        Path(name).write_text(name)
+    os.link("linked", "other name")
     Path("latest").symlink_to("old")
     before, began = tree(Path()), time.time()
     subprocess.run([sys.executable, "-m", "hpctrain.services.recording", "train.py"], check=True)
@@ -72,7 +79,7 @@ def test_only_the_changes_of_the_ranks_are_undone(orders):
 
 
 def test_the_files_of_hpctrain_are_left_out(orders, monkeypatch):
-    monkeypatch.setattr(written_files, "_SECONDS_TO_SEARCH", -1)
+    monkeypatch.setattr(file_search, "_SECONDS_TO_SEARCH", -1)
     for name in ("summary.json", "logs/rank-0000.log", "run-2/job.json", "run-2/plots/a.png", "chosen.txt", ".lock"):
         path = Path(orders.folder, "run", name)
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -35,7 +35,7 @@ _WRITERS = (
 
 
 class WriteWatch:
-    """It does not see what other programs write, nor other libraries in C, such as HDF5."""
+    """It does not see what other programs write, nor other libraries in C: `FileInventory` covers those."""
 
     def __init__(self, orders: RehearsalOrders) -> None:
         self._journal = WriteJournal(orders.journal)
