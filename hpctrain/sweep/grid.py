@@ -6,19 +6,33 @@ import argparse
 import hashlib
 import shlex
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 
-from hpctrain.errors import InputError
+from hpctrain.checkpoint import manifest
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.errors import CheckpointError, InputError
 from hpctrain.job.arguments import Parser, positive
 from hpctrain.job.command_line import parse, refuse_credentials
 from hpctrain.job.load import job_of
 from hpctrain.job.settings import Job
 from hpctrain.job.source import JobSource
 from hpctrain.launch.user_script import UserScript
+from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.slurm.ranks_python import check_key, note_on_unseen
 from hpctrain.study.runs.variants import variants_of
-from hpctrain.sweep.values import PLACEHOLDER, Values, describe, fill, flatten, is_among, number_or_text
+from hpctrain.sweep.values import (
+    PLACEHOLDER,
+    Values,
+    branched_checkpoint,
+    describe,
+    fill,
+    flatten,
+    is_among,
+    number_or_text,
+)
 
 _NOT_SWEPT = ("run.dir", "run.local_ranks", "run.group", "run_dir", "ranks")
 
@@ -46,6 +60,7 @@ class Point:
         arguments: the text for each placeholder of a script.
         swept: its values of what --over names.
         settings: all that defines its run, without defaults.
+        origin: a digest of the weights that it starts from; empty if there are none, or they cannot be read.
     """
 
     job: Job
@@ -53,6 +68,7 @@ class Point:
     arguments: dict[str, str]
     swept: Values
     settings: Values
+    origin: str = ""
 
 
 class Grid:
@@ -84,6 +100,7 @@ class Grid:
         self.job_text = JobSource(self.job_file, [], text=job_text).text if self.job_file else None
         self.overrides = [setting for setting in request.overrides if not setting.startswith("run.dir=")]
         self._placeholders = PLACEHOLDER.findall(" ".join(script.arguments)) if script else []
+        self._digest_of_weights = cache(_digest_of_weights)
         self.points: list[Point] = []
         for variant in variants_of(given.over, "--over", key=r"[A-Za-z_][\w.-]*"):
             try:
@@ -124,7 +141,9 @@ class Grid:
                 swept[name] = number_or_text(arguments[name])
             else:
                 swept |= {key: value for key, value in values.items() if is_among(key, [name])}
-        return Point(job, tuple(overrides), arguments, swept, settings)
+        path = branched_checkpoint(settings) or job.training.initial_weights
+        origin = self._digest_of_weights(Path(path)) if path else ""
+        return Point(job, tuple(overrides), arguments, swept, settings, origin)
 
     def _check_name(self, name: str, names: Sequence[str]) -> None:
         if name in _NOT_SWEPT:
@@ -174,3 +193,18 @@ class Grid:
             filled = fill(self.script.arguments, texts)
             return [*words, "--", "python", *replace(self.script, arguments=tuple(filled)).words]
         return [str(self.job_file.absolute()), *words] if self.job_file else words
+
+
+def _digest_of_weights(path: Path) -> str:
+    """For a file, a checkpoint, or the newest checkpoint of a run. The ranks report what cannot be read."""
+    with suppress(OSError, CheckpointError):
+        if path.is_file():
+            with path.open("rb") as file:
+                return hashlib.file_digest(file, "sha256").hexdigest()[:16]
+        path = path.resolve()
+        is_checkpoint = (path / manifest.NAME).exists()
+        storage = Folder(path.parent if is_checkpoint else RunDir(path).checkpoints)
+        for name in [path.name] if is_checkpoint else manifest.newest_first(storage):
+            with suppress(CheckpointError):
+                return manifest.digest(manifest.load(storage, name))
+    return ""

@@ -14,7 +14,7 @@ from hpctrain.base.whole_file import read_json_object, write_json
 from hpctrain.errors import InputError
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.status import RunStatus, read_status
-from hpctrain.sweep.values import PLACEHOLDER, Values, changes_results
+from hpctrain.sweep.values import PLACEHOLDER, Values, branched_checkpoint, changes_results
 
 if TYPE_CHECKING:
     from hpctrain.sweep.grid import Point
@@ -29,6 +29,7 @@ class SweepRun(BaseModel):
     Attributes:
         status, error: of the program, which may fail before or after its run. `SweepRecord.update` corrects them.
         state: the `SweepRecord.state_of` the run when that program ended; None if it is not known.
+        origin: that of its `Point`; empty if it is not known, as in the records of 0.3.0.
     """
 
     name: str = Field(pattern=r"^[0-9]+-[\w.-]*$")
@@ -37,6 +38,7 @@ class SweepRun(BaseModel):
     status: Literal["waiting", "unfinished", "completed", "failed"] = "waiting"
     error: str = ""
     state: str | None = None
+    origin: str = ""
 
     @property
     def script(self) -> list[str]:
@@ -118,7 +120,7 @@ class SweepRecord:
         """The run of each point: a recorded one with its settings, or a new one. Raises InputError for another job."""
         swept = {name for point in points for name in point.swept} | {name for run in self.runs for name in run.swept}
         number = max((int(run.name.partition("-")[0]) for run in self.runs), default=0)
-        self.runs = [run for run in self.runs if self._belongs(run, points[0].settings, swept)]
+        self.runs = [run for run in self.runs if self._belongs(run, points, swept)]
 
         def key(settings: Values) -> frozenset[object]:
             return frozenset(pair for pair in settings.items() if changes_results(pair[0]) or pair[0] in swept)
@@ -132,22 +134,57 @@ class SweepRecord:
                 run = SweepRun(name=_name(number, point.swept), swept={}, settings=point.settings)
                 self.runs.append(run)
             run.swept |= point.swept
+            run.origin = point.origin or run.origin
             runs.append(run)
+        self._check_no_origin_is_needed(runs, points, swept)
         return runs
 
-    def _belongs(self, run: SweepRun, settings: Values, swept: set[str]) -> bool:
+    def _check_no_origin_is_needed(self, runs: Sequence[SweepRun], points: Sequence[Point], swept: set[str]) -> None:
+        """Branches go on without their checkpoint once it is removed, but a further run would start from nothing."""
+        if "run.resume" in swept or branched_checkpoint(points[0].settings):
+            return
+        origins = [*filter(None, (branched_checkpoint(run.settings) for run in self.runs))]
+        for run in runs:
+            if origins and run.status != "completed" and not self.run_dir(run).has_checkpoint:
+                raise InputError(
+                    f"the runs in {self.folder} are branches of {origins[0]}, which is gone, so {run.name} cannot "
+                    "begin: put that checkpoint back, or omit this run from --over"
+                )
+
+    def _belongs(self, run: SweepRun, points: Sequence[Point], swept: set[str]) -> bool:
         """Whether a run is one of this job. One of another job may only be left behind if it has nothing to lose."""
+        settings = points[0].settings
         changes = [
             f"{name} was {run.settings.get(name, 'the default')}, and is {settings.get(name, 'the default')}"
             for name in sorted({*run.settings, *settings} - swept)
             if changes_results(name) and run.settings.get(name) != settings.get(name)
         ]
+        if change := _change_of_origin(run, points, swept):
+            changes.append(change)
         if changes and (run.status in ("completed", "unfinished") or self.run_dir(run).has_checkpoint):
             raise InputError(
                 f"{self.folder} holds a sweep of another job: {'; '.join(changes)}. Undo the change, or give this "
                 "sweep another --out"
             )
         return not changes
+
+
+def _change_of_origin(run: SweepRun, points: Sequence[Point], swept: set[str]) -> str:
+    """How the weights that a run has started from differ from those that the sweep names now; else empty."""
+
+    def path_of(settings: Values) -> str:
+        return branched_checkpoint(settings) or str(settings.get("training.initial_weights", ""))
+
+    for point in points:
+        if path_of(point.settings) == path_of(run.settings):
+            is_replaced = run.origin and point.origin and run.origin != point.origin
+            return f"{path_of(run.settings)} holds other weights than before" if is_replaced else ""
+    before, now = branched_checkpoint(run.settings), branched_checkpoint(points[0].settings)
+    is_moved = before and now and run.origin and run.origin == points[0].origin
+    is_removed = not now and not Path(before).exists()  # then run.resume can no longer name it
+    if before == now or "run.resume" in swept or is_moved or is_removed:
+        return ""
+    return f"run.resume was {before or 'the default'}, and is {now or 'the default'}"
 
 
 def _name(number: int, swept: Values) -> str:

@@ -91,6 +91,12 @@ def changes_results(name: str) -> bool:
     return name in _EXCEPTIONS or not is_among(name, _OPERATIONAL)
 
 
+def branched_checkpoint(settings: Values) -> str:
+    """The path in run.resume; empty for "no" and "auto", which mean the same in a sweep."""
+    resume = str(settings.get("run.resume", ""))
+    return "" if resume in ("no", "auto") else resume
+
+
 def describe(values: Values) -> str:
     """The values as on a command line."""
     return " ".join(f"{name}={value}" for name, value in values.items())

@@ -67,6 +67,46 @@ def test_a_sweep_resumes_a_job_that_says_not_to(commands):
     assert (done.code, done.visits[0].first_step) == (0, 2)
 
 
+@pytest.mark.parametrize(
+    ("setting", "inside"),
+    [
+        ("run.resume", "checkpoints/step-00000002"),
+        ("training.initial_weights", "."),
+        ("--over=training.initial_weights", "checkpoints/step-00000002/model.safetensors"),
+    ],
+)
+def test_a_sweep_is_not_repeated_from_other_weights(commands, setting, inside):
+    for name, rate in {"weak": 0.001, "strong": 0.1}.items():
+        commands.run([*JOB, f"run.dir={name}", f"optimizer.lr={rate}"])
+    weak, strong = (f"{setting}={Path(name, inside)}" for name in ("weak", "strong"))
+    assert commands.sweep(*RATES, weak).code == 0
+    assert commands.sweep(*RATES, weak).visits == []
+    if not setting.startswith("--over"):
+        for words in ([strong], []):
+            done = commands.sweep(*RATES, *words)
+            assert (done.code, f"{setting} was weak" in done.output) == (2, True)
+    shutil.rmtree("weak")
+    Path("strong").rename("weak")
+    done = commands.sweep(*RATES, weak)
+    assert (done.code, "holds other weights than before" in done.output) == (2, True)
+
+
+def test_a_sweep_knows_its_checkpoint_under_another_path_and_else_by_its_path(commands):
+    commands.run([*JOB, "run.dir=r"])
+    checkpoint = Path("r/checkpoints/step-00000002")
+    assert commands.sweep(*RATES, f"run.resume={checkpoint}").code == 0
+    assert commands.sweep(*RATES, f"run.resume={checkpoint.absolute()}").code == 0
+    record = json.loads(Path("s/sweep.json").read_text())
+    del record["runs"][0]["origin"]  # as 0.3.0 wrote it
+    Path("s/sweep.json").write_text(json.dumps(record))
+    assert commands.sweep(*RATES, "run.resume=r/checkpoints/step-00000004").code == 2
+    assert commands.sweep(*RATES, f"run.resume={checkpoint}").code == 0
+    shutil.rmtree("r")
+    assert commands.sweep(*RATES).code == 0
+    done = commands.sweep(*SWEEP, "--over=optimizer.lr=0.01,0.02")
+    assert (done.code, "002-lr-0.02 cannot begin" in done.output) == (2, True)
+
+
 def test_the_arguments_of_a_script_are_those_that_it_has_got(commands):
     commands.script = lambda _, rate, length: commands.folds("own", "01", rate, length.partition("=")[2])
     words = "--over=rate=0.5", "--out=s", "--", "folds.py", "--rate", "{rate}", "--length=2"
