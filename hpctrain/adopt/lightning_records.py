@@ -19,7 +19,7 @@ from hpctrain.run.saving.model_state import ArraysBelow
 from hpctrain.run.saving.state_tree import decode
 from hpctrain.run.saving.tracked_format import owner_prefix
 
-FORMAT = 2  # 1 has no sharded fits
+FORMAT = 3  # 1 has no sharded fits; 2 does not say which entries of a container training has changed
 
 # Each is tracked apart, because one that differs between ranks is stored once for each.
 _PARTS = ("facts", "weights", "optimizers", "buffers", "gradients", "checkpoint", "position", "outside")

@@ -18,7 +18,7 @@ import torch
 from hpctrain.adopt import torch_slot_values as values
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.code_origin import is_of_library
-from hpctrain.adopt.torch_fingerprint import Fingerprint
+from hpctrain.adopt.torch_fingerprint import Budget, Changes, Fingerprint, Mark, differs
 from hpctrain.adopt.torch_slot_changes import MOST_ARRAYS, NO_STATE, SlotChanges, SlotLook
 from hpctrain.adopt.torch_slots import SlotSearch, StateSlot
 from hpctrain.arrays.nest import arrays_in
@@ -30,6 +30,8 @@ from hpctrain.run.saving.state_tree import encode
 State = dict[str, Any]
 
 _MOST_NAMES = 12  # in a message
+_MOST_RESTORED_NAMES, _MOST_NAMED_ENTRIES = 40, 4
+_UNLIMITED_BYTES = 2**62
 
 
 class OutsideState:
@@ -49,6 +51,7 @@ class OutsideState:
         self._began = time.monotonic()
         self._num_looks = 0
         self._first_paths: dict[int, str] = {}
+        self._skipped: set[str] = set()
         run.stepped_optimizers.clear()
         self._changes = SlotChanges(self._search)
 
@@ -64,7 +67,7 @@ class OutsideState:
             if hasattr(optimizer, "consolidate_state_dict"):  # ZeroRedundancyOptimizer
                 known[f"{name}.optim"] = optimizer.optim
             roots[f"{name}.params"] = [weight for group in optimizer.param_groups for weight in group["params"]]
-        search = SlotSearch(roots, self._model, known, self._first_paths)
+        search = SlotSearch(roots, self._model, known, self._first_paths, self._skipped)
         if not self._num_looks:
             self._first_paths = {id(thing): path for path, thing in search.objects.items()} | self._first_paths
         return search
@@ -110,30 +113,40 @@ class OutsideState:
             if path in entries and place[0] in entries:
                 entries[path]["inside"] = place
         self._run.saver.add_cost(time.monotonic() - began)
-        of_ranks = self._run.world.comm.gather_objects({path: look.marks[path] for path in entries})
+        digests = {path: self._digest_of(entry, look.marks[path]) for path, entry in entries.items()}
+        of_ranks = self._run.world.comm.gather_objects(digests)
         common: State = {"entries": {}, "ranks": len(of_ranks)}
-        own: State = {"entries": {}, "constants": self._constants(look.search, look.marks)}
+        own: State = {"entries": {}, "fixed": self._constants(look.search, look.marks)}
         for path, entry in entries.items():
-            is_common = all(marks.get(path) == look.marks[path] for marks in of_ranks)
+            is_common = all(of_rank.get(path) == digests[path] for of_rank in of_ranks)
             (common if is_common else own)["entries"][path] = entry
         return common, own
 
-    def _entry_of(self, slot: StateSlot, mark: values.Mark) -> State:
-        state = values.state_of(slot)
+    def _digest_of(self, entry: State, mark: Any) -> str:
+        """Ranks may differ in what a sample has missed, so all of a saved value is compared."""
+        if mark.digest is None and self._run.world.size > 1:
+            mark = Budget(num_bytes=_UNLIMITED_BYTES).fingerprint(entry["state"])
+            if mark is None or mark.digest is None:
+                return f"of rank {self._run.world.rank}"
+        return f"{mark.digest} {entry.get('changes')}"
+
+    def _entry_of(self, slot: StateSlot, mark: Mark) -> State:
+        state = self._changes.saved_state(slot, mark)
         entry = {"holder": slot.holder.path, "owner": slot.holder.owner, "key": slot.key, "kind": slot.kind}
         if clock := values.clock_of(slot.holder, slot.key, state, self._began):
             return {**entry, "kind": "clock", "state": clock}
-        if slot.content and slot.content.num_arrays > MOST_ARRAYS:
+        if slot.content and slot.content.num_arrays > MOST_ARRAYS and state is slot.value:
             self._run.doubt(f"checkpoints hold only the last {MOST_ARRAYS:,} arrays of the list {slot.path}")
             state = state[len(state) - len(state) * MOST_ARRAYS // slot.content.num_arrays :]
         return {
             **entry,
             "state": values.packed(state) if slot.kind == "value" else state,
             "in_place": id(slot.value) == self._changes.first_ids.get(slot.path),
-            "is_of_start": mark == self._changes.of_start.get(slot.path),
+            "is_of_start": self._changes.is_of_start(slot.path, mark),
+            "changes": self._changes.changed[slot.path] if slot.kind == "value" else True,
         }
 
-    def _constants(self, search: SlotSearch, marks: Mapping[str, values.Mark]) -> dict[str, int]:
+    def _constants(self, search: SlotSearch, marks: Mapping[str, Mark]) -> dict[str, list[int | None]]:
         """Return digests of what the resumed script must make again: fixed arrays, and numbers of the start."""
         digests = {}
         for path, mark in marks.items():
@@ -145,7 +158,7 @@ class OutsideState:
             if slot.kind == "stateful":  # such as a generator that has not drawn
                 continue
             if mark.num_arrays or (is_number and path in self._changes.of_start):
-                digests[path] = mark.digest
+                digests[path] = [mark.outline, mark.digest]
         return digests
 
     # Loading
@@ -172,23 +185,29 @@ class OutsideState:
                     del entries[path]
         incomplete = {entries[path]["owner"] for path in lost}
         lost |= {path for path, entry in entries.items() if entry["kind"] == "value" and entry["owner"] in incomplete}
+        edited = []
         for path, entry in entries.items():
             if path in lost:
                 continue
             if streams or search.holders[entry["holder"]].data != "stream":
                 try:
-                    self._load_entry(search, path, entry, device)
+                    if self._load_entry(search, path, entry, device):
+                        edited.append(path)
                 except (ValueError, KeyError, TypeError, RuntimeError):  # the script has been edited
                     lost.add(path)
         if shared := {path: entry["inside"] for path, entry in entries.items() if "inside" in entry}:
             values.share_again(self._search().slots, shared)
-        self._changes.changed.update(entries)
+        for path, entry in entries.items():
+            self._changes.changed[path] = True if path in lost else entry.get("changes", True)
+        if streams:
+            self._note_restored(search, {path: entries[path] for path in entries if path not in lost}, edited)
         if lost:
             self._run.doubt(f"{_some(sorted(lost))} could not be restored, since the script or its ranks have changed")
         if same_batches:
-            self._check_constants(search, own.get("constants", {}))
+            self._check_constants(search, own.get("fixed", {}))
 
-    def _load_entry(self, search: SlotSearch, path: str, entry: State, device: Any) -> None:
+    def _load_entry(self, search: SlotSearch, path: str, entry: State, device: Any) -> bool:
+        """Return whether the script has other values in those parts that training has not changed."""
         holder, key, state = search.holders[entry["holder"]], entry["key"], entry["state"]
         slot = search.slots.get(path)
         present = slot.value if slot else None
@@ -199,11 +218,31 @@ class OutsideState:
         elif entry["kind"] != "value":
             values.load_object(search.slots[path], state)
         elif not (entry["is_of_start"] and _has_other_shapes(present, state)):  # such as the table of a longer schedule
-            values.load_value(holder, key, present, state, device, in_place=entry["in_place"])
+            return values.load_value(holder, present, entry, device)
+        return False
 
-    def _check_constants(self, search: SlotSearch, digests: Mapping[str, int]) -> None:
-        marks = {path: values.mark_of(search.slots[path]) for path in digests if path in search.slots}
-        others = [path for path, mark in marks.items() if getattr(mark, "digest", None) != digests[path]]
+    def _note_restored(self, search: SlotSearch, restored: Mapping[str, State], edited: list[str]) -> None:
+        sentences = []
+        if restored:
+            names = [*dict.fromkeys(name for path, entry in restored.items() for name in _names_of(path, entry))]
+            sentences.append(f"restored what training had changed: {_some(names, _MOST_RESTORED_NAMES)}")
+        if edited:
+            sentences.append(f"the other entries of {_some(edited)} have the new values of the script")
+        sampled = [path for path, slot in search.slots.items() if slot.content and slot.content.digest is None]
+        whole = {path for path, entry in restored.items() if entry.get("changes", True) is True}
+        if large := {path.partition("[")[0] for path in {*sampled, *self._skipped} - whole}:
+            sentences.append(f"too large to be searched for all changes: {_some(sorted(large))}")
+        if sentences:
+            self._run.note("; ".join(sentences))
+
+    def _check_constants(self, search: SlotSearch, digests: Mapping[str, list[int | None]]) -> None:
+        others = []
+        for path, (outline, digest) in digests.items():
+            mark = values.mark_of(search.slots[path], search.budget) if path in search.slots else None
+            if isinstance(mark, Fingerprint):  # without the versions and parts of this process
+                mark = Fingerprint(mark.outline, mark.digest)
+            if mark is not None and differs(Fingerprint(outline or 0, digest), mark):
+                others.append(path)
         if others:
             self._run.doubt(f"the script has given {_some(others)} other values than at its first start")
 
@@ -241,7 +280,21 @@ def _shapes(state: Any) -> list[tuple[int, ...]]:
     return [tuple(array.shape) for array in arrays_in(state, lambda value: hasattr(value, "shape"))]
 
 
-def _some(names: list[str]) -> str:
-    if len(names) <= _MOST_NAMES:
+def _names_of(path: str, entry: State) -> list[str]:
+    """Return the changed entries of a value if they are few. The weights of a model get the name of that model."""
+    if entry["kind"] == "weight":
+        return [".".join(path.split(".")[:2])]
+    return _changed_entries(path, entry.get("changes", True))
+
+
+def _changed_entries(path: str, changes: Changes) -> list[str]:
+    if changes is True:
+        return [path]
+    names = [name for key, inner in changes.items() for name in _changed_entries(f"{path}[{key!r}]", inner)]
+    return names if len(names) <= _MOST_NAMED_ENTRIES else [f"{len(names):,} entries of {path}"]
+
+
+def _some(names: list[str], most: int = _MOST_NAMES) -> str:
+    if len(names) <= most:
         return listed(names)
-    return f"{', '.join(names[: _MOST_NAMES - 1])} and {len(names) - _MOST_NAMES + 1} more"
+    return f"{', '.join(names[: most - 1])} and {len(names) - most + 1} more"

@@ -13,13 +13,14 @@ from torch.utils.data import DataLoader, Dataset
 
 from hpctrain.adopt.code_origin import is_of_library, is_of_script
 from hpctrain.adopt.library_names import OF_ONE_PROCESS
-from hpctrain.adopt.torch_fingerprint import Fingerprint
-from hpctrain.adopt.torch_slot_values import Mark, mark_of, state_of
-from hpctrain.adopt.torch_slots import MOST_BYTES_OF_DATA, SlotSearch, StateSlot
+from hpctrain.adopt.torch_fingerprint import MAPPINGS, Budget, Changes, Fingerprint, Mark, changes_between, differs
+from hpctrain.adopt.torch_slot_values import mark_of, state_of, without_large_constants
+from hpctrain.adopt.torch_slots import SlotSearch, StateSlot
 from hpctrain.arrays.nest import arrays_in
 
 MOST_ARRAYS = 10_000  # of one slot: each becomes an array of the checkpoint
 
+_MOST_BYTES_OF_DATA = 2**26  # that are saved of one attribute of a data set
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT)
 
 # Each follows the word "because", with the paths in place of the braces.
@@ -50,14 +51,14 @@ class SlotChanges:
     """Create it before the script's hooks for the start of training.
 
     Attributes:
-        changed: the paths of the slots that have differed at any look.
+        changed: what has differed at any look, by the paths of the slots.
         first_ids: of their values after those hooks, by which a change in place is known.
         of_start: the marks of the slots that they have set.
     """
 
     def __init__(self, search: Callable[[], SlotSearch]) -> None:
         self._search = search
-        self.changed: set[str] = set()
+        self.changed: dict[str, Changes] = {}
         self.of_start: dict[str, Mark] = {}
         self.first_ids: dict[str, int] = {}
         self._marks = self._look().marks
@@ -67,7 +68,7 @@ class SlotChanges:
 
     def _look(self) -> SlotLook:
         search = self._search()
-        return SlotLook(search, {path: mark_of(slot) for path, slot in search.slots.items()})
+        return SlotLook(search, {path: mark_of(slot, search.budget) for path, slot in search.slots.items()})
 
     def mark_begun(self) -> None:
         """The hooks for the start of training have run.
@@ -77,10 +78,10 @@ class SlotChanges:
         """
         look = self._look()
         for path, mark in look.marks.items():
-            if mark != self._marks.get(path):
+            if changes := changes_between(self._marks.get(path), mark, {}):
                 self.of_start[path] = mark
-                if _has_arrays(mark) and not look.search.slots[path].holder.data:
-                    self.changed.add(path)
+                if not look.search.slots[path].holder.data and (of_arrays := _changed_arrays(mark, changes)):
+                    self.changed[path] = of_arrays
         self._marks = look.marks
         self.first_ids = {path: id(slot.value) for path, slot in look.search.slots.items()}
 
@@ -93,7 +94,9 @@ class SlotChanges:
         if not self._ready_holders:
             self._ready, self._ready_holders = look.marks, {*look.search.holders}
             self._ready_kinds = {path: slot.kind for path, slot in look.search.slots.items()}
-        self.changed.update(path for path, mark in look.marks.items() if mark != self._marks.get(path))
+        for path, mark in look.marks.items():
+            if changes := changes_between(self._marks.get(path), mark, self.changed.get(path, {})):
+                self.changed[path] = changes
         storages = {*map(_storage_of, arrays_in(saved_tensors, torch.is_tensor))}
         left_alone = {*OF_ONE_PROCESS, *_names_in_signal_handlers()}
         incomplete = set()
@@ -128,6 +131,16 @@ class SlotChanges:
         ]
         return look
 
+    def is_of_start(self, path: str, mark: Mark) -> bool:
+        """Return whether the slot is still as a hook for the start of training has set it."""
+        return not differs(self.of_start.get(path), mark)
+
+    def saved_state(self, slot: StateSlot, mark: Mark) -> Any:
+        """Return the nest that a checkpoint holds of a savable slot."""
+        if not slot.content or self.is_of_start(slot.path, mark):  # a resume compares the shapes of all its arrays
+            return state_of(slot)
+        return without_large_constants(slot.value, slot.content, self.changed[slot.path])
+
     def _has_changed(self, path: str, search: SlotSearch) -> bool:
         """Return whether the object at this path has, or is a model, which training changes anyway."""
         is_model = isinstance(search.objects.get(path), torch.nn.Module) and path.startswith("model")
@@ -135,9 +148,9 @@ class SlotChanges:
 
     def _needs_saving(self, slot: StateSlot, mark: Mark, storages: set[int]) -> bool:
         if slot.kind == "object" and _is_made_when_needed(slot.value):
-            return isinstance(self._ready.get(slot.path), str) and mark != self._ready[slot.path]
+            return isinstance(self._ready.get(slot.path), str) and differs(self._ready[slot.path], mark)
         if slot.kind in ("object", "iterator"):
-            return mark != self._ready.get(slot.path)
+            return differs(self._ready.get(slot.path), mark)
         if not mark:  # nothing tells whether it has changed
             return slot.kind == "stateful" or bool(slot.value.requires_grad)
         if slot.path not in self.changed:
@@ -147,7 +160,7 @@ class SlotChanges:
         is_made_again = _has_arrays(self._ready.get(slot.path)) or slot.kind != "value"
         if not (is_made_again or slot.holder.has_own_state):
             return True
-        tensors = [*arrays_in(state_of(slot), torch.is_tensor)]
+        tensors = [*arrays_in(self.saved_state(slot, mark), torch.is_tensor)]
         return not tensors or not storages.issuperset(map(_storage_of, tensors))
 
     def _why_not_savable(self, slot: StateSlot, mark: Mark) -> str:
@@ -157,13 +170,24 @@ class SlotChanges:
             return "" if self._ready_kinds.get(slot.path) == slot.kind else _NEW_OBJECT
         if slot.path not in self._ready and not slot.holder.can_add:
             return _NEW_OBJECT
-        if slot.holder.data and mark.num_bytes > MOST_BYTES_OF_DATA:
+        if mark.digest is None and (state := self.saved_state(slot, mark)) is not slot.value:
+            mark = Budget().fingerprint(state) or mark
+        if slot.holder.data and mark.num_bytes > _MOST_BYTES_OF_DATA:
             return _TOO_LARGE
         return _TOO_LARGE if mark.num_arrays > MOST_ARRAYS and type(slot.value) is not list else ""
 
 
 def _has_arrays(mark: Mark | None) -> bool:
     return isinstance(mark, Fingerprint) and mark.num_arrays > 0
+
+
+def _changed_arrays(mark: Mark, changes: Changes) -> Changes:
+    """Return the changes without those entries of dicts that have no arrays."""
+    if not (isinstance(mark, Fingerprint) and mark.kind in MAPPINGS):
+        return changes if _has_arrays(mark) else {}
+    of_entries: dict[Any, Changes] = dict.fromkeys(mark.parts, True) if changes is True else changes
+    of_arrays = {key: _changed_arrays(part, of_entries.get(key, {})) for key, part in mark.parts.items()}
+    return {key: of_entry for key, of_entry in of_arrays.items() if of_entry}
 
 
 def _storage_of(tensor: Any) -> int:

@@ -16,15 +16,23 @@ import numpy as np
 import torch
 
 from hpctrain.adopt.code_origin import functions_of, package_of_class
-from hpctrain.adopt.torch_fingerprint import MAPPINGS, SEQUENCES, Fingerprint, fingerprint, is_named_tuple
-from hpctrain.adopt.torch_slots import MOST_ENTRIES, Holder, StateSlot
+from hpctrain.adopt.torch_fingerprint import (
+    MAPPINGS,
+    SEQUENCES,
+    Budget,
+    Changes,
+    Fingerprint,
+    Mark,
+    differs,
+    is_named_tuple,
+)
+from hpctrain.adopt.torch_slots import Holder, StateSlot
 from hpctrain.run.saving.stateful import stateful
-
-Mark = Fingerprint | str
 
 _CLOCKS = {"time": time.time, "monotonic": time.monotonic}
 # Each begins a tuple that `packed` has made.
 _ON_GPU, _NAMED = "hpctrain: tensor of a GPU", "hpctrain: named tuple"
+_LEFT_OUT = "hpctrain: a large entry that has not changed"
 _MONTH = 30 * 24 * 3600
 _MONOTONIC_CLOCKS = {"monotonic", "perf_counter", "default_timer"}
 _CONTAINERS = (*MAPPINGS, list, deque, set)
@@ -40,28 +48,47 @@ def state_of(slot: StateSlot) -> Any:
     return stateful(slot.path, value).get() if slot.kind == "stateful" else value
 
 
-def mark_of(slot: StateSlot) -> Mark:
-    """Return what changes with the slot: a fingerprint if it can be saved, and else a description."""
+def mark_of(slot: StateSlot, budget: Budget) -> Mark:
+    """Return what changes with the slot."""
     value = slot.value
     if slot.content:
         return slot.content
     if slot.kind in ("weight", "stateful", "alias"):
         with suppress(Exception):  # the state_dict() of another package may need arguments, or a first step
-            return fingerprint(state_of(slot)) or ""
+            return budget.fingerprint(state_of(slot)) or ""
         return ""
     if type(value) in (FunctionType, MethodType, type):
         return str(getattr(value, "__qualname__", ""))
-    if type(value) in (list, deque) and value and _is_record(value[-1]):  # a full replay buffer keeps its length
+    if (
+        type(value) in (list, deque) and value and _is_record(value[-1], budget)
+    ):  # a full replay buffer keeps its length
         return f"{len(value)} entries, up to {id(value[-1])}"
-    if type(value) in SEQUENCES or (type(value) in MAPPINGS and len(value) > MOST_ENTRIES):
+    if type(value) in SEQUENCES:
         return f"{len(value)} entries"
     if package_of_class(type(value)) == "pandas":
         return f"a table of shape {getattr(value, 'shape', ())}"
     return type(value).__qualname__
 
 
-def _is_record(entry: Any) -> bool:
-    return not isinstance(entry, torch.nn.Module | torch.Tensor) and fingerprint(entry) is None
+def _is_record(entry: Any, budget: Budget) -> bool:
+    return not isinstance(entry, torch.nn.Module | torch.Tensor) and budget.fingerprint(entry) is None
+
+
+def without_large_constants(value: Any, mark: Fingerprint, changes: Changes) -> Any:
+    """Return the nest without those unchanged entries that the search has not read.
+
+    The small ones stay, for a resumed script that has not made the container yet.
+    """
+    if changes is True or mark.digest is not None:
+        return value
+    if not changes:
+        return _LEFT_OUT
+    if is_named_tuple(type(value)):  # `_like` does not pair its entries
+        return value
+    entries = _entries(value)
+    for key, part in mark.parts.items():
+        entries[key] = without_large_constants(entries[key], part, changes.get(key, {}))
+    return _with_entries(value, entries)
 
 
 def clock_of(holder: Holder, key: Any, value: Any, began: float) -> str:
@@ -82,7 +109,7 @@ def shared_containers(slots: Sequence[StateSlot]) -> dict[str, list[Any]]:
     containers = [slot for slot in slots if type(slot.value) in _CONTAINERS and slot.kind == "value"]
     places: dict[int, list[Any]] = {}
     for slot in containers:
-        entries = slot.value.items() if isinstance(slot.value, dict) else enumerate(slot.value)
+        entries = _entries(slot.value).items()
         places |= {id(item): [slot.path, key] for key, item in entries if type(item) in _CONTAINERS}
     for slot in containers:
         places.setdefault(id(slot.value), [slot.path])
@@ -152,11 +179,43 @@ def load_clock(holder: Holder, key: Any, present: Any, clock: str, began: float)
         put(holder, key, _CLOCKS[clock]())
 
 
-def load_value(holder: Holder, key: Any, present: Any, saved: Any, device: Any, *, in_place: bool) -> None:
-    """Load what `packed` has returned. `in_place`: the script has changed, not replaced, the present value."""
-    value = _like(saved, present, device)
-    if not (in_place and _refill(present, value)):
-        put(holder, key, value)
+def load_value(holder: Holder, present: Any, entry: Mapping[str, Any], device: Any) -> bool:
+    """Load the changed parts of what `packed` has returned. Returns whether the script has edited the others."""
+    saved = _like(entry["state"], present, device)
+    value = _merged(present, saved, entry.get("changes", True))  # formats 1 and 2 have none
+    is_edited = value is not saved and differs(Budget().fingerprint(saved), Budget().fingerprint(value))
+    # In place, if training has not replaced the value.
+    if not (entry["in_place"] and type(present) is type(value) and _refill(present, value)):
+        put(holder, entry["key"], value)
+    return is_edited
+
+
+def _merged(present: Any, saved: Any, changes: Changes) -> Any:
+    """Return a copy of the present container with the changed entries of the saved one. Raises ValueError."""
+    if changes is True or type(present) is not type(saved):
+        return saved
+    entries, saved_entries = _entries(present), _entries(saved)
+    for key in changes.keys() - saved_entries.keys():
+        entries.pop(key, None)
+    for key, item in saved_entries.items():
+        if key in changes:
+            entries[key] = _merged(entries.get(key), item, changes[key])
+    if not isinstance(present, dict) and len(entries) > len(present):
+        raise ValueError("the list has become shorter")
+    return _with_entries(present, entries)
+
+
+def _entries(container: Any) -> dict[Any, Any]:
+    return dict(container.items() if isinstance(container, dict) else enumerate(container))
+
+
+def _with_entries(container: Any, entries: Mapping[Any, Any]) -> Any:
+    """Return another container of the same type."""
+    if isinstance(container, tuple):
+        return tuple.__new__(type(container), entries.values())
+    other = copy(container)
+    _refill(other, entries if isinstance(container, dict) else [*entries.values()])
+    return other
 
 
 def put(holder: Holder, key: Any, value: Any) -> None:
@@ -185,6 +244,10 @@ def _like(saved: Any, present: Any, device: Any) -> Any:
     """Return new containers, with the factories of the present ones, and with tensors on the devices of theirs."""
     if isinstance(saved, torch.Tensor):
         return saved.to(present.device if isinstance(present, torch.Tensor) else "cpu")
+    if type(saved) is str and saved == _LEFT_OUT:
+        if present is None:
+            raise ValueError("the script lacks an entry that was too large to be saved")
+        return present
     tag = saved[0] if type(saved) is tuple and saved and type(saved[0]) is str else ""
     if tag == _ON_GPU:
         return saved[1].to(present.device if isinstance(present, torch.Tensor) else device)
@@ -215,8 +278,6 @@ def _named_tuple(module: str, name: str) -> Any:
 
 def _refill(present: Any, value: Any) -> bool:
     """Return whether the present value has taken the content of the other: the script may hold it elsewhere too."""
-    if type(present) is not type(value):
-        return False
     if isinstance(present, torch.Tensor | np.ndarray):
         if (present.shape, present.dtype) != (value.shape, value.dtype):
             return False

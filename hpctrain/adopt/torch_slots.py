@@ -2,6 +2,9 @@
 
 It follows attributes, containers, and the globals and closures that the script's own functions use. It runs no code of
 the script, and asks only for types: a proxy or a lazy object may raise anything.
+
+One `Budget` bounds a search. It goes breadth first, but objects that have many siblings in containers wait for all
+others, because they tend to be data. Layers and code cost no objects: there are only as many as the script has defined.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass, is_dataclass, replace
 from enum import Enum
 from functools import partial
-from math import inf
+from heapq import heappop, heappush
 from types import FunctionType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Literal
 
@@ -24,13 +27,12 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from hpctrain.adopt import code_origin as origin
-from hpctrain.adopt.torch_fingerprint import MAPPINGS, SEQUENCES, Fingerprint, fingerprint, is_plain_key, is_weight
+from hpctrain.adopt.torch_fingerprint import MAPPINGS, SEQUENCES, Budget, Fingerprint, is_plain_key, is_weight
 from hpctrain.run.loading.torch_sampler_state import GENERATORS
 
-MOST_BYTES_OF_DATA = 2**26  # that are read of one attribute of a data set
-MOST_ENTRIES = 1000  # of a container of objects; a longer one holds data
-
 _MOST_DEPTH = 24
+_MANY_SIBLINGS = 100
+_LEAST_BYTES = 2**20  # for a value, or for all its siblings together
 _OF_EVERY_MODULE = {*vars(torch.nn.Module())}
 
 _Entry = tuple[str, Any, Any]  # a path, a key and a value
@@ -49,6 +51,7 @@ class Holder:
         is_foreign: whether it is an object of another package, whose numbers count only beside changing arrays.
         has_own_state: whether it belongs to a callback or the like that gives its library a `state_dict()`.
         data: "data set" or "stream" for such an object and its parts; else empty.
+        width: the product of the lengths of the containers that lead to its entries.
     """
 
     path: str
@@ -61,6 +64,7 @@ class Holder:
     has_own_state: bool = False
     data: str = ""
     depth: int = 0
+    width: int = 1
 
 
 @dataclass(frozen=True)
@@ -86,15 +90,24 @@ class SlotSearch:
     Attributes:
         slots, holders: by their paths, each after those that contain it.
         objects: all that were met, by their paths.
+        budget: what is left of it.
     """
 
     def __init__(
-        self, roots: Mapping[str, Any], model: torch.nn.Module, known: Mapping[str, Any], first_paths: Mapping[int, str]
+        self,
+        roots: Mapping[str, Any],
+        model: torch.nn.Module,
+        known: Mapping[str, Any],
+        first_paths: Mapping[int, str],
+        skipped: set[str],
     ) -> None:
         """The caller saves the `known` objects and the `state_dict()` of the model, so these are not searched.
 
         An object keeps the path that `first_paths` has for its id, even if the script has since made a shorter one.
+        `skipped` gets the paths that the budget excludes. They stay excluded, or their slots would seem to be new.
         """
+        self.budget = Budget()
+        self._skipped = skipped
         self.slots: dict[str, StateSlot] = {}
         self.holders: dict[str, Holder] = {}
         self.objects: dict[str, Any] = {}
@@ -103,6 +116,7 @@ class SlotSearch:
         self._layers = {*map(id, model.modules())}
         self._roots = {*map(id, roots.values())}
         self._queue: deque[tuple[Holder, Iterable[_Entry]]] = deque()
+        self._waiting: list[tuple[int, int, str, Any, Holder]] = []  # a heap of the objects that are to be entered
         for path, thing in (*known.items(), *model.named_parameters("model")):
             self._meet(path, thing)
         for path, root in roots.items():
@@ -116,7 +130,10 @@ class SlotSearch:
     def _search(self, first_paths: Mapping[int, str]) -> list[tuple[Holder, _Entry]]:
         """Go on with the nearest holder, until none is left. Returns the entries that wait for their first paths."""
         elsewhere = []
-        while self._queue:
+        while self._queue or self._waiting:
+            if not self._queue:
+                self._enter_next()
+                continue
             holder, entries = self._queue.popleft()
             self.holders.setdefault(holder.path, holder)
             for path, key, value in entries:
@@ -128,6 +145,17 @@ class SlotSearch:
                 except Exception:  # another thread may be changing it, and a metaclass may raise anything
                     self.slots[path] = StateSlot(path, holder, key, value, "object")
         return elsewhere
+
+    def _enter_next(self) -> None:
+        _, _, path, thing, parent = heappop(self._waiting)
+        if issubclass(type(thing), torch.nn.Module) or self._admits(path, 1):
+            with suppress(Exception):  # as in `_search`
+                self._enter(path, thing, parent)
+
+    def _admits(self, path: str, num_objects: int) -> bool:
+        if path not in self._skipped and not self.budget.take_objects(num_objects):
+            self._skipped.add(path)
+        return path not in self._skipped
 
     def has_met(self, thing: Any) -> bool:
         return id(thing) in self._paths
@@ -144,7 +172,7 @@ class SlotSearch:
             if not holder.is_foreign:
                 self.slots[path] = StateSlot(path, holder, key, self._paths[id(value)], "alias")
             return
-        content = fingerprint(value, MOST_BYTES_OF_DATA if holder.data else inf)
+        content = self.budget.fingerprint(value, _LEAST_BYTES // holder.width)
         if content:
             self.slots[path] = StateSlot(path, holder, key, value, "value", content)
             return
@@ -155,7 +183,7 @@ class SlotSearch:
         if not issubclass(kind, Enum):
             self._meet(path, value)
         if role == "object" and holder.depth < _MOST_DEPTH:
-            self._enter(path, value, holder)
+            heappush(self._waiting, (holder.width // _MANY_SIBLINGS, len(self.slots), path, value, holder))
 
     def _enter(self, path: str, thing: Any, parent: Holder) -> None:
         kind = type(thing)
@@ -181,9 +209,11 @@ class SlotSearch:
             self._enter_container(path, tuple(parts), parent)
 
     def _enter_container(self, path: str, container: Any, parent: Holder) -> None:
-        if len(container) > MOST_ENTRIES and parent.path:
+        is_of_optimizer = not parent.path and is_weight(next(iter(container), None))
+        if not (is_of_optimizer or self._admits(path, len(container))):
             return
-        holder = replace(parent, path=path, put=None, can_add=False, depth=parent.depth + 1)
+        width = parent.width * max(len(container), 1)
+        holder = replace(parent, path=path, put=None, can_add=False, depth=parent.depth + 1, width=width)
         pairs: Iterable[tuple[Any, Any]]
         if not isinstance(container, dict):
             pairs = enumerate(container)
@@ -214,7 +244,10 @@ class SlotSearch:
         elif issubclass(kind, Dataset) or (hasattr(kind, "__getitem__") and hasattr(kind, "__len__")):
             data = data or "data set"
         attributes, put = _attributes_of(thing)
-        holder = Holder(path, path, thing, put, True, is_foreign=not is_followed, data=data, depth=parent.depth + 1)
+        if not (issubclass(kind, torch.nn.Module) or self._admits(path, len(attributes))):
+            return
+        depth, width = parent.depth + 1, parent.width
+        holder = Holder(path, path, thing, put, True, is_foreign=not is_followed, data=data, depth=depth, width=width)
         if parent.has_own_state or (id(thing) in self._roots and _has_own_state(kind)):
             holder = replace(holder, has_own_state=True)
         left_out = origin.names_of_library(kind)

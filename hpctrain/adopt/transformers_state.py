@@ -19,7 +19,7 @@ from hpctrain.run.saving.model_state import ArraysBelow
 from hpctrain.run.saving.state_tree import decode, keys_below
 from hpctrain.run.saving.tracked_format import owner_prefix
 
-FORMAT = 2  # 1 had no calls that the Trainer saves itself
+FORMAT = 3  # 1 has no calls that the Trainer saves itself; 2 does not say which entries training has changed
 State = dict[str, Any]
 
 _MOST_BYTES_OF_BASE = 2**28  # of the frozen weights of a peft model

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 EMA = "ema"
 """The kind of the arrays with the averages of trained weights; buffers and frozen weights have none."""
 
-_LIGHTNING_FORMAT = 2  # the newest of the records whose layout `_of_last_fit` knows
+_LIGHTNING_FORMAT = 3  # the newest of the records whose layout `_of_last_fit` knows
 
 
 class TreeTensor(NamedTuple):

@@ -24,6 +24,11 @@ def checksum(samples: Any) -> int:
     return found
 
 
+def num_writes(tensor: torch.Tensor) -> int:
+    """Its version, which counts changes in place, except those through `.data` and in inference mode."""
+    return 0 if tensor.is_inference() else tensor._version
+
+
 def weights_checksum(tensors: Sequence[torch.Tensor]) -> str:
     """Return a checksum of their bits, which is computed on their GPU."""
     length = 2**16 + sum(tensor.numel() for tensor in tensors) // 1024  # each element takes 16 bytes meanwhile

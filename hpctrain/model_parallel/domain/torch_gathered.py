@@ -14,6 +14,7 @@ import torch
 
 from hpctrain.errors import ModelError
 from hpctrain.model_parallel.domain.torch_rows import Rows, is_slice, rows_of, whole_shape
+from hpctrain.torch_support.torch_checksums import num_writes
 from hpctrain.torch_support.torch_part import name_of, plain
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
@@ -57,8 +58,8 @@ class CopyLink:
         self._note_versions(copy)
 
     def _note_versions(self, copy: torch.Tensor) -> None:
-        self._source_version = _version(self.source)
-        self._copy_version = _version(copy)
+        self._source_version = num_writes(self.source)
+        self._copy_version = num_writes(copy)
 
     def attach(self, ranks: RowRanks, copy: torch.Tensor) -> None:
         """Let the mode find this link whenever a function gets the copy, or a view of it."""
@@ -67,20 +68,16 @@ class CopyLink:
 
     def refresh(self, copy: torch.Tensor) -> None:
         """Follow a change of the source. All ranks."""
-        if _version(self.source) != self._source_version:
+        if num_writes(self.source) != self._source_version:
             with torch.set_grad_enabled(self.source.requires_grad):
                 copy.copy_(self._read())
             self._note_versions(copy)
 
     def write_back(self, copy: torch.Tensor) -> None:
         """Follow a change of the copy."""
-        if _version(copy) != self._copy_version:
+        if num_writes(copy) != self._copy_version:
             self._write(copy)
             self._note_versions(copy)
-
-
-def _version(x: torch.Tensor) -> int:
-    return 0 if x.is_inference() else x._version
 
 
 def current_copies(tensors: Sequence[torch.Tensor]) -> list[tuple[torch.Tensor, CopyLink]]:
@@ -103,7 +100,7 @@ def detached_versions(tensors: Sequence[torch.Tensor]) -> list[int]:
     """Return the number of changes of each tensor that is such a result, or a view of one."""
     with plain():
         bases = [x if x._base is None else x._base for x in tensors]
-        return [_version(base) for base in bases if "_is_detached_copy" in vars(base)]
+        return [num_writes(base) for base in bases if "_is_detached_copy" in vars(base)]
 
 
 class GatheredCall:

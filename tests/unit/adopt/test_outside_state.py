@@ -5,9 +5,11 @@ import itertools
 import random
 import signal
 import time
+import tracemalloc
 from collections import defaultdict, deque, namedtuple
 from copy import deepcopy
 from dataclasses import dataclass
+from pathlib import Path
 from types import SimpleNamespace
 from weakref import WeakSet
 
@@ -16,7 +18,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from hpctrain.adopt.torch_fingerprint import fingerprint  # noqa: E402
+from hpctrain.adopt import torch_fingerprint  # noqa: E402
+from hpctrain.adopt.torch_fingerprint import Budget  # noqa: E402
 from hpctrain.adopt.torch_outside_state import OutsideState  # noqa: E402
 from hpctrain.run.saving.state_tree import decode, encode  # noqa: E402
 
@@ -58,12 +61,13 @@ class Start:
 
     def __init__(self, make_hooks, saved=None, same_batches=True, seed=0, ranks=1):
         torch.manual_seed(seed)
-        self.doubts = []
+        self.doubts, self.notes = [], []
         self.model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.Dropout(0.0), torch.nn.Linear(3, 1))
         self.hooks = make_hooks(self.model)
         self.optimizer = torch.optim.Adam([*self.model.parameters(), *self.hooks.weights()], 0.1)
-        world = SimpleNamespace(size=ranks, comm=SimpleNamespace(gather_objects=lambda value: [value]))
+        world = SimpleNamespace(size=ranks, rank=0, comm=SimpleNamespace(gather_objects=lambda value: [value]))
         self.run = SimpleNamespace(doubt=self.doubts.append, stepped_optimizers=WeakSet(), world=world)
+        self.run.note = self.notes.append
         self.run.saver = SimpleNamespace(add_cost=lambda seconds: None)
         roots = {"callback": self.hooks, "optimizer": self.optimizer}
         self.outside = OutsideState(self.run, self.model, lambda: roots, {})
@@ -375,7 +379,7 @@ class ChangingStream(Hooks):
 
 class FullBufferOfObjects(Hooks):
     def set_up(self, model):
-        self.buffer = deque([Count() for _ in range(1001)], 1001)
+        self.buffer = deque([Count() for _ in range(3000)], 3000)
 
     def step(self, model, number):
         self.buffer.append(Count())
@@ -478,15 +482,210 @@ def test_a_longer_schedule_keeps_its_table():
     assert (hooks.total, len(hooks.table)) == (8, 8)
 
 
+class Terms(Hooks):
+    """Constants beside what training changes, in each kind of container."""
+
+    fit = 1.0
+
+    def set_up(self, model):
+        self.terms = {"fit": self.fit, "decay": 0.0, "warm_up": 1.0, "classes": torch.full((2,), self.fit)}
+        self.nested = {"pair": (self.fit, 0), "stages": [{"rate": self.fit, "steps": 0}, self.fit]}
+        self.rebuilt, self.last = [self.fit, 0.0], Experience(self.fit, 0.0)
+
+    def begin(self, model):
+        self.of_hook = {"fit": self.fit, "anchor": model[0].weight.detach().sum(), "steps": 0}
+
+    def step(self, model, number):
+        self.terms["decay"] += 0.5
+        self.terms.pop("warm_up", None)
+        self.terms[f"after {number}"] = number
+        self.nested["pair"] = (self.nested["pair"][0], number + 1)
+        self.nested["stages"][0]["steps"] += 1
+        self.rebuilt, self.last = [self.rebuilt[0], number + 1.0], self.last._replace(reward=number + 1.0)
+        self.of_hook["steps"] += 1
+
+    def state(self):
+        return repr([self.terms, self.nested, self.rebuilt, self.last, {**self.of_hook, "anchor": None}])
+
+
+class EditedTerms(Terms):
+    fit = 5.0
+
+    def set_up(self, model):
+        super().set_up(model)
+        self.nested["added"] = 1
+
+
+def stored(version):
+    """`Start(Terms).train(range(2)).save()`, as it was written with this format."""
+    with np.load(Path(__file__).with_name(f"outside_state_format_{version}.npz")) as arrays:
+        return decode(dict(arrays).__getitem__)
+
+
+@pytest.mark.parametrize("version", [None, 3])
+def test_an_edit_beside_a_changed_entry_takes_effect(version):
+    saved = stored(version) if version else Start(Terms).train(range(2)).save()
+    start = Start(EditedTerms, saved)
+    assert start.hooks.state() == Start(EditedTerms).train(range(2)).hooks.state()
+    assert start.hooks.of_hook["anchor"] == Start(Terms).hooks.of_hook["anchor"]
+    (note,) = start.notes
+    restored, edited = note.split("; ")
+    assert "callback.terms['decay']" in restored
+    assert "callback.nested['stages'][0]['steps']" in restored
+    assert "fit" not in restored
+    assert "callback.terms, callback.nested" in edited
+    assert start.doubts == []
+
+    again = Start(Terms, start.save())  # without a step in between, and with the edit undone
+    assert again.hooks.state() == Start(Terms).train(range(2)).hooks.state()
+
+
+def test_format_2_is_restored_whole():
+    start = Start(Terms, stored(2))
+    assert start.hooks.state() == Start(Terms).train(range(2)).hooks.state()
+    assert start.doubts == []
+
+
+def test_a_shuffled_list_and_a_container_that_the_script_lacks_are_restored_whole():
+    class Shuffled(Hooks):
+        first = (0, 1, 2)
+
+        def set_up(self, model):
+            self.order, self.counts = [*self.first], None
+
+        def begin(self, model):
+            if self.first[0] == 0:
+                self.counts = {"limit": 9, "steps": 0}
+
+        def step(self, model, number):
+            self.order.reverse()
+            self.counts["steps"] += 1
+
+    saved = Start(Shuffled).train([0]).save()
+    Shuffled.first = (1, 2, 0)
+    hooks = Start(Shuffled, saved).hooks
+    assert (hooks.order, hooks.counts) == ([2, 1, 0], {"limit": 9, "steps": 1})
+
+
+class Frame:
+    def __init__(self, number):
+        self.number, self.positions = number, np.zeros(3)
+
+
+def mapped(folder):
+    np.lib.format.open_memmap(folder / "fields.npy", "w+", "float32", (2**25,))
+    return np.load(folder / "fields.npy", mmap_mode="r")
+
+
+LARGE_DATA = {
+    "transposed": lambda _: np.zeros((32, 1024, 1024), "float32").transpose(0, 2, 1),
+    "tensor": lambda _: torch.empty(32, 1024, 1024)[:, ::2],
+    "mapped": lambda folder: np.asarray(mapped(folder)),
+    "text": lambda _: "a" * 2**25,
+    "texts": lambda _: ["a" * 2**17] * 1000,
+    "frames": lambda _: [[Frame(number) for number in range(101)] for _ in range(70)],
+    "rows": lambda _: dict.fromkeys(range(200_000), (0.0, 1.0)),
+}
+
+
+@pytest.mark.parametrize("name", LARGE_DATA)
+def test_small_state_is_found_beside_large_data_that_are_not_read(name, tmp_path, monkeypatch):
+    data = LARGE_DATA[name](tmp_path)
+
+    class WithData(Hooks):
+        def set_up(self, model):
+            self.store, self.count = {"data": data, "reads": 0}, Count()
+            self.far = SimpleNamespace(a=SimpleNamespace(b=SimpleNamespace(c=[SimpleNamespace(count=Count())])))
+
+        def step(self, model, number):
+            self.store["reads"] += 1
+            self.far.a.b.c[0].count.steps += 1
+
+    sizes, checksum = [], torch_fingerprint._checksum
+    monkeypatch.setattr(torch_fingerprint, "_checksum", lambda array: sizes.append(array.nbytes) or checksum(array))
+    start = Start(WithData).train([0])
+    tracemalloc.start()
+    try:
+        saved = start.save()
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 2**24
+    assert max(sizes, default=0) < 1000
+    assert len(start.outside._search().slots) < Budget().num_objects + 100
+    resumed = Start(WithData, saved)
+    assert (resumed.hooks.store["reads"], resumed.hooks.far.a.b.c[0].count.steps) == (1, 1)
+    assert resumed.hooks.store["data"] is data
+    assert start.doubts == resumed.doubts == []
+    assert "too large to be searched for all changes: " in resumed.notes[0]
+
+
+@pytest.mark.parametrize("hooks", [ReferenceModel, Generators, SecondOptimizer, Rollouts, "bank"])
+def test_state_is_restored_when_no_bytes_are_left(hooks, monkeypatch):
+    class Bank(Hooks):
+        def set_up(self, model):
+            self.bank, self.mean, self.fixed = torch.zeros(10_000), np.zeros(10_000), torch.ones(10_000)
+
+        def step(self, model, number):
+            self.bank[number + 1] = 1.0  # which the sample misses
+            self.mean += 1
+
+        def factor(self):
+            return 1 + self.bank.sum() + self.mean[0]
+
+    hooks = Bank if hooks == "bank" else hooks
+    expected = Start(hooks).train(range(4)).result()
+    monkeypatch.setattr("hpctrain.adopt.torch_slots.Budget", lambda: Budget(num_bytes=0))
+    saved = Start(hooks).train(range(2)).save()
+    assert "callback.fixed" not in names_in(saved)
+    monkeypatch.undo()
+    start = Start(hooks, saved).train(range(2, 4))
+    assert (start.result(), start.doubts) == (expected, [])
+
+
+def test_ranks_keep_their_own_large_values_although_the_samples_agree(monkeypatch):
+    class Bank(Hooks):
+        def set_up(self, model):
+            self.own, self.shared = torch.zeros(10_000), torch.zeros(10_000)
+
+        def step(self, model, number):
+            self.own[1], self.shared[1] = number, 1.0
+
+    monkeypatch.setattr("hpctrain.adopt.torch_slots.Budget", lambda: Budget(num_bytes=0))
+    gathered = []
+    for rank in (0, 1):
+        start = Start(Bank, ranks=2).train([1 + rank])
+        start.run.world.comm.gather_objects = lambda value: gathered.append(value) or gathered
+        common, own = start.save()["outside"]
+    assert ([*common["entries"]], [*own["entries"]]) == (["callback.shared"], ["callback.own"])
+
+
+def test_data_do_not_seem_to_change_when_state_takes_more_of_the_budget(monkeypatch):
+    class Records(Hooks):
+        def set_up(self, model):
+            self.history = []
+            self.records = [{"x": np.ones(5000), "frame": Frame(0), "y": 1, "z": 2} for _ in range(150)]
+
+        def step(self, model, number):
+            self.history += [np.zeros(2)] * 20
+
+    monkeypatch.setattr("hpctrain.adopt.torch_slots.Budget", lambda: Budget(num_objects=1000, num_bytes=2**23))
+    start = Start(Records).train(range(2))
+    assert (names_in(start.save()), start.doubts) == ({"callback.history"}, [])
+
+
 def test_an_edited_script_is_told_what_it_lacks():
     saved = Start(ReferenceModel).train(range(2)).save()
     assert "callback.reference.0.weight" in Start(Hooks, saved).doubts[0]
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.bool, torch.complex64, torch.int64])
-@pytest.mark.parametrize("length", [1, 3, 33, 1000])
+@pytest.mark.parametrize(
+    "dtype", [torch.float32, torch.bfloat16, torch.bool, torch.complex64, torch.int64, torch.uint16]
+)
+@pytest.mark.parametrize("length", [1, 3, 33, 20_000])
 def test_a_fingerprint_sees_each_element(dtype, length):
     tensor = torch.zeros(length + 1, 2, dtype=dtype)[1:, 1]
+    fingerprint = Budget().fingerprint
     before = fingerprint(tensor)
     assert fingerprint(tensor.clone()) == before
     for index in {0, length // 2, length - 1}:
