@@ -11,7 +11,7 @@ import numpy as np
 
 from hpctrain.data.dataset import Preparation
 from hpctrain.data.grid_record import GridRecord
-from hpctrain.data.open_sources import source_options
+from hpctrain.data.open_sources import consent_to_grids, source_options
 from hpctrain.data.preparation_file import from_arrays, stored_layout, trained_marks
 from hpctrain.data.sources.as_trained import AsTrained
 from hpctrain.data.sources.channels import ChannelsFirst
@@ -63,7 +63,7 @@ def open_new(
         are_values=not len(saved["classes"]),
         trained_shape=shape,
         trained_grids=GridRecord.from_arrays(saved),
-        other_grid=settings.changed if "grids" in saved else "as stored",
+        other_grid=consent_to_grids(settings) if "grids" in saved else "as stored",
         is_streamed=not has_targets or (settings.order == "chunks" and kind == "parquet"),
         marks=trained_marks(settings, saved),
         trained_columns=_trained_columns(settings, saved, [*features, target]),

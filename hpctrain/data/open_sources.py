@@ -37,7 +37,7 @@ def open_sources(
     if saved and (saved.is_resumed or len(saved.arrays["features"])) and not saved.has_new_weights:
         options = replace(options, marks=trained_marks(settings, saved.arrays))
     if saved:
-        options = replace(options, trained_grids=saved.grids, other_grid=saved.other_grid(settings.changed))
+        options = replace(options, trained_grids=saved.grids, other_grid=saved.other_grid(consent_to_grids(settings)))
     sources = [_open(settings, options, ranks)]
     if saved and (columns := ranks.once(partial(saved.columns, sources[0], settings.target_name))):
         options = replace(options, features=columns[0], categories=columns[1])
@@ -155,6 +155,11 @@ def _on_grids_of(source: Source, options: SourceOptions, settings: Data) -> Sour
     accepted = options.trained_grids.accepted if options.trained_grids else ()
     other_grid = _among_first_files(settings) if options.other_grid == "new run" else options.other_grid
     return replace(options, trained_grids=replace(source.grids, accepted=accepted), other_grid=other_grid)
+
+
+def consent_to_grids(settings: Data) -> OtherGrid:
+    """Which other grids than those of training the settings accept."""
+    return _among_first_files(settings) if settings.other_regions == "accept" else settings.changed
 
 
 def _among_first_files(settings: Data) -> OtherGrid:

@@ -44,7 +44,7 @@ _GZIP_WINDOW = 16 + zlib.MAX_WBITS  # selects the header and checksum of gzip
 # Settings that change no finding. What the paths lead to is in the stamp.
 _WITHOUT_EFFECT = {
     "path", "test_path", "mix", "changed", "partition", "prefetch", "workers", "cache_dir",
-    "retries", "timeout_seconds", "decoded_copy", "chunk_order",
+    "retries", "timeout_seconds", "decoded_copy", "chunk_order", "other_regions",
 }  # fmt: skip
 _DAMAGE = (zlib.error, ValueError, TypeError, LookupError, AttributeError, RecursionError)
 _CURRENT: ContextVar[SurveyRecord | None] = ContextVar("survey_record", default=None)
@@ -170,8 +170,8 @@ def findings_about(
         return UNRECORDED
     conditions = settings.model_dump(mode="json", exclude=_WITHOUT_EFFECT, exclude_defaults=True)
     # The findings of 0.3.0 do not name this setting, and hold only if it is true.
-    if not conditions.pop("legacy_files", False) and settings.source in ("csv", "images"):
-        conditions["legacy_files"] = False
+    if conditions.pop("legacy_files", False) is not True and settings.source in ("csv", "images"):
+        conditions["legacy_files"] = settings.legacy_files
     return record.identify(files or (), [path for path in paths if path], ranks).given(sorted(conditions.items()))
 
 

@@ -62,7 +62,7 @@ class FileInputs(ArrayInputs):
         self.num_incomplete = 0
         self._columns = KeptColumns(self._new.stored)
         self._columns.find_types(keep, ranks)
-        has_underscores = isinstance(self._new.stored, Images) and not self._settings.legacy_files
+        has_underscores = isinstance(self._new.stored, Images) and self._settings.legacy_files is not True
         self.identity = files_digest(self._settings.path, ranks, HIDDEN_AMONG_IMAGES if has_underscores else HIDDEN)
         zeros = self._zeros().to_reconstruct() if job.reconstructs else self._zeros()
         stored = self._new.stored

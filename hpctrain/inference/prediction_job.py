@@ -68,7 +68,7 @@ def write_predictions(
         stack.enter_context(access.umask())
         missing = ranks.once(lambda: folder.open(record, access, stack))
         stack.enter_context(access.umask(folder.path))
-        predictor = Predictor(part, inputs, missing, batch_size, kept, tap)
+        predictor = Predictor(part, inputs, missing, batch_size, kept, tap, makes_dates=not run.job.run.compat)
         if dimensions := inputs.prediction_metadata.get("dimensions"):
             run.note(f"each prediction has the dimensions {dimensions}, with coordinates in the order of training")
         tell = partial(tell_supervisor, access, world.group.size // run.mesh.axes["data"])

@@ -16,22 +16,23 @@ from hpctrain.job.problem import settings_error
 from hpctrain.job.record import JobRecord
 from hpctrain.job.settings import Job
 from hpctrain.job.source import JobSource
-from hpctrain.launch.environment import given_settings
+from hpctrain.launch.environment import compat_settings, given_settings
 
 # The settings that are taken from the record, and those that a user may give, by section. "*" stands for all.
 _RECORDED = {
     "data": "*",
     "model": "*",
     "task": "*",
-    "run": "name seed",
+    "run": "name seed compat",
     "training": "dtype loss label_smoothing class_weights precision channels_last metrics positive_class ignored_label",
 }
 _CHANGEABLE = {
     "data": "source target text missing header delimiter decimal encoding skip_lines max_tokens packing cache_dir "
-    "missing_marks unseen_categories workers prefetch retries timeout_seconds changed series netcdf decoded_copy",
+    "missing_marks unseen_categories workers prefetch retries timeout_seconds changed series netcdf decoded_copy "
+    "other_regions",
     "model": "engine factory pretrained",
     "task": "factory options",
-    "run": "device threads",
+    "run": "device threads compat",
     "training": "precision compile metrics positive_class ignored_label",
     "parallel": "data tensor pipeline domain experts shard shard_group order cut sequence_parallel",
     "comm": "*",
@@ -52,6 +53,7 @@ _OF_ONE_START = (
     "data.cache_dir",
     "data.decoded_copy",
     "data.changed",
+    "data.other_regions",
     "data.unseen_categories",  # the samples before a refusal had none
     "data.missing=",  # see `PredictionFolder.check`; not data.missing_marks
 )
@@ -95,7 +97,8 @@ def restored_job(record: JobRecord, settings: Sequence[str], path: str) -> Job:
     if path:
         recorded.pop("data.legacy_records", None)
     recorded.pop("data.partition", None)  # it belongs to the mesh of training
-    source = inherit(JobSource(None, settings, is_empty=True), replace(record, settings=recorded, before_choice={}))
+    given = JobSource(None, [*compat_settings(), *settings], is_empty=True)
+    source = inherit(given, replace(record, settings=recorded, before_choice={}))
     job = job_of(source, is_complete=False)
     if problems := [problem.text for problem in check_composition(job)]:
         raise settings_error(problems)

@@ -28,6 +28,7 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "run.stage_keep": {"run.stage": ("node",)},
     "data.features": {"data.source": (*_TABLES, *_ARRAYS, *_FIELDS)},
     "data.ignore": {"data.source": (*_TABLES, *_ARRAYS)},
+    "data.other_regions": {"data.source": _ARRAYS},
     "data.split_column": {"data.source": (*_TABLES, *_ARRAYS, "jsonl", "conll")},
     "data.time_format": {"data.split": ("time",)},
     "data.digits_as_dates": {"data.split": ("time",)},

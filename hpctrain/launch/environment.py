@@ -457,8 +457,8 @@ def default_parts(environ: Mapping[str, str] = os.environ) -> str:
 def compat_variable(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
     """HPCTRAIN_COMPAT if it is set, for a launch that may not pass it on. Raises SettingsError for a wrong value."""
     release = environ.get(_COMPAT, "")
-    if release not in ("", "0.1"):
-        raise SettingsError(f'{_COMPAT}={release!r}: set it to "0.1" for the meanings of version 0.1.0, or unset it')
+    if release not in ("", "0.1", "0.2"):
+        raise SettingsError(f'{_COMPAT}={release!r}: set it to "0.1" or "0.2" for those meanings, or unset it')
     return {_COMPAT: release} if release else {}
 
 

@@ -130,7 +130,7 @@ class ImageClassification(Classifier):
 
     @property
     def _legacy(self) -> LegacyReader:
-        return "tuning" if self._data.legacy_files or self._data.legacy_records else ""
+        return "tuning" if self._data.legacy_files is True or self._data.legacy_records else ""
 
     def _list(self, root: Place, *, has_classes: bool) -> PackedList:
         """The name and the size of each image below a folder. All ranks."""

@@ -175,7 +175,7 @@ class TextTask(PretrainedTask):
         data = self._data
         share_data_keys((path,), self._ranks)
         files = self._corpus_files(path, legacy=False)
-        options: dict[str, Any] = {"encoding": data.encoding, "legacy_files": data.legacy_files}
+        options: dict[str, Any] = {"encoding": data.encoding, "legacy_files": data.legacy_files is True}
         blocks = partial(blocks_of, data.source, files, by_line=True, with_empty_rows=True, **options)
         return RecordFiles(path, blocks, has_only_texts=data.source == "csv")
 
@@ -247,7 +247,7 @@ class TextTask(PretrainedTask):
             files,
             encoding=data.encoding,
             legacy=data.legacy_records,
-            legacy_files=data.legacy_files,
+            legacy_files=data.legacy_files is True,
             **options,
         )
 
@@ -297,7 +297,7 @@ class TextTask(PretrainedTask):
             key.append(data.encoding)
         if not data.legacy_records:  # a legacy run finds the entry that it began with, and no other run does
             key += [tokenizer.truncation_side, tokenizer.split_special_tokens, self.config.get_text_config().vocab_size]
-        if data.source == "csv" and not (data.legacy_records or data.legacy_files):
+        if data.source == "csv" and not (data.legacy_records or data.legacy_files is True):
             key.append("a bare NA is null")
         inferred: list[str] = []
         has_fields = data.source not in ("text", "stdlib")

@@ -20,7 +20,7 @@ Values = dict[str, Any]
 PLACEHOLDER = re.compile(r"(?<!\$)\{([\w.-]+)\}")  # ${name} is an interpolation of Hydra
 
 _OPTION = re.compile(r"--?[A-Za-z]")
-_OPERATIONAL = ("run", "checkpoint", "comm", "data.workers", "data.prefetch", "data.cache_dir")
+_OPERATIONAL = ("run", "checkpoint", "comm", "data.workers", "data.prefetch", "data.cache_dir", "data.other_regions")
 _EXCEPTIONS = ("run.seed", "checkpoint.keep_best", "checkpoint.best_mode")
 
 

@@ -260,7 +260,7 @@ def load_model(
     shapes = decoding.sample_shape, decoding.target_shape, decoding.channels_last
     kinds = draw, decoding.is_binary, job.reads_text
     model = TrainedModel(module, checkpoint.step, features, prepare, compute, job.reconstructs, *shapes, *kinds)
-    model = replace(model, _grids=GridRecord.from_arrays(arrays), _legacy_files=job.data.legacy_files)
+    model = replace(model, _grids=GridRecord.from_arrays(arrays), _legacy_files=job.data.legacy_files is True)
     marks = trained_marks(job.data, arrays).setting
     return replace(model, _missing_marks=marks, _ignores_unseen=job.data.unseen_categories == "ignore")
 

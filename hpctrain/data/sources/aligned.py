@@ -105,7 +105,10 @@ class Aligner:
             raise DataError(f"{where}: {shown}. Store the data on the grid of training")
         needs_consent = self._other_grid == "refuse" or (self._other_grid == "regions" and not self._has_same_units)
         if needs_consent and not {*self.differences} <= {*self._trained.accepted}:
-            raise DataError(f"{where}: {shown}. Convert the data, or set data.changed=accept to use them as they are")
+            advice = "Convert the data, or set data.changed=accept to use them as they are"
+            if self._has_same_units:
+                advice += ". data.other_regions=accept, or HPCTRAIN_COMPAT=0.2, accepts only other coordinates"
+            raise DataError(f"{where}: {shown}. {advice}")
         self.notes = [*dict.fromkeys([*self.notes, shown] if shown else self.notes)]
 
     def _aligned(self, name: str, rows: RowArray, trained: SampleGrid) -> RowArray:

@@ -100,7 +100,7 @@ class Csv(Source):
             raise DataError(f"{path} is empty{below}")
         self.names, facts = self._read_head(options)
         self._quoted_places: set[int] = set()  # the columns in which a bare NA is missing
-        if self.marks.setting == "auto" and not options.legacy_files:
+        if self.marks.setting == "auto" and options.legacy_files is not True:
             self._quoted_places.update(options.catalog.get("quoted", self._find_quoted_columns))
         head = self._first_samples(_HEAD_RECORDS)
         known, index = Names(self.names, "column", path), index_names(self.names)

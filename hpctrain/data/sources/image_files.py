@@ -18,8 +18,8 @@ from hpctrain.data.sources.remote import RemotePath
 from hpctrain.data.sources.source import import_for
 from hpctrain.errors import DataError
 
-LegacyReader = Literal["", "job", "tuning"]
-"""With `data.legacy_files`, the kind of run whose files and pixels in 0.3.0 must be kept; else empty."""
+LegacyReader = Literal["", "job", "tuning", "listing"]
+"""With `data.legacy_files`, the kind of run whose files and pixels in 0.3.0 must be kept, or "listing"; else empty."""
 HIDDEN_AMONG_IMAGES = (".", "__MACOSX")  # cameras write names such as _DSC0001.JPG
 
 _LEGACY_ENDINGS = {".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".webp"}
@@ -51,6 +51,8 @@ def list_images(
     else:
         listing = walk(root, HIDDEN_AMONG_IMAGES)
     images = [file for file in listing.files if file.suffix.lower() in endings]
+    if legacy == "listing":
+        images = [file for file in images if _was_listed(root, file)]
     if has_classes:
         images = [file for file in images if len(parts_below(root, file)) > 1]
     if not images:
@@ -59,7 +61,7 @@ def list_images(
     notes = [*_notes_on_classes(root, images)] if has_classes else []
     notes += listing.notes_on_rest(images)
     if _has_16_bits(images[0]):
-        if not legacy:
+        if legacy in ("", "listing"):
             _refuse_black(root, images)
         notes.append(
             f"{root}: of 16 bits per colour, the highest 8 are read. If the images use only a part of the range up to "
@@ -72,6 +74,12 @@ def list_images(
     if _has_frames(images[0]):
         notes.append(f"{images[0]} has several frames or pages: of each such file, only the first is read")
     return images, (*notes,)
+
+
+def _was_listed(root: Place, file: Place) -> bool:
+    """Version 0.2.0 rightly left out masks in TIFF and folders such as `_old`, but not files such as _DSC0001.JPG."""
+    folders = parts_below(root, file)[:-1]
+    return file.suffix.lower() in _LEGACY_ENDINGS and not any(name.startswith("_") for name in folders)
 
 
 def _list_each_class(root: Place, walk: Callable[[Place, tuple[str, ...]], FolderListing]) -> FolderListing:

@@ -104,9 +104,9 @@ def is_image_shape(shape: tuple[int, ...]) -> bool:
     return len(shape) == 3 and shape[0] in (1, 3)
 
 
-def legacy_reader(legacy_files: bool) -> LegacyReader:
+def legacy_reader(legacy_files: bool | str) -> LegacyReader:
     """The reader of a job with this value of `data.legacy_files`."""
-    return "job" if legacy_files else ""
+    return "job" if legacy_files is True else ""
 
 
 def decode_image(file: Any, shape: tuple[int, ...], legacy: LegacyReader = "", pattern: str = _TRAINED) -> np.ndarray:
@@ -116,7 +116,8 @@ def decode_image(file: Any, shape: tuple[int, ...], legacy: LegacyReader = "", p
     if image.size != (width, height):
         raise DataError(
             f"{file} is {_pixels(image.size)}, but {pattern} is {_pixels((width, height))}: all images must have "
-            "the same size. To leave a file or a folder out, begin its name with a dot"
+            "the same size. To leave a file or a folder out, begin its name with a dot. HPCTRAIN_COMPAT=0.2 also "
+            "leaves out folders with _ in front, and formats such as TIFF"
         )
     if channels == 1 and image.mode != "L":
         raise DataError(f"{file} is in colour ({image.mode}), but {pattern} is greyscale")
@@ -135,7 +136,8 @@ def _list_images(root: Place, options: SourceOptions) -> tuple[PackedList, Mappi
     has_classes = options.targets == "read"
     if options.is_streamed and root.is_file():
         return FileList.entries_of(root, [root]), {}, ()
-    images, notes = list_images(root, has_classes=has_classes, legacy=legacy_reader(options.legacy_files))
+    legacy: LegacyReader = "listing" if options.legacy_files == "listing" else legacy_reader(options.legacy_files)
+    images, notes = list_images(root, has_classes=has_classes, legacy=legacy)
     classes = Counter(parts_below(root, file)[0] for file in images)
     if {name.lower() for name in classes} <= _PARTS and not options.is_streamed:
         first, *_ = sorted(classes, key=lambda name: "train" not in name.lower())

@@ -92,7 +92,7 @@ class SourceOptions:
     trained_columns: tuple[str, ...] = ()
     trained_target: str = ""
     empty_rows: Literal["none", "inner", "all"] = "none"
-    legacy_files: bool = False
+    legacy_files: bool | Literal["listing"] = False
     legacy_netcdf: bool = False
     catalog: Catalog = field(default_factory=Catalog, compare=False, repr=False)
 

@@ -220,6 +220,11 @@ class Data(Section):
         description="what to do if a continued run (run.resume) finds other data than before, or if arrays have other "
         "coordinates or units than in training; accept: continue, if number and shape of the samples are the same",
     )
+    other_regions: Literal["refuse", "accept"] = Field(
+        "refuse",
+        description="hdf5, npy: arrays with other coordinates than in training, but the same shape and units; like "
+        "data.changed, it holds for one start",
+    )
     prefetch: int = Field(2, ge=0, description="batches prepared in the background; 0: none")
     workers: int = Field(0, ge=0, le=1024, description="tasks: processes of each rank that read samples; 0: none")
     decoded_copy: Literal["auto", "memory", "disk", "none"] = Field(
@@ -263,10 +268,11 @@ class Data(Section):
         description="task.kind: read records and folders as runs did whose job.json lacks this setting; "
         "they resume with true",
     )
-    legacy_files: bool = Field(
+    legacy_files: Annotated[bool | Literal["listing"], Words('true, false or "listing"')] = Field(
         False,
         description="images, csv: find and read files as runs did whose job.json lacks this setting; they resume with "
-        "true",
+        "true. listing, not for tuning: only leave out folders with _ in front, and formats besides PNG, JPEG, BMP "
+        "and WebP",
     )
     chat_template: str = Field("", description="causal_lm: a Jinja template for chats; empty: that of the tokenizer")
     cache_dir: FilePath = Field(

@@ -35,10 +35,10 @@ class Run(Section):
     match_by_order: bool = Field(
         False, description="a script never skips a run, so those that state the same are resumed by their order"
     )
-    compat: Literal["", "0.1"] = Field(
+    compat: Literal["", "0.1", "0.2"] = Field(
         "",
-        description="0.1: keep the meanings that a program had with version 0.1.0; default: the environment variable "
-        "HPCTRAIN_COMPAT",
+        description="keep the meanings that a program had with version 0.1.0 or 0.2.0; default: the environment "
+        "variable HPCTRAIN_COMPAT",
     )
     private: bool = Field(
         False, description="only the owner can use the files of the run; always so with encryption or privacy"

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 def reporters_of(run: RunState, settings: Mapping[str, Any]) -> Sequence[Reporter]:
     """Those of rank 0. `settings` has a table for each section."""
     asked, run_dir = run.settings.run, run.run_dir
-    writes_null = asked.has_old_meanings or run.settings.privacy.is_on  # a private run withholds its accuracy
+    writes_null = bool(asked.compat) or run.settings.privacy.is_on  # a private run withholds its accuracy
     reporters: Sequence[Reporter] = (
         Metrics(run_dir.metrics, asked.log_every, writes_null_accuracy=writes_null),
         progress(asked.progress, asked.log_every),

@@ -166,7 +166,7 @@ def _changes(source: JobSource, job: Job, record: JobRecord) -> dict[str, str]:
 
 
 def _notes_on_defaults(source: JobSource, job: Job) -> list[str]:
-    notes = [old_meanings.NOTE] if job.run.has_old_meanings else []
+    notes = [old_meanings.NOTE.format(job.run.compat)] if job.run.compat else []
     is_other_job = job.data.source != "digits" or job.model.factory
     packaged = [f"{name}={written(value)}" for name, value in source.packaged_settings().items() if name != "run.name"]
     if is_other_job and packaged:

@@ -20,6 +20,7 @@ from hpctrain.inference.file_data import open_labelled
 from hpctrain.inference.file_inputs import open_unlabelled
 from hpctrain.inference.settings import restored_job
 from hpctrain.job.record import read_record
+from hpctrain.launch.environment import compat_settings
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.slabs import WHOLE
 from hpctrain.train.job_data import JobData
@@ -74,7 +75,7 @@ def folder(tmp_path: Path) -> Path:
 
 def recorded(settings: list[str], *, is_legacy: bool):
     """The job of a later command. A record of 0.3.0 lacks data.legacy_files."""
-    tables = load_job(None, [*settings, "data.test_fraction=0"]).model_dump()
+    tables = load_job(None, [*compat_settings(), *settings, "data.test_fraction=0"]).model_dump()
     if is_legacy:
         del tables["data"]["legacy_files"]
     return restored_job(read_record(Path("job.json"), json.dumps(tables)), [], "")
@@ -88,7 +89,7 @@ def check_job(folder: Path, expected: dict[str, np.ndarray], *, is_legacy: bool)
     scored = open_labelled(job, data.preparation, str(folder), Group(Solo()), MESH)
     unlabelled = open_unlabelled(job, data.preparation, str(folder), Group(Solo()), MESH)
     kinds = np.asarray, False, (3, *INK.shape), (), False, None
-    model = TrainedModel(None, 0, (), from_arrays(data.preparation), *kinds, _legacy_files=job.data.legacy_files)
+    model = TrainedModel(None, 0, (), from_arrays(data.preparation), *kinds, _legacy_files=is_legacy)
     rows = np.arange(len(data.train))
     for pixels in (
         data.train.read(rows)[0],
@@ -119,6 +120,13 @@ def check_tuning(folder: Path, expected: dict[str, np.ndarray], *, is_legacy: bo
         wanted = task.preprocessor(images, return_tensors="pt")["pixel_values"]
         np.testing.assert_allclose(inputs["pixel_values"], wanted, atol=1e-6)
     return task.report
+
+
+def test_a_program_for_0_2_keeps_its_folders_and_formats_but_no_misreading(folder: Path, monkeypatch) -> None:
+    monkeypatch.setenv("HPCTRAIN_COMPAT", "0.2")
+    expected = {name: image for name, image in IMAGES.items() if name[0] != "_" and name[-3:] not in ("tif", "gif")}
+    assert "a/_DSC0001.JPG" in expected
+    assert any("files that are not read" in note for note in check_job(folder, expected, is_legacy=False))
 
 
 @pytest.mark.parametrize("check", [check_job, check_tuning])

@@ -114,6 +114,13 @@ def test_other_grids_need_consent(trained, tmp_path, layout, difference):
         with pytest.raises(DataError, match=f"{difference}.*data.changed=accept"):
             read()
         assert_same_samples(read(changed="accept"), trained)
+        if "units" in layout:
+            with pytest.raises(DataError, match=r"as they are$"):
+                read(other_regions="accept")
+        else:
+            with pytest.raises(DataError, match=r"HPCTRAIN_COMPAT=0\.2"):
+                read()
+            assert_same_samples(read(other_regions="accept"), trained)
     assert "but in training" in " ".join(train(path, trained.preparation, is_resumed=False).report)
     accepted = train(original, test_path=path, changed="accept")
     assert_same_samples(train(original, accepted.preparation, test_path=path).test.read, trained)

@@ -1,11 +1,15 @@
 """HPCTRAIN_COMPAT changes defaults, and reaches the ranks. Without a job file, a note lists the packaged settings."""
 
+import inspect
+import json
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from hpctrain.errors import SettingsError
+from hpctrain.inference.settings import restored_job
+from hpctrain.job.record import read_record, record_content
 from hpctrain.launch.interpreter import Interpreter
 from hpctrain.run.start.load import load_continued
 from hpctrain.slurm.resources import SlurmResources
@@ -70,8 +74,41 @@ def test_own_data_without_a_job_file_get_a_note_on_the_packaged_settings(table):
     assert load_continued(None, []).notes == ()
 
 
-@pytest.mark.parametrize(("compat", "marks"), [("0.1", "everywhere"), ("", "auto")])
+@pytest.mark.parametrize(("compat", "marks"), [("0.1", "everywhere"), ("0.2", "everywhere"), ("", "auto")])
 def test_na_among_the_labels_of_a_csv_file_is_missing_as_it_was(tmp_path, compat, marks):
     (tmp_path / "a.csv").write_text("a,label\n1,NA\n")
     settings = [f"run.compat={compat}", "data.source=csv", f"data.path={tmp_path / 'a.csv'}"]
     assert load_continued(None, settings).job.data.missing_marks == marks
+
+
+def test_0_2_has_none_of_the_meanings_of_0_1(table, monkeypatch):
+    monkeypatch.setenv("HPCTRAIN_COMPAT", "0.2")
+    loaded = load_continued(None, table)
+    assert loaded.notes[0] == "run.compat=0.2 (HPCTRAIN_COMPAT=0.2): the program has the meanings of version 0.2.0"
+    assert (loaded.job.run.has_old_meanings, loaded.job.run.match_by_order) == (False, False)
+
+
+@pytest.mark.parametrize("compat", ["0.1", "0.2"])
+def test_options_are_what_toml_makes_of_them_except_for_switches(compat, monkeypatch):
+    def create(size: str, layers: list, bias: bool):
+        pass
+
+    def received(*words):
+        job = load_continued(None, ["task.factory=a:B", *(f"task.options.{word}" for word in words)]).job
+        return job.task.options_for(inspect.signature(create))
+
+    assert received("size=64", "layers=64,32") == {"size": "64", "layers": (64, 32)}
+    with pytest.raises(SettingsError, match=r"HPCTRAIN_COMPAT=0\.2"):
+        received("layers=a-b")
+    monkeypatch.setenv("HPCTRAIN_COMPAT", compat)
+    assert received("size=64", "layers=a-b", "bias=False") == {"size": 64, "layers": "a-b", "bias": False}
+
+
+@pytest.mark.parametrize(("in_training", "now"), [("", ""), ("", "0.2"), ("0.2", ""), ("", "0.1")])
+def test_later_commands_take_other_regions_by_the_variable_or_the_record(in_training, now, monkeypatch):
+    Path("a.nc").touch()
+    job = load_continued(None, ["data.source=hdf5", "data.path=a.nc", f"run.compat={in_training}"]).job
+    record = read_record(Path("job.json"), json.dumps(record_content(job, job)))
+    monkeypatch.setenv("HPCTRAIN_COMPAT", now)
+    data = restored_job(record, [], "b.nc").data
+    assert (data.other_regions, data.changed) == ("accept" if in_training or now else "refuse", "refuse")
