@@ -20,7 +20,9 @@ if TYPE_CHECKING:  # --help loads no NumPy
     from hpctrain.checkpoint.frozen_base import FrozenBase
     from hpctrain.checkpoint.reader import Checkpoint
 
-_EXPORT_SETTINGS = "task.options.NAME=..., task.factory=..., model.pretrained=... and data.changed=accept"
+_EXPORT_SETTINGS = (
+    "task.options.NAME=..., task.factory=..., model.pretrained=..., data.changed=... and checkpoint.canary=..."
+)
 _EPILOG = """\
 PATH is a run directory, its checkpoints, or one checkpoint; `show` and `export` take the newest that is complete.
 A PATH without a command is verified.
@@ -205,7 +207,9 @@ def _export(given: Namespace) -> int:
 def _check_export_options(given: Namespace) -> None:
     of_weights = given.dtype or given.max_shard_size
     for setting in given.settings:
-        if not re.match(r"(task\.options[^=]*|task\.factory|model\.pretrained|data\.changed)=", setting):
+        if not re.match(
+            r"(task\.options[^=]*|task\.factory|model\.pretrained|data\.changed|checkpoint\.canary)=", setting
+        ):
             raise InputError(f'"{setting}" is none of {_EXPORT_SETTINGS}')
     if given.adapter and given.format != "pretrained":
         raise InputError("--adapter needs --format pretrained")

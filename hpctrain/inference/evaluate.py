@@ -30,7 +30,7 @@ Score a run on labelled data, with all ranks. The run is only read, and may stil
 For a classifier, scores.png beside that file has the confusion matrix. For forecasts of fields it has the
 error by lead, and scores-maps.png has one forecast beside the truth.
 """
-_OF_RANKS = ("run.", "comm.", "parallel.")  # settings that change no score
+_OF_RANKS = ("run.", "comm.", "parallel.", "checkpoint.")  # settings that change no score
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

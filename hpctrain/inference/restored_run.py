@@ -38,10 +38,8 @@ from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.security.keyring import Keyring
 from hpctrain.train.build_trainer import import_engine, job_task
-from hpctrain.train.canary.canary import ENTRY
-from hpctrain.train.canary.lost_attributes import restore_attributes
+from hpctrain.train.canary.enforce import enforce_canary
 from hpctrain.train.canary.of_job import canary_of
-from hpctrain.train.canary.verdicts import asks_for_change
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.recorded_survey import read_survey
 from hpctrain.train.task_kind import kind_of
@@ -195,7 +193,8 @@ class RestoredRun:
             self.task.load_state()  # after `model`, as in a resumed run
             self._notes += self.task.notes
         self.checkpoint.release()
-        self._check_canary(part, data)
+        if job.checkpoint.canary:
+            self._check_canary(part, data)
         weights = describe_weights(self.checkpoint, ema=self._given.ema)
         self.say(f"{self.run_dir.path}: {weights}, on {count(self.world.group.size, 'rank')} ({part.engine.device})")
         for note in dict.fromkeys([*self._notes, *data.report]):
@@ -206,20 +205,15 @@ class RestoredRun:
         job, state = self.job, self.checkpoint.state
         if job.task.factory:
             data = self.task.training_data(self.mesh)
-        canary = canary_of(part, data, job.task, job.model)
-        has_ema = bool(self._given.ema and self.checkpoint.names(EMA))
-        verdict = canary.check(state, has_ema=has_ema)
-        if not verdict:
-            return
-        is_asked = asks_for_change(self._changed_settings(), state.get(ENTRY, {}), canary.probe.arguments)
-        is_accepted = is_asked or job.data.changed == "accept"
-        restored = ""
-        if verdict.remedy and not is_accepted and job.task.factory:
-            restored = restore_attributes(canary, self.task.task, state, has_ema=has_ema)
-        if restored:
-            self._notes.append(restored)
-        else:
-            verdict.enforce(self._notes.append, is_accepted=is_accepted)
+        lacks_samples = job.model.factory and not job.has_task and self._given.data
+        canary = canary_of(part, None if lacks_samples else data, job.task, job.model)
+        if lacks_samples and canary.verdicts(state).causes():  # only then are the training data worth opening
+            with suppress(InputError):
+                data = open_labelled(job, self._preparation, "", self.world.group, self.mesh)
+                canary = canary_of(part, data, job.task, job.model)
+        has_ema, is_accepted = bool(self._given.ema and self.checkpoint.names(EMA)), job.data.changed == "accept"
+        settings = self._changed_settings()
+        enforce_canary(canary, state, settings, self._notes.append, has_ema=has_ema, is_accepted=is_accepted)
 
     def _changed_settings(self) -> list[str]:
         """Those of the command that do not repeat a recorded value."""
@@ -229,7 +223,8 @@ class RestoredRun:
 
     def check_prediction(self, part: TaskOnRank) -> None:
         """Raise ModelError if a task would predict something that it has not validated."""
-        if self.job.task.factory and (verdict := self.task.check_prediction(part.engine.module, self.mesh)):
+        is_checked = self.job.task.factory and self.job.checkpoint.canary
+        if is_checked and (verdict := self.task.check_prediction(part.engine.module, self.mesh)):
             verdict.enforce(self.note, is_accepted=self.job.data.changed == "accept")
 
     def _load_weights(self, part: TaskOnRank) -> None:

@@ -24,6 +24,7 @@ _RECORDED = {
     "model": "*",
     "task": "*",
     "run": "name seed compat",
+    "checkpoint": "canary",
     "training": "dtype loss label_smoothing class_weights precision channels_last metrics positive_class ignored_label",
 }
 _CHANGEABLE = {
@@ -33,6 +34,7 @@ _CHANGEABLE = {
     "model": "engine factory pretrained",
     "task": "factory options",
     "run": "device threads compat",
+    "checkpoint": "canary",
     "training": "precision compile metrics positive_class ignored_label",
     "parallel": "data tensor pipeline domain experts shard shard_group order cut sequence_parallel",
     "comm": "*",
@@ -44,6 +46,7 @@ _OF_ONE_START = (
     "parallel.",
     "comm.",
     "run.",
+    "checkpoint.canary",
     "training.compile",
     "model.engine",
     "data.workers",

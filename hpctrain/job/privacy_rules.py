@@ -44,7 +44,7 @@ _SAFE_KEYS = {
     "comm": "algorithm tuning_file check stall_seconds stall_action thread_level verify_every verify_action "
     "bucket_bytes device_path",
     "checkpoint": "every_steps every_minutes automatic background snapshot_seconds keep keep_best best_mode backup "
-    "own_save_seconds backup_keep keep_base encryption key_file key_command",
+    "own_save_seconds backup_keep keep_base canary encryption key_file key_command",
     "privacy": "noise epsilon delta clip_norm accountant replay public_holdout test_key",
 }
 SAFE = frozenset(f"{section}.{key}" for section, keys in _SAFE_KEYS.items() for key in keys.split())

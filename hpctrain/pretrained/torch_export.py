@@ -25,9 +25,8 @@ from hpctrain.pretrained.torch_export_weights import save_merged
 from hpctrain.pretrained.torch_generate import end_tokens
 from hpctrain.pretrained.torch_task import PretrainedTask
 from hpctrain.torch_support.torch_eager import uncompiled
-from hpctrain.train.canary.canary import ENTRY
+from hpctrain.train.canary.enforce import enforce_canary
 from hpctrain.train.canary.torch_alone import canary_alone
-from hpctrain.train.canary.verdicts import asks_for_change
 from hpctrain.train.task import Task
 from hpctrain.train.tasks.find_task import check_arguments, create_task
 from hpctrain.train.tasks.kinds import task_class
@@ -61,10 +60,9 @@ def export_pretrained(
     if tuned:
         for note in tuned.report:
             _note(note)
-    canary = canary_alone(trained, data, job.task)
-    if verdict := canary.check(checkpoint.state, has_ema=bool(ema and checkpoint.names(EMA))):
-        is_asked = asks_for_change(settings, checkpoint.state.get(ENTRY, {}), canary.probe.arguments)
-        verdict.enforce(_note, is_accepted=is_accepted or is_asked)
+    if job.checkpoint.canary:
+        canary, has_ema = canary_alone(trained, data, job.task), bool(ema and checkpoint.names(EMA))
+        enforce_canary(canary, checkpoint.state, settings, _note, has_ema=has_ema, is_accepted=is_accepted)
     what = "the model with its adapter merged" if hasattr(model, "peft_type") else "the model"
     if dtype == "stored":
         dtype = _stored_dtype(tuned.folder) if tuned else ""

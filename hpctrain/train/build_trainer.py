@@ -83,6 +83,9 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         state |= {"lanes": lanes.checksum, "chunk_order": job.data.chunk_order}
         notes += data.train.chunks.notes(plan.num_replicas)
     scorer = Scorer(part, job, run.note)
+    canary = None
+    if job.checkpoint.canary:
+        canary = canary_of(part, part.data, job.task, job.model, is_private=job.privacy.is_on)
     run.reports.find_device_path(part.synchronizer)
     run.startup.end("model")
     balance = None
@@ -106,7 +109,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         model_name=part.model_name,
         numbers=part.numbers,
         scorer=scorer,
-        canary=canary_of(part, part.data, job.task, job.model, is_private=job.privacy.is_on),
+        canary=canary,
         expected=part.expected,
         trial_steps=timed,
         notes=(*plan.notes, *notes, *part.notes, *scorer.notes, *_unused_arithmetic(job, part.engine)),

@@ -35,7 +35,7 @@ from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.security.signing import verify_signature
 from hpctrain.train.canary.canary import Canary
-from hpctrain.train.canary.probe import NoiseProbe
+from hpctrain.train.canary.probe import NoiseProbe, Probe, origins_of
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.task import Task
 from hpctrain.train.trained_run import locate_run, read_checkpoint, record_of, refuse_script, trained_preparation
@@ -227,6 +227,7 @@ def load_model(
     if ema and checkpoint.names(EMA):
         say(f"hpctrain: load_model takes {describe_weights(checkpoint)}; ema=False takes the weights", file=sys.stderr)
     has_ema = bool(ema and checkpoint.names(EMA))
+    check = check and record.job().checkpoint.canary
     if record.job().has_task:
         from hpctrain.train.canary.torch_alone import check_loaded_task
         from hpctrain.train.tasks.torch_trained_task import load_task
@@ -234,7 +235,7 @@ def load_model(
         job = with_present_paths(record).job()
         trained = load_task(job, checkpoint, task, ema=ema)
         if check:
-            _warn(check_loaded_task(trained, checkpoint, job.task, job.run.seed, has_ema=has_ema))
+            _warn(check_loaded_task(trained, checkpoint, job.task, job.model.factory, job.run.seed, has_ema=has_ema))
         return trained
     if task is not None:
         raise InputError(f"{run_dir.path} is not the run of a task: omit task=...")
@@ -252,7 +253,9 @@ def load_model(
     load = _load_torch if job.model.engine == "torch" else _load_nn
     module, compute = load(job.model.model_copy(update={"noise": 0.0}), weights, sizes)
     if check and not (job.draws or job.model.noise):  # their evaluations add noise, which this model lacks
-        probe = NoiseProbe(shape, arrays, job.model.factory, module)
+        probe: Probe = NoiseProbe(shape, arrays)
+        if job.model.factory:
+            probe = Probe(origins_of(module, job.model.factory), why_skipped="load_model reads no training data")
         canary = Canary(probe, module, lambda batch: [SampleOutputs(batch.ids, compute(batch.inputs), None)])
         if finding := canary.check(checkpoint.state, has_ema=has_ema):
             _warn([finding.text])

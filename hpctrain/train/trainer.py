@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass, field, replace
+from functools import cache
 from math import isfinite, nan
 from typing import TYPE_CHECKING, Any
 
@@ -73,7 +74,7 @@ class Trainer:
         model_state: None if the run tracks the model.
         model_name, numbers: for the header, e.g. "cnn" and "float32, torch".
         scorer: computes the figures of steps and evaluations.
-        canary: shows whether a model that is rebuilt from a checkpoint is the one that was saved.
+        canary: shows whether a model that is rebuilt from a checkpoint is the one that was saved; None: off.
         expected: the forecast for a step; None if the model was not timed.
         trial_steps: seconds of a step of the candidates that `parallel.strategy=auto` has timed.
         notes: for the user, on how the ranks share the work.
@@ -99,7 +100,7 @@ class Trainer:
     model_name: str
     numbers: str
     scorer: Scorer
-    canary: Canary
+    canary: Canary | None
     expected: MeshStep | None = None
     notes: Sequence[str] = ()
     balance: Balance | None = None
@@ -126,6 +127,7 @@ class Trainer:
         self.stops = JobStops(run, self.plan, self.retries, may_end=is_observed)
         self.average = MovingAverage(self.synchronizer, self.training.ema, EMA) if self.training.ema else None
         self._num_skipped = 0  # number of consecutive skipped steps
+        self._note_once = cache(run.note)
 
         # For evaluations.
         names, terms = self._metric_names(), getattr(self.engine, "terms", ())
@@ -516,8 +518,8 @@ class Trainer:
         sums = {name: total if isfinite(total) else f"{total}" for name, total in self._epoch_sums.metrics.items()}
         epoch = {**sums, "samples": self._epoch_sums.samples}  # JSON has no NaN, which a metric may be
         state = {"epoch": epoch, **self.state, **self.monitor.state()}
-        if not is_snapshot:
-            state[ENTRY] = self._record_canary()
+        if self.canary and not is_snapshot:
+            state[ENTRY] = self._record_canary(self.canary)
         return {**state, "is_ended": True} if self.stops.is_ended else state
 
     def snapshots(self) -> Snapshots:
@@ -528,16 +530,16 @@ class Trainer:
             comm = self.plan.world.comm
             yield take_snapshot(comm, shards(comm, self.average.segments()))
 
-    def _record_canary(self) -> dict[str, Any]:
+    def _record_canary(self, canary: Canary) -> dict[str, Any]:
         num_passes = max(self.plan.accumulation.num_micro_batches, 1)  # an idle rank has none
         micro_batch = self.batch_size // (self.plan.num_replicas * num_passes)
         with self._evaluated_weights():
-            return self.canary.record(max(micro_batch, 1), has_ema=bool(self.average))
+            return canary.record(max(micro_batch, 1), self._note_once, has_ema=bool(self.average))
 
     def _check_canary(self) -> None:
         """A difference is only reported, because people edit their code between starts on purpose."""
         checkpoint = self.run.checkpoint
-        if checkpoint is None or self.run.saver.is_from_snapshot:
+        if self.canary is None or checkpoint is None or self.run.saver.is_from_snapshot:
             return
         with self._evaluated_weights():
             finding = self.canary.check(checkpoint.state, has_ema=bool(self.average and checkpoint.names(EMA)))

@@ -42,6 +42,7 @@ class Checkpoint(Section):
         "auto", description="keep_best: whether less or more is better; auto: by the name of the metric"
     )
     keep_base: bool = Field(False, description="model.lora: keep a copy of model.pretrained, which checkpoints need")
+    canary: bool = Field(True, description="record what a job's model computes, and check a rebuilt model against it")
     backup: Annotated[str, AfterValidator(_absolute), PlainSerializer(without_credentials)] = Field(
         "", description="a folder or an fsspec URL for verified copies, to which run.resume=auto falls back"
     )

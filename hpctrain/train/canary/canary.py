@@ -3,57 +3,49 @@
 The entry "canary" of a checkpoint's state has:
 
     format             version of this layout
-    omitted            why it has nothing else, if so
+    facts, arguments, origins, attributes, annealed    see `Probe`
     kind, ids          the samples: see `Probe.choose`
-    given, outputs     sketches of these samples and of what the model computed for them
+    given, patterns, inputs    sketches of these samples: see `ProbeSamples`
+    outputs            sketches of what the model computed for them
     rounding           the relative error of one operation
     ema                whether the model had the moving average of its weights
-    facts, arguments, origins, attributes    see `Probe`
+    omitted            why it has no outputs, and perhaps no samples
+
+Format 1 lacks "annealed", "patterns" and "inputs". It has other samples for a user's code: see `UserProbe.read`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import Any, TypeVar, cast
+from typing import Any
 
-from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.data.batch import Batch
-from hpctrain.errors import HpctrainError
 from hpctrain.launch.environment import is_cupy_tf32_on
-from hpctrain.layout.rank_group import ALONE, RankGroup
-from hpctrain.parallel.checks.counted_samples import CountedSamples
-from hpctrain.train.canary.probe import Probe
-from hpctrain.train.canary.sketch import Sketch, Sketches, is_real, named_arrays, sketch_arrays
+from hpctrain.train.canary.probe import NotComputedError, Probe, SkippedError, agreed
+from hpctrain.train.canary.sketch import Sketches, is_real, named_arrays, relative_errors, sketch_arrays, summed
 from hpctrain.train.canary.verdicts import CanaryVerdict, CanaryVerdicts
 from hpctrain.train.outputs import SampleOutputs
 
-T = TypeVar("T")
-
 ENTRY = "canary"
-FORMAT = 1
+FORMAT = 2
 
-_MOST_SAMPLES = 4
-_GIVEN_SUMS, _OUTPUT_SUMS = 2, 8  # too few to recover the samples from
+_OUTPUT_SUMS = 8
 _GIVEN_TOLERANCE = 1e-3  # libraries decode and resize images with slightly other results
 _ROUNDING = {"bfloat16": 4e-3, "float16": 1e-3, "tf32": 1e-3}
 _LEAST_ROUNDING = 1e-5  # long sums in float32 lose two digits
 _DEPTH_FACTOR = 25  # errors add up over the layers
 _RESPONSE_FACTOR = 5  # for the change of the outputs when the inputs get errors of rounding
-_NUM_SHAKES, _NUM_READS = 3, 8
-
-
-class _NotComputed(Exception):
-    """All ranks raise it if one cannot read or compute the samples."""
+_NUM_SHAKES = 3
 
 
 @dataclass(frozen=True)
 class Canary:
-    """All `ranks` call each method, and get the same result.
+    """All ranks of the `probe` call each method, and get the same result.
 
     Attributes:
-        compute: the outputs of a batch, as an evaluation computes them. Of several replicas only one returns any.
+        compute: the outputs of a batch. Of several replicas only one returns any.
         options: the names in `task.options`.
         is_divided: whether ranks wait for each other in `compute`, so that none can go on after an exception.
     """
@@ -62,71 +54,65 @@ class Canary:
     module: Any
     compute: Callable[[Batch], list[SampleOutputs]]
     options: Collection[str] = ()
-    ranks: RankGroup = ALONE
     is_divided: bool = False
 
-    def record(self, most_samples: int, *, has_ema: bool) -> dict[str, Any]:
-        """Return the entry for a checkpoint. Samples that fail must not prevent a save, so it is then "omitted"."""
+    def record(self, most_samples: int, note: Callable[[str], None], *, has_ema: bool) -> dict[str, Any]:
+        """Return the entry for a checkpoint. A failure must not prevent a save, so it is only a `note`."""
         probe = self.probe
+        entry = {"format": FORMAT, "facts": probe.facts, "arguments": probe.arguments, "origins": probe.origins}
+        entry |= {"attributes": probe.attributes(), "annealed": probe.annealed()}
         try:
-            kind, ids = self._agreed(lambda: probe.choose(min(most_samples, _MOST_SAMPLES)))
-            batch, given = self._read(kind, ids)
-            assert batch is not None
-            outputs, rounding = self._outputs(batch)
-        except _NotComputed as reason:
-            return {"format": FORMAT, "omitted": str(reason)}
-        entry = {
-            "format": FORMAT,
-            "kind": kind,
-            "ids": ids,
-            "given": {name: sketch.as_json() for name, sketch in given.items()},
-            "outputs": {name: sketch.as_json() for name, sketch in outputs.items()},
-            "rounding": rounding,
-            "ema": has_ema,
-            "facts": probe.facts,
-            "arguments": probe.arguments,
-            "origins": probe.origins,
-            "attributes": probe.attributes(),
-        }
-        return self.ranks.once(lambda: entry)
+            kind, ids = probe.choose(most_samples)
+            samples = probe.read(kind, ids)
+            entry |= {"kind": kind, "ids": ids, **samples.sketches}
+            with self._passes() as outputs_of:
+                outputs, rounding = outputs_of(samples.batch)
+            entry |= {"outputs": outputs, "rounding": rounding, "ema": has_ema}
+        except NotComputedError as reason:
+            entry["omitted"] = str(reason)
+            if not isinstance(reason, SkippedError):
+                note(f"later commands cannot check the model, because its canary has failed: {reason}")
+        return probe.ranks.once(lambda: entry)
 
     def check(self, state: Mapping[str, Any], *, has_ema: bool) -> CanaryVerdict | None:
-        """Compare with the canary in the state of the loaded checkpoint; None if all is the same."""
-        verdicts = CanaryVerdicts(state.get("step", 0), state.get(ENTRY, {}), self.probe)
+        """Compare with the canary in the state of the loaded checkpoint; None if no difference is known."""
+        verdicts = self.verdicts(state)
         if reason := why_unusable(state):
             return verdicts.unchecked(reason)
-        try:
-            verdict = self._compare(state[ENTRY], verdicts, has_ema)
-        except _NotComputed as reason:
-            return verdicts.unchecked(str(reason))
         of_script = state.get("run", {}).get("identity", {}).get("statement", {}).get("arguments", {})
-        return verdict or verdicts.other_defaults({*self.options, *of_script})
+        try:
+            verdict = self.probe.ranks.once(verdicts.other_facts) or self._compare(state[ENTRY], verdicts, has_ema)
+            verdict = verdict or verdicts.other_defaults({*self.options, *of_script})
+        except SkippedError as reason:
+            verdict = verdicts.unchecked(str(reason)) if verdicts.causes() else None
+        except NotComputedError as reason:
+            verdict = verdicts.unchecked(str(reason))
+        return self.probe.ranks.once(lambda: verdict)
+
+    def verdicts(self, state: Mapping[str, Any]) -> CanaryVerdicts:
+        """Return those for the checkpoint with this state."""
+        return CanaryVerdicts(state.get("step", 0), state.get(ENTRY, {}), self.probe)
 
     def _compare(self, entry: Mapping[str, Any], verdicts: CanaryVerdicts, has_ema: bool) -> CanaryVerdict | None:
-        if verdict := self.ranks.once(verdicts.other_facts):
-            return verdict
+        if "given" not in entry:
+            raise SkippedError(entry["omitted"])
+        samples = self.probe.read(entry["kind"], entry["ids"])
+        errors = relative_errors(entry["given"], samples.sketches["given"])
+        if differing := [name for name, error in errors.items() if error > _GIVEN_TOLERANCE]:
+            if names := self.probe.prepared_otherwise(entry, samples, differing):
+                return verdicts.other_samples(names[0], errors[names[0]])
+            return verdicts.unchecked(f"the {entry['kind']} samples are others, or random, or prepared otherwise")
 
-        kind, ids = entry["kind"], entry["ids"]
-        batch, given = self._read(kind, ids)
-        if batch is None:
-            return verdicts.fewer_samples()
-        errors = _relative_errors(_sketches(entry["given"]), given)
-        if differing := {name: error for name, error in errors.items() if error > _GIVEN_TOLERANCE}:
-            if not self.probe.may_be_shuffled and (name := self._not_random(kind, ids, given, [*differing])):
-                return verdicts.other_samples(name, differing[name])
-            return verdicts.unchecked(f"its {kind} samples differ, but they are random or come from a stream")
+        if "omitted" in entry:
+            raise SkippedError(entry["omitted"])
+        before, present = entry.get("inputs", {}), samples.sketches.get("inputs", {})
+        errors |= relative_errors(before, present)
+        input_error = max(errors.values(), default=0.0)
+        if before.keys() != present.keys() or input_error > _GIVEN_TOLERANCE:
+            raise SkippedError("the inputs that step() gave it could not be made again")
         if has_ema != entry["ema"]:
             return verdicts.unchecked(f"its canary is of the {'moving average' if entry['ema'] else 'plain weights'}")
-        return self._compare_outputs(entry, verdicts, batch, max(errors.values(), default=0.0))
-
-    def _not_random(self, kind: str, ids: list[int], given: Sketches, names: list[str]) -> str:
-        """Return one of these arrays that is the same whenever it is read; empty if there is none."""
-        for draw in range(1, _NUM_READS + 1):
-            errors = _relative_errors(given, self._read(kind, ids, draw)[1])
-            names = [name for name in names if errors.get(name) == 0]
-            if not names:
-                return ""
-        return names[0]
+        return self._compare_outputs(entry, verdicts, samples.batch, input_error)
 
     def _compare_outputs(
         self, entry: Mapping[str, Any], verdicts: CanaryVerdicts, batch: Batch, input_error: float
@@ -135,118 +121,61 @@ class Canary:
 
         Since each of these passes has other seeds, random outputs are within their own tolerance.
         """
-        has_real_inputs = any(is_real(array) for _, array in named_arrays([batch.inputs, self.probe.given(batch)]))
-        outputs, rounding = self._outputs(batch)
-        before = _sketches(entry["outputs"])
-        if before and not before.keys() & outputs.keys():
-            return verdicts.other_structure()
-        rounding = max(rounding, entry["rounding"], input_error)
-        excess = {}
-        for name in sorted(before.keys() & outputs.keys()):
-            # Tokens cannot be shaken. Their logits and losses have errors that do not shrink with their size.
-            scale = max(before[name].norm, outputs[name].norm, 0.0 if has_real_inputs else 1.0)
-            excess[name] = before[name].distance(outputs[name]) - _DEPTH_FACTOR * rounding * scale
-        differing = [name for name in excess if excess[name] > 0]
+        before = entry["outputs"]
+        has_real_inputs = any(is_real(array) for _, array in named_arrays(vars(batch).get("collated", batch.inputs)))
+        least_norm = 0.0 if has_real_inputs else 1.0  # tokens cannot be shaken, and small logits have errors too
+        with self._passes() as outputs_of:
+            outputs, rounding = outputs_of(batch)
+            if before and not before.keys() & outputs.keys():
+                return verdicts.unchecked("it returns its outputs in another form")
+            rounding = max(rounding, entry["rounding"], input_error)
+            errors = relative_errors(before, outputs, least_norm)
+            excess = {name: error - _DEPTH_FACTOR * rounding for name, error in errors.items()}
+            differing = [name for name in excess if excess[name] > 0]
+            if differing and max(relative_errors(outputs, outputs_of(batch)[0]).values(), default=0.0) > rounding:
+                raise SkippedError("its outputs change from call to call")
 
-        for draw in range(1, _NUM_SHAKES + 1):
-            if not differing:
-                break
-            fresh, _ = self._read(entry["kind"], entry["ids"])  # the task may have changed the batch in place
-            shaken, _ = self._outputs(self.probe.shaken(fresh or batch, rounding, draw))
-            responses = {name: outputs[name].distance(shaken.get(name, outputs[name])) for name in differing}
-            differing = [name for name in differing if excess[name] > _RESPONSE_FACTOR * responses[name]]
-        if differing:
-            name = differing[0]
-            return verdicts.other_outputs(name, _relative_errors(before, outputs)[name])
-        return None
+            for draw in range(1, _NUM_SHAKES + 1):
+                if differing:
+                    shaken, _ = outputs_of(self.probe.shaken(batch, rounding, draw))
+                    responses = relative_errors(outputs, shaken, least_norm)
+                    differing = [name for name in differing if excess[name] > _RESPONSE_FACTOR * responses.get(name, 0)]
+        return verdicts.other_outputs(differing[0], errors[differing[0]]) if differing else None
 
-    def _read(self, kind: str, ids: list[int], draw: int = 0) -> tuple[Batch | None, Sketches]:
-        """Return this rank's batch, and the sketches of rank 0."""
-        batches = []
+    @contextmanager
+    def _passes(self) -> Iterator[Callable[[Batch], tuple[Sketches, float]]]:
+        """Context that leaves no trace, with a function that returns the outputs of a batch, and their rounding."""
+        ranks, formats = self.probe.ranks, set[str]()
 
-        def read() -> Sketches:
-            batches.append(batch := self.probe.read(kind, ids, draw))
-            given = None if batch is None else self.probe.given(batch)
-            return sketch_arrays(given, [*range(len(ids))], len(ids), _GIVEN_SUMS)
+        def sketch_outputs(batch: Batch) -> list[Sketches]:
+            ids, pieces = batch.ids.tolist(), []
+            for computed in self.compute(batch):
+                places = [*map(ids.index, computed.ids.tolist())]
+                arrays = self.probe.compared(computed)
+                pieces.append(sketch_arrays(arrays, places, len(ids), _OUTPUT_SUMS, only_real=True))
+            return pieces
 
-        given = self._agreed(read)
-        return batches[0], given
+        def outputs_of(batch: Batch) -> tuple[Sketches, float]:
+            pieces = sketch_outputs(batch) if self.is_divided else agreed(ranks, lambda: sketch_outputs(batch))
+            of_ranks = ranks.gather((pieces, formats))
+            roundings = [_ROUNDING.get(name, 0.0) for _, names in of_ranks for name in names]
+            return summed([piece for pieces, _ in of_ranks for piece in pieces]), max([_LEAST_ROUNDING, *roundings])
 
-    def _outputs(self, batch: Batch) -> tuple[Sketches, float]:
-        """Return the sketches of the outputs, and the rounding with which they were computed."""
-        pieces: list[Sketches] = []
-        formats: set[str] = set()
-
-        def compute() -> None:
-            ids = batch.ids.tolist()
-            with self._leaving_no_trace(batch.epoch, formats):
-                for computed in self.compute(batch):
-                    places = [*map(ids.index, computed.ids.tolist())]
-                    arrays = self.probe.compared(computed.outputs, computed.targets)
-                    pieces.append(sketch_arrays(arrays, places, len(ids), _OUTPUT_SUMS, only_real=True))
-
-        if self.is_divided:
-            compute()
-        else:
-            self._agreed(compute)
-        outputs: Sketches = {}
-        rounding = _LEAST_ROUNDING
-        for pieces_of_rank, formats_of_rank in self.ranks.gather((pieces, formats)):
-            rounding = max([rounding, *(_ROUNDING.get(name, 0.0) for name in formats_of_rank)])
-            for piece in pieces_of_rank:
-                for name, sketch in piece.items():
-                    outputs[name] = outputs[name] + sketch if name in outputs else sketch
-        return outputs, rounding
-
-    def _leaving_no_trace(self, draw: int, formats: set[str]) -> ExitStack:
-        """Training must not depend on when it was saved."""
-        with ExitStack() as stack:
-            stack.enter_context(generators_kept())
-            stack.enter_context(CountedSamples(count=False))
-            stack.enter_context(self.probe.kept(draw))
+        with self.probe.kept(), ExitStack() as stack:
             if hasattr(self.module, "register_forward_hook"):
                 from hpctrain.train.canary.torch_trial import canary_pass
 
-                stack.enter_context(canary_pass(self.module, formats))
+                agreed(ranks, lambda: stack.enter_context(canary_pass(self.module, formats)))
             elif is_cupy_tf32_on():
                 formats.add("tf32")
-            return stack.pop_all()
-
-    def _agreed(self, work: Callable[[], T]) -> T:
-        """Do this on every rank, and return the result of the first. It must not communicate."""
-        result: Any = None
-        reason = ""
-        try:
-            result = work()
-        except Exception as error:  # the user's code may raise anything
-            reason = str(error) if isinstance(error, HpctrainError) else f"{type(error).__name__}: {error}"
-        of_ranks = self.ranks.gather((reason, None if self.ranks.rank else result))
-        for reason, _ in of_ranks:
-            if reason:
-                raise _NotComputed(f"{reason:.300}")
-        return cast(T, of_ranks[0][1])
+            yield outputs_of
 
 
 def why_unusable(state: Mapping[str, Any]) -> str:
-    """Say why the checkpoint with this state has no canary to compare with; empty if it has one."""
+    """Say why the checkpoint with this state has no canary that can be read; empty if it has one."""
     entry = state.get(ENTRY)
     if entry is None:
-        return "an earlier version has saved it without a canary"
-    if entry.get("format") != FORMAT:
-        return f"its canary has format {entry.get('format')!r}, but this version reads {FORMAT}"
-    if "omitted" in entry:
-        return f"it has no canary ({entry['omitted']})"
+        return "it was saved without a canary"
+    if entry.get("format") not in (1, FORMAT):
+        return f"its canary has format {entry.get('format')!r}, but this version reads 1 and {FORMAT}"
     return ""
-
-
-def _sketches(entries: Mapping[str, Any]) -> Sketches:
-    return {name: Sketch.from_json(entry) for name, entry in entries.items()}
-
-
-def _relative_errors(before: Sketches, after: Sketches) -> dict[str, float]:
-    """Arrays that only one has do not count: users add fields, such as names for predictions."""
-    errors = {}
-    for name, sketch in before.items():
-        if name in after:
-            errors[name] = sketch.distance(after[name]) / (max(sketch.norm, after[name].norm) or 1.0)
-    return errors

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from functools import partial
+from typing import Any, cast
 
 from hpctrain.data.batch import Batch
 from hpctrain.job import settings
@@ -16,24 +18,35 @@ from hpctrain.train.step import evaluation_outputs
 def canary_of(
     part: TaskOnRank, data: Any, task: settings.Task, model: settings.Model, *, is_private: bool = False
 ) -> Canary:
-    """`data`: the `TrainingData`; of a user's task, those of its `datasets`.
+    """All ranks. `data`: the `TrainingData`. For a user's code they must be those of the training, or None.
 
     Every replica computes the same batch, so that does not depend on their number.
     """
     plan, module = part.synchronizer.plan, part.engine.module
-    probe: Probe
-    if part.task is not None:
-        from hpctrain.train.canary.torch_probe import probe_of
-
-        probe = probe_of(part.task, module, data, is_private=is_private)
-    else:
-        probe = NoiseProbe(data.train.sample_shape, data.preparation, model.factory, module, part.domain)
+    ranks = plan.world.rank_group
     replica, num_replicas = plan.part_of_batch(plan.axes["data"])
+    is_split = num_replicas < plan.world.size
+    is_divided = plan.passes_are_collective or is_split
+    outputs_of: Callable[[Batch], list[SampleOutputs]] = partial(evaluation_outputs, part.engine, plan)
+    probe: Probe
+    if part.task is not None or model.factory:
+        from hpctrain.train.canary.torch_probe import UserProbe, probe_of
+
+        engine = cast(Any, part.engine)  # a `TaskEngine`
+        if data is not None and part.task is None:
+            data = engine.task.with_data(data)
+        # Synchronised batch norm also makes passes collective, but lets a rank evaluate alone.
+        has_parts = plan.weight_sync.passes_are_collective or plan.parts_axis == "experts" or is_split
+        probe = probe_of(
+            engine.task, module, data, engine.prepare, model.factory, ranks, is_private=is_private, is_divided=has_parts
+        )
+        if isinstance(probe, UserProbe):
+            outputs_of, is_divided = probe.compute, False
+    else:
+        probe = NoiseProbe(data.train.sample_shape, data.preparation, part.domain, ranks)
 
     def compute(batch: Batch) -> list[SampleOutputs]:
-        outputs = evaluation_outputs(part.engine, plan, batch)
+        outputs = outputs_of(batch)
         return [] if replica else outputs
 
-    world = plan.world
-    is_divided = plan.passes_are_collective or num_replicas < world.size
-    return Canary(probe, module, compute, task.options, world.rank_group, is_divided)
+    return Canary(probe, module, compute, task.options, is_divided)

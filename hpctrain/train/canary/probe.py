@@ -1,99 +1,128 @@
-"""`Probe`: the samples of a canary. This one is for jobs with the section `data`, and is made up.
-
-The reading of such data is recorded in each checkpoint, so only the model can change. Noise tests that without the
-training data, which a later command may neither have nor want to read.
-"""
+"""`Probe`: the samples of a canary, and what it knows of the job. `NoiseProbe` is that of a built-in model."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping
-from contextlib import AbstractContextManager, nullcontext, suppress
-from dataclasses import replace
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, TypeVar
 from zlib import crc32
 
 import numpy as np
 
+from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.data.batch import Batch
+from hpctrain.errors import HpctrainError
+from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.layout.slabs import WHOLE, DomainPart
+from hpctrain.parallel.checks.counted_samples import CountedSamples
+from hpctrain.train.canary.sketch import Sketches
+from hpctrain.train.outputs import SampleOutputs
+from hpctrain.train.task import Task
+from hpctrain.train.tasks.user_code import is_library
+
+T = TypeVar("T")
 
 MADE_UP = "made-up"
+MOST_SAMPLES = 4
 _OUTLIERS = 3  # some samples are this much wider, because an edit may only clip large values
 _NUM_BYTES = 256  # the tokens of a built-in model of text
 
 
-class Probe(Protocol):
-    """What a canary needs to know of one kind of job. No method communicates.
+class NotComputedError(Exception):
+    """All ranks raise it if one cannot read or compute the samples."""
+
+
+class SkippedError(NotComputedError):
+    """Nothing has failed, but the experiment could do harm, or would show nothing."""
+
+
+@dataclass(frozen=True)
+class ProbeSamples:
+    """This rank's batch, and rank 0's sketches: of what the data have "given", and those of a `UserProbe`."""
+
+    batch: Batch
+    sketches: dict[str, Sketches]
+
+
+class Probe:
+    """What a canary needs to know of one kind of job. This base class has no samples, so it only notices edited files.
 
     Attributes:
         facts: what gives the outputs their meaning, by a name for messages. Each must stay the same.
         arguments: see `describe_arguments`. These and the next only explain a difference.
         origins: a checksum of each of the user's files, and the version of each library, by a name for messages.
-        may_be_shuffled: whether the same number may mean another sample in the next process.
+        task: that of a user.
     """
 
-    facts: dict[str, Any]
-    arguments: dict[str, str]
-    origins: dict[str, str]
-    may_be_shuffled: bool
+    task: Task | None = None
+
+    def __init__(self, origins: dict[str, str], ranks: RankGroup = ALONE, why_skipped: str = "") -> None:
+        self.facts: dict[str, Any] = {}
+        self.arguments: dict[str, str] = {}
+        self.origins, self.ranks, self._why_skipped = origins, ranks, why_skipped
 
     def choose(self, most: int) -> tuple[str, list[int]]:
-        """Return the kind and the numbers of the samples. Raises DataError if there are none."""
+        """Return the kind and the numbers of the samples."""
+        return MADE_UP, [*range(min(most, MOST_SAMPLES))]
 
-    def read(self, kind: str, ids: list[int], draw: int) -> Batch | None:
-        """Return them as one batch; None if there are too few. `draw` seeds random transforms. Raises DataError."""
+    def read(self, kind: str, ids: list[int]) -> ProbeSamples:
+        """All ranks. Raises NotComputedError."""
+        raise SkippedError(self._why_skipped)
 
-    def given(self, batch: Batch) -> Any:
-        """The nest of arrays that the data have given; None if it does not depend on them."""
+    def prepared_otherwise(self, entry: Mapping[str, Any], samples: ProbeSamples, names: list[str]) -> list[str]:
+        """Of the arrays that differ from a recorded entry, return those that are surely of its samples. All ranks."""
+        return []
 
     def shaken(self, batch: Batch, size: float, draw: int) -> Batch:
-        """The batch with relative errors of about this size in its real numbers, and other seeds for the model."""
+        """Return the batch with relative errors of about this size in its real numbers, and other seeds."""
+        inputs = batch.inputs
+        if inputs.dtype.kind == "f":
+            inputs = inputs * error_factors(inputs.shape, size, draw).astype(inputs.dtype)
+        return replace(batch, inputs=inputs, epoch=draw)
 
-    def compared(self, outputs: Any, targets: Any) -> Any:
-        """The nest of arrays to compare, from the fields of `SampleOutputs`."""
+    def compared(self, computed: SampleOutputs) -> Any:
+        """Return the nest of arrays to compare."""
+        return computed.outputs
 
     def attributes(self) -> dict[str, float]:
-        """The plain numbers that a user's task has now, by their names."""
+        """Return the plain numbers that a user's task has now, by their names."""
+        return {}
 
-    def kept(self, draw: int) -> AbstractContextManager[object]:
-        """Context after which the user's objects are as before. `draw` seeds their own generators."""
+    def annealed(self) -> list[str]:
+        """Return the names of the real `attributes` that have changed since the start."""
+        return []
+
+    def kept(self) -> AbstractContextManager[None]:
+        """Context for passes, after which the program is as before. All ranks. Raises NotComputedError."""
+        return unnoticed()
 
 
-class NoiseProbe:
-    """Implements `Probe`."""
-
-    may_be_shuffled = False
+class NoiseProbe(Probe):
+    """Checkpoints record how the section `data` is read, so only the model can change. Noise tests it without data."""
 
     def __init__(
         self,
         shape: tuple[int, ...],
         preparation: Mapping[str, np.ndarray],
-        factory: str,
-        module: Any,
         domain: DomainPart = WHOLE,
+        ranks: RankGroup = ALONE,
     ) -> None:
-        """`shape`: of a sample as the model takes it. `factory`: the setting of the section `model`."""
+        """`shape`: of a sample as the model takes it."""
+        super().__init__({}, ranks)
         self._shape = shape
         self._dtype = np.dtype(str(preparation["dtype"]))
         self._domain = domain
-        self._of_factory = module if factory and hasattr(module, "register_forward_hook") else None
-        self._range = 0, 1  # a model for raw data may take their logarithm, or use them as indices
+        self._range = 0, 1
         if self._dtype.kind != "f":
             self._range = 1, _NUM_BYTES
         elif preparation["shift"].any():
             self._range = -2, 2
-        self.facts: dict[str, Any] = {}
-        self.arguments: dict[str, str] = {}
-        self.origins = origins_of([factory.partition(":")[0]], ["torch"]) if factory else {}
 
-    def choose(self, most: int) -> tuple[str, list[int]]:
-        """See `Probe`."""
-        return MADE_UP, [*range(most)]
-
-    def read(self, kind: str, ids: list[int], draw: int) -> Batch:
-        """It has no targets."""
+    def read(self, kind: str, ids: list[int]) -> ProbeSamples:
+        """The batch has no targets."""
         random = np.random.RandomState(0)
         samples = np.empty((len(ids), *self._shape), self._dtype)
         for sample in samples:
@@ -103,33 +132,26 @@ class NoiseProbe:
         if self._dtype.kind != "f" and len(self._shape) == 2:  # trees, whose nodes name their parents
             samples[:, :, 1] = np.arange(self._shape[0]) // 2
         inputs, _ = self._domain.cut(samples, np.empty((len(ids), 0)))
-        return Batch(inputs, None, np.array(ids), len(ids), 0, 0)
+        return ProbeSamples(Batch(inputs, None, np.array(ids), len(ids), 0, 0), {"given": {}})
 
-    def given(self, batch: Batch) -> None:
-        """See `Probe`."""
 
-    def shaken(self, batch: Batch, size: float, draw: int) -> Batch:
-        """See `Probe`."""
-        inputs = batch.inputs
-        if inputs.dtype.kind == "f":
-            inputs = inputs * error_factors(inputs.shape, size, draw).astype(inputs.dtype)
-        return replace(batch, inputs=inputs, epoch=draw)
+@contextmanager
+def unnoticed() -> Iterator[None]:
+    """Context whose passes neither move the global generators nor count for metrics."""
+    with generators_kept(), CountedSamples(count=False):
+        yield
 
-    def compared(self, outputs: Any, targets: Any) -> Any:
-        """See `Probe`."""
-        return outputs
 
-    def attributes(self) -> dict[str, float]:
-        """There is no task."""
-        return {}
-
-    def kept(self, draw: int) -> AbstractContextManager[object]:
-        """Only the layers of a factory's model may have generators of the user."""
-        if self._of_factory is None:
-            return nullcontext()
-        from hpctrain.train.canary.torch_user_state import generators_seeded, own_generators
-
-        return generators_seeded(own_generators(self._of_factory.modules()), draw)
+def agreed(ranks: RankGroup, work: Callable[[], T]) -> T:
+    """Return this rank's result of `work`. All ranks; they all raise NotComputedError if it fails on one."""
+    results, reason = [], ""
+    try:
+        results.append(work())
+    except Exception as error:  # the user's code may raise anything
+        reason = str(error) if isinstance(error, HpctrainError) else f"{type(error).__name__}: {error}"
+    for first in filter(None, ranks.gather(reason)):
+        raise NotComputedError(f"{first:.300}")
+    return results[0]
 
 
 def error_factors(shape: tuple[int, ...], size: float, draw: int) -> np.ndarray:
@@ -137,13 +159,14 @@ def error_factors(shape: tuple[int, ...], size: float, draw: int) -> np.ndarray:
     return 1 - np.random.RandomState(draw).uniform(0, 2 * size, shape)
 
 
-def origins_of(modules: Iterable[str], libraries: Iterable[str]) -> dict[str, str]:
-    """Return `Probe.origins` for these imported modules, unless they are installed, and for these libraries."""
-    origins = {name: str(sys.modules[name].__version__) for name in libraries if name in sys.modules}
-    for name in sorted({*modules}):
+def origins_of(module: Any, factory: str, task: object = None) -> dict[str, str]:
+    """Return `Probe.origins` for a torch module, the setting `model.factory`, and a task."""
+    libraries = {"torch", "transformers", "peft"} & sys.modules.keys()
+    origins = {name: str(sys.modules[name].__version__) for name in sorted(libraries)}
+    names = {kind.__module__ for kind in (*type(task).__mro__, *map(type, module.modules()))}
+    for name in sorted({*names, factory.partition(":")[0]}):
         file = Path(getattr(sys.modules.get(name), "__file__", None) or "")
-        if name.startswith("hpctrain.") or {"site-packages", "dist-packages"} & {*file.parts}:
-            continue
-        with suppress(OSError):
-            origins[file.name] = f"{crc32(file.read_bytes()):x}"
+        if not is_library(name):
+            with suppress(OSError):
+                origins[file.name] = f"{crc32(file.read_bytes()):x}"
     return origins

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any, cast
@@ -20,11 +19,11 @@ from hpctrain.launch.environment import detect_launcher
 from hpctrain.torch_support.tracing.torch_deferred_init import deferred_values, is_deferred, without_memory
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.train.canary.canary import Canary, why_unusable
-from hpctrain.train.canary.torch_probe import probe_of
+from hpctrain.train.canary.torch_probe import UserProbe, probe_of
 from hpctrain.train.canary.torch_step_check import check_default_prediction
 from hpctrain.train.canary.verdicts import CanaryVerdict, not_compared
 from hpctrain.train.outputs import SampleOutputs
-from hpctrain.train.task import Task, overrides
+from hpctrain.train.task import Task
 from hpctrain.train.task_kind import IncludedTask
 from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_engine import upcast
@@ -37,12 +36,14 @@ _NEED_NO_VALUES = {"shape", "dtype", "device", "ndim", "requires_grad", "is_cuda
 
 
 def check_loaded_task(
-    trained: TrainedTask, checkpoint: Checkpoint, settings: job.Task, seed: int, *, has_ema: bool
+    trained: TrainedTask, checkpoint: Checkpoint, settings: job.Task, factory: str, seed: int, *, has_ema: bool
 ) -> list[str]:
     """Return the warnings of `load_model`."""
 
     def check(task: Task, data: TaskData | None) -> CanaryVerdict | None:
-        return canary_alone(replace(trained, task=task), data, settings).check(checkpoint.state, has_ema=has_ema)
+        return canary_alone(replace(trained, task=task), data, settings, factory).check(
+            checkpoint.state, has_ema=has_ema
+        )
 
     if isinstance(trained.task, IncludedTask):
         verdict = check(trained.task, None)
@@ -60,10 +61,9 @@ def check_loaded_task(
                 "the task computes other outputs than in training until its datasets() has run: call that before "
                 "predict(), or keep what it computes in the task's state_dict()"
             )
-    with suppress(Exception):  # step() may need a GPU
-        verdict = check_default_prediction(data.task, trained.module, data, trained.prepared)
-        if verdict and verdict.remedy:
-            warnings.append(f"{verdict.text}. {verdict.remedy}")
+    verdict = check_default_prediction(data.task, trained.module, data, trained.prepared)
+    if verdict and verdict.remedy:
+        warnings.append(f"{verdict.text}. {verdict.remedy}")
     return warnings
 
 
@@ -82,15 +82,12 @@ def _read_datasets(task: Task, checkpoint: Checkpoint, seed: int) -> TaskData:
     return data
 
 
-def canary_alone(trained: TrainedTask, data: TaskData | None, settings: job.Task) -> Canary:
-    """`data`: those of a user's task."""
+def canary_alone(trained: TrainedTask, data: TaskData | None, settings: job.Task, factory: str = "") -> Canary:
+    """`data`: those of a user's task. `factory`: `model.factory`."""
     task, module = trained.task, trained.module
-    probe = probe_of(task, module, data)
-    has_step = overrides(task, "step")
+    probe = probe_of(task, module, data, trained.prepared, factory)
 
     def outputs_for(collated: Any) -> Any:
-        if has_step:
-            return task.step(module, collated)
         if without_memory(module):
             with returning_freed_memory(), _ReadingWeights():
                 return call_with(module, task.inputs(collated))
@@ -98,11 +95,11 @@ def canary_alone(trained: TrainedTask, data: TaskData | None, settings: job.Task
 
     def compute(batch: Batch) -> list[SampleOutputs]:
         collated = trained.prepared(cast(CollatedBatch, batch).collated)
-        with torch.set_grad_enabled(has_step):
+        with torch.no_grad():
             outputs = seeded(batch.epoch, partial(outputs_for, collated))
         return [SampleOutputs(batch.ids, upcast(outputs), collated)]
 
-    return Canary(probe, module, compute, settings.options)
+    return Canary(probe, module, probe.compute if isinstance(probe, UserProbe) else compute, settings.options)
 
 
 class _ReadingWeights(TorchFunctionMode):

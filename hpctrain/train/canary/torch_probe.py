@@ -1,78 +1,57 @@
-"""`TaskProbe`: the samples of a task's canary.
-
-A user's code prepares its own data, so the canary reads real samples, and also compares these. A task of `task.kind`
-makes some up, and needs no corpus.
-"""
+"""The probes of tasks. One of `task.kind` makes its samples up, and needs no corpus. A user's code gets real ones."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from copy import copy
 from dataclasses import replace
+from functools import partial
 from math import inf
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import numpy as np
 import torch
+from torch.jit import ScriptModule
 
 from hpctrain.data.batch import Batch
-from hpctrain.errors import DataError
-from hpctrain.torch_support.tracing.torch_pytree import each_tensor
-from hpctrain.train.canary.probe import MADE_UP, error_factors, origins_of
-from hpctrain.train.canary.torch_user_state import attributes_kept, generators_seeded, own_generators
-from hpctrain.train.task import Task, arguments_of, class_names_of
+from hpctrain.layout.rank_group import ALONE, RankGroup
+from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
+from hpctrain.train.canary.probe import (
+    MOST_SAMPLES,
+    NotComputedError,
+    Probe,
+    ProbeSamples,
+    SkippedError,
+    agreed,
+    error_factors,
+    origins_of,
+    unnoticed,
+)
+from hpctrain.train.canary.sketch import Sketches, relative_errors, sketch_arrays, sketch_patterns
+from hpctrain.train.canary.torch_step_check import copied, first_calls
+from hpctrain.train.outputs import SampleOutputs
+from hpctrain.train.task import Task, arguments_of, class_names_of, overrides, saved_state
 from hpctrain.train.task_kind import IncludedTask
+from hpctrain.train.tasks.torch_factory_task import FactoryTask
 from hpctrain.train.tasks.torch_task_data import TaskData, task_samples
-from hpctrain.train.tasks.torch_task_samples import TaskBatch, TaskSamples
-from hpctrain.train.tasks.torch_task_stream import TaskStream
+from hpctrain.train.tasks.torch_task_engine import upcast
+from hpctrain.train.tasks.torch_task_model import seeded
+from hpctrain.train.tasks.torch_task_samples import CollatedBatch
+from hpctrain.train.tasks.torch_user_state import state_kept
+from hpctrain.train.tasks.user_code import is_library
 
-_VALIDATION, _TRAINING = "validation", "training"
+T = TypeVar("T")
+
+_FIRST = "first training"
+_NUM_COMPUTED = 2
+_GIVEN_SUMS = 2  # too few to recover the samples from
+_PATTERN_TOLERANCE = 1e-4
+_NUM_READS = 8
 _MOST_ATTRIBUTES = 64
 
 
-class TaskProbe:
-    """Implements `Probe` with the data of a user's task."""
-
-    def __init__(self, task: Task, module: torch.nn.Module, data: TaskData | None, *, is_private: bool = False) -> None:
-        """`is_private`: nothing that may be derived from the training data is recorded."""
-        self._task = task
-        self._module = module
-        self._has_attributes = bool(data and not is_private)
-        self._samples: dict[str, TaskSamples | None] = {}
-        self.facts: dict[str, Any] = {}
-        self.arguments: dict[str, str] = {}
-        if data:
-            self._samples[_VALIDATION] = data.test
-        if data and not is_private:
-            self._samples[_TRAINING] = data.train
-            self.arguments = arguments_of(task)
-            if (names := class_names_of(data.task)) is not None:
-                self.facts["the task's class_names"] = names
-        self.may_be_shuffled = any(isinstance(samples, TaskStream) for samples in self._samples.values())
-        classes = {*type(task).__mro__, *map(type, module.modules())}
-        self.origins = origins_of((kind.__module__ for kind in classes), ["torch", "transformers", "peft"])
-
-    def choose(self, most: int) -> tuple[str, list[int]]:
-        """They are spread over the data, which may be sorted by class. Of a stream only the first two are at hand."""
-        for kind, samples in self._samples.items():
-            if isinstance(samples, TaskStream):
-                return kind, [*range(min(most, 2))]
-            if samples:
-                return kind, np.linspace(0, len(samples) - 1, min(most, len(samples)), dtype=np.int64).tolist()
-        raise DataError("the training data are private, and there are no validation data")
-
-    def read(self, kind: str, ids: list[int], draw: int) -> Batch | None:
-        """See `Probe`."""
-        samples = self._samples.get(kind)
-        if samples is None or max(ids) >= len(samples):
-            return None
-        with self.kept(draw):
-            return samples.batch(np.array(ids), len(ids), draw)
-
-    def given(self, batch: Batch) -> Any:
-        """The targets count too: the task may convert outputs to their units."""
-        return cast(TaskBatch, batch).collated
-
+class _TorchProbe(Probe):
     def shaken(self, batch: Batch, size: float, draw: int) -> Batch:
         """Whole numbers stay, because they may be masks or labels."""
 
@@ -82,53 +61,219 @@ class TaskProbe:
             factors = torch.as_tensor(error_factors(tensor.shape, size, draw)).to(tensor)
             return torch.where(tensor == tensor.round(), tensor, tensor * factors)
 
-        return replace(cast(TaskBatch, batch), collated=each_tensor(self.given(batch), shake), epoch=draw)
+        batch = cast(CollatedBatch, batch)
+        return replace(batch, collated=each_tensor(batch.collated, shake), epoch=draw)
 
-    def compared(self, outputs: Any, targets: Any) -> Any:
-        """With `Task.step`, they are the terms of the loss."""
-        return outputs
+    def _of_rank_0(self, sketch: Callable[[], T]) -> T:
+        mine = agreed(self.ranks, sketch)
+        return self.ranks.once(lambda: mine)
+
+
+class IncludedProbe(_TorchProbe):
+    """For a task of `task.kind`."""
+
+    def __init__(self, task: IncludedTask, origins: dict[str, str], ranks: RankGroup) -> None:
+        super().__init__(origins, ranks)
+        self.facts = task.canary_facts
+        self._compared = task.canary_outputs
+        self._samples = task_samples(task.canary_samples(), task.collate, seed=0, rank=0, workers=0, prefetch=0)
+
+    def choose(self, most: int) -> tuple[str, list[int]]:
+        """All of them, because they are short."""
+        return super().choose(len(self._samples))
+
+    def read(self, kind: str, ids: list[int], draw: int = 0) -> ProbeSamples:
+        """`draw` seeds random transforms."""
+        batch = agreed(self.ranks, lambda: self._samples.batch(np.array(ids), len(ids), draw))
+        return ProbeSamples(batch, {"given": self._of_rank_0(lambda: _sketch_given(batch))})
+
+    def prepared_otherwise(self, entry: Mapping[str, Any], samples: ProbeSamples, names: list[str]) -> list[str]:
+        """The samples are always the same, but another version of a library may draw other masks for them."""
+        for draw in range(1, _NUM_READS + 1):
+            again = self.read(entry["kind"], entry["ids"], draw).sketches["given"]
+            names = [name for name in names if again.get(name) == samples.sketches["given"][name]]
+        return names
+
+    def compared(self, computed: SampleOutputs) -> Any:
+        """See `IncludedTask.canary_outputs`."""
+        return self._compared(computed.outputs, computed.targets)
+
+
+class UserProbe(_TorchProbe):
+    """For a user's task, and for `model.factory`. It reads the first training samples once, when it is created.
+
+    The model gets only the two with which a start tries a task, because no process survives a bad index on a GPU.
+    Besides these "given" samples it sketches their "patterns", and the "inputs" that a `step` makes of them.
+    """
+
+    task: Task
+
+    def __init__(
+        self,
+        task: Task,
+        module: Any,
+        data: TaskData | FactoryTask,
+        prepare: Callable[[Any], Any],
+        origins: dict[str, str],
+        ranks: RankGroup,
+        *,
+        is_divided: bool,
+    ) -> None:
+        """All ranks. `prepare` gives a batch the device and the dtype of the model."""
+        super().__init__(origins, ranks, _why_not_called(module, is_divided))
+        self.task, self._module, self._data = task, module, data
+        self._has_step, self._layer = overrides(task, "step"), module
+        self._prepare = prepare
+        self._initial = self.attributes()
+        self.arguments = arguments_of(task)
+        if isinstance(data, TaskData) and (names := class_names_of(data.task)) is not None:
+            self.facts["the task's class_names"] = names
+        self._first: ProbeSamples | None = None
+        self._failure: NotComputedError | None = None
+        try:
+            given, batch = self._read_first(MOST_SAMPLES, _NUM_COMPUTED)
+            patterns, self._distinctive = self._of_rank_0(lambda: sketch_patterns(given.collated, len(given)))
+            self._first = ProbeSamples(
+                batch, {"given": self._of_rank_0(lambda: _sketch_given(given)), "patterns": patterns}
+            )
+            if self._has_step:
+                self._first = self._as_in_step(self._first)
+        except NotComputedError as reason:
+            self._failure = type(reason)(str(reason))  # its traceback would keep the batches
+
+    def _read_first(self, *sizes: int) -> list[CollatedBatch]:
+        if isinstance(self._data, FactoryTask):
+            return agreed(self.ranks, partial(list, map(self._data.first, sizes)))
+        with self._kept(self._data.train.reader.dataset, self._data.task.collate):
+            return agreed(self.ranks, partial(list, map(self._data.train.first, sizes)))
+
+    def _as_in_step(self, samples: ProbeSamples) -> ProbeSamples:
+        """Replace the batch by the arguments with which `step` first calls the model, or a part of it."""
+        with self.kept(self.task):
+            step = partial(self.task.step, self._module, agreed(self.ranks, lambda: self._prepared(samples.batch)))
+            layers = {
+                name: layer for name, layer in self._module.named_modules() if not isinstance(layer, ScriptModule)
+            }
+            name, args, kwargs = agreed(self.ranks, lambda: first_calls(step, layers, most=1)[0])
+        self._layer = layers[name]
+        numbers = [np.array([value]) for value in (*args, *kwargs.values()) if isinstance(value, int | float)]
+        inputs = self._of_rank_0(lambda: sketch_arrays({name: (args, kwargs, numbers)}, [0, 1], 2, length=1))
+        batch = replace(cast(CollatedBatch, samples.batch), collated=(args, kwargs))
+        return ProbeSamples(batch, {**samples.sketches, "inputs": inputs})
+
+    def choose(self, most: int) -> tuple[str, list[int]]:
+        """See `Probe`."""
+        return _FIRST, [*range(MOST_SAMPLES)]
+
+    def read(self, kind: str, ids: list[int]) -> ProbeSamples:
+        """Format 1 has other kinds of samples, which are noise for a factory. Of a `step` it has the losses."""
+        if kind == _FIRST:
+            if self._first is None:
+                raise copy(cast(NotComputedError, self._failure))
+            return self._first
+        if self._has_step or isinstance(self._data, FactoryTask):
+            raise SkippedError("its canary is of an earlier version")
+        samples = self._data.test if kind == "validation" else self._data.train
+        if samples is None or max(ids) >= len(samples):
+            raise NotComputedError(f"there is no {kind} sample {max(ids):,} any more")
+        with self._kept(samples.reader.dataset, self._data.task.collate):
+            batch = agreed(self.ranks, lambda: samples.batch(np.array(ids), len(ids)))
+        return ProbeSamples(batch, {"given": self._of_rank_0(lambda: _sketch_given(batch))})
+
+    def prepared_otherwise(self, entry: Mapping[str, Any], samples: ProbeSamples, names: list[str]) -> list[str]:
+        """Files come and go, so a position does not identify a sample. Its pattern does."""
+        if isinstance(self._data, FactoryTask):  # the checkpoint has its preparation
+            raise SkippedError("its first training samples are others")
+        if "patterns" not in entry or saved_state(self.task) is not None:  # a later state may scale them on purpose
+            return []
+        errors = relative_errors(entry["patterns"], samples.sketches["patterns"])
+        same = [name for name, error in errors.items() if error < _PATTERN_TOLERANCE]
+        if {*same}.isdisjoint(self._distinctive):
+            return []
+        batches = self._read_first(MOST_SAMPLES, MOST_SAMPLES)
+        first, second = self._of_rank_0(lambda: [*map(_sketch_given, batches)])
+        return [name for name in names if name in same and first.get(name) == second.get(name)]
+
+    def compute(self, batch: Batch) -> list[SampleOutputs]:
+        """Call the model for an evaluation. An overridden `eval()` is not called, because it may merge weights."""
+        with ExitStack() as modes, torch.set_grad_enabled(self._has_step):
+            for layer in self._module.modules():
+                modes.callback(setattr, layer, "training", layer.training)
+                layer.training = False
+            outputs = seeded(batch.epoch, partial(self._forward, self._prepared(batch)))
+        return [SampleOutputs(batch.ids, upcast(outputs), None)]
+
+    def _forward(self, collated: Any) -> Any:
+        if self._has_step:
+            return self._layer(*collated[0], **collated[1])
+        return call_with(self._module, self.task.inputs(collated))
+
+    def _prepared(self, batch: Batch) -> Any:
+        return self._prepare(copied(cast(CollatedBatch, batch).collated))
 
     def attributes(self) -> dict[str, float]:
         """See `Probe`."""
-        if not self._has_attributes:
-            return {}
         present: dict[str, Any] = {}
-        for holder in [*reversed(type(self._task).__mro__), self._task]:
+        for holder in [*reversed(type(self.task).__mro__), self.task]:
             present |= vars(holder)
         numbers = [(name, value) for name, value in present.items() if isinstance(value, int | float)]
         return {name: value for name, value in numbers[:_MOST_ATTRIBUTES] if abs(value) < inf}
 
-    @contextmanager
-    def kept(self, draw: int) -> Iterator[None]:
+    def annealed(self) -> list[str]:
         """See `Probe`."""
-        datasets = [samples.reader.dataset for samples in self._samples.values() if samples is not None]
-        generators = own_generators([self._task, *datasets, *self._module.modules()])
-        with attributes_kept(self._task), generators_seeded(generators, draw):
+        numbers = self.attributes().items()
+        return [name for name, value in numbers if isinstance(value, float) and self._initial.get(name, value) != value]
+
+    def kept(self, *more: Any) -> AbstractContextManager[None]:
+        """See `Probe`."""
+        if self._why_skipped:
+            raise SkippedError(self._why_skipped)
+        if self._failure:
+            raise copy(self._failure)
+        return self._kept(*self._module.modules(), self.task.inputs, self._first and self._first.batch.__dict__, *more)
+
+    @contextmanager
+    def _kept(self, *objects: Any) -> Iterator[None]:
+        used = [value for value in objects if getattr(value, "__func__", None) not in (Task.inputs, Task.collate)]
+        self.ranks.gather(None)  # ranks of a node share their weights, so none may still be updating them
+        with unnoticed(), state_kept(used, seeds=True) as obstacle:
+            for first in filter(None, self.ranks.gather(obstacle)):
+                raise SkippedError(f"its code can reach {first}, whose state could not be restored")
             yield
 
 
-class IncludedProbe(TaskProbe):
-    """Implements `Probe` for a task of `task.kind`."""
+def probe_of(
+    task: Task,
+    module: Any,
+    data: TaskData | FactoryTask | None,
+    prepare: Callable[[Any], Any],
+    factory: str,
+    ranks: RankGroup = ALONE,
+    *,
+    is_private: bool = False,
+    is_divided: bool = False,
+) -> Probe:
+    """All ranks. `data`: those with which the user's code was trained, if at hand. `factory`: `model.factory`."""
+    origins = origins_of(module, factory, task)
+    if isinstance(task, IncludedTask) and not factory:
+        return IncludedProbe(task, origins, ranks)
+    if is_private:
+        return Probe(origins, ranks, "the training data are private")
+    if data is None or isinstance(task, IncludedTask):
+        return Probe(origins, ranks, "that needs the samples with which model.factory was trained")
+    return UserProbe(task, module, data, prepare, origins, ranks, is_divided=is_divided)
 
-    def __init__(self, task: IncludedTask, module: torch.nn.Module) -> None:
-        super().__init__(task, module, None)
-        self.facts = task.canary_facts
-        self._compared = task.canary_outputs
-        self._samples[MADE_UP] = task_samples(
-            task.canary_samples(), task.collate, seed=0, rank=0, workers=0, prefetch=0
-        )
 
-    def choose(self, most: int) -> tuple[str, list[int]]:
-        """All of them, because they are short."""
-        return super().choose(len(self._samples[MADE_UP] or ()))
-
-    def compared(self, outputs: Any, targets: Any) -> Any:
-        """See `IncludedTask.canary_outputs`."""
-        return self._compared(outputs, targets)
+def _why_not_called(module: Any, is_divided: bool) -> str:
+    if is_divided:  # after an exception on one rank, the others would wait for ever
+        return "a canary runs no code of a user in a sharded or split model"
+    if any(getattr(layer, "max_norm", None) for layer in module.modules()):
+        return "an embedding with max_norm changes its weights in each call"
+    if not module.training and any(not is_library(type(layer).train.__module__) for layer in module.modules()):
+        return "it has its own train(), which may have changed it"
+    return ""
 
 
-def probe_of(task: Task, module: torch.nn.Module, data: TaskData | None, *, is_private: bool = False) -> TaskProbe:
-    """`data`: those of a user's task."""
-    if isinstance(task, IncludedTask):
-        return IncludedProbe(task, module)
-    return TaskProbe(task, module, data, is_private=is_private)
+def _sketch_given(batch: CollatedBatch) -> Sketches:
+    """The targets count too: the task may convert outputs to their units."""
+    return sketch_arrays(batch.collated, [*range(len(batch))], len(batch), _GIVEN_SUMS)

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from math import inf
 from typing import Any
 
-from hpctrain.base.formatting import count, listed
+from hpctrain.base.formatting import listed
 from hpctrain.errors import ModelError
 from hpctrain.run.start.request import DATA
 from hpctrain.train.canary.probe import MADE_UP, Probe
 
 _MOST_CAUSES = 4
-# With these settings a command itself asks for another model.
-_OF_MODEL = ("task.", "model.factory", "model.pretrained", "training.precision", "data.max_tokens", "data.text")
 
 
 @dataclass(frozen=True)
@@ -42,13 +40,13 @@ class CanaryVerdicts:
     def unchecked(self, reason: str) -> CanaryVerdict:
         """The experiment could not be repeated."""
         text = not_compared(self.step, reason)
-        if causes := self._causes():
+        if causes := self.causes():
             text += f". Since then, {causes}"
         return CanaryVerdict(text)
 
     def other_facts(self) -> CanaryVerdict | None:
         """The first of `Probe.facts` that has changed."""
-        for name, before in self.entry["facts"].items():
+        for name, before in self.entry.get("facts", {}).items():
             present = self.probe.facts.get(name, before)
             if present == before:
                 continue
@@ -61,21 +59,21 @@ class CanaryVerdicts:
             return CanaryVerdict(f"{name} changed after step {self.step:,}{detail}", "Undo that")
         return None
 
-    def fewer_samples(self) -> CanaryVerdict:
-        """The data lack the samples."""
-        return self._of_data(f"there is no {self.entry['kind']} sample {max(self.entry['ids']):,} any more")
-
     def other_samples(self, name: str, error: float) -> CanaryVerdict:
         """This array of the batch differs."""
-        return self._of_data(f"in {self._samples()}, batch{name} {_differs(error)}")
-
-    def other_structure(self) -> CanaryVerdict:
-        """No output has the place that it had."""
-        return self._of_model("it returns its outputs in another form")
+        usual = "the files have changed, and perhaps the scaling or the classes with them"
+        if self.entry["kind"] == MADE_UP:
+            usual = "the tokenizer or the image processor of model.pretrained, or a setting of data, has changed"
+        difference = f"in the {self.entry['kind']} samples, batch{name} {_differs(error)}"
+        return self._difference(f"the data are not prepared as at step {self.step:,}: {difference}", usual)
 
     def other_outputs(self, name: str, error: float) -> CanaryVerdict:
         """This array of the outputs differs."""
-        return self._of_model(f"for {self._samples()}, the output{name} {_differs(error)}")
+        difference = f"for the {self.entry['kind']} samples, the output{name} {_differs(error)}"
+        if "inputs" in self.entry and not self.causes():
+            return self.unchecked(f"{difference}, but step() may set it up before each call")
+        usual = "its code, a setting or a file that it reads has changed, or it has state that is not in the checkpoint"
+        return self._difference(f"the model is not that of step {self.step:,}: {difference}", usual)
 
     def other_defaults(self, given: Collection[str]) -> CanaryVerdict | None:
         """The outputs are the same, but a default may act on the loss, or on predictions. `given`: no defaults."""
@@ -84,30 +82,21 @@ class CanaryVerdicts:
             return None
         return CanaryVerdict(f"since step {self.step:,}, {listed(changes)}; the outputs of the model are the same")
 
-    def _of_data(self, difference: str) -> CanaryVerdict:
-        usual = "the files have changed, and perhaps the scaling or the classes with them"
-        if self.entry["kind"] == MADE_UP:
-            usual = "the tokenizer or the image processor of model.pretrained, or a setting of data, has changed"
-        return self._difference(f"the data are not prepared as at step {self.step:,}: {difference}", usual)
-
-    def _of_model(self, difference: str) -> CanaryVerdict:
-        usual = "its code, a setting or a file that it reads has changed, or it has state that is not in the checkpoint"
-        return self._difference(f"the model is not that of step {self.step:,}: {difference}", usual)
+    def changed_attributes(self) -> list[str]:
+        """The names of the task's numbers that differ."""
+        before = self.entry.get("attributes", {})
+        return [name for name, value in self.probe.attributes().items() if before.get(name, value) != value]
 
     def _difference(self, text: str, usual_cause: str) -> CanaryVerdict:
-        before, present = self.entry.get("attributes", {}), self.probe.attributes()
-        if lost := [name for name, value in present.items() if before.get(name, value) != value]:
-            others = listed(lost[:_MOST_CAUSES])
-            usual_cause += f" (the task has another {others}: keep such numbers in its state_dict())"
+        if lost := listed(self.changed_attributes()[:_MOST_CAUSES]):
+            usual_cause += f" (the task has another {lost}: keep such numbers in its state_dict())"
         remedy = "Undo the change"
         if names := self._changed_arguments():
             remedy += f", pass the earlier value as task.options.{names[0]}"
-        return CanaryVerdict(f"{text}. Likely cause: {self._causes() or usual_cause}", remedy)
+        return CanaryVerdict(f"{text}. Likely cause: {self.causes() or usual_cause}", remedy)
 
-    def _samples(self) -> str:
-        return count(len(self.entry["ids"]), f"{self.entry['kind']} sample")
-
-    def _causes(self) -> str:
+    def causes(self) -> str:
+        """The arguments, files and libraries that have changed; empty if none has."""
         causes = [*map(self._change_of, self._changed_arguments())]
         for name, before in self.entry.get("origins", {}).items():
             present = self.probe.origins.get(name, before)
@@ -132,14 +121,6 @@ class CanaryVerdicts:
 def not_compared(step: int, reason: str) -> str:
     """The note on a canary that cannot be checked."""
     return f"the model was not compared with the one that was saved at step {step:,}: {reason}"
-
-
-def asks_for_change(settings: Sequence[str], entry: Mapping[str, Any], arguments: Mapping[str, str]) -> bool:
-    """Whether the settings of a command may change the model. Options that repeat those of training do not."""
-    before = entry.get("arguments", {})
-    repeated = {f"task.options.{name}" for name, value in arguments.items() if before.get(name) == value}
-    names = {setting.partition("=")[0].strip() for setting in settings}
-    return any(name.startswith(_OF_MODEL) for name in names - repeated)
 
 
 def _differs(error: float) -> str:

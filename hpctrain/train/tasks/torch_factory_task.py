@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from copy import copy
 from functools import cached_property, partial
 from typing import Any
 
@@ -48,6 +49,12 @@ class FactoryTask(Task):
     def model(self) -> torch.nn.Module:
         """The result of the factory."""
         return call_factory(self._settings, input_shape=self.sample_shape, num_outputs=self.num_outputs)
+
+    def with_data(self, data: OpenedData) -> FactoryTask:
+        """Return a copy whose `first` reads other data of the same form."""
+        other = copy(self)
+        other._data = data
+        return other
 
     def __len__(self) -> int:
         return len(self._data.train)

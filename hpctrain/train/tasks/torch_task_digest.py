@@ -10,7 +10,7 @@ from hpctrain.run.loading.torch_checksum import checksum
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 from hpctrain.train.tasks.torch_task_samples import TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
-from hpctrain.train.tasks.torch_task_workload import dataset_generators_kept
+from hpctrain.train.tasks.torch_user_state import state_kept
 
 _NUM_SAMPLES = 4
 
@@ -20,7 +20,7 @@ def samples_digest(samples: TaskSamples) -> str:
     if isinstance(samples, TaskStream) and samples.is_divided:
         return "divided stream"  # its samples depend on the number of ranks
     try:
-        with dataset_generators_kept(samples.reader.dataset):
+        with state_kept([samples.reader.dataset]):
             first = _checksum_of_some(samples)
             second = _checksum_of_some(samples)
     except DataError:  # the evaluation reports it

@@ -95,7 +95,7 @@ class TaskEngine(LoopChunks):
         self.joins_samples = bool(model.levers) and not kind_of(task).pads
         self._current = SeededDraws(0, 0)
         self._task, self._synchronizer, self._terms = task, synchronizer, terms
-        self._seed, self._prepare, self._has_own_schedule = seed, model.prepare, has_own_schedule
+        self._seed, self.prepare, self._has_own_schedule = seed, model.prepare, has_own_schedule
         self.terms = terms.terms  # of the loss: less is better
         self._factors = [1.0] * len(terms.terms)
         self._buffers = BufferSnapshot(self.model)
@@ -176,7 +176,7 @@ class TaskEngine(LoopChunks):
 
     def _with_inputs(self, batch: CollatedBatch) -> CollatedBatch:
         self._seed_generators(batch, 0)
-        data = self._prepare(batch.collated)
+        data = self.prepare(batch.collated)
         return replace(batch, inputs=data if self._has_step else self._task.inputs(data), collated=data)
 
     def _seed_generators(self, batch: Batch, purpose: int) -> int:
@@ -243,7 +243,7 @@ class TaskEngine(LoopChunks):
         """Collated again, for what cannot be sliced. Tensors keep the padding and the random numbers of the batch."""
         if own == slice(0, len(batch)):
             return batch.collated
-        again, whole = self._prepare(batch.of(own).collated), tensors_in(batch.collated)
+        again, whole = self.prepare(batch.of(own).collated), tensors_in(batch.collated)
 
         def choose(tensor: torch.Tensor) -> torch.Tensor:
             of_all = next(whole, tensor)

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
+from math import ceil
 from typing import Any
 
 import torch
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.arrays.global_generators import seed_generator
-from hpctrain.errors import ModelError
+from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.job.settings import Job, Optimizer
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.models.torch_weight_count import checked_model
@@ -119,14 +120,16 @@ def try_out_job(
 ) -> LossTerms:
     """`try_out` with a batch that needs no more memory than one of training. `prepare` moves it to the device."""
     training = job.training
-    num_samples = 2
-    batch = samples.example.collated
-    if (short := kind_of(task).short_batch(num_samples)) is not None:
-        batch = short
-    elif (training.batch_per_rank or training.batch_size / num_replicas) <= training.accumulate:
-        num_samples = 1
-        batch = samples.first(num_samples).collated
-    return try_out(task, module, prepare(batch), training.precision, num_samples)
+    num_in_pass = ceil((training.batch_per_rank or training.batch_size / num_replicas) / training.accumulate)
+    if (short := kind_of(task).short_batch(2)) is not None:
+        return try_out(task, module, prepare(short), training.precision)
+    if num_in_pass > 1:
+        try:
+            return try_out(task, module, prepare(samples.example.collated), training.precision)
+        except Exception as error:  # it may need more samples, for example to find the nearest five
+            if num_in_pass == 2 or isinstance(error, HpctrainError):
+                raise
+    return try_out(task, module, prepare(samples.first(num_in_pass).collated), training.precision, num_in_pass)
 
 
 def try_out(task: Task, module: torch.nn.Module, example: Any, precision: str, num_samples: int = 2) -> LossTerms:

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import torch
-from torch.utils.data import ConcatDataset, Subset
 
 from hpctrain.arrays.freed_memory import freeing_everything
 from hpctrain.arrays.global_generators import generators_kept
@@ -37,7 +36,6 @@ from hpctrain.parallel.optimizers.divisions import why_not_divided
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.device import use_torch_device
-from hpctrain.run.saving.stateful import stateful
 from hpctrain.torch_support.torch_dtypes import cast_module
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_deferred_init import standing_in
@@ -60,6 +58,7 @@ from hpctrain.train.tasks.torch_task_rates import groups_with_rate
 from hpctrain.train.tasks.torch_task_samples import CollatedBatch, FirstSamples, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
 from hpctrain.train.tasks.torch_terms import LossTerms
+from hpctrain.train.tasks.torch_user_state import state_kept
 
 if TYPE_CHECKING:
     from hpctrain.model_parallel.pipeline.torch_blocks import ModuleBlocks
@@ -77,7 +76,7 @@ def task_workload(task: Task, job: Job, samples: FirstSamples, group: Group) -> 
     with freeing_everything(), generators_kept(), trial_task(task) as other, ExitStack() as undo:
         if isinstance(samples, TaskSamples) and not isinstance(samples, TaskStream):
             _ = samples.example  # which is kept for training
-            undo.enter_context(dataset_generators_kept(samples.reader.dataset))
+            undo.enter_context(state_kept([samples.reader.dataset]))
         workload = TaskWorkload(other, job, samples, group, undo)
         undo.callback(vars(workload).clear)  # frees the model, whoever still has the workload
         yield workload
@@ -103,20 +102,6 @@ def trial_task(task: Task) -> Iterator[Task]:
                 buffers.take()
                 undo.callback(buffers.put_back)
         yield _trial_copy(task)
-
-
-@contextmanager
-def dataset_generators_kept(dataset: Any) -> Iterator[None]:
-    """Context after which the generators among the attributes of a data set, or of one that it wraps, are as before."""
-    with ExitStack() as undo:
-        for name, value in getattr(dataset, "__dict__", {}).items():
-            if isinstance(value, _COPIED):
-                generator = stateful(name, value)
-                undo.callback(generator.set, generator.get())
-        is_subset, is_joined = (isinstance(dataset, kind) for kind in (Subset, ConcatDataset))
-        for inner in [dataset.dataset] if is_subset else dataset.datasets if is_joined else ():
-            undo.enter_context(dataset_generators_kept(inner))
-        yield
 
 
 def _trial_copy(task: Task) -> Task:

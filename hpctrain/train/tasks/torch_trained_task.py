@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -11,6 +12,7 @@ from typing import Any
 import torch
 
 from hpctrain.arrays.global_generators import generators_kept
+from hpctrain.base.printable import say
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.weights import EMA, tree_prefix, weight_arrays
 from hpctrain.errors import ModelError
@@ -58,10 +60,16 @@ class TrainedTask:
         samples = [samples] if isinstance(samples, str | Path) else [*samples]
         if kind.reads_records and not (samples and isinstance(samples[0], tuple | torch.Tensor)):
             return [entry for batch in kind.record_batches(samples, self.module) for entry in self._predicted(batch)]
+        self._warn_once()
         batch = task.collate(samples)
         if not kind.reads_records and (overrides(task, "prediction_columns") or overrides(task, "prediction_step")):
             return self._predicted(batch)
         return self.outputs(task.inputs(self.prepared(batch)))
+
+    def _warn_once(self) -> None:
+        if (note := bypass_note(self.task)) and not vars(self).get("_has_warned"):
+            vars(self)["_has_warned"] = True  # the fields are frozen
+            say(f"hpctrain: {note}", file=sys.stderr)
 
     def _predicted(self, batch: Any) -> Any:
         with torch.no_grad(), attention_backends(self.task):
@@ -72,6 +80,16 @@ class TrainedTask:
     def prepared(self, batch: Any) -> Any:
         """A batch with the device and the dtype of the model."""
         return on_device(batch, device_of(next(self.module.parameters())), in_float64=self._in_float64)
+
+
+def bypass_note(task: Task) -> str:
+    """Return the warning for a task whose predictions lack what its `step` does; empty for any other."""
+    if not overrides(task, "step") or overrides(task, "prediction_step"):
+        return ""
+    return (
+        f"predictions call the model once, without step() of the task {type(task).__name__}: if that prepares the "
+        "inputs, repeats the model or converts its outputs, define prediction_step(self, model, batch)"
+    )
 
 
 def tracked_state(checkpoint: Checkpoint, name: str) -> Any:

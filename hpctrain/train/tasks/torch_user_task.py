@@ -51,6 +51,7 @@ from hpctrain.train.tasks.torch_task_rates import (
 from hpctrain.train.tasks.torch_task_sampler import SamplerLoader, task_sampling
 from hpctrain.train.tasks.torch_task_samples import TaskLoader, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream, task_loader
+from hpctrain.train.tasks.torch_user_state import state_kept
 from hpctrain.train.weights_origin import read_origin
 
 if TYPE_CHECKING:
@@ -106,11 +107,11 @@ class UserTask:
     @contextmanager
     def trial(self, job: Job, data: TaskData, mesh: Mesh, expected: MeshStep) -> Iterator[tuple[TaskOnRank, Batch]]:
         """See `JobTask`. It has neither callbacks nor a scheduler."""
-        from hpctrain.train.tasks.torch_task_workload import dataset_generators_kept, trial_task
+        from hpctrain.train.tasks.torch_task_workload import trial_task
 
         if isinstance(data.train, TaskStream):
             raise DataError("a trial would use up samples of the IterableDataset")
-        with trial_task(self._task) as task, dataset_generators_kept(data.train.reader.dataset):
+        with trial_task(self._task) as task, state_kept([data.train.reader.dataset]):
             other = copy(self)
             other._task = task
             part = other.divide(job, data, mesh, expected, is_trial=True)

@@ -1,8 +1,8 @@
 """Later commands notice each edit that changes a run's model or its inputs."""
 
 import json
-import shutil
 import sys
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -61,12 +61,10 @@ TASK_EDITS = [
     ("ReLU()", "GELU()", r"the output differs by about [\d.]+%. Likely cause: rain.py was edited"),
     ("eps=1e-5", "eps=1e-2", "the output differs"),
     ("= 1.0,", "= 1.01,", "the output differs"),
-    ("/ 2.0", "/ 2.1", r"validation samples, batch\[0\] differs"),
-    ("row - self.mean", "row[::-1] - self.mean", r"batch\[0\] differs"),
+    ("/ 2.0", "/ 2.1", r"first training samples, batch\[0\] differs"),
     ('"wet": 1, "snow": 2', '"wet": 2, "snow": 1', r"batch\[1\] differs"),
     ('["dry", "wet"', '["dry", "rain"', '"wet" has become "rain"'),
     ("return batch[0]", "return batch[0].abs()", "the output differs"),
-    ("rows[:8])", "rows[:5])", "no validation sample 7"),
 ]
 FACTORY = """
 import torch
@@ -101,10 +99,6 @@ def train_task(world, folder, *settings, code=TASK):
     return train(world, folder / "run", "task.factory=rain:Rain", *STEPS, *settings)
 
 
-def mesh_for(world, name):
-    return [f"parallel.{name}"] if name and world.group.size % 2 == 0 else []
-
-
 def warning_of_load_model(capsys, monkeypatch, run, **options):
     """As in a process without other ranks."""
     with monkeypatch.context() as patch:
@@ -114,19 +108,47 @@ def warning_of_load_model(capsys, monkeypatch, run, **options):
     return capsys.readouterr().err
 
 
-@pytest.mark.parametrize(
-    "mesh", ["", *(pytest.param(name, marks=pytest.mark.slow) for name in ("tensor=2", "shard=parameters"))]
-)
-def test_edits_of_a_task_are_refused(world, project, capsys, monkeypatch, mesh):
-    run = train_task(world, project, *mesh_for(world, mesh)).dir
+def test_edits_of_a_task_are_refused(world, project, capsys, monkeypatch):
+    run = train_task(world, project).dir
     for old, new, message in TASK_EDITS:
         with edited(world, project / "rain.py", old, new):
             for name, *words in [("evaluate", "--data", "rows.txt"), ("predict", *PREDICT)]:
                 with pytest.raises(hpctrain.ModelError, match=message):
-                    command(world, name, run, *words, *mesh_for(world, mesh))
+                    command(world, name, run, *words)
             assert "step 3" in warning_of_load_model(capsys, monkeypatch, run)
     assert not (project / "out").exists()
     assert warning_of_load_model(capsys, monkeypatch, run) == ""
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.most_ranks(2)
+def test_of_a_divided_model_only_the_files_and_the_samples_are_compared(world, project):
+    mesh = ["parallel.tensor=2"]
+    train_task(world, project, *mesh)
+    with verdicts() as results:
+        assert command(world, "evaluate", "run", *mesh) == 0
+        with edited(world, project / "rain.py", "ReLU()", "GELU()"):
+            assert command(world, "evaluate", "run") == 0
+    assert results[0] is None
+    assert "sharded or split model. Since then, rain.py was edited" in results[1].text
+    with edited(world, project / "rain.py", "/ 2.0", "/ 2.1"), pytest.raises(hpctrain.ModelError, match="prepared"):
+        command(world, "predict", "run", *PREDICT, *mesh)
+
+
+def test_other_samples_and_other_losses_are_not_refused(world, project):
+    train_task(world, project)
+    edits = [
+        ("rows[:8])", "rows[:5])", ""),
+        ("rows[:8])", "rows[7::-1])", ""),
+        ("rows[:8])", "numpy.random.default_rng().random((8, 4), 'f4'))", ""),
+        ("=self.smoothing)", "=self.smoothing) * 2", ""),
+        ("self.samples(rows[8:])", "self.samples(rows[9:])", "samples are others"),
+        ("row - self.mean", "row[::-1] - self.mean", "samples are others"),
+    ]
+    for number, (old, new, note) in enumerate(edits[:2] + edits[3:] if world.group.size > 1 else edits):
+        with edited(world, project / "rain.py", old, new), verdicts() as results:
+            assert command(world, "predict", "run", "--data", "rows.txt", "--out", f"out-{number}") == 0
+        assert note in results[0].text if note else results == [None]
 
 
 def test_a_difference_may_be_accepted_asked_for_or_undone(world, project, capsys, monkeypatch):
@@ -199,23 +221,28 @@ def test_load_model_goes_on_without_data_and_names_state_that_it_lacks(world, pr
     assert "was not compared" in warning_of_load_model(capsys, monkeypatch, "run")
 
 
-@pytest.mark.parametrize(
-    "mesh", ["", *(pytest.param(name, marks=pytest.mark.slow) for name in ("pipeline=2", "domain=2"))]
-)
-def test_edits_of_a_factory_are_refused_without_the_training_data(world, project, capsys, monkeypatch, mesh):
+def test_edits_of_a_factory_are_refused_if_the_training_data_still_exist(world, project, capsys, monkeypatch):
     images = np.random.default_rng(0).normal(size=(40, 1, 8, 8)).astype(np.float32)
-    world.ranks.once(lambda: [np.savez(name, x=images, y=np.arange(40) % 4) for name in ("old.npz", "new.npz")])
+    for name, x in ("old.npz", images), ("new.npz", -images):
+        world.ranks.once(partial(np.savez, name, x=x, y=np.arange(40) % 4))
     write(world, project / "own.py", FACTORY)
-    settings = "data.source=npy", "data.path=old.npz", "model.factory=own:network", *STEPS
-    train(world, project / "run", *settings, *mesh_for(world, mesh))
-    world.ranks.once(lambda: Path("old.npz").unlink())
+    train(world, project / "run", "data.source=npy", "data.path=old.npz", "model.factory=own:network", *STEPS)
+    new_data = "--data", "new.npz"
     for old, new in FACTORY_EDITS:
         with edited(world, project / "own.py", old, new):
-            for name, *words in [("evaluate",), ("predict", "--out", "out")]:
-                with pytest.raises(hpctrain.ModelError, match=r"made-up samples.*own\.py was edited"):
-                    command(world, name, "run", "--data", "new.npz", *words, *mesh_for(world, mesh))
+            for name, *words in [("evaluate",), ("predict", *new_data, "--out", "out")]:
+                with pytest.raises(hpctrain.ModelError, match=r"first training samples.*own\.py was edited"):
+                    command(world, name, "run", *words)
             assert "own.py was edited" in warning_of_load_model(capsys, monkeypatch, "run")
-    assert command(world, "evaluate", "run", "--data", "new.npz") == 0
+    with verdicts() as results:
+        with edited(world, project / "own.py", "import torch", "import torch  # a comment"):
+            assert command(world, "evaluate", "run", *new_data) == 0
+        world.ranks.once(lambda: Path("old.npz").unlink())
+        assert command(world, "evaluate", "run", *new_data) == 0
+        with edited(world, project / "own.py", *FACTORY_EDITS[0]):
+            assert command(world, "evaluate", "run", *new_data) == 0
+    assert results[:2] == [None, None]
+    assert "own.py was edited" in results[2].text
 
 
 def tune(world, folder, model, records, *settings):
@@ -301,6 +328,8 @@ STEP = TASK.replace(
         ("model(batch[0])", False),
         ("model.forward(batch[0])", False),
         ("model(batch[0] + torch.randn_like(batch[0]))", False),
+        ("model(batch[0].flip(1)) + model(-batch[0])", False),
+        ("sum(model(torch.cat([batch[0], -batch[0]])).chunk(2))", False),
     ],
 )
 def test_a_prediction_that_bypasses_step_is_refused(world, project, capsys, monkeypatch, call, is_refused):
@@ -314,37 +343,33 @@ def test_a_prediction_that_bypasses_step_is_refused(world, project, capsys, monk
     assert command(world, "predict", "run", *PREDICT) == 0
 
 
-def test_a_private_run_records_nothing_of_its_training_data(world, project):
-    settings = "privacy.noise=1.0", "privacy.delta=1e-3"
-    train_task(world, project, *settings)
-    entry = entry_of(project / "run")
-    assert (entry["kind"], entry["facts"], entry["arguments"]) == ("validation", {}, {})
+def test_of_a_step_the_model_is_compared_and_the_loss_is_not(world, project, capsys):
+    code = STEP.replace("CALL, batch)", "model(batch[0] + torch.randn_like(batch[0])), batch) * self.weight")
+    code += """
+    weight = 1.0
 
-    world.comm.idle_barrier()  # all have read it
-    world.ranks.once(lambda: shutil.rmtree("run"))
-    train_task(world, project, *settings, code=TASK.replace("self.samples(rows[:8])", "None"))
-    assert entry_of(project / "run").keys() == {"format", "omitted"}
-    with verdicts() as results:
+    def callbacks(self):
+        return [type("Anneal", (hpctrain.Callback,), {"on_step": lambda *_: vars(self).update(weight=0.5)})()]
+"""
+    loss = train_task(world, project, code=code).summary["final"]["test_loss"]
+    assert command(world, "evaluate", "run", "--out", "scores.json") == 0
+    assert json.loads(Path("scores.json").read_text())["loss"] == pytest.approx(loss)
+    with edited(world, project / "rain.py", "* self.weight", "** 2"), verdicts() as results:
         assert command(world, "predict", "run", *PREDICT) == 0
-    assert "the training data are private" in results[0].text
+    assert results == [None]
+    with edited(world, project / "rain.py", "ReLU()", "GELU()"), pytest.raises(hpctrain.ModelError, match="output"):
+        command(world, "evaluate", "run")
+
+    trained = hpctrain.load_model("run", check=False)
+    capsys.readouterr()
+    for _ in range(2):
+        trained.predict([(torch.ones(4), 0)])
+    assert capsys.readouterr().err.count("define prediction_step") == 1
 
 
-def test_saves_leave_no_trace_in_a_model_that_counts_its_calls(world, project):
-    code = TASK.replace("return super().forward(x)", "self.temperature += 0.1\n        return super().forward(x)")
-    code = code.replace("self.samples(rows[:8])", "None")
-    often = train_task(world, project, "checkpoint.every_steps=1", code=code).summary["weights_sha256"]
-    assert train(world, project / "other", "task.factory=rain:Rain", *STEPS).summary["weights_sha256"] == often
-
-
-def test_samples_that_fail_do_not_prevent_a_save(world, project):
-    code = FACTORY + "\nclass Strict(torch.nn.Linear):\n    def forward(self, x):\n"
-    code += "        assert (x == x.round()).all(), 'no counts'\n        return super().forward(x.flatten(1))\n"
-    write(
-        world,
-        project / "own.py",
-        code + "\ndef strict(input_shape, num_outputs):\n    return Strict(64, num_outputs)\n",
-    )
-    train(world, project / "run", "model.factory=own:strict", "data.normalize=none", "data.scale=1", *STEPS)
-    assert entry_of(project / "run")["omitted"] == "AssertionError: no counts"
-    assert command(world, "evaluate", "run") == 0
-    assert isinstance(hpctrain.load_model("run").module, torch.nn.Linear)
+def test_a_private_run_records_nothing_of_its_training_data(world, project):
+    train_task(world, project, "privacy.noise=1.0", "privacy.delta=1e-3")
+    assert {name for name, value in entry_of(project / "run").items() if value} == {"format", "origins", "omitted"}
+    with edited(world, project / "rain.py", "ReLU()", "GELU()"), verdicts() as results:
+        assert command(world, "predict", "run", *PREDICT) == 0
+    assert "the training data are private. Since then, rain.py was edited" in results[0].text
