@@ -99,6 +99,8 @@ def restored_job(record: JobRecord, settings: Sequence[str], path: str) -> Job:
         recorded["data.source"] = next((source for source in ENDINGS if endings & {*ENDINGS[source]}), trained)
     if path:
         recorded.pop("data.legacy_records", None)
+    if recorded.get("checkpoint.canary"):  # the default, unless HPCTRAIN_COMPAT changes that
+        del recorded["checkpoint.canary"]
     recorded.pop("data.partition", None)  # it belongs to the mesh of training
     given = JobSource(None, [*compat_settings(), *settings], is_empty=True)
     source = inherit(given, replace(record, settings=recorded, before_choice={}))

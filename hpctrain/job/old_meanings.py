@@ -25,7 +25,7 @@ def old_defaults(value_of: Callable[[str], Any]) -> dict[str, Any]:
 
 
 def _defaults_of_0_2(value_of: Callable[[str], Any]) -> dict[str, Any]:
-    defaults: dict[str, Any] = {}
+    defaults: dict[str, Any] = {"checkpoint.canary": False}
     source = "" if value_of("task.kind") else value_of("data.source")
     if source == "csv":
         defaults["data.missing_marks"] = "everywhere"  # right for the files of R, and notes name what is lost
