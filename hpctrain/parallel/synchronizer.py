@@ -235,6 +235,11 @@ class Synchronizer:
         return self._passes > 0 and not self._to_step and not self._has_raised
 
     @property
+    def has_unused_gradients(self) -> bool:
+        """Whether a backward pass has been made since the last step."""
+        return self.has_passes or self._has_unused_means
+
+    @property
     def _has_unused_means(self) -> bool:
         return len(self._to_step) == len(self.optimizers)
 

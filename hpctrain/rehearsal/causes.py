@@ -63,19 +63,17 @@ def cause_in_resume(differences: Sequence[RunDifference], reference: Recording) 
     if "rate" in kinds or any(difference.name.endswith("last_epoch") for difference in differences):
         return (
             "the schedule follows a counter that is not tracked, or it is stepped where a resumed run skips or repeats "
-            "it. Step it before run.step(), or at the end of the epoch."
+            "it. Step it in the inner loop, or at the end of the epoch."
         )
     if "array" not in kinds:
-        return "a sum or a counter is not tracked, or is changed after run.step(). Keep it in a dict, and track that."
+        return "a sum or a counter is not tracked. Keep it in a dict, and track that."
     if not reference.steps[differences[0].place].batch_size:
         return f"state is not tracked, or {_PLAIN_LOADER}"
     if any(difference.name == "loss" for difference in differences):
-        return (
-            "the loss depends on a counter, a generator or a tensor that is not tracked, or on code after run.step()."
-        )
+        return "the loss depends on a counter, a generator or a tensor that is not tracked."
     return (
         "the update depends on what no checkpoint has: gradients that are kept across run.step(), enumerate() in "
-        "place of loader.index, a counter that is not tracked, or code after run.step()."
+        "place of loader.index, or a counter that is not tracked."
     )
 
 

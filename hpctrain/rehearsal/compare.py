@@ -86,8 +86,7 @@ def compare(
         limits = {name: _number_limit(name, drift, loss_drift) for name in step.numbers if name not in ignored}
         differences = list(_number_differences(place, step, other_step, limits, scales))
         differences += [RunDifference(place, "array", name, f"by {100 * by:.3g}%") for name, by in arrays.items()]
-        if other.stops:
-            differences = [*_lost_variables(reference, other, place, ignored, drift), *differences]
+        differences[:0] = [RunDifference(place, "untracked", name, "not tracked") for name in other_step.untracked]
         # Samples alone prove nothing: a batch may be padded to the longest sample of its rank.
         if differences and step.samples != other_step.samples:
             differences.insert(0, RunDifference(place, "samples", "the samples"))
@@ -116,7 +115,7 @@ def varying_names(first: Recording, second: Recording) -> set[str]:
     for place in first.steps.keys() & second.steps.keys():
         step, other = first.steps[place], second.steps[place]
         limit = _UPDATE_LIMIT if _distances(step.arrays, other.arrays) else 0.0
-        distances = _distances(step.numbers | step.untracked, other.numbers | other.untracked)
+        distances = _distances(step.numbers, other.numbers)
         names.update(name for name, distance in distances.items() if distance > limit)
     return {name for name in names if not name.endswith(("loss", "accuracy", "learning_rate"))}
 
@@ -261,27 +260,3 @@ def _object_of(name: str) -> str:
 def _is_of_optimizer(name: str) -> bool:
     parts = name.split("/")
     return parts[0].endswith("optimizer") or "state" in parts[1:-1]
-
-
-def _lost_variables(
-    reference: Recording, other: Recording, place: StepId, ignored: Collection[str], drift: float
-) -> list[RunDifference]:
-    """Untracked variables that differ, and still do after the next step has changed them.
-
-    That leaves out those that the loop no longer uses, and a copy that is overwritten before each evaluation.
-    """
-    following = place.moved(1)
-    if place in other.stops or following not in reference.steps or following not in other.steps:
-        return []
-
-    def differing(at: StepId) -> set[str]:
-        distances = _distances(reference.steps[at].untracked, other.steps[at].untracked, ignored)
-        return {name for name, distance in distances.items() if distance > max(_NUMBER_LIMIT, _GROWTH * drift)}
-
-    step = reference.steps[place]
-    in_use = set(_distances(step.untracked, reference.steps[following].untracked))
-    # The next change of a scheduler may be a whole epoch away, so its last change counts too.
-    before = reference.steps.get(place.moved(-1), step)
-    in_use.update(name for name in _distances(before.untracked, step.untracked) if name.endswith("/last_epoch"))
-    variables = {name.partition("/")[0] for name in in_use & differing(place) & differing(following)}
-    return [RunDifference(place, "untracked", name, "not tracked") for name in sorted(variables)]

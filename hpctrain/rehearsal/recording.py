@@ -36,7 +36,7 @@ class RecordedStep:
         samples: a checksum of the newest global batch, in any order.
         has_drawn: whether the step has used a random generator, on rank 0.
         arrays, numbers: see `StateProbe`. The numbers include losses and logged results.
-        untracked: the state of other variables of the script, on rank 0.
+        untracked: the objects of the script that the resume has lost; see `run/resume_check.py`.
         saves: the files like checkpoints that the script has written since the step before, on rank 0.
     """
 
@@ -46,7 +46,7 @@ class RecordedStep:
     has_drawn: bool
     arrays: Elements
     numbers: Elements
-    untracked: Elements
+    untracked: Sequence[str]
     saves: Sequence[str] = ()
 
 

@@ -79,6 +79,11 @@ class LoopArrival:
         """See `Run.is_catching_up`."""
         return self.is_pending and self._has_skipped
 
+    @property
+    def has_new_values(self) -> bool:
+        """Whether the script has set an option of a tracked object to another value than the checkpoint's."""
+        return self._edits.has_new_values
+
     def track(self, objects: Mapping[str, Any]) -> None:
         """See `Run.track`."""
         is_landmark = not (self._position.steps_loop or self._passes.is_in_pass())

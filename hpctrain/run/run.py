@@ -258,7 +258,7 @@ class Run(RunLifecycle):
     # Steps, results and requests
 
     def step(self, **values: Any) -> None:
-        """End a step: log these numbers, and write a checkpoint if one is due. Call it last for each step.
+        """End a step: log these numbers, and write a checkpoint if one is due. Call it after the update.
 
         Numbers that differ between ranks are averaged, by their samples. After a stop request it saves, and exits the
         script with code 75.

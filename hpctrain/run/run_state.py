@@ -73,6 +73,7 @@ class RunState(ABC):
         self.best: BestCheckpoint | None = None  # with checkpoint.keep_best
         self.services: list[Service] = []  # in the order of their opening
         self.trained: dict[str, Any] = {}  # if `is_observed`: what an unchanged script trains, by name
+        self.untracked: set[str] = set()  # variables that `Run.track` would take, and that a resume has lost
         self.privacy: SpentPrivacy | None = None
         self.info: RunInfo | None = None
         self.num_steps = 0

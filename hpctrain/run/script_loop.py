@@ -18,6 +18,7 @@ from hpctrain.run.following.script_stack import ScriptCall, ScriptStack
 from hpctrain.run.following.served_batches import ServedBatches
 from hpctrain.run.loading.batch_source import BatchSource, LoadedBatch, of_all_replicas
 from hpctrain.run.log_comparison import OF_LOG, OF_METRIC, LogComparison
+from hpctrain.run.loop_check import LoopCheck
 from hpctrain.run.position import LoopPosition
 from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run.reports import RunReports
@@ -103,6 +104,9 @@ class ScriptLoop:
         # What it saves, and where.
         self._places = SavePlaces(run, self.position, self.passes, self.stack, self.note_once)
         self._saves = ScriptSaves(run, step_end, self.models, self.position, self.passes, self._places)
+        self._comparison = LoopCheck(run, self.stack, self.models, self.sources)
+        run.services.insert(0, self._comparison.check)  # a rehearsal records its verdict
+        self._has_ended = False
         self._has_all_models = True
         self._streams: list[Any] = []  # the sources with a state, whose loaders a resumed script makes again
         self._stream_ends: list[Any] = []  # their states between passes in the checkpoint
@@ -165,6 +169,9 @@ class ScriptLoop:
         if self.private:
             self.private.restore_generators()
         self.compare_results()
+        if not self._has_ended:
+            loops, is_between_rounds = self._places.last_place()
+            self._comparison.record(loops, is_between_rounds=is_between_rounds)
         strategy = next((one.strategy for one in self.models.synchronizers()), "")
         return {"seed": self.run.seed, "world_size": self.run.world.size, "strategy": strategy}
 
@@ -184,6 +191,8 @@ class ScriptLoop:
             self._num_weights = sum(model.state.num_weights() for model in dict.fromkeys(synchronizers))
             if synchronizers:
                 self._reports.find_device_path(synchronizers[0])
+        if not self.arrival.is_pending:
+            self._comparison.enter(is_pending=False, is_baseline=not self.position.is_inside)
         self.run.timer.restart()
 
     # Loops over epochs and steps
@@ -199,6 +208,7 @@ class ScriptLoop:
         try:
             self.arrival.enter_epochs()
             if not is_skipped:
+                self._comparison.enter(is_pending=self.arrival.is_pending, has_rounds=position.epoch < number)
                 while position.epoch < number and not self.is_over:
                     self._begin_work()
                     self.arrival.begin_set_up()
@@ -229,13 +239,20 @@ class ScriptLoop:
         """See `Run.steps`."""
         self._total_steps = number
         with self.arrival.in_steps(self.run.num_steps, number), self.position.in_steps(self.stack.call().headers):
+            self._comparison.enter(is_pending=self.arrival.is_pending, has_rounds=self.run.num_steps < number)
             self._begin_work()
             for step in range(self.run.num_steps, number):
                 if self.is_over:
                     break
                 self.position.step = step
+                num_steps = self.run.num_steps
                 yield step
-                self._saves.keep_best("batch")
+                if self.run.num_steps == num_steps:
+                    self._saves.keep_best("batch")
+                else:
+                    self.end_batch()
+            if not self._step_end.is_saved:  # for the last checkpoint, which follows the end of the script
+                self._comparison.record(self.position.step_loops, is_between_rounds=True)
 
     def _begin_work(self) -> None:
         self.run.timer.restart()
@@ -276,6 +293,8 @@ class ScriptLoop:
         current, saved = self.passes.begin(source.description, name, source.length, call)
         if not self.stack.is_in_thread:
             self.arrival.begin_pass(saved)
+            if not (self.arrival.is_pending or self.position.steps_loop):
+                self._comparison.begin_pass(saved, is_baseline=not self.position.is_inside)
         is_skipped_or_set_up = not saved.is_open if saved else bool(self.run.checkpoint)
         if not (self._has_stepped or self.passes.open_passes or is_skipped_or_set_up):
             self._begin_work()
@@ -314,12 +333,15 @@ class ScriptLoop:
         seconds = run.timer.end_step()
         seconds["compute"] += seconds["other"]
         seconds["other"] = 0.0
+        read = self.passes.read_since_step()
+        self._comparison.end_step(
+            read, has_continued=self.passes.pending.has_continued(read), is_edited=self.arrival.has_new_values
+        )
         self._check_restored()
         self.arrival.end_step()
 
         # Find the batches that the step has used.
         is_first_of_section = not self.passes.has_stepped
-        read = self.passes.read_since_step()
         used = self.passes.end_step(run.num_steps + 1)
         self._places.after_step(sum(seconds.values()), used, is_first_of_section=is_first_of_section)
         samples = sum(batches.num_samples for batches in used.values())
@@ -424,7 +446,7 @@ class ScriptLoop:
     def finish(self) -> None:
         """The script has come to its end."""
         self.run.tracked.check_loaded()
-        self._places.flaw = ""
+        self._places.flaw, self._has_ended = "", True
         self.passes.has_stepped = False  # so no pass leads to this place
         if self._has_stepped or self.run.saver.is_from_snapshot:
             self._step_end.save()

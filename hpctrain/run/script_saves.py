@@ -2,7 +2,8 @@
 
 A checkpoint is written only where a run can resume: after a step, if a loader knows the place in the epoch, or between
 two epochs. One that is due after the last batch waits for the end of the epoch, so that a resumed run does not begin
-with an empty pass. `SavePlaces` knows the other reasons to wait.
+with an empty pass. One that the rest of its round has outdated is written again. `SavePlaces` knows the other reasons
+to wait.
 """
 
 from __future__ import annotations
@@ -14,9 +15,10 @@ import numpy as np
 
 from hpctrain.errors import ModelError
 from hpctrain.run.following.loader_passes import LoaderPasses
-from hpctrain.run.following.save_places import SAVE_PATIENCE, STOP_PATIENCE, Place, SavePlaces
+from hpctrain.run.following.save_places import SAVE_PATIENCE, SKIPS_REST, STOP_PATIENCE, Place, SavePlaces
 from hpctrain.run.position import LoopPosition
 from hpctrain.run.reporters.reporter import StepRecord
+from hpctrain.run.round_rest import RoundRest
 from hpctrain.run.run_state import RunState
 from hpctrain.run.script_models import ScriptModels
 from hpctrain.run.step_end import StepEnd
@@ -41,6 +43,9 @@ class ScriptSaves:
         self._passes = passes
         self._places = places
         self._logged: tuple[float, int, bool] | None = None  # see `note_results`
+        self._rest = RoundRest(run, models, position)
+        self._first_step = run.num_steps + 1
+        self._saved_step = -1  # the last that was saved before the end of its round
         self._stopped_step: int | None = None  # it is saved, and the exit waits for the end of its round
 
     def after_step(self, record: StepRecord, *, is_at_limit: bool, is_over: bool, is_last_of_loop: bool) -> bool:
@@ -53,21 +58,24 @@ class ScriptSaves:
         if self._can_resume and (is_at_limit or step_end.is_stopping):
             must_save = self._places.allow("step", 0.0 if is_at_limit else STOP_PATIENCE)
         step_end.finish_step(record, must_save=must_save, may_save=False, is_last=is_over)
-        if not self._may_save:
-            return False
-        if not (must_save or step_end.is_stopping):
-            self._save_what_is_due("step", is_over=is_over)
-        if not must_save or is_over or is_last_of_loop:
+        has_saved = step_end.is_saved
+        if self._may_save and not (must_save or step_end.is_stopping):
+            has_saved |= self._save_what_is_due("step", is_over=is_over)
+        has_rest = self._watch_rest(has_saved=has_saved)
+        if not (self._may_save and must_save) or is_over or is_last_of_loop:
             return False
 
         # Any call may be a second step with this batch, which needs a later checkpoint. Only running it shows that.
-        if self._stopped_step is None and not self._places.flaw and self._places.may_step_again():
+        may_go_on = self._stopped_step is None and self._places.flaw in ("", SKIPS_REST)
+        if may_go_on and (has_rest or self._places.may_step_again()):
             self._stopped_step = self._run.num_steps
             return False
         return True
 
     def after_batch(self, *, is_over: bool) -> bool:
-        """The script asks a loader for the next one, and has made a step since it got the last."""
+        """The script asks a loader or `run.steps` for the next one, and has made a step since it got the last."""
+        if self._rest.step == self._run.num_steps and self._places.is_round_over():
+            self._save_rest()
         self.keep_best("batch")
         if self._stopped_step == self._run.num_steps:
             return self._places.is_round_over()
@@ -83,6 +91,26 @@ class ScriptSaves:
         self._places.allow("epoch", 0.0)
         self._step_end.save()
         return False
+
+    def _watch_rest(self, *, has_saved: bool) -> bool:
+        """Returns whether it does. The first round shows early whether saves should wait for the end of theirs."""
+        if not (has_saved or self._run.num_steps == self._first_step) or not self._places.has_rest():
+            return False
+        if has_saved:
+            self._saved_step = self._run.num_steps
+        self._rest.watch()
+        return True
+
+    def _save_rest(self) -> None:
+        step = self._run.num_steps
+        has_changed = self._rest.has_changed()
+        self._places.rest_changes_state |= has_changed
+        # The fingerprints of a first step lack the untracked variables that only this code changes.
+        is_first_stop = step == self._first_step == self._stopped_step
+        if self._saved_step == step and (has_changed or is_first_stop or self._places.flaw == SKIPS_REST):
+            self._places.allow("batch", 0.0)
+            self._step_end.mark_changed()
+            self._step_end.save()
 
     @property
     def _can_resume(self) -> bool:
@@ -104,11 +132,14 @@ class ScriptSaves:
             return True
         return False
 
-    def _save_what_is_due(self, place: Place, *, is_over: bool) -> None:
+    def _save_what_is_due(self, place: Place, *, is_over: bool) -> bool:
+        """Returns whether something was due, and the place has allowed it."""
         self._step_end.save_what_is_due(may_save=False)  # ranks agree on what is due
-        if self._step_end.is_due() and self._places.allow(place, SAVE_PATIENCE):
-            # The script may go on for long after the last of its steps, which therefore gets a snapshot too.
-            self._step_end.save_what_is_due(is_last=is_over)
+        if not (self._step_end.is_due() and self._places.allow(place, SAVE_PATIENCE)):
+            return False
+        # The script may go on for long after the last of its steps, which therefore gets a snapshot too.
+        self._step_end.save_what_is_due(is_last=is_over)
+        return True
 
     # The best checkpoint
 

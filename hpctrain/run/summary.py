@@ -13,6 +13,9 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.outage import STARTS
 
+_OF_THIS_START = (
+    *("status", "data", "final", "weights_sha256", "best", "early_stopping", "ema", "privacy", "inexact_resumes"),
+)
 _MOST_PLACES = 4  # maximum number of places in a line
 
 
@@ -87,7 +90,6 @@ def as_it_ended(earlier: Mapping[str, Any], summary: dict[str, Any], note: Calla
     before = {name: value for name, value in earlier.items() if name not in ("error", "backup_error", STARTS)}
     if before.get("status") in ("completed", "preempted") and before.get("steps") == summary["steps"]:
         note("this run made no steps: the times in the summary are those of the previous run")
-        of_now = ("status", "data", "final", "weights_sha256", "best", "early_stopping", "ema", "privacy")
-        kept = {name: value for name, value in before.items() if name in summary or name not in of_now}
-        return {**kept, **{name: summary[name] for name in of_now if name in summary}}
+        kept = {name: value for name, value in before.items() if name in summary or name not in _OF_THIS_START}
+        return {**kept, **{name: summary[name] for name in _OF_THIS_START if name in summary}}
     return summary

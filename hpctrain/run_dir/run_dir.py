@@ -23,6 +23,7 @@
       logs/rank-0000.log
       logs/rank-0000.flight   the last calls of a rank; on a cluster node-0000.flight, those of a node's ranks
       logs/stalls.txt         reports of stalls
+      logs/next-steps.json    what followed a script's last saves; see `run/comparing/next_steps.py`
       checkpoints/step-00000100/
       base-5d41402abc4b/      the pretrained model, with checkpoint.keep_base
       script-files/     what an unchanged script needs again of its own files; see `adopt/lightning_files.py`
@@ -329,6 +330,11 @@ class RunDir:
     def flights(self) -> list[Path]:
         """The existing flight records, by rank or by node."""
         return sorted([*self.path.glob("logs/rank-*.flight"), *self.path.glob("logs/node-*.flight")])
+
+    @property
+    def next_steps(self) -> Path:
+        """See `run/comparing/next_steps.py`. A backup does without it."""
+        return self.logs / "next-steps.json"
 
     @property
     def stalls(self) -> Path:

@@ -18,7 +18,7 @@ from hpctrain.rehearsal.file_content import FileContent, read_content
 from hpctrain.rehearsal.written_files import ProgramFiles
 
 STEP = '["step", "run", 1, {"epoch": 0, "batch_size": 0, "samples": 0, "has_drawn": false, "arrays": {}, '
-STEP += '"numbers": {}, "untracked": {}}]\n'
+STEP += '"numbers": {}, "untracked": []}]\n'
 SCRIPT = """
 import os, shutil, subprocess
 import numpy, safetensors.numpy

@@ -72,7 +72,8 @@ class PendingPasses:
         """The script has let go of an iterator: one of a skipped loop, or one with which an edit looks at a batch."""
         for saved, taker in [*self._takers.items()]:
             is_look = not (dropped.feed.headers or dropped.call.innermost.site in saved.sites)
-            if taker.feed is dropped.feed and (is_look or saved in self._offered):
+            is_other = saved.caller not in (0, dropped.feed.caller) and not saved.drives
+            if taker.feed is dropped.feed and (is_look or is_other or saved in self._offered):
                 del self._takers[saved]
                 self._offered = [*(other for other in self._offered if other is not saved), saved]
                 dropped.has_steps = False
@@ -86,6 +87,10 @@ class PendingPasses:
             if saved.is_open and saved.num_batches and is_needed:
                 return saved
         return None
+
+    def has_continued(self, passes: Collection[LoaderPass]) -> bool:
+        """Whether one of these belongs to an iterator that has gone on from a saved pass."""
+        return any(taker.feed is current.feed for taker in self._takers.values() for current in passes)
 
     def end_resuming(self) -> None:
         """Only iterators that the script has not needed yet are still to come."""

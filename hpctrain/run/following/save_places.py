@@ -20,6 +20,8 @@ STOP_PATIENCE = 10.0
 
 SAVE_PATIENCE = 600.0
 
+SKIPS_REST = "the checkpoint lacks the code after run.step(), which changes tracked objects or draws random numbers"
+
 Place = Literal["step", "batch", "epoch"]
 """What has just ended."""
 
@@ -36,6 +38,7 @@ class SavePlaces:
     Attributes:
         flaw: why the script would not resume exactly from the place that was last allowed; else empty.
         is_waiting: whether a save has been put off.
+        rest_changes_state: whether the code after a step has been seen to change what checkpoints hold.
     """
 
     def __init__(
@@ -52,7 +55,7 @@ class SavePlaces:
         self._stack = stack
         self._note = note
         self.flaw = ""
-        self.is_waiting = False
+        self.is_waiting = self.rest_changes_state = False
         self._deadline = self._step_seconds = 0.0
         self._warned: set[str] = set()
         self._repeated: tuple[int, SourceLoop] | None = None  # a loop outside of all epochs, and its phase
@@ -106,6 +109,19 @@ class SavePlaces:
         """Whether the script calls more after this step, before its loop asks for the next batch. All ranks."""
         return self._run.session.world.ranks.once(lambda: self._stack.call().goes_on_in(self._loops_over_loaders()))
 
+    def has_rest(self) -> bool:
+        """Whether any code follows this step in a round whose end the run will see. All ranks."""
+        return self._run.session.world.ranks.once(self._has_rest)
+
+    def last_place(self) -> tuple[set[SourceLoop], bool]:
+        """The loops of the run that were around it, and whether their round had ended. Call it there."""
+        if self._allowed and self._allowed[0] == "epoch":
+            return self._position.epoch_loops, True
+        return self._loops_over_loaders() | self._position.step_loops, not self._has_rest()
+
+    def _has_rest(self) -> bool:
+        return self._stack.call().has_rest_in(self._loops_over_loaders() | self._position.step_loops)
+
     def is_round_over(self) -> bool:
         """Whether it is the loop around the steps that asks for a batch. All ranks."""
         return self._run.session.world.ranks.once(self._is_in_header)
@@ -117,6 +133,10 @@ class SavePlaces:
         if place == "batch" and patience and not self._is_between_rounds():
             return True, ""
         obstacles = [*self._of_loops(place), *self._of_iterators(place)]
+        if not obstacles and place == "step" and self.rest_changes_state and self._has_rest():
+            # A stop cannot wait for that code, and saves again after it. If `break` ends the round, a save waits once.
+            may_wait = patience == SAVE_PATIENCE and not self.is_waiting
+            return may_wait, "" if may_wait else SKIPS_REST
         if not obstacles:
             return False, ""
 
@@ -182,6 +202,12 @@ class SavePlaces:
             yield _Obstacle(
                 f"the loop at {innermost} gets {innermost.prepared_variable} from the step before: compute it at the "
                 "top of each step, or keep it in a tracked dict"
+            )
+
+        is_changed_later = any(innermost in line.around and innermost.end_of_changes > line.end for line in call.lines)
+        if is_changed_later and of_run.isdisjoint(loops):
+            yield _Obstacle(
+                f"the loop at {innermost} changes a tracked object after run.step(): call that last", self._end_of_epoch
             )
 
         # A resumed script gets its position from the outermost loop that has its items from the run.

@@ -16,7 +16,7 @@ from types import CodeType, FrameType
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from hpctrain.run.following.source_loops import SourceLoop, end_of_calls, real_name, scope_and_loops_at
+from hpctrain.run.following.source_loops import SourceLoop, end_of_calls, end_of_code, real_name, scope_and_loops_at
 
 _TRANSPARENT = frozenset({"hpctrain", "contextlib", "tqdm", "rich"})
 _EXPRESSIONS = frozenset({"<lambda>", "<genexpr>", "<listcomp>", "<setcomp>", "<dictcomp>"})
@@ -45,6 +45,7 @@ class ScriptLine:
         header_of: the loop that has it in its header.
         callee: the name of the function that it is calling, if any.
         is_last_call: whether the source shows that the function calls nothing after it.
+        is_last: whether it has no code at all after it.
         is_in_iterator: whether the function is a generator or `__next__`.
         passes_on: whether it yields each item as it gets it.
     """
@@ -55,6 +56,7 @@ class ScriptLine:
     header_of: SourceLoop | None = None
     callee: str = ""
     is_last_call: bool = False
+    is_last: bool = False
     is_in_iterator: bool = False
     is_in_method: bool = False
     passes_on: bool = False
@@ -93,6 +95,14 @@ class ScriptCall:
                     return True
         return False
 
+    def has_rest_in(self, loops: Collection[SourceLoop]) -> bool:
+        """Whether one of these loops may run any code before its round ends."""
+        for depth, line in enumerate(self.lines):
+            is_last = all(inner.is_last for inner in self.lines[depth + 1 :])
+            if any(loop in loops and (loop.end_of_code > line.end or not is_last) for loop in line.around):
+                return True
+        return False
+
     @property
     def checksum(self) -> int:
         return crc32(ascii([line.site for line in self.lines]).encode())
@@ -114,6 +124,10 @@ class ScriptStack:
 
     def call(self) -> ScriptCall:
         return ScriptCall(tuple(line for _, line in self._walk())[::-1], self.is_in_thread)
+
+    def frames(self) -> list[FrameType]:
+        """Those of the script's running functions, from the innermost, without iterators."""
+        return [frame for frame, line in self._walk() if not line.is_in_iterator]
 
     def rounds(self) -> str:
         """The counters of the loops whose finished rounds the script may itself leave out, such as "fold=2"."""
@@ -161,6 +175,7 @@ class ScriptStack:
             header_of=header_of,
             callee=_callee(frame, text.encode()[column:]),
             is_last_call=scope is not None and end_of_calls(scope) == end,
+            is_last=scope is not None and end_of_code(scope) == end,
             is_in_iterator=bool(code.co_flags & inspect.CO_GENERATOR) or code.co_name == "__next__",
             is_in_method=owner[-1:] not in ("", ">"),  # the owner of a nested function ends with "<locals>"
             passes_on="yield from" in text or code.co_name == "<genexpr>" or bool(header_of and header_of.only_yields),

@@ -13,10 +13,12 @@ import warnings
 from collections.abc import Callable, Iterator, Set
 from contextlib import suppress
 from functools import cache, cached_property
+from inspect import getattr_static
 from operator import attrgetter
 from pathlib import Path
 from types import BuiltinFunctionType
 from typing import Any
+from zlib import crc32
 
 _SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 _MAY_CALL = (ast.Call, ast.ListComp, ast.SetComp, ast.DictComp)
@@ -30,7 +32,9 @@ class SourceLoop:
     """A run has one object for each loop.
 
     Attributes:
-        end_of_calls: see the function of this name.
+        end_of_calls, end_of_code: see the functions of these names.
+        end_of_changes: the same for the statements of its body that plainly change a tracked object.
+        checksum: of its header, by which a resumed script knows it.
     """
 
     def __init__(
@@ -41,6 +45,10 @@ class SourceLoop:
         self._filename = filename
         self._header = node.iter if isinstance(node, ast.For) else node.test
         self.end_of_calls = max(map(end_of_calls, node.body))
+        self.end_of_code = end_of_code(node.body[-1])
+        changes = [part for part in node.body if _changes_tracked(part, value_of, run)]
+        self.end_of_changes = max(map(end_of_code, changes), default=(0, 0))
+        self.checksum = crc32(ast.unparse(self._header).encode())
         self._header_calls = {call: _real_name_of(call, value_of) for call in _calls_in(self._header)}
         self._kinds_in_header = {type(value_of(name)).__name__ for name in _names_in(self._header)}
         tests = [self._header, *self._tests_for(ast.Break, ast.Continue, ast.Return)]
@@ -127,7 +135,9 @@ class SourceLoop:
     def prepared_variable(self) -> str:
         """One that each round gets from the round before, and the first from the same call before the loop."""
         assignments = [part for part in ast.walk(self._scope) if isinstance(part, ast.Assign)]
-        calls = [part for part in assignments if isinstance(part.value, ast.Call) and _name_of(part.value) != "iter"]
+        calls = [
+            part for part in assignments if isinstance(part.value, ast.Call) and name_of_call(part.value) != "iter"
+        ]
         before = {ast.unparse(part) for part in calls if part.lineno < self._node.lineno}
         mentions = [part for part in ast.walk(self._node) if isinstance(part, ast.Name)]
         for assignment in calls:
@@ -177,6 +187,12 @@ def end_of_calls(node: ast.AST) -> tuple[int, int]:
     return max(ends, default=(0, 0))
 
 
+def end_of_code(node: ast.AST) -> tuple[int, int]:
+    """The line and column at which it ends."""
+    last: Any = node.body[-1] if isinstance(node, ast.Module) and node.body else node
+    return getattr(last, "end_lineno", 0), getattr(last, "end_col_offset", 0)
+
+
 def real_name(name: str, value_of: ValueOf) -> str:
     """Such as "cycle" for `repeated`, after `from itertools import cycle as repeated`."""
     value = value_of(name)
@@ -210,14 +226,15 @@ def _names_in(node: ast.AST) -> set[str]:
     return {part.id for part in ast.walk(node) if isinstance(part, ast.Name)}
 
 
-def _name_of(call: ast.Call) -> str:
+def name_of_call(call: ast.Call) -> str:
+    """That of the function or method."""
     return getattr(call.func, "id", None) or str(getattr(call.func, "attr", ""))
 
 
 def _real_name_of(call: ast.Call, value_of: ValueOf) -> str:
     if isinstance(call.func, ast.Name):
         return real_name(call.func.id, value_of)
-    return _name_of(call)
+    return name_of_call(call)
 
 
 def _calls_in(node: ast.AST) -> list[ast.Call]:
@@ -227,6 +244,23 @@ def _calls_in(node: ast.AST) -> list[ast.Call]:
 def _reads_num_steps(test: ast.expr, value_of: ValueOf, run: object) -> bool:
     owners = [part.value for part in ast.walk(test) if isinstance(part, ast.Attribute) and part.attr == "num_steps"]
     return any(_look_up(owner, value_of) is run for owner in owners)
+
+
+def _changes_tracked(statement: ast.stmt, value_of: ValueOf, run: Any) -> bool:
+    """Such as `scheduler.step()` or `self.state["count"] += 1`."""
+    match statement:
+        case ast.Expr(value=ast.Call(func=ast.Attribute(value=owner, attr=method))):
+            if not method.startswith(("step", "update", "append")):
+                return False
+        case ast.AugAssign(target=target) | ast.Assign(targets=[ast.Subscript() as target]):
+            owner = getattr(target, "value", target)
+        case _:
+            return False
+    name, *attributes = ast.unparse(owner).split(".")
+    value = value_of(name)
+    for attribute in attributes:
+        value = getattr_static(value, attribute, None)
+    return any(value is thing for thing in run.tracked.objects.values())
 
 
 def _look_up(node: ast.expr, value_of: ValueOf) -> Any:
@@ -263,7 +297,7 @@ def _computes_with(node: ast.AST, index: str) -> bool:
     match node:
         case ast.JoinedStr() | ast.BinOp(op=ast.Mod()) | ast.Call(func=ast.Attribute(attr="format")):
             return False
-        case ast.Expr(value=ast.Call() as call) if _name_of(call) in _PRINTING:  # but not `rate = math.log(index)`
+        case ast.Expr(value=ast.Call() as call) if name_of_call(call) in _PRINTING:  # but not `rate = math.log(index)`
             return False
         case ast.Name(id=name, ctx=ast.Load()):
             return name == index

@@ -47,7 +47,7 @@ class SetUpEdits:
     def __init__(self, tracked: TrackedState, note: Callable[[str], None]) -> None:
         self._tracked = tracked
         self._note = note
-        self._program = _checksum_of_program()
+        self._program = checksum_of_program()
         self.is_same_program = False
         self._recorded: dict[str, dict[str, tuple[Any, Any]]] = {}  # values before and after, by place and label
         self._before: dict[str, Any] = {}
@@ -59,6 +59,11 @@ class SetUpEdits:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self.is_same_program = state["program"] == self._program
         self._recorded = state["recorded"]
+
+    @property
+    def has_new_values(self) -> bool:
+        """Whether the script has set one anew."""
+        return bool(self._set_anew)
 
     def begin(self) -> None:
         """Set-up begins."""
@@ -190,7 +195,8 @@ def _shown(value: Any) -> str:
     return f"{value:.6g}" if isinstance(value, float) else f"{value!s:.60}"
 
 
-def _checksum_of_program() -> int:
+def checksum_of_program() -> int:
+    """That of the script, its arguments, and the files of settings among them."""
     checksum = crc32(ascii(sys.argv[1:]).encode())
     script = getattr(sys.modules["__main__"], "__file__", None) or ""
     configs = [word.rpartition("=")[2] for word in sys.argv[1:] if word.endswith((".json", ".toml", ".yaml", ".yml"))]

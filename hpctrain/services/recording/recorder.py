@@ -112,7 +112,7 @@ class RehearsalRecorder(Service):
             "has_drawn": bool(draws),
             "arrays": state.arrays,
             "numbers": state.numbers,
-            "untracked": self._untracked(),
+            "untracked": sorted(run.untracked),
             "saves": _new_saves(),
         }
         if self._num_steps == 1 and run.world.rank == 0:
@@ -171,16 +171,6 @@ class RehearsalRecorder(Service):
         if self._run.is_adopted:
             return {}
         return {**script_variables(), **self._run.tracked.objects}
-
-    def _untracked(self) -> dict[str, list[float]]:
-        if self._job or self._run.is_adopted or self._run.world.rank or "torch" not in sys.modules:
-            return {}
-        from hpctrain.services.recording.torch_untracked import untracked_states
-
-        probe = StateProbe()
-        for name, state in untracked_states(self._run.tracked.objects.values()).items():
-            probe.add_tree(name, state)
-        return probe.arrays | probe.numbers
 
     def _synchronizers(self) -> list[Synchronizer]:
         return [self._job] if self._job else [synchronizer for _, synchronizer in distributed_models()]

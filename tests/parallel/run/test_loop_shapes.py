@@ -1,5 +1,6 @@
 """Scripts are composed of loops as people write them, stopped at every step, and compared with plain torch."""
 
+import json
 import random
 import re
 import signal
@@ -353,14 +354,18 @@ def until_complete(folder, main, **options):
     raise AssertionError("the script makes no progress")
 
 
-def assert_resumes(folder, main, body, stops=range(99), **options):
+def assert_resumes(folder, main, body, stops=range(99), may_report=False, **options):
     if options.get("shuffle"):
         expected, _ = until_complete(folder / "whole", main, **options)
     else:
         plain = Plain()
         expected = main(plain, Script(plain, **options))
     result, starts = until_complete(folder / "stopped", main, stops=stops, **options)
-    assert starts > 1, body
+    assert starts > 1 or may_report, body  # a stop may have to wait for the end of a short script
+    if reported := json.loads((folder / "stopped" / "summary.json").read_text()).get("inexact_resumes"):
+        assert may_report, f"{reported}\n{body}"
+        assert not torch.allclose(result[-1], expected[-1], rtol=0, atol=1e-12), f"{reported}\n{options}\n{body}"
+        return
     torch.testing.assert_close(result, expected, rtol=0, atol=1e-12, msg=lambda text: f"{text}\n{options}\n{body}")
 
 
@@ -503,21 +508,25 @@ def test_one_step_with_each_batch_stops_at_the_step_of_the_request(folder, as_fu
     assert "several steps" not in "".join(capfd.readouterr())
 
 
-# Each seed stands for one script, so this list does not grow with LOOPS. Other draws may meet the limit that
-# docs/own_loop.md states: a checkpoint at the last step of a loop, before a new iterator over the same data.
-COMPOSED = [name for name in LOOPS if name not in ("two steps", "break")]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(150))
-def test_composed_scripts_resume_exactly(folder, as_function, seed):
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=[] if seed in (103, 129) else [pytest.mark.slow]) for seed in range(150)]
+)
+def test_composed_scripts_resume_exactly_or_say_so(folder, as_function, seed):
     draw = random.Random(seed)
-    body = compose(draw, draw.choices(COMPOSED, k=draw.choice([1, 2])))
+    body = compose(draw, draw.choices([*LOOPS], k=draw.choice([1, 2])))
     stops = draw.choice([range(99), range(2, 99, 3), range(3, 99, 4)])
     shuffle = draw.random() < 0.5
     if seed % 2:
         body = respell(draw, body)
-    assert_resumes(folder, as_function(body), body, stops, shuffle=shuffle)
+    assert_resumes(folder, as_function(body), body, stops, may_report=True, shuffle=shuffle)
+
+
+@pytest.mark.parametrize(("between", "is_reported"), [("batches = forever(a)", True), ("pass", False)])
+def test_a_new_iterator_that_gets_the_position_of_the_last_loop_is_reported(folder, as_function, between, is_reported):
+    loop = "while run.num_steps < {}:\n    s.train(next(batches))"
+    body = "\n".join(["a, _ = s.loaders()", "batches = forever(a)", loop.format(2), between, loop.format(5)])
+    assert_resumes(folder, as_function(body), body, stops=[2], may_report=True)
+    assert ("the position in the data" in (folder / "stopped" / "summary.json").read_text()) == is_reported
 
 
 @pytest.mark.slow

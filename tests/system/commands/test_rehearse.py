@@ -78,7 +78,7 @@ MISTAKES = {
     "untracked scheduler of epochs": (
         NO_SCHEDULER | {"scheduler.step()": "", "# epoch ends": "scheduler.step()"},
         RESUME,
-        "step 7: scheduler",
+        "run.track(scheduler=scheduler)",
     ),
     "decay before the inner loop": (
         {"# set-up": "gain = 1", "# epoch begins": "gain /= 2", "run.mean(errors)": "gain * run.mean(errors)"},
@@ -110,11 +110,6 @@ MISTAKES = {
         {"# epoch begins": "total = 0", "# updated": "total += loss.item()", "# epoch ends": "run.log(total=total)"},
         RESUME,
         "step 6: the logged total",
-    ),
-    "scheduler after run.step": (
-        {"scheduler.step()": "", "# stepped": "scheduler.step()"},
-        RESUME,
-        "before run.step()",
     ),
     "enumerate for accumulation": ({"optimizer.step();": "if index % 2: optimizer.step();"}, RESUME, "enumerate()"),
     "gradients kept": (
@@ -230,6 +225,7 @@ MISTAKES = {
 # The edits of the loop, and the result on one rank.
 CORRECT = {
     "two runs": (FOLDS, "same"),
+    "scheduler after run.step": ({"scheduler.step()": "", "# stepped": "scheduler.step()"}, "same"),
     "scheduler before the inner loop": ({"scheduler.step()": "", "# epoch begins": "scheduler.step()"}, "same"),
     "enumerate for a schedule": ({"scheduler.step()": "optimizer.param_groups[0]['lr'] = 0.01 / (1 + index)"}, "same"),
     "tracked EMA and a logged time": (

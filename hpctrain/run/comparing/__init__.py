@@ -1,0 +1,1 @@
+"""What `run/resume_check.py` compares: fingerprints of variables, and the step after a save."""

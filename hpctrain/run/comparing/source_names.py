@@ -1,0 +1,118 @@
+"""What the source of a module does with its variables, attributes and keys.
+
+Each is spelled as a part of a path: `total`, `.total`, or for `["total"]` the result of `key_name`. All entries that
+are set by a computed key are `total[]`.
+"""
+
+from __future__ import annotations
+
+import ast
+import sys
+from functools import cache
+from pathlib import Path
+from zlib import crc32
+
+from hpctrain.run.following.source_loops import name_of_call, scope_and_loops_at
+
+LIBRARIES = {
+    *("torch", "transformers", "tokenizers", "accelerate", "datasets", "hpctrain"),
+    *("lightning", "pytorch_lightning", "lightning_fabric"),
+}
+_CLOCKS = {"time", "monotonic", "perf_counter", "process_time", "default_timer", "now", "elapsed_time"}
+_KEEPING_UNITS = {"min", "max", "sum", "round", "float", "int", "total_seconds"}
+
+
+@cache
+def is_of_script(module_name: str) -> bool:
+    """Return whether this module is the user's own: neither installed nor part of Python."""
+    package = module_name.partition(".")[0]
+    if package == "__main__":
+        return True
+    if package in sys.stdlib_module_names or package in LIBRARIES:
+        return False
+    file = file_of(module_name)
+    return bool(file) and not {"site-packages", "dist-packages"} & {*Path(file).parts}
+
+
+def file_of(module_name: str) -> str:
+    """Return its source file, or an empty text. A lazy module is not made to load."""
+    module = sys.modules.get(module_name)
+    if not issubclass(type(module), type(sys)):
+        return ""
+    return str(object.__getattribute__(module, "__dict__").get("__file__") or "")
+
+
+def key_name(key: str) -> str:
+    """Return the spelling of a key. It may be a sample, such as a word, so it is not kept."""
+    return f"[{crc32(ascii(key).encode()) % 2**16}]"
+
+
+class SourceNames:
+    """Without the source, all sets are empty.
+
+    Attributes:
+        assigned: what is set anywhere.
+        carried: what some function sets after it has read it, so that a new value may depend on the old one.
+        timers: what is computed from clocks.
+        caches: what a data set fills when it is asked for a sample.
+    """
+
+    def __init__(self, filename: str) -> None:
+        self.assigned: set[str] = set()
+        self.carried: set[str] = set()
+        self.timers: set[str] = set()
+        self.caches: set[str] = set()
+        module, _ = scope_and_loops_at(filename, 0)
+        if module:
+            for _ in range(2):  # a duration may stand above the reading of the clock that it begins with
+                self._visit(module, set(), "")
+
+    def _visit(self, node: ast.AST, read: set[str], function: str) -> None:
+        """In the order of evaluation. `read`: so far, in this function."""
+        children = [*ast.iter_child_nodes(node)]
+        match node:
+            case ast.FunctionDef():
+                read, function = set(), node.name
+            case ast.Assign(value=value, targets=[target, *_]) | ast.AugAssign(value=value, target=target):
+                children.reverse()
+                if isinstance(node, ast.AugAssign):
+                    self.carried.add(_spelled(target))
+                if self._is_time(value):
+                    self.timers.add(_spelled(target).removesuffix("[]"))
+            case ast.Call(func=ast.Attribute(value=owner, attr="append" | "add" | "update"), args=[value, *_]):
+                if self._is_time(value):
+                    self.timers.add(_spelled(owner).removesuffix("[]"))
+            case ast.Name(ctx=ast.Load()) | ast.Attribute(ctx=ast.Load()) | ast.Subscript(ctx=ast.Load()):
+                read.add(_spelled(node))
+            case ast.Name() | ast.Attribute() | ast.Subscript():
+                name = _spelled(node)
+                self.assigned.add(name)
+                if name.removesuffix("[]") in read:
+                    self.carried.add(name)
+                if function == "__getitem__" and name.endswith("[]"):
+                    self.caches.add(name.removesuffix("[]"))
+        for child in children:
+            self._visit(child, read, function)
+
+    def _is_time(self, node: ast.expr) -> bool:
+        match node:
+            case ast.BinOp(left=left, right=right):
+                return self._is_time(left) or self._is_time(right)
+            case ast.Call() if name_of_call(node) in _KEEPING_UNITS:
+                return any(map(self._is_time, [*node.args, getattr(node.func, "value", node.func)]))
+            case ast.Call():
+                return name_of_call(node).removesuffix("_ns") in _CLOCKS
+        return _spelled(node) in self.timers - {""}
+
+
+def _spelled(node: ast.AST) -> str:
+    match node:
+        case ast.Name(id=name):
+            return name
+        case ast.Attribute(attr=name):
+            return f".{name}"
+        case ast.Subscript(slice=ast.Constant(value=str(key))):
+            return key_name(key)
+        case ast.Subscript(value=owner):
+            return _spelled(owner) + "[]"
+    return ""

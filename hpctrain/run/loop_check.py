@@ -1,0 +1,153 @@
+"""`LoopCheck`: shows the `ResumeCheck` the variables, places and batches of a script's own loop."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from types import FrameType
+from typing import Any
+
+from hpctrain.run.comparing.fingerprints import Fingerprints, is_fed_by_run, weights_in
+from hpctrain.run.comparing.later_reads import GRADIENTS, LaterReads, count_assignments, variable_name
+from hpctrain.run.comparing.source_names import is_of_script
+from hpctrain.run.following.passes import LoaderPass, SavedPass
+from hpctrain.run.following.script_stack import ScriptStack, variables_of
+from hpctrain.run.following.source_loops import SourceLoop
+from hpctrain.run.loading.batch_source import BatchSource, IndexedSource
+from hpctrain.run.resume_check import LoopVariables, ResumeCheck, harmless
+from hpctrain.run.run_state import RunState
+from hpctrain.run.script_models import ScriptModels
+
+_TRACK = "Give run.track() each object with state, and a dict for numbers; its state_dict() must hold all that changes"
+_ACCUMULATED = "Checkpoints hold no gradients: call run.step() only after optimizer.step(), also at the end of an epoch"
+_REPEATED = "The code between finished loops has changed it again: iterate over run.epochs() or run.steps()"
+_NEW_ITERATOR = "A new iterator has got the position of the last loop's: iterate over run.steps() in that loop"
+
+
+class LoopCheck:
+    """Any rank may call its methods."""
+
+    def __init__(
+        self, run: RunState, stack: ScriptStack, models: ScriptModels, sources: Sequence[tuple[BatchSource, Any, int]]
+    ) -> None:
+        self._run = run
+        self._stack = stack
+        self._models = models
+        self._sources = sources
+        self.check = ResumeCheck(run, _TRACK)
+        self._reads: dict[Any, LaterReads] = {}  # by place
+        self._has_rounds = True
+        self._has_stepped = self._has_arrived = self._has_skipped = False
+        self._as_loaded: dict[str, int] = {}  # of the tracked objects
+        self._repeated: set[str] = set()  # those that have changed again on the way to the checkpoint
+
+    @harmless
+    def enter(self, *, is_pending: bool, is_baseline: bool = True, has_rounds: bool = True) -> None:
+        """The script begins a loop, or has tracked objects. `is_pending`: whether the checkpoint is still ahead."""
+        self._look(is_pending=is_pending, is_baseline=is_baseline, has_rounds=has_rounds)
+        if self.check.saved and not is_pending:
+            self._as_loaded = self._of_tracked()
+
+    def _look(self, *, is_pending: bool, is_baseline: bool, has_rounds: bool) -> None:
+        if self._has_stepped:
+            return
+        self.check.begin(self._variables, is_baseline=is_baseline and not self._has_arrived)
+        if self.check.saved and not (is_pending or self._has_arrived):
+            self._has_arrived = not {*self.check.saved["loops"]}.isdisjoint(_headers(self._stack.call().headers))
+            self._has_rounds = has_rounds
+            self.check.arrive(is_same_place=self._has_arrived and self.check.saved["is_between_rounds"])
+            self._has_rounds = True
+
+    @harmless
+    def begin_pass(self, saved: SavedPass | None, *, is_baseline: bool) -> None:
+        """The same for a pass, once all is loaded. Nothing then undoes the code between skipped loops."""
+        if saved and saved.has_steps and self._as_loaded and not self._has_stepped:
+            if self._has_skipped:
+                present = self._of_tracked()
+                self._repeated = {path.split(" ")[0] for path, _ in self._as_loaded.items() - present.items()}
+            self._has_skipped |= saved.drives and not saved.is_open
+        self._look(is_pending=False, is_baseline=is_baseline, has_rounds=True)
+
+    def _of_tracked(self) -> dict[str, int]:
+        return Fingerprints(self._run.tracked.objects).digests
+
+    @harmless
+    def record(self, loops: Collection[SourceLoop], *, is_between_rounds: bool) -> None:
+        """A save follows. A resumed script would go on with the next round of one of these `loops`."""
+        self.check.record(
+            loops=_headers(loops),
+            is_between_rounds=is_between_rounds,
+            has_gradients=self._has_gradients(),
+            iterators=[] if loops else self._iterators(),
+        )
+
+    @harmless
+    def end_step(self, read: Iterable[LoaderPass], *, has_continued: bool, is_edited: bool) -> None:
+        """Before the run records the step. `has_continued`: whether one of the passes that it has `read` was saved."""
+        self.check.is_edited = is_edited
+        self._has_stepped = True
+        for loader_pass in read:
+            if loader_pass.batch:
+                self.check.add_batch(loader_pass.batch.data)
+        if saved := self.check.saved:
+            if saved["has_gradients"]:
+                self.check.add_difference("the accumulated gradients", _ACCUMULATED)
+            for name in sorted(self._repeated):
+                self.check.add_difference(name, _REPEATED, may_be_edit=True)
+            if has_continued and saved["iterators"] and {*saved["iterators"]}.isdisjoint(self._iterators()):
+                self.check.add_difference("the position in the data", _NEW_ITERATOR)
+
+    def _later_reads(self, frames: Sequence[FrameType]) -> LaterReads:
+        place = (self._has_rounds, *((frame.f_code, frame.f_lasti) for frame in frames))
+        if place not in self._reads:
+            self._reads[place] = LaterReads(frames, has_rounds=self._has_rounds)
+        return self._reads[place]
+
+    def _variables(self) -> LoopVariables:
+        frames = self._stack.frames()
+        reads = self._later_reads(frames)
+        values: dict[str, Any] = {}
+        for namespace in reversed(reads.namespaces.values()):
+            values |= namespace
+        for frame in frames:
+            values |= {variable_name(frame.f_code, name): value for name, value in variables_of(frame).items()}
+        unread = {*values.keys() - reads.live, *reads.dead_attributes}
+
+        # What a checkpoint restores. The `state_dict()` of a model or of the script's own class may lack something.
+        restored: list[Any] = []
+        for name, thing in self._run.tracked.objects.items():
+            restored += [*weights_in(thing), *self._run.tracked.optimizers_of(name)]
+            if not (is_of_script(type(thing).__module__) or hasattr(type(thing), "named_modules")):
+                restored.append(thing)
+        for number, (source, dataset, _) in enumerate(self._sources):
+            restored += [getattr(source, "sampler", None), getattr(source, "batch_sampler", None)]
+            if isinstance(source, IndexedSource) or hasattr(source, "sampler"):
+                values[f"<loader>:dataset{number or ''}"] = dataset
+            else:
+                restored.append(dataset)
+        modules = [str(namespace.get("__name__")) for namespace in reads.namespaces.values()]
+        return LoopVariables(values, modules, unread, {id(thing) for thing in restored if thing is not None})
+
+    def _has_gradients(self) -> bool:
+        """Whether the next update would use those of an earlier backward pass."""
+        if self._run.privacy or not any(model.has_unused_gradients for model in self._models.synchronizers()):
+            return False
+        weights = [weight for model in self._run.tracked.models for weight in weights_in(model.module)]
+        plain = [weight for weight in weights if type(weight).__name__ == "Parameter"]
+        is_cleared = bool(plain) and all(weight.grad is None for weight in plain)
+        return not is_cleared and GRADIENTS in self._later_reads(self._stack.frames()).live
+
+    def _iterators(self) -> list[str]:
+        """Those over loaders that the script will read again, each with the number of the line that has made it."""
+        frames = self._stack.frames()
+        live = self._later_reads(frames).live
+        iterators = []
+        for frame in frames:
+            for name, value in variables_of(frame).items():
+                variable = variable_name(frame.f_code, name)
+                if variable in live and type(value).__name__ != "RunLoader" and is_fed_by_run(value):
+                    iterators.append(f"{variable} {count_assignments(frame, variable)}")
+        return iterators
+
+
+def _headers(loops: Iterable[SourceLoop]) -> list[int]:
+    return sorted(loop.checksum for loop in loops)

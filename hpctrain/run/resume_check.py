@@ -1,0 +1,374 @@
+"""`ResumeCheck`: measures whether a resumed script is where its save has left it, and says what differs.
+
+    any start:  begin  ->  steps  ->  record, for a save  ->  the next step is noted beside it
+    a resume:   begin  ->  arrive, where the save was made  ->  the first step  ->  one note, and the summary
+
+A save records the fingerprints that have changed since `begin`. A difference waits for the first step, which shows
+whether the script has overwritten the value anyway. After an edit, on other ranks, on a GPU, or at another place than
+that of the save, a value may rightly differ. Then only one counts that is back where it began.
+"""
+
+from __future__ import annotations
+
+import secrets
+import signal
+import sys
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache, wraps
+from itertools import accumulate
+from math import isclose, isnan, nan
+from pathlib import Path
+from typing import Any, Concatenate, NamedTuple, ParamSpec
+from zlib import crc32
+
+from hpctrain.base.formatting import listed
+from hpctrain.run.comparing.fingerprints import (
+    Fingerprints,
+    LeftOut,
+    digest_of_batch,
+    has_state_dict,
+    is_array,
+    is_generator,
+)
+from hpctrain.run.comparing.next_steps import NextSteps
+from hpctrain.run.comparing.source_names import SourceNames, file_of, is_of_script, key_name
+from hpctrain.run.reporters.reporter import StepRecord
+from hpctrain.run.run_state import RunState
+from hpctrain.run.saving.checkpoint_saver import Snapshots
+from hpctrain.run.saving.set_up_edits import checksum_of_program
+from hpctrain.run.service import Service
+
+FORMAT = 1
+_MOST_FINGERPRINTS = 2000  # of one save
+_MOST_NAMES = 8  # in a message
+_MOST_RESUMES = 20  # in the summary
+_MONTH = 30 * 24 * 3600
+_CPU_ROUNDING, _GPU_ROUNDING = 1e-4, 2e-2  # of a loss
+_STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT)
+
+_Arguments = ParamSpec("_Arguments")
+_Method = Callable[Concatenate[Any, _Arguments], None]
+
+
+@dataclass(frozen=True)
+class LoopVariables:
+    """Those of a script at one moment, by name.
+
+    Attributes:
+        modules: the names of those whose code sets them.
+        unread: the parts of paths whose present values the script will not read.
+        restored, left_out: see `Fingerprints`.
+    """
+
+    values: Mapping[str, Any]
+    modules: Collection[str]
+    unread: Collection[str] = ()
+    restored: Collection[int] = ()
+    left_out: LeftOut = lambda kind: ()
+
+
+class _AtArrival(NamedTuple):
+    present: Fingerprints
+    differing: list[str]  # paths
+    modules: Collection[str]
+    is_same_place: bool
+
+
+def harmless(method: _Method[_Arguments]) -> _Method[_Arguments]:
+    """Let a method act only on rank 0, and turn its failure into a note that ends the comparing."""
+
+    @wraps(method)
+    def guarded(self: Any, /, *args: _Arguments.args, **kwargs: _Arguments.kwargs) -> None:
+        check: ResumeCheck = getattr(self, "check", self)
+        try:
+            if check.is_on:
+                method(self, *args, **kwargs)
+        except Exception as error:
+            check.is_on = False
+            check.run.note(f"resumes are not compared with their saves, after {type(error).__name__}: {error}")
+
+    return guarded
+
+
+class ResumeCheck(Service):
+    """It never communicates. With DP-SGD it records only what does not depend on the data: schedules and rates.
+
+    Attributes:
+        is_edited: whether the script is known to have set other values on purpose.
+        saved: what `record` got for the present training in the checkpoint, until that is compared.
+    """
+
+    def __init__(self, run: RunState, advice: str) -> None:
+        """`advice`: what to do about a variable that differs."""
+        self.run, self._advice = run, advice
+        self.is_on = run.world.rank == 0
+        self.is_edited = False
+        self.saved: dict[str, Any] = {}
+        self._began = time.monotonic()
+        self._names = cache(SourceNames)
+        self._trainings: dict[str, dict[str, Any]] = {}  # what `record` has got last, by their numbers
+        self._of_checkpoint: dict[str, dict[str, Any]] = {}
+        self._resumes: list[dict[str, Any]] = []  # that were not exact
+        self._number = ""
+        self._variables: Callable[[], LoopVariables] | None = None
+        self._baseline: dict[str, int] = {}
+        self._constants: dict[str, int] = {}  # such as one that the script takes from the environment
+        self._modules: dict[str, int] = {}
+        self._first: dict[str, int] = {}  # just before the first step
+        self._arrived: _AtArrival | None = None
+        self._differences: list[tuple[str, str, bool]] = []  # see `add_difference`
+        self._waiting: list[tuple[str, bool]] = []  # see `NextSteps.add`
+        self._batches: list[int] = []  # of this step, if it is wanted
+        self._load()
+
+    @harmless
+    def _load(self) -> None:
+        stored = self.run.checkpoint.state.get("fingerprints", {}) if self.run.checkpoint else {}
+        if stored.get("format") == FORMAT:
+            self._trainings, self._resumes = dict(stored["trainings"]), [*stored["resumes"]]
+            self._of_checkpoint = dict(self._trainings)
+
+    # Any start
+
+    @harmless
+    def begin(self, variables: Callable[[], LoopVariables], number: int = 0, *, is_baseline: bool = True) -> None:
+        """The training with this number is set up. A script may call it again, until its first step."""
+        present = variables()
+        self._first = _fingerprints(present).digests
+        if is_baseline or self._number != str(number):
+            self._baseline = self._first
+            floats = {name: value for name, value in present.values.items() if type(value) is float}
+            constants = {name: value for name, value in floats.items() if name.rpartition(":")[2].isupper()}
+            self._constants = Fingerprints(constants).digests
+        if self._number != str(number):
+            self._number = str(number)
+            self.saved = self._of_checkpoint.pop(self._number, {})
+            self._next_steps = NextSteps(self.run.run_dir, self.saved.get("name", ""))
+            self._modules = self._modules or _checksums_of_modules()
+        self._variables = variables
+
+    @harmless
+    def record(self, /, *, has_next_step: bool = True, **facts: Any) -> None:
+        """A save follows. `has_next_step`: whether a resume would make all of it. `facts` come back in `saved`."""
+        if self._variables is None:
+            return
+        began = time.monotonic()
+        variables = self._variables()
+        present = _fingerprints(variables)
+        changed = {}
+        for path, digest in present.digests.items():
+            value = present.values[path]
+            is_stream = path.startswith("dataset") and issubclass(type(value), Iterator)  # a trainer has begun it early
+            has_changed = digest != self._baseline.get(path) or is_stream
+            if has_changed and _is_read(path, variables) and not self._is_of_process(path, value):
+                changed[path] = digest, self._first.get(path)
+        if self.run.privacy:
+            changed = {path: digests for path, digests in changed.items() if path.endswith(" .last_epoch")}
+        name = secrets.token_hex(8) if has_next_step else ""
+        kept = {path: changed[path] for path in sorted(changed, key=len)[:_MOST_FINGERPRINTS]}
+        facts.update(name=name, step=self.run.num_steps, setting=self._setting(), variables=kept)
+        self._trainings[self._number] = facts
+        self.run.saver.add_cost(time.monotonic() - began)
+
+    def state(self) -> dict[str, Any]:
+        """See `Service`. Checkpoints have that of rank 0."""
+        trainings = {**self._trainings} if self.is_on else {}
+        if trainings.get(self._number, {}).get("step") != self.run.num_steps:  # the script has left its loop
+            trainings.pop(self._number, None)
+        if name := trainings.get(self._number, {}).get("name"):
+            self._waiting.append((name, False))
+        return {"fingerprints": {"format": FORMAT, "trainings": trainings, "resumes": [*self._resumes]}}
+
+    def on_snapshot(self, step: int) -> None:
+        """See `Service`."""
+        if self._waiting:
+            self._waiting[-1] = self._waiting[-1][0], True
+
+    @harmless
+    def add_batch(self, batch: Any) -> None:
+        """The present step trains on it."""
+        if (self._waiting or self.saved) and not self.run.privacy:
+            self._batches.append(digest_of_batch(batch))
+
+    @harmless
+    def after_step(self, record: StepRecord, snapshots: Callable[[], Snapshots]) -> None:
+        """See `Service`."""
+        if not (self._waiting or self.saved):
+            return
+        step = {"batches": self._batches, "learning rate": record.learning_rate}
+        if not self.run.privacy:
+            step["loss"] = record.loss
+        if self.saved:
+            self._conclude(step)
+        if self._waiting:
+            self._next_steps.add(self._waiting, step)
+        self._waiting, self._batches = [], []
+
+    def _setting(self) -> dict[str, Any]:
+        """What may change results on purpose, if it changes."""
+        info = self.run.info
+        facts = (info.mesh, info.device[:3], info.threads, info.epochs, info.total_steps) if info else ()
+        constants = {} if self.run.privacy else self._constants
+        return {"<ranks>": self.run.world.size, "<run>": str(facts), **self._modules, **constants}
+
+    def _is_of_process(self, path: str, value: Any) -> bool:
+        """Whether it is the reading of a clock, or the flag of a signal handler. Both rightly begin anew."""
+        if type(value) is float:
+            return abs(value - time.time()) < _MONTH or self._began <= value <= time.monotonic()
+        if type(value) is not bool:
+            return False
+        codes = [getattr(signal.getsignal(number), "__code__", None) for number in _STOP_SIGNALS]
+        names = [name for code in codes if code for name in (*code.co_names, *code.co_freevars, *code.co_consts)]
+        last = path.rpartition(" ")[2]
+        return any(last in (name, f".{name}", key_name(name)) for name in names if type(name) is str)
+
+    # A resume
+
+    @harmless
+    def arrive(self, *, is_same_place: bool = True) -> None:
+        """All is loaded. A later call before the first step replaces this one."""
+        if not (self.saved and self._variables):
+            return
+        variables = self._variables()
+        present = _fingerprints(variables)
+        paths = [path for path, (digest, _) in self.saved["variables"].items() if present.digests.get(path) != digest]
+        paths = [path for path in paths if path.partition(" ")[0] in present.values and _is_read(path, variables)]
+        wanted = {prefix for path in paths for prefix in _prefixes(path)}
+        present.values = {path: value for path, value in present.values.items() if path in wanted}
+        self._arrived = _AtArrival(present, paths, variables.modules, is_same_place)
+
+    def add_difference(self, what: str, advice: str, *, may_be_edit: bool = False) -> None:
+        """The loop has seen one itself. One that `may_be_edit` counts only if the script is as before."""
+        self._differences.append((what, advice, may_be_edit))
+
+    @harmless
+    def end(self) -> None:
+        """The training is over, perhaps without a step."""
+        if self.saved:
+            self._conclude(None)
+        self._number, self._variables, self._waiting = "", None, []
+
+    def summary_of_results(self) -> dict[str, Any]:
+        """See `Service`."""
+        self.end()
+        return {"inexact_resumes": self._resumes} if self._resumes else {}
+
+    def _conclude(self, step: Mapping[str, Any] | None) -> None:
+        before, now = self.saved["setting"], self._setting()
+        is_alike = not self.is_edited and all(before[name] == now[name] for name in before.keys() & now.keys())
+        is_on_cpu = not self.run.info or self.run.info.device.startswith("cpu")
+        differences = dict.fromkeys(self._lost(is_strict=is_alike and is_on_cpu, has_stepped=bool(step)), self._advice)
+        differences |= {what: advice for what, advice, may_be_edit in self._differences if is_alike or not may_be_edit}
+        if step and is_alike:
+            advice = "" if differences else f"Some state is not saved, or the data have changed. {self._advice}"
+            rounding = _CPU_ROUNDING if is_on_cpu else _GPU_ROUNDING
+            differences |= dict.fromkeys(_other_figures(self._next_steps.of_resumed, step, rounding), advice)
+        self.saved, self._arrived, self._differences = {}, None, []
+        if not (differences and self.run.checkpoint):
+            return
+        names = [*differences]
+        if len(names) > _MOST_NAMES:
+            names[_MOST_NAMES - 1 :] = [f"{len(names) - _MOST_NAMES + 1} more"]
+        first_step = self.run.checkpoint.step
+        self._resumes = [*self._resumes, {"step": first_step, "differences": names}][-_MOST_RESUMES:]
+        advice = ". ".join(filter(None, dict.fromkeys(differences.values())))
+        self.run.note(f"the resume from step {first_step:,} is not exact: it differs in {listed(names)}. {advice}")
+
+    def _lost(self, *, is_strict: bool, has_stepped: bool) -> Iterator[str]:
+        """Yield the names of the variables that have not got their values back."""
+        if not self._arrived:
+            return
+        arrived, paths, modules, is_same_place = self._arrived
+        later = None
+        if paths and has_stepped and self._variables:
+            variables = self._variables()
+            roots = {path.partition(" ")[0] for path in paths} & variables.values.keys()
+            later = Fingerprints(
+                {root: variables.values[root] for root in roots}, variables.restored, variables.left_out
+            )
+        uses_data = has_stepped and self.saved["setting"]["<ranks>"] == self.run.world.size
+        for path in paths:
+            saved, first = self.saved["variables"][path]
+            digest, value = arrived.digests.get(path), arrived.values.get(path)
+            is_as_made = digest == first or (is_array(value) and digest == self._baseline.get(path))
+            if not (is_as_made or (is_strict and is_same_place)):
+                continue
+            if (
+                self.run.is_adopted
+                and not uses_data
+                and (path.startswith("dataset") or issubclass(type(value), Iterator))
+            ):
+                continue  # no batch follows, or other ranks begin the epoch again
+            if later and value is None and later.digests.get(path) == saved:
+                continue  # it is made when it is needed
+            sources = self._sources_of(path, modules, arrived, later)
+            parts = path.rpartition(":")[2].split(" ")
+            if any((source.timers | source.caches).intersection(parts) for source in sources):
+                continue
+            if not (later and _is_overwritten(path, arrived, later, sources)):
+                yield self._name_of(path, arrived)
+
+    def _sources_of(self, path: str, of_script: Collection[str], *looks: Fingerprints | None) -> list[SourceNames]:
+        """Those of the script, and of the classes along a path."""
+        kinds = [type(look.values.get(prefix)) for look in looks if look for prefix in _prefixes(path)]
+        modules = {str(base.__module__) for kind in kinds for base in kind.__mro__ if base.__name__ != "Module"}
+        modules = {name for name in modules if name.partition(".")[0] not in (*sys.stdlib_module_names, "pandas")}
+        modules.update(of_script, [path.partition(":")[0]])
+        return [self._names(file_of(name)) for name in modules - {"torch"}]
+
+    def _name_of(self, path: str, arrived: Fingerprints) -> str:
+        """An object that could be tracked stands for all its parts."""
+        root = path.partition(" ")[0]
+        thing = arrived.values[root]
+        is_trackable = has_state_dict(type(thing)) or is_generator(thing)
+        if is_trackable and not self.run.is_adopted and id(thing) not in map(id, self.run.tracked.objects.values()):
+            path = root
+            self.run.untracked.add(root.rpartition(":")[2])
+        return path.rpartition(":")[2].partition(" [")[0].replace(" .", ".").replace(" ", ".")
+
+
+def _fingerprints(variables: LoopVariables) -> Fingerprints:
+    values = {name: value for name, value in variables.values.items() if name not in variables.unread}
+    return Fingerprints(values, variables.restored, variables.left_out)
+
+
+def _is_read(path: str, variables: LoopVariables) -> bool:
+    return not any(part in variables.unread for part in path.split(" "))
+
+
+def _prefixes(path: str) -> Iterator[str]:
+    return accumulate(path.split(" "), lambda prefix, part: f"{prefix} {part}")
+
+
+def _is_overwritten(path: str, before: Fingerprints, after: Fingerprints, sources: list[SourceNames]) -> bool:
+    """Whether the first step has replaced the value, or what holds it, by one that is not computed from it."""
+    for prefix in _prefixes(path):
+        if prefix in after.values and after.values[prefix] is not before.values.get(prefix):
+            *owners, last = prefix.rpartition(":")[2].split(" ")
+            names = {last, f"{owners[-1]}[]"} if last.startswith("[") else {last}
+            is_assigned = any(names & source.assigned for source in sources)
+            return is_assigned and not any(names & source.carried for source in sources)
+    return False
+
+
+def _other_figures(expected: Mapping[str, Any], step: Mapping[str, Any], rounding: float) -> Iterator[str]:
+    # A resumed loop may read more batches for its first step, to fill a queue.
+    if step["batches"] and not {*expected.get("batches", ())} <= {*step["batches"]}:
+        yield "the next batch"
+    for name, relative, absolute in (("learning rate", 1e-6, 0.0), ("loss", rounding, rounding / 100)):
+        before, now = expected.get(name, nan), step.get(name, nan)
+        if not (isnan(before) or isnan(now) or isclose(now, before, rel_tol=relative, abs_tol=absolute)):
+            yield f"the next {name} ({now:.6g} instead of {before:.6g})"
+
+
+def _checksums_of_modules() -> dict[str, int]:
+    """Those of the script's own, by which an edit shows."""
+    checksums = {}
+    for name in filter(is_of_script, [*sys.modules]):
+        with suppress(OSError):
+            if file_of(name).endswith(".py"):
+                checksums[name] = crc32(Path(file_of(name)).read_bytes())
+    return {**checksums, "__main__": checksum_of_program()}

@@ -1,0 +1,278 @@
+"""A loop resumes exactly and says nothing, or it names what differs."""
+
+import json
+import shutil
+import signal
+import sys
+from contextlib import suppress
+from importlib.util import module_from_spec, spec_from_file_location
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+import hpctrain
+from hpctrain import key
+from hpctrain.run import resume_check
+from hpctrain.run.comparing.next_steps import NextSteps
+from hpctrain.run_dir.run_dir import RunDir
+
+QUIET = ("run.curves=false", "run.progress=none", "run.count_flops=false")
+
+pytestmark = pytest.mark.most_ranks(2)
+
+SCRIPT = """
+import copy, itertools, time, types
+import numpy as np
+import torch, hpctrain
+from tqdm import tqdm
+
+WEIGHT = 1.0
+
+class Meter:
+    def __init__(self):
+        self.reset()
+    def reset(self):
+        self.sum = 0.0
+    def update(self, value):
+        self.last = value
+        self.sum += value
+
+class Noisy(torch.utils.data.TensorDataset):
+    rng = None
+    def __getitem__(self, index):
+        return self.tensors[0][index] + (self.rng.random() if self.rng else 0)
+
+class Hostile:
+    def __getattr__(self, name):
+        raise SystemError(name)
+    def __iter__(self):
+        raise SystemError
+    value = property(__iter__)
+
+def main(run, disturb):
+    torch.manual_seed(0)
+    data = Noisy(torch.randn(16, 3))
+    model = torch.nn.Linear(3, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    ema = copy.deepcopy(model)
+    hpctrain.distribute(model, optimizer, group=run.world)
+    loader = run.loader(data, 4)
+    state, gain, result = {"count": 0}, 1.0, None
+    run.track(model=model, optimizer=optimizer, state=state)
+    # set-up
+    for epoch in run.epochs(3):
+        # epoch begins
+        for x in loader:
+            disturb()
+            optimizer.zero_grad()
+            loss = WEIGHT * gain * run.mean((model(x) - 1).square())
+            loss.backward()
+            optimizer.step()
+            # updated
+            run.step(loss=loss)
+            # stepped
+        # epoch ends
+    return model.weight.tolist(), state["count"], result
+"""
+STEPS = {"for epoch in run.epochs(3)": "for batches in [itertools.cycle(loader)]"} | {
+    "for x in loader:": "for _ in run.steps(12):\n            x = next(batches)"
+}
+WHILE = STEPS | {"for x in loader:": "while run.num_steps < 12:\n            x = next(batches)"}
+SCHEDULED = {"# updated": "schedule.step()", "], result": "], schedule.last_epoch"}
+AVERAGE = "ema.weight.data.lerp_(model.weight.data.clone(), 0.5)"
+
+# The edits of the script, and what must be named.
+LOST = {
+    "scheduler": (SCHEDULED, "schedule"),
+    "scheduler in steps": (STEPS | SCHEDULED, "schedule"),
+    "scheduler in while": (WHILE | SCHEDULED, "schedule"),
+    "average": ({"# updated": AVERAGE, "], result": "], ema.weight.tolist()"}, "ema"),
+    "counter after the step": ({"# stepped": "gain += 0.1"}, "gain"),
+    "decay of each epoch": ({"# epoch begins": "gain /= 2"}, "gain"),
+    "generator": ({"# set-up": "rng = np.random.default_rng(0)", "(x)": "(x + rng.normal())"}, "rng"),
+    "generator of the data": ({"# set-up": "data.rng = np.random.default_rng(0)"}, "dataset.rng"),
+    "best score": ({"# epoch ends": "if result is None or epoch < result: result = epoch"}, "result"),
+    "meter": ({"# set-up": "m = Meter()", "# updated": "m.update(1)", "], result": "], m.sum"}, "m.sum"),
+    "history": ({"# set-up": "result = {'loss': []}", "# updated": "result['loss'].append(1)"}, "result"),
+    "attribute of the model": (
+        {"# set-up": "model.heat = 1.0", "# updated": "model.heat *= 0.9", "(x)": "(x * model.heat)"},
+        "model.heat",
+    ),
+    "plain iterator": (
+        {"# set-up": "noise = itertools.cycle(torch.randn(7))", "(x)": "(x + next(noise))"},
+        "noise",
+    ),
+    "gradients": (
+        {"optimizer.zero_grad()": "", "optimizer.step()": "if loader.is_last: optimizer.step(); optimizer.zero_grad()"},
+        "the accumulated gradients",
+    ),
+}
+TRACKED = {"# set-up": "run.track(schedule=schedule, ema=ema)"}
+EXACT = {
+    "plain": {},
+    "scheduler after the step": TRACKED | {"# stepped": "schedule.step()"},
+    "the same in steps": STEPS | TRACKED | {"# stepped": "schedule.step()"},
+    "counter after the step": {"# stepped": "state['count'] += 1"},
+    "rare change after the step": {"# stepped": "state['count'] += run.num_steps in (6, 7)"},
+    "average after the step": TRACKED | {"# stepped": AVERAGE, "], result": "], ema.weight.tolist()"},
+    "draws after the step": {"# stepped": "torch.rand(())", "(x)": "(x + torch.rand(()))"},
+    "own count of steps": {"# set-up": "n = run.num_steps", "# stepped": "n += 1", "(x)": "(x + n)"},
+    "clocks": {
+        "# set-up": "t, spent, waits, m = time.time(), 0.0, [], Meter()",
+        "# updated": "dt = time.time() - t; t = time.time(); spent += dt; waits.append(dt); m.update(dt)",
+        "# epoch ends": "str((spent, waits, m.sum))",
+    },
+    "progress bars": {
+        "# set-up": "bar = tqdm(total=12, file=open('/dev/null', 'w'))",
+        "# stepped": "bar.update(); bar.set_postfix(loss=loss.item())",
+        "in loader": "in tqdm(loader, disable=True)",
+    },
+    "overwritten": {
+        "# set-up": "m, last, noise, of = Meter(), {}, torch.zeros(3), types.SimpleNamespace()",
+        "loss = ": "noise.normal_(); of.x = x + noise; loss = ",
+        "# updated": "last['loss'] = loss.item()",
+        "# epoch ends": "m.reset(); m.update(epoch); ema.load_state_dict(model.state_dict()); result = m.sum, last",
+    },
+    "skipped update": {"optimizer.step()": "if run.num_steps % 3 < 2: optimizer.step()"},
+    "hostile object": {"# set-up": "odd = Hostile()", "# updated": "odd.count = run.num_steps"},
+}
+
+
+class KilledError(Exception):
+    pass
+
+
+@pytest.fixture
+def start(group, folder, tmp_path, monkeypatch):
+    """Returns the result of a start, if it has one, and the differences in its summary."""
+    versions = iter(range(99))
+
+    def start(edits, *settings, stop=0, kill=0, name="run"):
+        source = SCRIPT
+        for old, new in edits.items():
+            assert old in source
+            source = source.replace(old, new)
+        path = tmp_path / f"looped_{next(versions)}.py"
+        path.write_text(source)
+        spec = spec_from_file_location("looped", path)
+        monkeypatch.setitem(sys.modules, "looped", module_from_spec(spec))
+        spec.loader.exec_module(sys.modules["looped"])
+
+        def disturb():
+            if run.num_steps + 1 == stop:
+                signal.raise_signal(signal.SIGUSR1)
+            if run.num_steps + 1 == kill:
+                raise KilledError
+
+        result = None
+        torch.manual_seed(99)  # as in a new process, the generator is not where the last start has left it
+        group.barrier()
+        with suppress(SystemExit, KilledError), hpctrain.Run("test", *QUIET, *settings, dir=folder / name) as run:
+            result = sys.modules["looped"].main(run, disturb)
+        resumes = group.comm.gather_objects(run.summary.get("inexact_resumes", []))[0]
+        return SimpleNamespace(result=result, run=run, names=[name for one in resumes for name in one["differences"]])
+
+    return start
+
+
+def few(cases, *quick):
+    return [pytest.param(name, marks=[] if name in quick else [pytest.mark.slow]) for name in cases]
+
+
+@pytest.mark.parametrize("case", few(LOST, "scheduler", "average", "best score", "gradients"))
+def test_what_is_lost_is_named_once(group, start, capfd, case):
+    edits, name = LOST[case]
+    expected = start(edits, name="whole").result
+    start(edits, stop=6)
+    resumed = start(edits)
+    assert resumed.result != expected
+    assert resumed.names == [name]
+    assert capfd.readouterr().out.count(f"is not exact: it differs in {name}.") == (group.rank == 0)
+    assert ("is not exact" in resumed.run.run_dir.rank_log(0).read_text()) or group.rank
+
+
+@pytest.mark.parametrize("case", few(EXACT, "scheduler after the step", "clocks", "overwritten"))
+def test_stops_and_kills_of_an_exact_loop_raise_no_alarm(start, capfd, case):
+    expected = start(EXACT[case], name="whole").result
+    for disturbance in ({"stop": 1}, {"kill": 4}, {"stop": 4}, {"kill": 8}, {"stop": 7}, {"kill": 10}, {}):
+        resumed = start(EXACT[case], "checkpoint.every_steps=2", **disturbance)
+    assert (resumed.result, resumed.names) == (expected, [])
+    output = "".join(capfd.readouterr())
+    assert "exact" not in output.replace("an_exact", "")
+    assert "not compared" not in output
+
+
+def test_a_higher_limit_of_steps_finds_the_code_after_the_last_one_done(start):
+    edits = EXACT["scheduler after the step"]
+    for limit in (3, 4, 12):
+        resumed = start(edits, f"training.max_steps={limit}")
+    assert resumed.result == start(edits, name="whole").result
+
+
+def test_a_loop_without_a_visible_end_of_its_rounds_is_warned(group, start, capfd):
+    start(WHILE | EXACT["scheduler after the step"], stop=3)
+    assert ("changes a tracked object after run.step()" in capfd.readouterr().err) == (group.rank == 0)
+
+
+HIDDEN = {"# set-up": "import os; os.hidden = 0", "(x)": "(x + os.hidden)", "# updated": "os.hidden += 1"}
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_the_next_step_shows_state_that_no_variable_has(group, start, folder, monkeypatch, is_encrypted):
+    settings = ["checkpoint.every_steps=6"]
+    if is_encrypted:
+        pytest.importorskip("cryptography")
+        settings.append(f"checkpoint.key_file={folder}/key")
+        if group.rank == 0:
+            key.main(["new", f"{folder}/key"])
+    monkeypatch.setattr("os.hidden", 0, raising=False)
+    killed = start(HIDDEN, *settings, kill=9)
+    group.barrier()
+    assert (b"loss" in killed.run.run_dir.next_steps.read_bytes()) != is_encrypted
+    (name,) = start(HIDDEN, *settings).names
+    assert name.startswith("the next loss (")
+
+
+def test_an_edited_and_longer_script_is_told_only_what_it_has_lost(start):
+    edits = {"# epoch begins": "done = epoch / 3", "(x)": "(x + done)", "# epoch ends": "result = (result or 0) + 1"}
+    start(edits, "checkpoint.every_steps=6", kill=9)
+    edits |= {"WEIGHT = 1.0": "WEIGHT = 2.0", "epochs(3)": "epochs(4)", "epoch / 3": "epoch / 4"}
+    assert start(edits).names == ["result"]
+
+
+def test_a_failure_of_the_check_costs_nothing(group, start, monkeypatch, capfd):
+    expected = start({}, name="whole").result
+    start({}, stop=2)
+    monkeypatch.setattr(resume_check, "Fingerprints", None)
+    start({}, stop=6)
+    assert ("are not compared" in capfd.readouterr().out) == (group.rank == 0)
+    resumed = start({})
+    assert (resumed.result, resumed.run.info.first_step) == (expected, 6)
+
+
+def test_with_privacy_nothing_depends_on_the_data(group, start):
+    edits = {
+        "# updated": "schedule.step(); gain += x.sum().item() / 1000",
+        "WEIGHT * gain * ": "",
+        "], result": "], gain",
+    }
+    run = start(edits, "privacy.noise=1", "checkpoint.every_steps=2", stop=3).run
+    group.barrier()
+    state = json.loads((run.run_dir.checkpoints / "step-00000003" / "state.json").read_text())
+    assert [*state["fingerprints"]["trainings"]["0"]["variables"]] == ["main:schedule .last_epoch"]
+    steps = json.loads(run.run_dir.next_steps.read_text())["saves"].values()
+    assert [(step["batches"], "loss" in step) for step in steps] == [([], False)]
+
+
+def test_format_1_is_compared(group, start, folder):
+    """The files are those of `LOST["scheduler"]` on one rank, killed after its checkpoint of step 6."""
+    if group.rank == 0:
+        shutil.copytree(Path(__file__).parent / "fingerprints_format_1", folder / "run")
+    resumed = start(LOST["scheduler"][0])
+    assert resumed.names == ["schedule"]
+    name = resumed.run.checkpoint.state["fingerprints"]["trainings"]["0"]["name"]
+    stored = NextSteps(RunDir(Path(__file__).parent / "fingerprints_format_1"), name).of_resumed
+    assert stored["learning rate"] == pytest.approx(0.05 * 0.9**6)
