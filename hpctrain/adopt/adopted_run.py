@@ -35,6 +35,7 @@ from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.resilience.peers import has_reported
 from hpctrain.run.not_finite import nan_parameters
 from hpctrain.run.reporters.reporter import RunInfo
+from hpctrain.run.resume_check import ResumeCheck
 from hpctrain.run.run import Run
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.host_memory import make_room
@@ -48,6 +49,7 @@ from hpctrain.services.supervised import SupervisedRun
 
 _OF_CHECKPOINTS = ("every_steps", "every_minutes", "backup", "key_file", "key_command", "keep_best")
 _WITHOUT_PROGRESS = "run.progress=none"  # the script shows its own
+_KEEP_STATE = "Keep what changes in attributes of the model or a callback, as numbers, arrays, lists or dicts"
 _SECONDS_FOR_SUPERVISOR = 5.0  # to end the ranks, without MPI's message on an abort
 
 
@@ -102,6 +104,8 @@ class AdoptedRun(Run):
         self.resume_words: set[str] = set()  # the options with {newest:PATTERN}, and their matches
         self.start_folder = Path.cwd()  # the script may leave it
         self.library_folders = LibraryFolders(self)
+        self.resume_check = ResumeCheck(self, _KEEP_STATE)
+        self.services.insert(0, self.resume_check)
         self.step_end.follow(self)
         self.step_end.mark_loaded()
         self.epoch_of_step = lambda _: self._epoch
@@ -199,6 +203,8 @@ class AdoptedRun(Run):
                 # Only its text: the traceback would keep the memory of the model.
                 self.caught_error = RuntimeError(f"the last training has ended with {type(error).__name__}: {error}")
             raise
+        finally:
+            self.resume_check.end()
 
     def agree_on_step(self, values: Mapping[str, float], *, local_samples: int, epoch: int, epochs_done: float) -> None:
         """End a step, and find out what is due. "loss" is averaged over the ranks; other values are those of rank 0.

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import dis
 import inspect
-import sys
 from collections.abc import Iterator
 from functools import cache
 from itertools import pairwise
-from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any
 
-_LIBRARIES = {
-    *("torch", "transformers", "tokenizers", "accelerate", "datasets", "hpctrain"),
-    *("lightning", "pytorch_lightning", "lightning_fabric"),
-}
+from hpctrain.run.comparing.source_names import LIBRARIES
+from hpctrain.run.comparing.source_names import is_of_script as is_of_script
+
 _LAYERS = ("torch.nn.modules.", "transformers.models.")  # whose attributes a callback may change, such as a dropout
 
 
@@ -26,19 +23,7 @@ def package_of_class(kind: type) -> str:
 
 def is_of_library(kind: type) -> bool:
     """Return whether this class belongs to torch or to the library of a trainer."""
-    return package_of_class(kind) in _LIBRARIES
-
-
-@cache
-def is_of_script(module_name: str) -> bool:
-    """Return whether this module is the user's own: neither installed nor part of Python."""
-    package = module_name.partition(".")[0]
-    if package == "__main__":
-        return True
-    if package in sys.stdlib_module_names or package in _LIBRARIES:
-        return False
-    file = getattr(sys.modules.get(module_name), "__file__", None)
-    return bool(file) and not {"site-packages", "dist-packages"} & {*Path(str(file)).parts}
+    return package_of_class(kind) in LIBRARIES
 
 
 @cache

@@ -146,6 +146,7 @@ class LightningFit:
             if saved["facts"]["is_finished"] and not self._is_extended(saved):
                 lost = "" if saved["optimizers"] else ", but not its optimizers"
                 self._note(f"fit {self._number} is finished, and is not repeated: its last state is loaded{lost}")
+                self._run.resume_check.begin(self._position.variables, self._number)
                 self._load(saved)
                 return
         original()
@@ -175,7 +176,8 @@ class LightningFit:
     def start_training(self, original: Original) -> None:
         """Load a finished fit that gets more epochs."""
         original()
-        self._position.mark_begun()
+        self._position.outside.mark_begun()
+        self._run.resume_check.begin(self._position.variables, self._number)
         if self._saved and not self.is_resuming_epoch:
             self._load(self._saved)
             self._trainer.should_stop = False
@@ -216,6 +218,7 @@ class LightningFit:
             self._position.load_outside(saved, same_batches=False)
             if not facts["is_finished"]:
                 self._move_in_other_epoch(facts)
+        self._run.resume_check.arrive()
         if facts["is_finished"]:
             self._records.release(self._number)
         else:
@@ -268,6 +271,7 @@ class LightningFit:
         num_samples = _count_samples(batch) or _batch_size(trainer)
         if self._counts_samples:
             self._num_samples += num_samples
+        self._run.resume_check.add_batch(batch)
         for service in self._run.services:
             service.on_batch(batch, num_samples)
 
@@ -338,6 +342,7 @@ class LightningFit:
         trainer = self._trainer
         module = trainer.lightning_module
         self._run.check_weights(module)
+        self._run.resume_check.record(has_next_step=not (is_finished or self._epoch_loop._should_accumulate()))
         self._records.read_earlier(self._number)
         parts = self._state.parts()
         outside, own_outside = self._position.outside.collect(parts)

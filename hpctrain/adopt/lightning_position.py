@@ -17,6 +17,8 @@ from hpctrain.adopt.code_origin import is_of_library
 from hpctrain.adopt.lightning_values import pack, unpack
 from hpctrain.adopt.torch_loader_replay import LoaderReplay, generator_states, set_generator_states
 from hpctrain.adopt.torch_outside_state import OutsideState, by_class_names
+from hpctrain.adopt.torch_trainer_variables import trainer_variables
+from hpctrain.run.resume_check import LoopVariables
 
 _FLAGS = (
     "should_stop",
@@ -65,7 +67,7 @@ class FitPosition:
         self._module = trainer.lightning_module
         self._epoch_loop = trainer.fit_loop.epoch_loop
         self._note = note
-        self._doubt = run.doubt
+        self._check = run.resume_check
         self._results = import_module(f"{library.__name__}.trainer.connectors.logger_connector.result")
         known = {f"model.{name}": metric for name, metric in self._metrics().items()}
         known |= {f"scheduler{number}": config.scheduler for number, config in enumerate(trainer.lr_scheduler_configs)}
@@ -81,11 +83,15 @@ class FitPosition:
         loaders = getattr(trainer.fit_loop._combined_loader, "flattened", ())
         return roots | {f"dataset{number or ''}": getattr(one, "dataset", None) for number, one in enumerate(loaders)}
 
-    def mark_begun(self) -> None:
-        """The loaders are made, and the hooks for the start of training have run."""
-        self.outside.mark_begun()
-        for replay in self._replays(self._trainer.fit_loop):
-            replay.tell_doubts(self._doubt)
+    def variables(self) -> LoopVariables:
+        """Return those that a resume is compared by. Loggers and iterables are not restored, but may hold state."""
+        trainer = self._trainer
+        roots = {**self._roots(), **by_class_names(trainer.loggers)}
+        for number, loader in enumerate(getattr(trainer.fit_loop._combined_loader, "flattened", ())):
+            roots[f"dataset{number or ''}"] = getattr(loader, "dataset", loader)
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        saved = [trainer, *trainer.optimizers, *schedulers, *self._metrics().values(), roots.pop("model.hparams")]
+        return trainer_variables(self._module, roots, saved)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, for a save that follows at once."""
@@ -104,7 +110,7 @@ class FitPosition:
             "logged": self._logged(),
         }
         return {
-            "module": pack(state, lambda path: self._doubt(f"{path} is not saved")),
+            "module": pack(state),
             "training": [replay.state_dict() for replay in self._replays(trainer.fit_loop)],
             "validation": [replay.state_dict() for replay in self._replays(self._epoch_loop.val_loop)],
             "cycled": [*getattr(getattr(trainer.fit_loop._combined_loader, "_iterator", None), "_consumed", ())],
@@ -149,6 +155,9 @@ class FitPosition:
             replay.resume(state, in_pass=False)
         for replay, state in zip(self._replays(trainer.fit_loop), position["training"], strict=False):
             replay.resume(state, in_pass=in_pass)
+        for replay in (*self._replays(trainer.fit_loop), *self._replays(self._epoch_loop.val_loop)):
+            if replay.difference:
+                self._check.add_difference(*replay.difference)
         if in_pass:
             fetcher = iter(trainer.fit_loop._data_fetcher)
             fetcher.fetched += self._epoch_loop.batch_progress.current.ready

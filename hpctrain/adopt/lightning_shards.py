@@ -19,7 +19,7 @@ from torch.distributed.checkpoint.state_dict_loader import load as dcp_load
 
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.lightning_state import FitState
-from hpctrain.adopt.lightning_values import is_dtensor, is_plain, kinds_in, unpack
+from hpctrain.adopt.lightning_values import is_dtensor, is_plain, kinds_in, pack, unpack
 from hpctrain.arrays.nest import arrays_in
 from hpctrain.errors import CheckpointError
 
@@ -58,7 +58,7 @@ class ShardedFitState(FitState):
     def parts(self) -> dict[str, Any]:
         """Also let the strategy write its files. Raises CheckpointError."""
         optimizers = [
-            {"options": self._pack(_options(optimizer)), "with_state": self._places_with_state(optimizer)}
+            {"options": pack(_options(optimizer)), "with_state": self._places_with_state(optimizer)}
             for optimizer in self._strategy.optimizers
         ]
         self._run.make_room(self._bytes_to_write(), "Lightning's copy of the weights and optimizers")
@@ -71,14 +71,14 @@ class ShardedFitState(FitState):
         with self._run.library_folders.writing(self._folder) as folder:
             self._run.session.world.ranks.each(lambda: self._write(tensors, folder / _FILE))
 
-        checkpoint = self._pack(checkpoint)
+        checkpoint = pack(checkpoint)
         if "shard" in kinds_in(checkpoint):
             self._run.doubt(
                 "a callback or hook saves sharded tensors, which are loaded only on the same number of ranks, and only "
                 "if the script has made them before the first batch"
             )
         buffers = {name: array for name, array in self._module.named_buffers() if not is_dtensor(array)}
-        return {"weights": {}, "buffers": self._pack(buffers), "optimizers": optimizers, "checkpoint": checkpoint}
+        return {"weights": {}, "buffers": pack(buffers), "optimizers": optimizers, "checkpoint": checkpoint}
 
     def gradients(self) -> dict[str, Any]:
         """See `saves_gradients`."""

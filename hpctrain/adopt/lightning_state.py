@@ -50,7 +50,7 @@ class FitState:
 
     def parts(self) -> dict[str, Any]:
         """Return "weights", "buffers", "optimizers" and the rest of the "checkpoint", for a save that follows."""
-        checkpoint = self._pack(self._dump())
+        checkpoint = pack(self._dump())
         weights = checkpoint.pop("state_dict")
         buffers = self._trainer.lightning_module.named_buffers()
         return {
@@ -63,7 +63,7 @@ class FitState:
     def gradients(self) -> dict[str, Any]:
         """Return those that this rank has, by the names of their weights."""
         gradients = {name: array.grad for name, array in self._trainer.lightning_module.named_parameters()}
-        return {name: self._pack(grad) for name, grad in gradients.items() if grad is not None and not grad.is_sparse}
+        return {name: pack(grad) for name, grad in gradients.items() if grad is not None and not grad.is_sparse}
 
     def checkpoint(self, saved: Mapping[str, Any]) -> dict[str, Any]:
         """Return what the strategy's `load_checkpoint` would return for a file with this record."""
@@ -97,13 +97,6 @@ class FitState:
         with generators_kept():
             checkpoint: dict[str, Any] = self._trainer._checkpoint_connector.dump_checkpoint(False)
         return checkpoint
-
-    def _pack(self, value: Any) -> Any:
-        return pack(value, self._note_left_out)
-
-    def _note_left_out(self, path: str) -> None:
-        if "hyper_parameters" not in path:
-            self._run.doubt(f"checkpoints use no pickle, and leave out {path}, which stays as the script makes it")
 
     def _unpack(self, packed: dict[str, Any]) -> dict[str, Any]:
         present: dict[str, Any] = {}

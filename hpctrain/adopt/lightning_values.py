@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 from argparse import Namespace
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from copy import copy
 from dataclasses import is_dataclass
 from enum import Enum
@@ -27,8 +27,8 @@ _KIND = "hpctrain_kind"
 _NAMESPACES = {"Namespace": Namespace, "SimpleNamespace": SimpleNamespace}
 
 
-def pack(value: Any, on_left_out: Callable[[str], None], path: str = "") -> Any:
-    """Return it as the run can save it, for a save that follows at once. `on_left_out` gets the paths of what lacks."""
+def pack(value: Any) -> Any:
+    """Return it as the run can save it, for a save that follows at once."""
     if type(value) in (bool, int, float, str, type(None)):
         return value
     if is_dtensor(value):
@@ -44,24 +44,22 @@ def pack(value: Any, on_left_out: Callable[[str], None], path: str = "") -> Any:
             content = omegaconf.OmegaConf.to_container(value, resolve=True)
         except omegaconf.errors.OmegaConfBaseException:
             return {_KIND: "present"}
-        return {_KIND: "config", "content": pack(content, on_left_out, path)}
+        return {_KIND: "config", "content": pack(content)}
     if isinstance(value, Mapping):
         if any(isinstance(key, Enum) or not is_plain(key) for key in value):
-            return {_KIND: "pairs", "content": pack([*value.items()], on_left_out, path)}
+            return {_KIND: "pairs", "content": pack([*value.items()])}
         # A copy keeps a Counter's type, and the versions of layers in a state_dict.
         packed = copy(value) if type(value).__module__ == "collections" and isinstance(value, dict) else {}
         for key, item in value.items():
-            packed[key] = pack(item, on_left_out, f"{path}/{key}")
+            packed[key] = pack(item)
         return packed
     if isinstance(value, list | tuple):
-        items = [pack(item, on_left_out, path) for item in value]
+        items = [pack(item) for item in value]
         return items if isinstance(value, list) else tuple(items)
     if isinstance(value, Namespace | SimpleNamespace) or (is_dataclass(type(value)) and hasattr(value, "__dict__")):
-        return {_KIND: "fields", "class": type(value).__name__, "content": pack(vars(value), on_left_out, path)}
+        return {_KIND: "fields", "class": type(value).__name__, "content": pack(vars(value))}
     if is_plain(value):
         return value
-    if isinstance(value, torch.nn.Module) or not callable(value):  # classes and functions are no state
-        on_left_out(f"{path} (a {type(value).__name__})")
     return {_KIND: "present"}
 
 

@@ -23,11 +23,14 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from hpctrain.arrays.global_generators import generators_kept, global_generators
 from hpctrain.errors import SettingsError
+from hpctrain.run.comparing.fingerprints import Fingerprints, digest_of_batch
 from hpctrain.run.loading.torch_sampler_state import GENERATORS, SamplerState, same
 
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
 _MOST_SECONDS_TO_READ = 300.0  # or a job with long epochs would spend its time limit on used batches
 _LONG_VALUE = 10_000  # entries, such as the weights of a sampler: they are saved only if they change
+_OF_WORKERS = "the random numbers of persistent workers", "Set persistent_workers=False"
+_OF_BATCHES = "the batches of this epoch", "Let the loader's samples depend only on the epoch and on seeded generators"
 _DATA_PARTS = ("dataset", "datasets", "transform", "transforms", "collate_fn")
 
 
@@ -50,6 +53,7 @@ class LoaderReplay:
 
     Attributes:
         reads_ahead: whether the caller holds one batch that it has not trained on. A resumed pass begins with that.
+        difference: what `resume` has found to differ from the saved pass, and what to do; else None.
     """
 
     def __init__(self, loader: Any, note: Callable[[str], None], *, reads_ahead: bool = False) -> None:
@@ -80,11 +84,14 @@ class LoaderReplay:
         self._is_over = True
         self._marks: dict[str, Any] = {}  # the states before iter(), the first batch and the latest batch
         self._resumed_pass: Iterator[Any] | None = None
+        self._data_at_start = self._fingerprints_of_data()
+        self.difference: tuple[str, str] | None = None
 
-    def tell_doubts(self, doubt: Callable[[str], None]) -> None:
-        """Give the reasons why a resume may not repeat the batches, as far as they are known before any pass."""
-        if self._keeps_workers and not self._is_stateful:
-            doubt("persistent workers start anew, and so does any random augmentation in them")
+    def _fingerprints_of_data(self) -> dict[str, int]:
+        """Only of a loader that can skip to its position, whatever its data set has become since its first batch."""
+        if self._indices is None or self._has_workers:
+            return {}
+        return Fingerprints({"dataset": self.loader.dataset, "collate": self.loader.collate_fn}).digests
 
     def __len__(self) -> int:
         return len(self.loader)
@@ -117,6 +124,8 @@ class LoaderReplay:
             except StopIteration:
                 self._is_over = True
                 return
+            if not self._num_batches:
+                self._marks["digest"] = digest_of_batch(batch)
             self._num_batches += 1
             yield batch
 
@@ -150,7 +159,6 @@ class LoaderReplay:
         with generators_kept():
             if "loader" in self._marks:
                 self.loader.load_state_dict(self._marks["loader"])
-                self._note("a loader resumes by its own load_state_dict(), which decides whether that is exact")
                 if not state["is_over"]:  # also if the pass was left, or the next one would continue it
                     rest = self._counted(sheltered_iter(self.loader))
             else:
@@ -166,10 +174,13 @@ class LoaderReplay:
         if self._keeps_workers and earlier_passes:
             self._go_to(self._marks["now"])  # or each launch would repeat the augmentation of the first epoch
             self._skippable_iter()
-            self._note(
-                "persistent workers start anew: the order of samples is kept, but random numbers that the workers "
-                "draw differ from an undisturbed run. With persistent_workers=False they are the same"
-            )
+            # Nothing resets the generators of running workers, so if they draw, a batch differs when it is read twice.
+            digests = set()
+            for _ in range(2):
+                self._go_to(self._marks["now"])
+                digests.add(digest_of_batch(next(self._skippable_iter(), None)))
+            if len(digests) > 1:
+                self.difference = _OF_WORKERS
 
     def _read_again(self) -> Iterator[Any]:
         self._go_to(self._marks["iter"])
@@ -178,6 +189,9 @@ class LoaderReplay:
             return self._counted(batches)
         self._go_to(self._marks["first"])
         batch = self._next_again(batches)
+        digest = digest_of_batch(batch)
+        if digest != self._marks.get("digest", digest) and self._fingerprints_of_data() == self._data_at_start:
+            self.difference = self.difference or _OF_BATCHES
         after_first = generator_states()
         has_latest = "latest" in self._marks and self._num_batches > 1
         num_left = self._num_batches - 1 - has_latest

@@ -1,7 +1,8 @@
 """`OutsideState`: what changes during a training, outside of the `state_dict()` of its model and optimizers.
 
 Such as weights in the loss, a reference model, or the counter of a callback. Each slot (`torch_slots.py`) that has
-changed is saved, or else named in a doubt. What has not changed is left to the resumed script, which may be edited.
+changed is saved if it can be; the `ResumeCheck` names the others. What has not changed is left to the resumed script,
+which may be edited.
 
     create  ->  hooks of the start  ->  mark_begun  ->  [load]  ->  look_early  ->  steps  ->  collect
 """
@@ -11,6 +12,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -19,7 +21,7 @@ from hpctrain.adopt import torch_slot_values as values
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.code_origin import is_of_library
 from hpctrain.adopt.torch_fingerprint import Budget, Changes, Fingerprint, Mark, differs
-from hpctrain.adopt.torch_slot_changes import MOST_ARRAYS, NO_STATE, SlotChanges, SlotLook
+from hpctrain.adopt.torch_slot_changes import MOST_ARRAYS, SlotChanges, SlotLook
 from hpctrain.adopt.torch_slots import SlotSearch, StateSlot
 from hpctrain.arrays.nest import arrays_in
 from hpctrain.base.formatting import listed
@@ -84,8 +86,6 @@ class OutsideState:
 
     def _look(self, saved_tensors: Any = ()) -> SlotLook:
         look = self._changes.look(saved_tensors)
-        for problem, paths in look.problems.items():
-            self._run.doubt(problem.format(_some(paths)))
         unseen = sorted({type(one).__name__ for one in self._run.stepped_optimizers if not look.search.has_met(one)})
         if unseen:
             self._run.doubt(f"a further optimizer ({_some(unseen)}) is not saved: make it an attribute of a callback")
@@ -103,11 +103,8 @@ class OutsideState:
         entries = {}
         for slot in look.savable:
             entry = self._entry_of(slot, look.marks[slot.path])
-            try:
+            with suppress(ModelError):  # the fingerprint of a long container has seen only a sample
                 encode(entry, slot.path)
-            except ModelError:  # the fingerprint of a long container has seen only a sample
-                self._run.doubt(NO_STATE.format(slot.path))
-            else:
                 entries[slot.path] = entry
         for path, place in values.shared_containers(look.savable).items():
             if path in entries and place[0] in entries:
@@ -136,7 +133,6 @@ class OutsideState:
         if clock := values.clock_of(slot.holder, slot.key, state, self._began):
             return {**entry, "kind": "clock", "state": clock}
         if slot.content and slot.content.num_arrays > MOST_ARRAYS and state is slot.value:
-            self._run.doubt(f"checkpoints hold only the last {MOST_ARRAYS:,} arrays of the list {slot.path}")
             state = state[len(state) - len(state) * MOST_ARRAYS // slot.content.num_arrays :]
         return {
             **entry,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import transformers.trainer
@@ -19,7 +20,7 @@ from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.torch_loader_replay import generator_states
 from hpctrain.adopt.torch_prepared_loader import ReplayedLoader
 from hpctrain.adopt.transformers_folders import TrainerFolders
-from hpctrain.adopt.transformers_outside import lasting_copy, outside_state_of
+from hpctrain.adopt.transformers_outside import lasting_copy, outside_state_of, variables_of_call
 from hpctrain.run.draws.recurrent_dropout import UNSAVED_DROPOUT, has_cudnn_dropout
 from hpctrain.torch_support import patches
 
@@ -119,7 +120,6 @@ class TrainCall:
         self._base = states.large_base(trainer.model)
         if self._base:
             run.note("checkpoints leave out the frozen weights of the peft model: load the same ones at each start")
-        self._loader.replay.tell_doubts(run.doubt)
         if args.ignore_data_skip:
             run.doubt("with ignore_data_skip the data of an epoch begin again")
         if has_cudnn_dropout([trainer.model]):
@@ -138,6 +138,7 @@ class TrainCall:
             )
         control = original(args, state, control)
         self._outside.mark_begun()
+        run.resume_check.begin(partial(variables_of_call, trainer), self._number)
         return control
 
     def _load_start(self) -> None:
@@ -167,6 +168,7 @@ class TrainCall:
         for batch in batches:
             num_samples = find_batch_size(batch) or self._trainer.args.train_batch_size  # type: ignore[no-untyped-call]
             self._num_samples += num_samples
+            run.resume_check.add_batch(batch)
             for service in run.services:
                 service.on_batch(batch, num_samples)
         return batches, num_items
@@ -232,6 +234,7 @@ class TrainCall:
         """Prepare a save. Raises NonFiniteLossError."""
         trainer, ranks = self._trainer, self._run.session.world.ranks
         self._run.check_weights(trainer.model)
+        self._run.resume_check.record(has_next_step=not self._has_ended)
         best = self._best_state()
         self._stored.drop(self._number, "weights", "best", "optimizers")
         self._stored.read_rest()

@@ -7,7 +7,9 @@ from typing import Any
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.torch_outside_state import OutsideState, State, by_class_names
 from hpctrain.adopt.torch_slot_values import copied
+from hpctrain.adopt.torch_trainer_variables import trainer_variables
 from hpctrain.adopt.torch_weight_copies import WeightCopies
+from hpctrain.run.resume_check import LoopVariables
 
 # The search leaves out the attributes that the library's Trainer sets, but the script gives or extends these.
 _OF_SCRIPT = (
@@ -19,6 +21,14 @@ _OF_SCRIPT = (
     "compute_loss_func",
     "compute_metrics",
 )
+
+
+def variables_of_call(trainer: Any) -> LoopVariables:
+    """Return those that a resume is compared by."""
+    roots = {"trainer": trainer, **by_class_names(trainer.callback_handler.callbacks)}
+    roots |= {"dataset": trainer.train_dataset, "data_collator": trainer.data_collator}
+    optimizers = [trainer.optimizer, getattr(trainer.optimizer, "optimizer", None)]  # accelerate wraps it
+    return trainer_variables(trainer.model, roots, [*optimizers, trainer.lr_scheduler])
 
 
 def outside_state_of(run: AdoptedRun, trainer: Any) -> OutsideState:

@@ -75,11 +75,33 @@ def test_a_stop_at_every_step(adopted, undisturbed, tmp_path, features, batches,
     for number, num_batches in enumerate(batches):
         output = adopted(features, 75, FAULT=f"{'SIGTERM' if number % 2 else 'SIGUSR1'} train 1")
         assert output.count(BATCH) == num_batches
-        doubts = {*re.findall(r"may not be exact, because (?:.*\()?([\w.]+)", output)}
-        assert doubts == {"Fault.count", *(["persistent"] if "persistent" in features else [])}, output
+        assert {*re.findall(r"not (?:be )?exact\W+(.*?)\. ", output)} <= {"it differs in Fault.count"}, output
     assert BATCH not in adopted(features)
     assert results(tmp_path) == expected
     assert summary(tmp_path)["epochs"] == epochs
+
+
+@pytest.mark.parametrize(
+    ("feature", "step", "names"),
+    [
+        ("exact", 10, []),
+        ("exact", 8, []),
+        ("stream", 3, []),
+        ("stream", 8, ["dataset.stream"]),
+        ("stream", 10, ["dataset.stream", "the batches of this epoch"]),
+        ("resampled", 8, []),
+        ("resampled", 10, ["the batches of this epoch"]),
+        ("logger", 10, ["Curve.tables"]),
+        ("labels", 10, ["dataset.large", "dataset.table", "pairs.tensors", "the batches of this epoch"]),
+    ],
+)
+def test_a_resume_names_what_it_has_lost(forked, tmp_path, feature, step, names):
+    for code, stop in ((75, step), (0, 0)):
+        variables = {"HPCTRAIN_SETTINGS": "run.dir=run run.resume=auto run.curves=false", "STOP": str(stop)}
+        exit_code, output = forked(str(tmp_path), 1, True, variables, [str(PROGRAMS / "lightning_losing.py"), feature])
+        assert exit_code == code, output
+    assert [name for resume in summary(tmp_path).get("inexact_resumes", []) for name in resume["differences"]] == names
+    assert output.count("not exact") == bool(names), output
 
 
 @pytest.mark.parametrize(

@@ -102,8 +102,8 @@ def test_a_stop_after_each_step_changes_nothing(plain, adopted, case):
         assert adopted.start(**CASES[case], stops=[1]) == 75
         assert adopted.read("run/summary.json")["steps"] == step + 1
         assert "shares the global generator" not in adopted.output or "stream" in case
-        doubts = {*re.findall(r"may not be exact, because (?:.*\()?([\w.]+)", adopted.output)}
-        assert doubts == {"Disturbance.num_steps", *(["persistent"] if case == "persistent" else [])}
+        differences = {*re.findall(r"not (?:be )?exact\W+(.*?)\. ", adopted.output)}
+        assert differences == ({"it differs in Disturbance.num_steps"} if step else set())
         assert "not finite" not in adopted.output
     assert adopted.start(**CASES[case], stops=[1]) == 0
     assert adopted.read("run/summary.json")["status"] == "completed"

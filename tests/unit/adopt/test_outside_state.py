@@ -362,53 +362,12 @@ class GlobalCounter(Hooks):
         CALLS.append(number)
 
 
-class Stream(torch.utils.data.IterableDataset):
-    passes = 0
-
-    def __iter__(self):
-        return iter(())
-
-
-class ChangingStream(Hooks):
-    def set_up(self, model):
-        self.stream = Stream()
-
-    def step(self, model, number):
-        self.stream.passes += 1
-
-
 class FullBufferOfObjects(Hooks):
     def set_up(self, model):
         self.buffer = deque([Count() for _ in range(3000)], 3000)
 
     def step(self, model, number):
         self.buffer.append(Count())
-
-
-class StreamOfCounts(Hooks):
-    def set_up(self, model):
-        self.count, self.stream = Count(), Stream()
-        self.stream.count = self.count
-
-    def step(self, model, number):
-        self.count.steps += 1
-
-
-@pytest.mark.parametrize(
-    ("hooks", "words"),
-    [
-        (FullBufferOfObjects, "cannot be saved without pickle (callback.buffer)"),
-        (StreamOfCounts, "has changed since (callback.stream.count)"),
-        (LateCopy, "made after the first step cannot be saved without pickle (callback.average)"),
-        (SecondLoader, "position cannot be saved (callback.batches)"),
-        (GlobalCounter, "outside of any object is not saved (test_outside_state.CALLS)"),
-        (ChangingStream, "has changed since (callback.stream.passes)"),
-    ],
-)
-def test_what_cannot_be_saved_is_named_after_the_first_step(hooks, words):
-    start = Start(hooks).train([0])
-    assert {words in doubt for doubt in start.doubts} == {True}
-    Start(hooks, start.save()).train([1])  # a restored counter would make LateCopy fail
 
 
 def test_an_optimizer_that_nothing_leads_to_is_named():
@@ -466,7 +425,6 @@ def test_one_object_in_a_long_list_does_not_prevent_the_save():
 
     start = Start(History).train([0])
     assert names_in(start.save()) == set()
-    assert start.doubts == ["a changing state cannot be saved without pickle (callback.rows)"]
 
 
 def test_a_longer_schedule_keeps_its_table():

@@ -81,7 +81,41 @@ def test_the_rest_and_the_next_pass_are_as_undisturbed(kind, reads_ahead, epoch,
     if reads_ahead:
         assert next(batches).tolist() == used[-1][0]
     assert train(batches) + train(second) == expected
-    assert len(notes) == (kind == "stateful" or (kind == "persistent" and epoch > 0))
+    assert (notes, second.difference) == ([], None)
+
+
+class Resampled(DataLoader):
+    """It reads through another loader, which a callback replaces in each epoch."""
+
+    def __init__(self, first):
+        super().__init__(range(8))
+        self.inner = DataLoader(range(first, first + 8), 2)
+
+    def __iter__(self):
+        return iter(self.inner)
+
+
+def test_another_first_batch_is_a_difference_unless_only_a_restored_data_set_explains_it():
+    def difference(first, second, change=lambda loader: None):
+        replay, resumed = LoaderReplay(first, print), LoaderReplay(second, print)
+        next(iter(replay))
+        change(second)
+        resumed.resume(replay.state_dict())
+        return resumed.difference
+
+    assert difference(Resampled(0), Resampled(0)) is None
+    assert difference(Resampled(0), Resampled(1))[0] == "the batches of this epoch"
+    assert difference(*(DataLoader([0, 1, 2]) for _ in range(2)), lambda loader: loader.dataset.reverse()) is None
+
+
+@pytest.mark.slow
+def test_persistent_workers_that_draw_are_a_difference():
+    first, second = (
+        LoaderReplay(DataLoader(NoisySamples(), 2, num_workers=1, persistent_workers=True), print) for _ in range(2)
+    )
+    train(first)
+    second.resume(first.state_dict(), in_pass=False)
+    assert "persistent workers" in second.difference[0]
 
 
 def test_a_stream_that_shares_a_generator_is_noted_and_a_shorter_one_refused():
