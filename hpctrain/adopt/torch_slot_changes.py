@@ -23,14 +23,6 @@ MOST_ARRAYS = 10_000  # of one slot: each becomes an array of the checkpoint
 _MOST_BYTES_OF_DATA = 2**26  # that are saved of one attribute of a data set
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT)
 
-# Each follows the word "because", with the paths in place of the braces.
-_ITERATOR = "an iterator's position cannot be saved ({})"
-_NEW_OBJECT = "an object that is made after the first step cannot be saved without pickle ({})"
-NO_STATE = "a changing state cannot be saved without pickle ({})"
-_TOO_LARGE = "a changing value is too large to be saved ({})"
-_GLOBAL = "a changing variable outside of any object is not saved ({}): make it an attribute of the model or a callback"
-_OF_STREAM = "a stream is read again from the start of its pass, but what it reads from has changed since ({})"
-
 
 @dataclass
 class SlotLook:
@@ -38,13 +30,11 @@ class SlotLook:
 
     Attributes:
         savable: those that have changed, and can be loaded.
-        problems: the paths of those that cannot, by the sentence that says why.
     """
 
     search: SlotSearch
     marks: dict[str, Mark]
     savable: list[StateSlot] = field(default_factory=list)
-    problems: dict[str, list[str]] = field(default_factory=dict)
 
 
 class SlotChanges:
@@ -102,24 +92,15 @@ class SlotChanges:
         incomplete = set()
         for path, slot in look.search.slots.items():
             mark, holder = look.marks[path], slot.holder
-            if holder.path not in self._ready_holders:  # then the slot that has this holder is named
+            if holder.path not in self._ready_holders:  # a resumed script has no place for it
                 continue
-            if slot.kind == "iterator":
-                look.problems.setdefault(_ITERATOR, []).append(path)
-            if slot.kind == "alias" and holder.data == "stream" and self._has_changed(slot.value, look.search):
-                look.problems.setdefault(_OF_STREAM, []).append(path)
             if not self._needs_saving(slot, mark, storages) or (slot.key in left_alone and not _has_arrays(mark)):
                 continue
-            if problem := self._why_not_savable(slot, mark):
+            is_plain_global = slot.kind == "value" and holder.is_namespace and not _has_arrays(mark)
+            if not self._can_save(slot, mark):
                 incomplete.add(holder.owner)
-                if not _is_saved_by_owner(slot, storages):
-                    look.problems.setdefault(problem, []).append(path)
-            elif slot.kind == "value" and holder.is_namespace and not _has_arrays(mark):
-                look.problems.setdefault(_GLOBAL, []).append(path)  # it may well be a fact about this process
-            else:
+            elif not is_plain_global:  # which may well be a fact about this process
                 look.savable.append(slot)
-                if slot.kind == "value" and holder.data == "stream" and slot.key != "epoch":
-                    look.problems.setdefault(_OF_STREAM, []).append(path)
         # A restored counter or flag would tell the script that the missing object exists.
         look.savable = [slot for slot in look.savable if slot.kind != "value" or slot.holder.owner not in incomplete]
         # Loggers and progress bars count too, but have no arrays.
@@ -141,11 +122,6 @@ class SlotChanges:
             return state_of(slot)
         return without_large_constants(slot.value, slot.content, self.changed[slot.path])
 
-    def _has_changed(self, path: str, search: SlotSearch) -> bool:
-        """Return whether the object at this path has, or is a model, which training changes anyway."""
-        is_model = isinstance(search.objects.get(path), torch.nn.Module) and path.startswith("model")
-        return is_model or any(changed.startswith((f"{path}.", f"{path}[")) for changed in self.changed)
-
     def _needs_saving(self, slot: StateSlot, mark: Mark, storages: set[int]) -> bool:
         if slot.kind == "object" and _is_made_when_needed(slot.value):
             return isinstance(self._ready.get(slot.path), str) and differs(self._ready[slot.path], mark)
@@ -163,18 +139,18 @@ class SlotChanges:
         tensors = [*arrays_in(self.saved_state(slot, mark), torch.is_tensor)]
         return not tensors or not storages.issuperset(map(_storage_of, tensors))
 
-    def _why_not_savable(self, slot: StateSlot, mark: Mark) -> str:
+    def _can_save(self, slot: StateSlot, mark: Mark) -> bool:
         if not isinstance(mark, Fingerprint):
-            return _NEW_OBJECT if mark else NO_STATE
+            return False
         if slot.kind in ("weight", "stateful"):
-            return "" if self._ready_kinds.get(slot.path) == slot.kind else _NEW_OBJECT
+            return self._ready_kinds.get(slot.path) == slot.kind
         if slot.path not in self._ready and not slot.holder.can_add:
-            return _NEW_OBJECT
+            return False
         if mark.digest is None and (state := self.saved_state(slot, mark)) is not slot.value:
             mark = Budget().fingerprint(state) or mark
         if slot.holder.data and mark.num_bytes > _MOST_BYTES_OF_DATA:
-            return _TOO_LARGE
-        return _TOO_LARGE if mark.num_arrays > MOST_ARRAYS and type(slot.value) is not list else ""
+            return False
+        return mark.num_arrays <= MOST_ARRAYS or type(slot.value) is list
 
 
 def _has_arrays(mark: Mark | None) -> bool:
@@ -200,13 +176,6 @@ def _is_made_when_needed(thing: Any) -> bool:
     if type(thing) is FunctionType:
         return not is_of_script(thing.__module__ or "")
     return is_of_library(type(thing)) and not isinstance(thing, torch.nn.Module | Dataset | DataLoader)
-
-
-def _is_saved_by_owner(slot: StateSlot, storages: set[int]) -> bool:
-    """An owner with a `state_dict()` is trusted, unless the checkpoint lacks all weights of the slot."""
-    if not (slot.holder.has_own_state and storages and isinstance(slot.value, torch.nn.Module)):
-        return slot.holder.has_own_state
-    return not storages.isdisjoint(map(_storage_of, slot.value.parameters()))
 
 
 def _names_in_signal_handlers() -> set[Any]:
