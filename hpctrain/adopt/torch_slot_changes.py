@@ -96,10 +96,13 @@ class SlotChanges:
                 continue
             if not self._needs_saving(slot, mark, storages) or (slot.key in left_alone and not _has_arrays(mark)):
                 continue
-            is_plain_global = slot.kind == "value" and holder.is_namespace and not _has_arrays(mark)
+            is_plain_global = slot.kind == "value" and holder.is_namespace and not _has_arrays(mark)  # such as a PID
             if not self._can_save(slot, mark):
                 incomplete.add(holder.owner)
-            elif not is_plain_global:  # which may well be a fact about this process
+            elif self._is_too_large(slot, mark):
+                if not holder.data:  # the other labels of a data set do not depend on it
+                    incomplete.add(holder.owner)
+            elif not is_plain_global:
                 look.savable.append(slot)
         # A restored counter or flag would tell the script that the missing object exists.
         look.savable = [slot for slot in look.savable if slot.kind != "value" or slot.holder.owner not in incomplete]
@@ -144,13 +147,16 @@ class SlotChanges:
             return False
         if slot.kind in ("weight", "stateful"):
             return self._ready_kinds.get(slot.path) == slot.kind
-        if slot.path not in self._ready and not slot.holder.can_add:
+        return slot.path in self._ready or slot.holder.can_add
+
+    def _is_too_large(self, slot: StateSlot, mark: Mark) -> bool:
+        if not isinstance(mark, Fingerprint) or slot.kind in ("weight", "stateful"):
             return False
         if mark.digest is None and (state := self.saved_state(slot, mark)) is not slot.value:
             mark = Budget().fingerprint(state) or mark
         if slot.holder.data and mark.num_bytes > _MOST_BYTES_OF_DATA:
-            return False
-        return mark.num_arrays <= MOST_ARRAYS or type(slot.value) is list
+            return True
+        return mark.num_arrays > MOST_ARRAYS and type(slot.value) is not list
 
 
 def _has_arrays(mark: Mark | None) -> bool:

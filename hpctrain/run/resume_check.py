@@ -35,6 +35,7 @@ from hpctrain.run.comparing.fingerprints import (
 )
 from hpctrain.run.comparing.next_steps import NextSteps
 from hpctrain.run.comparing.source_names import SourceNames, file_of, is_of_script, key_name
+from hpctrain.run.comparing.switches import Switches
 from hpctrain.run.reporters.reporter import StepRecord
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
@@ -47,6 +48,7 @@ _MOST_NAMES = 8  # in a message
 _MOST_RESUMES = 20  # in the summary
 _MONTH = 30 * 24 * 3600
 _CPU_ROUNDING, _GPU_ROUNDING = 1e-4, 2e-2  # of a loss
+_SWITCH = "What the script switches in one round only, it must switch in each: if epoch >= 3, not if epoch == 3"
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT)
 
 _Arguments = ParamSpec("_Arguments")
@@ -115,6 +117,7 @@ class ResumeCheck(Service):
         self._number = ""
         self._variables: Callable[[], LoopVariables] | None = None
         self._baseline: dict[str, int] = {}
+        self._switches = Switches({})
         self._constants: dict[str, int] = {}  # such as one that the script takes from the environment
         self._modules: dict[str, int] = {}
         self._first: dict[str, int] = {}  # just before the first step
@@ -137,9 +140,10 @@ class ResumeCheck(Service):
     def begin(self, variables: Callable[[], LoopVariables], number: int = 0, *, is_baseline: bool = True) -> None:
         """The training with this number is set up. A script may call it again, until its first step."""
         present = variables()
-        self._first = _fingerprints(present).digests
+        fingerprints = _fingerprints(present)
+        self._first = fingerprints.digests
         if is_baseline or self._number != str(number):
-            self._baseline = self._first
+            self._baseline, self._switches = self._first, Switches(fingerprints.values)
             floats = {name: value for name, value in present.values.items() if type(value) is float}
             constants = {name: value for name, value in floats.items() if name.rpartition(":")[2].isupper()}
             self._constants = Fingerprints(constants).digests
@@ -170,7 +174,7 @@ class ResumeCheck(Service):
         name = secrets.token_hex(8) if has_next_step else ""
         kept = {path: changed[path] for path in sorted(changed, key=len)[:_MOST_FINGERPRINTS]}
         facts.update(name=name, step=self.run.num_steps, setting=self._setting(), variables=kept)
-        self._trainings[self._number] = facts
+        self._trainings[self._number] = {**facts, "switches": self._switches.switched()}
         self.run.saver.add_cost(time.monotonic() - began)
 
     def state(self) -> dict[str, Any]:
@@ -196,9 +200,10 @@ class ResumeCheck(Service):
     @harmless
     def after_step(self, record: StepRecord, snapshots: Callable[[], Snapshots]) -> None:
         """See `Service`."""
+        self._switches.look()
         if not (self._waiting or self.saved):
             return
-        step = {"batches": self._batches, "learning rate": record.learning_rate}
+        step = {"batches": self._batches, "learning rate": record.learning_rate, "switches": self._switches.switched()}
         if not self.run.privacy:
             step["loss"] = record.loss
         if self.saved:
@@ -260,7 +265,17 @@ class ResumeCheck(Service):
         before, now = self.saved["setting"], self._setting()
         is_alike = not self.is_edited and all(before[name] == now[name] for name in before.keys() & now.keys())
         is_on_cpu = not self.run.info or self.run.info.device.startswith("cpu")
-        differences = dict.fromkeys(self._lost(is_strict=is_alike and is_on_cpu, has_stepped=bool(step)), self._advice)
+        differences, printed = {}, []
+        for name, advice in self._lost(is_strict=is_alike and is_on_cpu, has_stepped=bool(step)):
+            if advice is None:
+                printed.append(name)
+            else:
+                differences[name] = advice
+        if printed:
+            self.run.note(f"a resume does not restore {listed(printed)}, which the script only prints")
+        if step:  # the script may switch back in this very step, which shows if the earlier start has made it
+            switched = self._next_steps.of_resumed.get("switches", self.saved.get("switches", {}))
+            differences |= dict.fromkeys(map(_spelled, self._switches.others_than(switched)), _SWITCH)
         differences |= {what: advice for what, advice, may_be_edit in self._differences if is_alike or not may_be_edit}
         if step and is_alike:
             advice = "" if differences else f"Some state is not saved, or the data have changed. {self._advice}"
@@ -277,8 +292,8 @@ class ResumeCheck(Service):
         advice = ". ".join(filter(None, dict.fromkeys(differences.values())))
         self.run.note(f"the resume from step {first_step:,} is not exact: it differs in {listed(names)}. {advice}")
 
-    def _lost(self, *, is_strict: bool, has_stepped: bool) -> Iterator[str]:
-        """Yield the names of the variables that have not got their values back."""
+    def _lost(self, *, is_strict: bool, has_stepped: bool) -> Iterator[tuple[str, str | None]]:
+        """Yield the names of the variables that have not got their values back, with advice unless they only print."""
         if not self._arrived:
             return
         arrived, paths, modules, is_same_place = self._arrived
@@ -308,8 +323,17 @@ class ResumeCheck(Service):
             parts = path.rpartition(":")[2].split(" ")
             if any((source.timers | source.caches).intersection(parts) for source in sources):
                 continue
-            if not (later and _is_overwritten(path, arrived, later, sources)):
-                yield self._name_of(path, arrived)
+            if later and _is_overwritten(path, arrived, later, sources):
+                continue
+            owner = arrived.values.get(path.rpartition(" ")[0])
+            if _is_only_printed(path, value, sources):
+                yield _spelled(path), None
+            elif callable(value):
+                yield _spelled(path), _SWITCH
+            elif type(owner).__module__.startswith("torch.nn.") and type(value) in (bool, int, float, str):
+                yield _spelled(path), _SWITCH  # such as the rate of a dropout, which no `state_dict()` holds
+            else:
+                yield self._name_of(path, arrived), self._advice
 
     def _sources_of(self, path: str, of_script: Collection[str], *looks: Fingerprints | None) -> list[SourceNames]:
         """Those of the script, and of the classes along a path."""
@@ -327,7 +351,18 @@ class ResumeCheck(Service):
         if is_trackable and not self.run.is_adopted and id(thing) not in map(id, self.run.tracked.objects.values()):
             path = root
             self.run.untracked.add(root.rpartition(":")[2])
-        return path.rpartition(":")[2].partition(" [")[0].replace(" .", ".").replace(" ", ".")
+        return _spelled(path)
+
+
+def _spelled(path: str) -> str:
+    return path.rpartition(":")[2].partition(" [")[0].replace(" .", ".").replace(" ", ".")
+
+
+def _is_only_printed(path: str, value: Any, sources: Collection[SourceNames]) -> bool:
+    name = path.rpartition(":")[2]
+    users = [source for source in sources if name in source.assigned]
+    is_number = type(value) in (int, float, type(None))
+    return is_number and bool(users) and all(name in source.only_printed for source in users)
 
 
 def _fingerprints(variables: LoopVariables) -> Fingerprints:

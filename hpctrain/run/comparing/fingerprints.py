@@ -19,7 +19,7 @@ from functools import cache
 from itertools import islice
 from math import prod
 from operator import length_hint
-from types import CellType, FunctionType, GeneratorType, MemberDescriptorType, SimpleNamespace
+from types import BuiltinFunctionType, CellType, FunctionType, GeneratorType, MemberDescriptorType, SimpleNamespace
 from typing import Any
 from zlib import crc32
 
@@ -106,7 +106,10 @@ class Fingerprints:
             is_counted = kind is GeneratorType or not is_foreign
             return self._of_iterator(path, value) if is_counted and not is_fed_by_run(value) else {}
         is_own = _is_own(kind) or issubclass(kind, type | FunctionType)
-        return self._named(path, self._parts_of(value), is_foreign=not is_own)
+        digests = self._named(path, self._parts_of(value), is_foreign=not is_own)
+        if not is_foreign and (code := _code_of(value)):
+            digests[path] = _digest(code)
+        return digests
 
     def _named(self, path: str, parts: Mapping[str, Any], *, is_foreign: bool) -> dict[str, int]:
         digests: dict[str, int] = {}
@@ -155,7 +158,7 @@ class Fingerprints:
             return self._joined(path, length_hint(iterator), inner)
         if type(iterator).__module__ == "itertools":
             return self._joined(path, repr(iterator).partition(" at ")[0], gc.get_referents(iterator))
-        attributes = _attributes(iterator) if type(iterator).__module__ not in sys.stdlib_module_names else {}
+        attributes = attributes_of(iterator) if type(iterator).__module__ not in sys.stdlib_module_names else {}
         return self._joined(path, 0, [attributes.get("_num_yielded", attributes)])  # that of a DataLoader
 
     def _parts_of(self, thing: Any) -> dict[str, Any]:
@@ -167,7 +170,7 @@ class Fingerprints:
         if issubclass(kind, type):
             variables = vars(thing) if is_of_script(str(thing.__module__)) else {}
             return {f".{name}": value for name, value in variables.items() if not name.startswith("_")}
-        attributes = _attributes(thing)
+        attributes = attributes_of(thing)
         left_out = self._left_out(kind) if _has_state(kind) else None
         names = [] if left_out is None else attributes.keys() - left_out
         parts = {name: attributes[name] for name in names}
@@ -186,7 +189,7 @@ def digest_of_batch(batch: Any) -> int:
 
 def weights_in(module: Any) -> Iterator[Any]:
     """Yield the tensors in the `state_dict()` of a model, which itself may communicate."""
-    attributes = _attributes(module)
+    attributes = attributes_of(module)
     yield from attributes.get("_parameters", {}).values()
     for name, buffer in attributes.get("_buffers", {}).items():
         if name not in attributes.get("_non_persistent_buffers_set", ()):
@@ -224,6 +227,16 @@ def has_state_dict(kind: type) -> bool:
     return any("state_dict" in vars(base) for base in kind.__mro__)
 
 
+def _code_of(thing: Any) -> object:
+    """Return what tells a function or a layer from one that takes its place, such as another loss; else None."""
+    kind = type(thing)
+    if kind is FunctionType:
+        return thing.__name__, thing.__code__.co_code
+    if kind is BuiltinFunctionType:
+        return thing.__name__
+    return kind.__name__ if "_modules" in attributes_of(thing) else None
+
+
 def _is_own(kind: type) -> bool:
     return is_of_script(str(kind.__module__)) or has_state_dict(kind) or kind in (Namespace, SimpleNamespace)
 
@@ -239,7 +252,8 @@ def _has_state(kind: type) -> bool:
     )
 
 
-def _attributes(thing: Any) -> dict[str, Any]:
+def attributes_of(thing: Any) -> dict[str, Any]:
+    """Return those in its `__dict__` and its slots."""
     attributes: dict[str, Any] = {}
     with suppress(AttributeError, TypeError):
         attributes.update(object.__getattribute__(thing, "__dict__"))

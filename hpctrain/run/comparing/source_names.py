@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import sys
+from collections import defaultdict
 from functools import cache
 from pathlib import Path
 from zlib import crc32
@@ -19,6 +20,8 @@ LIBRARIES = {
     *("lightning", "pytorch_lightning", "lightning_fabric"),
 }
 _CLOCKS = {"time", "monotonic", "perf_counter", "process_time", "default_timer", "now", "elapsed_time"}
+_PRINTING = {"print", "say", "info", "debug", "set_postfix", "set_postfix_str", "set_description"}
+_TERMINAL, _ANYTHING = "<terminal>", "<anything>"
 _KEEPING_UNITS = {"min", "max", "sum", "round", "float", "int", "total_seconds"}
 
 
@@ -55,6 +58,7 @@ class SourceNames:
         carried: what some function sets after it has read it, so that a new value may depend on the old one.
         timers: what is computed from clocks.
         caches: what a data set fills when it is asked for a sample.
+        only_printed: the variables whose values lead to nothing but the terminal, such as a running loss.
     """
 
     def __init__(self, filename: str) -> None:
@@ -63,6 +67,7 @@ class SourceNames:
         self.timers: set[str] = set()
         self.caches: set[str] = set()
         module, _ = scope_and_loops_at(filename, 0)
+        self.only_printed = _only_printed(module) if module else set()
         if module:
             for _ in range(2):  # a duration may stand above the reading of the clock that it begins with
                 self._visit(module, set(), "")
@@ -103,6 +108,31 @@ class SourceNames:
             case ast.Call():
                 return name_of_call(node).removesuffix("_ns") in _CLOCKS
         return _spelled(node) in self.timers - {""}
+
+
+def _only_printed(module: ast.AST) -> set[str]:
+    uses: defaultdict[str, set[str]] = defaultdict(set)  # for each variable, those that are computed from it
+
+    def visit(node: ast.AST, use: str) -> None:
+        match node:
+            case ast.Expr(value=ast.Call() as call) if name_of_call(call) in _PRINTING:
+                node, use = call, _TERMINAL
+            case ast.Assign(targets=[ast.Name(id=name)]) | ast.AugAssign(target=ast.Name(id=name)):
+                use = name
+            case ast.Call() if name_of_call(node) in (*_KEEPING_UNITS, "item", "len", "format", "str"):
+                pass
+            case ast.Call() | ast.stmt() | ast.NamedExpr():
+                use = _ANYTHING
+            case ast.Name(ctx=ast.Load()):
+                uses[node.id].add(use)
+        for child in ast.iter_child_nodes(node):
+            visit(child, use)
+
+    visit(module, _ANYTHING)
+    printed = {*uses}
+    while others := {name for name in printed if not uses[name] <= {_TERMINAL, *printed}}:
+        printed -= others
+    return printed - {node.attr for node in ast.walk(module) if isinstance(node, ast.Attribute)}  # of a class, say
 
 
 def _spelled(node: ast.AST) -> str:

@@ -105,6 +105,16 @@ LOST = {
         {"# set-up": "noise = itertools.cycle(torch.randn(7))", "(x)": "(x + next(noise))"},
         "noise",
     ),
+    "freezing": ({"# epoch begins": "if epoch == 0: model.bias.requires_grad_(False)"}, "model.requires_grad"),
+    "mode": (
+        {"# set-up": "drop = torch.nn.Dropout()", "# epoch begins": "if epoch == 0: drop.eval()", "(x)": "(drop(x))"},
+        "drop.training",
+    ),
+    "function": ({"# set-up": "f = torch.sin", "# epoch begins": "if epoch == 0: f = torch.cos", "(x)": "(f(x))"}, "f"),
+    "layer": (
+        {"# set-up": "f = torch.nn.ReLU()", "# epoch begins": "if epoch == 0: f = torch.nn.Tanh()", "(x)": "(f(x))"},
+        "f",
+    ),
     "gradients": (
         {"optimizer.zero_grad()": "", "optimizer.step()": "if loader.is_last: optimizer.step(); optimizer.zero_grad()"},
         "the accumulated gradients",
@@ -135,6 +145,14 @@ EXACT = {
         "loss = ": "noise.normal_(); of.x = x + noise; loss = ",
         "# updated": "last['loss'] = loss.item()",
         "# epoch ends": "m.reset(); m.update(epoch); ema.load_state_dict(model.state_dict()); result = m.sum, last",
+    },
+    "modes of an evaluation": {"# epoch begins": "model.train()", "# epoch ends": "model.eval()"},
+    "freezing in each round": {"# epoch begins": "model.bias.requires_grad_(epoch < 1)"},
+    "freezing in turns": {"disturb()": "disturb(); model.bias.requires_grad_(run.num_steps % 3 == 2)"},
+    "running loss": {
+        "# epoch begins": "total = 0.0",
+        "# stepped": "total += loss.item()",
+        "# epoch ends": "mean = total / len(loader); print(f'{mean:.3f}')",
     },
     "skipped update": {"optimizer.step()": "if run.num_steps % 3 < 2: optimizer.step()"},
     "hostile object": {"# set-up": "odd = Hostile()", "# updated": "odd.count = run.num_steps"},
@@ -182,7 +200,7 @@ def few(cases, *quick):
     return [pytest.param(name, marks=[] if name in quick else [pytest.mark.slow]) for name in cases]
 
 
-@pytest.mark.parametrize("case", few(LOST, "scheduler", "average", "best score", "gradients"))
+@pytest.mark.parametrize("case", few(LOST, "scheduler", "average", "best score", "gradients", "freezing", "function"))
 def test_what_is_lost_is_named_once(group, start, capfd, case):
     edits, name = LOST[case]
     expected = start(edits, name="whole").result
@@ -194,7 +212,7 @@ def test_what_is_lost_is_named_once(group, start, capfd, case):
     assert ("is not exact" in resumed.run.run_dir.rank_log(0).read_text()) or group.rank
 
 
-@pytest.mark.parametrize("case", few(EXACT, "scheduler after the step", "clocks", "overwritten"))
+@pytest.mark.parametrize("case", few(EXACT, "scheduler after the step", "clocks", "overwritten", "running loss"))
 def test_stops_and_kills_of_an_exact_loop_raise_no_alarm(start, capfd, case):
     expected = start(EXACT[case], name="whole").result
     for disturbance in ({"stop": 1}, {"kill": 4}, {"stop": 4}, {"kill": 8}, {"stop": 7}, {"kill": 10}, {}):

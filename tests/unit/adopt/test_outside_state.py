@@ -632,6 +632,23 @@ def test_data_do_not_seem_to_change_when_state_takes_more_of_the_budget(monkeypa
     assert (names_in(start.save()), start.doubts) == ({"callback.history"}, [])
 
 
+def test_small_labels_are_saved_beside_some_that_are_too_large(monkeypatch):
+    class Labels(torch.utils.data.Dataset):
+        def __init__(self):
+            self.small, self.large = torch.zeros(4), torch.zeros(400)
+
+    class Relabelling(Hooks):
+        def set_up(self, model):
+            self.data = Labels()
+
+        def step(self, model, number):
+            self.data.small += 1
+            self.data.large += 1
+
+    monkeypatch.setattr("hpctrain.adopt.torch_slot_changes._MOST_BYTES_OF_DATA", 100)
+    assert names_in(Start(Relabelling).train(range(2)).save()) == {"callback.data.small"}
+
+
 def test_an_edited_script_is_told_what_it_lacks():
     saved = Start(ReferenceModel).train(range(2)).save()
     assert "callback.reference.0.weight" in Start(Hooks, saved).doubts[0]
