@@ -54,4 +54,5 @@ def edited(world, path, old, new):
     assert old in text
     write(world, path, text.replace(old, new))
     yield
+    world.comm.idle_barrier()  # a rank may still be importing it
     write(world, path, text)
