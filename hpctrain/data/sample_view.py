@@ -12,11 +12,16 @@ LEARNED = "learned"
 
 @dataclass(frozen=True)
 class NamedMap:
-    """A field, (height, width), with its first row at the top, and NaN where it is masked."""
+    """A field, (height, width), with its first row at the top, and NaN where it is masked.
+
+    Attributes:
+        axes: the name and the coordinates of its rows, and of its columns; empty if it has none.
+    """
 
     name: str
     values: np.ndarray
     units: str = ""
+    axes: Sequence[tuple[str, np.ndarray]] = ()
 
 
 @dataclass(frozen=True)

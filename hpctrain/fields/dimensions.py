@@ -9,6 +9,8 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
+import numpy as np
+
 _TIME = re.compile(r"t|times?|date|valid_time|\w+_time|time_\w+|time\d", re.IGNORECASE)
 _MEMBER = re.compile(
     r"(ens|ensemble|member|ensemble_member|reali[sz]ation|sim|simulation|run|trajectory|sample|case|experiment"
@@ -20,6 +22,7 @@ _LATITUDE = re.compile(r"(nav_|x)?lat(itude)?(_rho|_m)?", re.IGNORECASE)
 _NORTH = re.compile(r"degrees?[_ ]?n(orth)?", re.IGNORECASE)
 _LONGITUDE = re.compile(r"(nav_|x)?lon(g|gitude)?(_rho|_m)?", re.IGNORECASE)
 _EAST = re.compile(r"degrees?[_ ]?e(ast)?", re.IGNORECASE)
+_OF_MESH = re.compile(r"n?(cell|col|node|vertice|element)s?(_\d)?|nod2|values", re.IGNORECASE)
 _HORIZONTAL = re.compile(r"n?[xyij]|r?lat(itude)?|r?lon(g|gitude)?|south_north|west_east", re.IGNORECASE)
 
 
@@ -31,8 +34,13 @@ def _has_dates(dataset: Any, name: str) -> bool:
     return " since " in _attribute(dataset, name, "units")
 
 
+def is_time_name(name: str) -> bool:
+    """Whether it is a usual name of the time."""
+    return bool(_TIME.fullmatch(name))
+
+
 def _is_time(dataset: Any, name: str) -> bool:
-    return _has_dates(dataset, name) or _attribute(dataset, name, "axis") == "T" or bool(_TIME.fullmatch(name))
+    return _has_dates(dataset, name) or _attribute(dataset, name, "axis") == "T" or is_time_name(name)
 
 
 def _times_along(dataset: Any, dims: tuple[str, ...]) -> list[str]:
@@ -107,6 +115,19 @@ def _degrees_along(
         is_found = is_declared or units.fullmatch(_attribute(dataset, name, "units")) or names.fullmatch(name)
         if is_found and variable.dims and {*variable.dims} <= {*dims}:
             return str(name)
+    return ""
+
+
+def mesh_dimension(dataset: Any, dims: Sequence[str]) -> str:
+    """The dimension that only numbers the cells of a mesh; empty if there is none. A straight section is no mesh."""
+    for dim in dims:
+        degrees = latitude_of(dataset, [dim]), longitude_of(dataset, [dim])
+        if all(degrees) and not _HORIZONTAL.fullmatch(dim):
+            steps = (np.diff(dataset.variables[name].values) for name in degrees)
+            if any(some.min() < 0 < some.max() for some in steps):
+                return dim
+        elif _OF_MESH.fullmatch(dim) and all(other == dim or is_level(dataset, other) for other in dims):
+            return dim
     return ""
 
 

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from hpctrain.fields.files import OpenFiles, require
+from hpctrain.fields.files import require
 
 _HEIGHT, _WIDTH, _NUM_DAYS, _SPIN_UP_DAYS = 30, 44, 730, 60
 
@@ -60,8 +59,3 @@ def _carried(state: np.ndarray, northward: np.ndarray, eastward: np.ndarray) -> 
     below = (1 - right) * state[:, south, west] + right * state[:, south, west + 1]
     above = (1 - right) * state[:, south + 1, west] + right * state[:, south + 1, west + 1]
     return np.asarray((1 - up) * below + up * above)
-
-
-def ocean_in_memory() -> OpenFiles:
-    """`ocean` as if it were the file "ocean"."""
-    return OpenFiles({Path("ocean"): ocean()})

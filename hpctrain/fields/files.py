@@ -7,23 +7,46 @@ import warnings
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
-from functools import cache
+from functools import cache, partial
 from glob import glob
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from hpctrain.data.sources.files import HIDDEN, FolderListing, Place, reading
 from hpctrain.data.sources.hdf5_filters import filters_in, lacking_filters, plugin_folder
 from hpctrain.data.sources.netcdf import Coding, default_fill
 from hpctrain.errors import DataError, EnvironmentProblem
+from hpctrain.fields.dimensions import is_time_name
+from hpctrain.fields.naming import flattened, variables_by_path
+from hpctrain.fields.times import with_units_of_days
 from hpctrain.fields.wrf import with_coordinates
 from hpctrain.job.settings import Data
 
 _ENDINGS = (".nc", ".nc3", ".nc4", ".cdf", ".netcdf")
 _OF_ZARR = ("zarr.json", ".zgroup")
 _AS_STORED = "as_stored"  # the key in the `encoding` of a dataset for its variables before xarray decodes them
+_IN_GROUPS = "in_groups"  # another, for the paths of the variables below its top
 _LIBRARY_CACHE_BYTES = 2**20  # netCDF's own cache is for each variable of each open file, and `StoredField` has one
+
+
+class Opening(Protocol):
+    """What a `FieldSelection` says about each file."""
+
+    @property
+    def settings(self) -> Data:
+        """Of the job."""
+
+    @property
+    def names(self) -> list[str]:
+        """Of the variables that will be read."""
+
+    @property
+    def reads_digits_as_dates(self) -> bool:
+        """Whether times such as 20200131 are dates."""
+
+    def in_space(self, dataset: Any, file: Path) -> dict[str, Any]:
+        """The chosen positions along its levels and its grid, for `isel`."""
 
 
 def require(*packages: str) -> None:
@@ -75,7 +98,7 @@ def stored_files(files: list[Path], names: list[str]) -> Iterator[Path]:
             yield from (part for part in sorted((file / name).rglob("*")) if part.is_file())
 
 
-def open_file(file: Path) -> Any:
+def open_file(file: Path, selection: Opening | None = None) -> Any:
     """An `xarray.Dataset` that has read only its coordinates. Times stay numbers. Raises InputError.
 
     The values of fields are read through `stored_variable`.
@@ -88,13 +111,36 @@ def open_file(file: Path) -> Any:
         warnings.simplefilter("ignore")  # such as for a store without consolidated metadata
         if engine == "netcdf4":
             _add_plugins()
-        stored = xarray.open_dataset(file, engine=engine, cache=False, decode_cf=False)
+        options: dict[str, Any] = {"engine": engine, "cache": False, "decode_cf": False}
+        stored = xarray.open_dataset(file, **options)
+        groups, names = {"/": stored}, selection.names if selection else []
+        if not any(name in stored.variables for name in names) or any("/" in name for name in names):
+            stored.close()
+            groups = xarray.open_groups(file, **options)
+        stored = flattened(groups, names, selection.settings.dimensions if selection else [])
+        if selection and selection.reads_digits_as_dates:
+            for name in filter(is_time_name, map(str, stored.variables)):
+                with_units_of_days(stored.variables[name])
         dataset = xarray.decode_cf(stored, decode_times=False, decode_timedelta=False)
         if engine == "netcdf4":
             _check_length(file, dataset)
         dataset = with_coordinates(dataset)
+        if selection and (positions := selection.in_space(dataset, file)):
+            dataset, stored = dataset.isel(positions), stored.isel(positions)
+    dataset.set_close(partial(_close, [*groups.values()]))
     dataset.encoding[_AS_STORED] = stored.variables
+    dataset.encoding[_IN_GROUPS] = [name for name in variables_by_path(groups) if "/" in name]
     return dataset
+
+
+def _close(groups: list[Any]) -> None:
+    for group in groups:
+        group.close()
+
+
+def variable_names(dataset: Any) -> list[str]:
+    """Those that a job could name, without the coordinates at the top."""
+    return [*map(str, dataset.data_vars), *dataset.encoding.get(_IN_GROUPS, ())]
 
 
 def stored_variable(dataset: Any, name: str, file: Path, settings: Data) -> tuple[Any, Coding]:
@@ -165,15 +211,18 @@ def _check_length(file: Path, dataset: Any) -> None:
 class OpenFiles:
     """Keeps the files open that were used last. Each takes several MiB."""
 
-    def __init__(self, datasets: Mapping[Path, Any] | None = None, num_variables: int = 1) -> None:
-        """Each of the variables that are read in turn may have its own file."""
-        self._datasets = OrderedDict(datasets or {})
-        self._most_open = num_variables + 1
+    def __init__(self, selection: Opening, in_memory: Mapping[Path, Any]) -> None:
+        """`in_memory`: datasets that stand for files."""
+        self._selection = selection
+        self._datasets = OrderedDict(
+            (file, dataset.isel(selection.in_space(dataset, file))) for file, dataset in in_memory.items()
+        )
+        self._most_open = max(len(selection.names), 1) + 1  # each variable may have its own file
 
     def __getitem__(self, file: Path) -> Any:
         if file not in self._datasets:
             if len(self._datasets) == self._most_open:
                 self._datasets.popitem(last=False)[1].close()
-            self._datasets[file] = open_file(file)
+            self._datasets[file] = open_file(file, self._selection)
         self._datasets.move_to_end(file)
         return self._datasets[file]

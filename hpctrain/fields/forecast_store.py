@@ -111,7 +111,7 @@ class ForecastStore:
         for variable, _ in layout.variables:
             sizes = layout.sizes(variable)
             group.create_array(
-                variable.name,
+                variable.plain_name,
                 shape=(*sizes.values(),),
                 chunks=_chunk_shape(layout, variable),
                 dtype=layout.dtype,
@@ -133,11 +133,11 @@ class ForecastStore:
         place = (*layout.places[number].tolist(),)
         with self._writing():
             for variable, channels in layout.variables:
-                array = self._arrays[variable.name]
+                array = self._arrays[variable.plain_name]
                 array[place] = forecast[:, channels].reshape(array.shape[len(place) :])
                 for chunk in np.ndindex(*array.cdata_shape[len(place) :]):
                     with suppress(FileNotFoundError):  # a chunk without any value has no file
-                        _sync(self._store / variable.name / ".".join(map(str, (*place, *chunk))))
+                        _sync(self._store / variable.plain_name / ".".join(map(str, (*place, *chunk))))
 
     def record(self, num_done: int) -> None:
         """Note that all ranks have written the first starts."""
@@ -163,12 +163,12 @@ class ForecastStore:
                 for dim in sizes.keys() - dataset.dimensions.keys():
                     dataset.createDimension(dim, sizes[dim])
                 stored = dataset.createVariable(
-                    variable.name, layout.dtype, (*sizes,), chunksizes=chunk, fill_value=np.nan
+                    variable.plain_name, layout.dtype, (*sizes,), chunksizes=chunk, fill_value=np.nan
                 )
                 stored.setncatts(layout.attributes(variable))
                 for place in map(tuple, layout.places.tolist()):
                     note_progress()
-                    stored[place] = self._arrays[variable.name][place]
+                    stored[place] = self._arrays[variable.plain_name][place]
         _sync(file)
         return file
 

@@ -23,7 +23,7 @@ from hpctrain.data.sources.names import Names, shown
 from hpctrain.data.sources.unstored import Unstored
 from hpctrain.errors import DataError
 from hpctrain.fields.dimensions import is_member, time_coordinate, time_dimension
-from hpctrain.fields.files import OpenFiles, stored_variable
+from hpctrain.fields.files import OpenFiles, stored_variable, variable_names
 from hpctrain.fields.times import FieldTimes
 from hpctrain.fields.unstored import add_unstored
 from hpctrain.job.settings import Data
@@ -43,12 +43,14 @@ class StoredPart:
     Attributes:
         member: its position along each dimension of members.
         times: None if the file has no time for it.
+        positions: of these times in the file; None if they are all that it has.
     """
 
     file: Path
     member: Mapping[str, int]
     label: SeriesLabel
     times: FieldTimes | None
+    positions: np.ndarray | None = None
 
     def __len__(self) -> int:
         return 1 if self.times is None else len(self.times.values)
@@ -67,7 +69,7 @@ def find_parts(
         available: dict[str, None] = {}
         for file in files[block(len(files), ranks.size, ranks.rank)]:
             dataset = opened[file]
-            available |= dict.fromkeys(map(str, dataset.data_vars))
+            available |= dict.fromkeys(variable_names(dataset))
             with reading(str(file)):
                 codings = {}
                 for name in filter(dataset.variables.__contains__, names):
@@ -143,12 +145,34 @@ def into_series(
         if repeat is None:
             is_guessed = place not in ("", series)
             number = count(len({part.label for part in labelled[name]}), "simulation")
-            note = f"files have the same times, so they are taken for {number}, one in each {place} (data.series)"
+            note = f"files have the same times, so they are taken for {number}, by their {place}s (data.series)"
             return labelled, [note] if is_guessed else []
         if not _are_simulations(name, repeat[0], repeat[1], opened):
             break
     assert repeat
     raise repeated_time(name, *repeat)
+
+
+def with_shared_constants(
+    parts: Mapping[str, list[StoredPart]], constants: Sequence[str]
+) -> tuple[dict[str, list[StoredPart]], list[str]]:
+    """The parts, with a further one for each series that borrows a constant, and notes.
+
+    CMIP publishes an orography once, in a file that has the attributes of one member. A constant that is stored beside
+    the targets of a simulation, or for each member along a dimension, is not lent.
+    """
+    leading, shared, notes = next(iter(parts.values())), {**parts}, []
+    files = {part.file for part in leading}
+    for name in constants:
+        lenders = {part.label: part for part in parts[name] if not (part.member or part.file in files)}
+        own = [{*part.label} for part in parts[name]]
+        for label in dict.fromkeys(part.label for part in leading) if lenders else ():
+            agreements = {lender: len({*lender} & {*label}) for lender in lenders}
+            best = [lenders[lender] for lender, number in agreements.items() if number == max(agreements.values())]
+            if len(best) == 1 and not any(pairs <= {*label} for pairs in own):
+                shared[name] = [*shared[name], replace(best[0], label=label)]
+                notes.append(f'series without "{name}" take that of {best[0].file}')
+    return shared, [*dict.fromkeys(notes)]
 
 
 def _labelled(parts: Mapping[str, list[StoredPart]], place: str, root: Path) -> dict[str, list[StoredPart]]:

@@ -11,11 +11,13 @@ import numpy as np
 from hpctrain.base.formatting import count
 from hpctrain.collectives.group import Group
 from hpctrain.comm.object_tree import reduce_objects
-from hpctrain.data.survey_record import UNRECORDED, RecordedFindings, findings_about
-from hpctrain.errors import DataError
-from hpctrain.fields.example import ocean_in_memory
+from hpctrain.data.survey_record import UNRECORDED, findings_about
+from hpctrain.errors import DataError, SettingsError
+from hpctrain.fields.example import ocean
+from hpctrain.fields.overlap import shared_rows
 from hpctrain.fields.scaling import FieldScaling
 from hpctrain.fields.schema import CONSTANT, FORCING, TARGET, FieldSchema
+from hpctrain.fields.selection import FieldSelection, Starts, chosen_rows
 from hpctrain.fields.series import FieldSeries
 from hpctrain.fields.survey import FieldSurvey, survey_series
 from hpctrain.job.settings import Data
@@ -38,13 +40,13 @@ class FieldPeriod:
     has_forcings: np.ndarray
     checksum: int
 
-    def starts(self, history: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    def starts(self, settings: Data) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """The rows that have their history; and for each, the leads that have their forcings, and also their truth."""
-        is_complete = self.has_targets & self.has_forcings
+        history, is_complete = settings.history, self.has_targets & self.has_forcings
         first_rows = np.flatnonzero(is_complete & (self._rows_ahead(is_complete) >= history - 1))
         rows = first_rows + history - 1
-        # A step sees the forcings of its history, so the first one needs none beyond the start.
-        with_forcings = self._rows_ahead(self.has_forcings)[rows] + 1
+        # A step that sees only the forcings of its history needs none at the time that it predicts.
+        with_forcings = self._rows_ahead(self.has_forcings)[rows] + (0 if settings.future_forcings else 1)
         if not [*self.series.schema.channels(FORCING)]:
             with_forcings[:] = np.iinfo(with_forcings.dtype).max
         return rows, with_forcings, np.minimum(with_forcings, self._rows_ahead(self.has_targets)[rows])
@@ -61,7 +63,7 @@ class FieldPeriod:
         longest = int(self._rows_ahead(is_complete)[is_complete].max(initial=-1)) + 1
         advice = "give more times, or fewer leads"
         if self.name != self.series.path:
-            advice += ", or change data.test_fraction"
+            advice += ", or change data.test_fraction or data.test_select"
         return DataError(
             f"{self.name} has at most {count(longest, 'time')} in a row with all variables, which is too few for a "
             f"history of {history} and {count(leads, 'lead')}: {advice}"
@@ -83,13 +85,13 @@ class SplitSeries:
     """A series that has been surveyed.
 
     Attributes:
-        earlier, later: the training period, and the rest. Either may be empty.
-        scaling: of `earlier`.
+        training, rest: the training period, and the other rows. Either may be empty.
+        scaling: of `training`.
         mean_field: see `survey_series`; None if the run's record has made the survey unnecessary.
     """
 
-    earlier: FieldPeriod
-    later: FieldPeriod
+    training: FieldPeriod
+    rest: FieldPeriod
     scaling: FieldScaling
     mean_field: np.ndarray | None
 
@@ -100,65 +102,96 @@ class FieldReading:
 
     Attributes:
         is_in_order: whether the windows will be read once, one after the other.
+        starts: those of the windows for validation, and of other data; None: all.
+        trains_on_test_times: whether the run began in a release that did not compare data.path with data.test_path.
     """
 
     settings: Data
     group: Group
     is_in_order: bool = False
+    starts: Starts | None = None
+    trains_on_test_times: bool = False
 
     @property
     def is_in_chunks(self) -> bool:
         """Whether a loader will draw the windows from some chunks at a time."""
         return self.settings.order == "chunks" and not self.is_in_order
 
+    def new_ranks(self) -> RankGroup:
+        """Those of `group`, with messages of their own."""
+        comm = self.group.comm.split(0, self.group.rank)
+        return RankGroup(comm.rank, comm.size, comm.gather_objects, partial(reduce_objects, comm))
+
     def open_training(self, trained: FieldSchema | None) -> tuple[SplitSeries, FieldPeriod | None]:
         """The training data, and the validation period if there is one. `trained`: what they must fit."""
-        settings = self.settings
-        fraction = 0.0 if settings.test_path else settings.test_fraction
-        split = self._open(settings.path, fraction, trained)
-        if settings.test_path:
-            return split, self.open_whole(settings.test_path, split.earlier.series.schema)
-        return split, split.later if fraction else None
+        settings, ranks = self.settings, self.new_ranks()
+        series = self._series(settings.path, FieldSelection(settings, trained), ranks)
+        if not settings.test_path:
+            split = self._split(series, ~held_out_rows(series, settings), ranks)
+            return split, split.rest if settings.test_fraction or settings.test_select else None
+        test = self._series(settings.test_path, FieldSelection(settings, series.schema, is_other=True), ranks)
+        is_shared = ranks.once(partial(shared_rows, series, test))
+        is_training = ~is_shared | self.trains_on_test_times
+        if not is_training.any():
+            raise DataError(
+                f"{test.path} has all times and values of {series.path}, so nothing is left to train on: omit "
+                "data.test_path, and choose the validation period with data.test_select"
+            )
+        if is_shared.any():
+            shared = f"{count(int(is_shared.sum()), 'time')} of {series.path}, "
+            shared += f"{series.axis.times.at(is_shared).span_in_words()}, are also in data.test_path"
+            effect = "this run has trained on them, so its test loss is too low"
+            series.notes.append(f"{shared}: {effect if self.trains_on_test_times else 'they are not trained on'}")
+        return self._split(series, is_training, ranks), self._split(test, np.zeros(len(test.axis), bool), ranks).rest
 
     def open_whole(self, path: str, trained: FieldSchema) -> FieldPeriod:
-        """All times of other data."""
-        return self._open(path, 1.0, trained).later
+        """All times of other data, or those that the `starts` need."""
+        ranks = self.new_ranks()
+        series = self._series(path, FieldSelection(self.settings, trained, is_other=True, starts=self.starts), ranks)
+        return self._split(series, np.zeros(len(series.axis), bool), ranks).rest
 
-    def _open(self, path: str, test_fraction: float, trained: FieldSchema | None) -> SplitSeries:
+    def _series(self, path: str, selection: FieldSelection, ranks: RankGroup) -> FieldSeries:
         """Without a path, the fields are those of data.source="ocean"."""
-        settings, comm = self.settings, self.group.comm.split(0, self.group.rank)  # for messages of its own
-        ranks = RankGroup(comm.rank, comm.size, comm.gather_objects, partial(reduce_objects, comm))
-        series = FieldSeries(path or "ocean", settings, ranks, trained, None if path else ranks.each(ocean_in_memory))
+        return FieldSeries(path or "ocean", selection, ranks, None if path else ranks.each(ocean))
+
+    def _split(self, series: FieldSeries, is_training: np.ndarray, ranks: RankGroup) -> SplitSeries:
+        settings, findings, mean_field = self.settings, UNRECORDED, None
         if not self.is_in_chunks:
             series.keep_decoded(NodeStorage(self.group, settings.decoded_copy), is_read_in_order=self.is_in_order)
-        findings = UNRECORDED
-        if path:
-            findings = findings_about([] if ranks.rank else [series.stored_files()], [path], settings, ranks)
-        return _split(series, test_fraction, findings, ranks)
+        if not series.is_in_memory:
+            findings = findings_about([] if ranks.rank else [series.stored_files()], [series.path], settings, ranks)
+
+        def survey() -> FieldSurvey:
+            nonlocal mean_field
+            surveyed, mean_field = survey_series(series, is_training, ranks)
+            return surveyed
+
+        conditions = is_training, series.schema.to_state(), series.axis.times.values
+        surveyed = findings.given(*conditions).get("fields", survey, FieldSurvey, FieldScaling)
+        has_targets, has_forcings = _rows_with_values(series, surveyed.empty_rows)
+        is_divided = is_training.any() and not is_training.all()
+
+        def period(name: str, is_inside: np.ndarray, checksum: int) -> FieldPeriod:
+            name = f"the {name} period of {series.path}" if is_divided else series.path
+            return FieldPeriod(series, name, has_targets & is_inside, has_forcings & is_inside, checksum)
+
+        training, rest = map(period, ("training", "validation"), (is_training, ~is_training), surveyed.checksums)
+        return SplitSeries(training, rest, surveyed.scaling, mean_field)
 
 
-def _split(series: FieldSeries, test_fraction: float, findings: RecordedFindings, ranks: RankGroup) -> SplitSeries:
-    """Hold out the latest times of all series."""
+def held_out_rows(series: FieldSeries, settings: Data) -> np.ndarray:
+    """For each row, whether data.test_select has it, or else whether it is among the latest times of all series."""
+    if settings.test_select:
+        is_chosen = chosen_rows(series.axis, settings.test_select, series.path)
+        if is_chosen.all() or not is_chosen.any():
+            raise SettingsError(
+                f"data.test_select holds out {'all' if is_chosen.any() else 'none'} of {series.path}, whose selected "
+                f"times are {series.axis.times.span_in_words()}: choose a part"
+            )
+        return is_chosen
     times = np.unique(series.axis.times.values)
-    num_earlier = len(times) - round(test_fraction * len(times))
-    is_earlier = series.axis.times.values < np.append(times, np.inf)[num_earlier]
-    mean_field = None
-
-    def survey() -> FieldSurvey:
-        nonlocal mean_field
-        surveyed, mean_field = survey_series(series, is_earlier, ranks)
-        return surveyed
-
-    conditions = test_fraction, series.schema.to_state(), series.axis.times.values
-    surveyed = findings.given(*conditions).get("fields", survey, FieldSurvey, FieldScaling)
-    has_targets, has_forcings = _rows_with_values(series, surveyed.empty_rows)
-
-    def period(name: str, is_inside: np.ndarray, checksum: int) -> FieldPeriod:
-        name = f"the {name} period of {series.path}" if 0 < test_fraction < 1 else series.path
-        return FieldPeriod(series, name, has_targets & is_inside, has_forcings & is_inside, checksum)
-
-    earlier = period("training", is_earlier, surveyed.checksums[0])
-    return SplitSeries(earlier, period("validation", ~is_earlier, surveyed.checksums[1]), surveyed.scaling, mean_field)
+    num_earlier = len(times) - round(settings.test_fraction * len(times))
+    return np.asarray(series.axis.times.values >= np.append(times, np.inf)[num_earlier])
 
 
 def _rows_with_values(series: FieldSeries, empty_rows: Mapping[str, np.ndarray]) -> tuple[np.ndarray, np.ndarray]:

@@ -9,7 +9,7 @@ import numpy as np
 from hpctrain.fields.schema import TARGET
 
 _ROUNDING = 1e-7  # relative to the mean: a smaller deviation is that of a constant
-_LEAST_CHANGE = 1e-4  # relative to the deviation: float32 could not hold a smaller change of a standardised state
+LEAST_CHANGE = 1e-4  # relative to the deviation: float32 could not hold a smaller change of a standardised state
 
 
 @dataclass(frozen=True)
@@ -77,7 +77,7 @@ class ChannelSums:
 
 def scaling_of(sums: dict[str, ChannelSums], changes: ChannelSums) -> FieldScaling:
     """`sums`: by role. `changes`: of the targets in one step."""
-    change = (np.sqrt(changes.mean_square) / sums[TARGET].deviation).clip(min=_LEAST_CHANGE)
+    change = (np.sqrt(changes.mean_square) / sums[TARGET].deviation).clip(min=LEAST_CHANGE)
     return FieldScaling(
         {role: of_role.mean.reshape(-1, 1, 1) for role, of_role in sums.items()},
         {role: of_role.deviation.reshape(-1, 1, 1) for role, of_role in sums.items()},

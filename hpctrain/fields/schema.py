@@ -19,6 +19,7 @@ from hpctrain.fields.dimensions import (
     is_member,
     latitude_of,
     longitude_of,
+    mesh_dimension,
     single_levels,
     space_dimensions,
     time_coordinate,
@@ -49,6 +50,11 @@ class FieldVariable:
     single_levels: dict[str, float] = field(default_factory=dict)
 
     @property
+    def plain_name(self) -> str:
+        """In a file of forecasts, which has no groups."""
+        return self.name.replace("/", "_")
+
+    @property
     def units(self) -> str:
         """Empty if the file names none."""
         return str(self.attributes.get("units", ""))
@@ -62,7 +68,8 @@ class FieldSchema:
         variables: in the order of `ROLES`.
         grid: the sizes of its two dimensions.
         coordinates: the dimensions, values and attributes of each, as `xarray.Dataset` takes them.
-        latitude: the name of one of them; empty if there is none.
+        latitude, longitude: the name of one of them; empty if there is none.
+        cell_areas, weighting: in any unit, and where they are from; None if `areas` needs none.
     """
 
     variables: tuple[FieldVariable, ...]
@@ -70,6 +77,9 @@ class FieldSchema:
     coordinates: dict[str, tuple[tuple[str, ...], Any, dict[str, Any]]]
     latitude: str
     step: TimeStep
+    longitude: str = ""
+    cell_areas: np.ndarray | None = None
+    weighting: str = ""
 
     def to_state(self) -> dict[str, Any]:
         """For a checkpoint."""
@@ -79,7 +89,8 @@ class FieldSchema:
     def from_state(cls, state: Mapping[str, Any]) -> FieldSchema:
         """The reverse of `to_state`."""
         variables = tuple(FieldVariable(**variable) for variable in state["variables"])
-        return cls(variables, state["grid"], state["coordinates"], state["latitude"], TimeStep(**state["step"]))
+        entries = {**state, "variables": variables, "step": TimeStep(**state["step"])}
+        return cls(**entries)
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -88,7 +99,8 @@ class FieldSchema:
 
     def grid_in_words(self) -> str:
         """Its size, and how `areas` weights it."""
-        weights = f"weighted by the cosine of {self.latitude}" if self.latitude else "of equal weight"
+        weighting = self.weighting or (self.latitude and f"the cosine of {self.latitude}")
+        weights = f"weighted by {weighting}" if weighting else "of equal weight"
         return f"{' x '.join(map(str, self.shape))} points ({', '.join(self.grid)}) {weights}"
 
     def levels(self, variable: FieldVariable) -> dict[str, int]:
@@ -128,14 +140,27 @@ class FieldSchema:
         shape = [size if dim in dims else 1 for dim, size in self.grid.items()]
         return np.broadcast_to(np.reshape(values, shape), self.shape)
 
+    def radians_per_unit(self, name: str) -> float:
+        """Of the latitude or the longitude."""
+        return 1.0 if str(self.coordinates[name][2].get("units")).startswith("rad") else math.pi / 180
+
     def areas(self) -> np.ndarray:
-        """The weight of each point, with a sum of 1: the cosine of its latitude, if there is one."""
-        areas = np.ones(self.shape)
-        if self.latitude:
-            latitudes = self.on_grid(self.latitude).astype(np.float64)
-            in_radians = str(self.coordinates[self.latitude][2].get("units")).startswith("rad")
-            areas = np.nan_to_num(np.cos(latitudes if in_radians else np.deg2rad(latitudes))).clip(min=0)
+        """The weight of each point, with a sum of 1: its `cell_areas`, or else the cosine of its latitude, if any."""
+        areas = np.ones(self.shape) if self.cell_areas is None else self.cell_areas
+        if self.latitude and self.cell_areas is None:
+            latitudes = self.on_grid(self.latitude).astype(np.float64) * self.radians_per_unit(self.latitude)
+            areas = np.nan_to_num(np.cos(latitudes)).clip(min=0)
         return np.asarray(areas / areas.sum())
+
+    @property
+    def is_global(self) -> bool:
+        """Whether the columns go once round the earth, so that the first is the neighbour of the last."""
+        if not self.longitude:
+            return False
+        row = self.on_grid(self.longitude)[self.shape[0] // 2] * self.radians_per_unit(self.longitude)
+        steps = np.diff(np.unwrap([*row, row[0]]))
+        is_round = (steps > 0).all() or (steps < 0).all()
+        return bool(is_round and abs(steps[-1]) < 1.5 * abs(steps[:-1]).max())
 
 
 def axis_of(coordinates: Mapping[str, Any], dim: str, size: int) -> Axis:
@@ -175,12 +200,23 @@ def read_schema(
         raise DataError(
             f'{files[first]}: "{first}" has the dimensions ({", ".join(dataset.variables[first].dims)}), but a field '
             "needs a time, and a grid with two dimensions"
+            + "".join(
+                f". Only one {dim} is stored or selected"
+                for dim in dataset.variables[first].dims
+                if dataset.sizes[dim] == 1
+            )
+        )
+    if mesh := mesh_dimension(dataset, dims):
+        raise DataError(
+            f'{files[first]}: "{first}" is on a mesh, whose {dataset.sizes[mesh]:,} cells "{mesh}" only numbers, but a '
+            "field needs a grid with two dimensions: regrid it. If its entries are neighbours, as along a section, set "
+            f'data.dimensions={{{mesh}="x"}}'
         )
     grid = {dim: int(dataset.sizes[dim]) for dim in grid_dimensions(dataset, dims)}
-    latitude = latitude_of(dataset, [*grid])
+    latitude, longitude = latitude_of(dataset, [*grid]), longitude_of(dataset, [*grid])
     with reading(str(files[first])):
         coordinates = _coordinates(dataset, first, [*grid], series)
-        for name in filter(None, [latitude, longitude_of(dataset, [*grid])]):  # they may be plain variables
+        for name in filter(None, [latitude, longitude]):  # they may be plain variables
             coordinates[name] = coordinate_of(dataset.variables[name], [*grid])
     variables, notes = [], []
     for name, role in roles.items():
@@ -202,7 +238,7 @@ def read_schema(
             for dim in levels
             if not is_level(dataset, dim)
         ]
-    return FieldSchema(tuple(variables), grid, coordinates, latitude, step), [*dict.fromkeys(notes)]
+    return FieldSchema(tuple(variables), grid, coordinates, latitude, step, longitude), [*dict.fromkeys(notes)]
 
 
 def _sizes(dataset: Any, name: str, role: str, grid: Mapping[str, int], series: str) -> dict[str, int] | None:

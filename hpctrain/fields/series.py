@@ -6,19 +6,23 @@ import math
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 from hpctrain.base.formatting import count
 from hpctrain.data.decoded_copy import CopyStorage, DecodedCopy
+from hpctrain.fields.areas import with_areas
 from hpctrain.fields.dimensions import time_coordinate
 from hpctrain.fields.files import OpenFiles, find_files, stored_files
-from hpctrain.fields.parts import StoredPart, find_parts, into_series
-from hpctrain.fields.schema import FORCING, ROLES, TARGET, FieldSchema, read_schema
+from hpctrain.fields.parts import StoredPart, find_parts, into_series, with_shared_constants
+from hpctrain.fields.schema import CONSTANT, FORCING, ROLES, TARGET, FieldSchema, read_schema
+from hpctrain.fields.selection import FieldSelection
 from hpctrain.fields.stored_field import StoredField
 from hpctrain.fields.time_axis import ABSENT, TimeAxis, roles_of, time_axis
-from hpctrain.job.settings import Data
 from hpctrain.layout.rank_group import RankGroup
+
+_LEAST_BLOCK_VALUES, _MOST_BLOCK_VALUES = 2**18, 2**24  # that are read at a time, unless a row has more
 
 
 class FieldSeries:
@@ -30,16 +34,14 @@ class FieldSeries:
         notes: for the user.
     """
 
-    def __init__(
-        self, path: str, settings: Data, ranks: RankGroup, trained: FieldSchema | None, opened: OpenFiles | None = None
-    ) -> None:
-        """`trained`: what the data must fit. `opened`: has the data at `path` in memory. Raises InputError."""
-        self.path = path
-        self.files, on_files = ([Path(path)], ()) if opened else ranks.once(partial(find_files, path))
-        names = [variable.name for variable in trained.variables] if trained else settings.field_names
-        self._opened = opened = opened or OpenFiles(num_variables=len(names))
+    def __init__(self, path: str, selection: FieldSelection, ranks: RankGroup, in_memory: Any = None) -> None:
+        """`in_memory`: an `xarray.Dataset` that stands for the file at `path`. Raises InputError."""
+        self.path, self.is_in_memory = path, in_memory is not None
+        settings, trained, names = selection.settings, selection.trained, selection.names
+        self.files, on_files = ([Path(path)], ()) if self.is_in_memory else ranks.once(partial(find_files, path))
+        self._opened = opened = OpenFiles(selection, {Path(path): in_memory} if self.is_in_memory else {})
         parts, self.unused, on_values = find_parts(path, self.files, names, settings, opened, ranks)
-        parts, self.axis, self.schema, self.notes = ranks.once(partial(self._describe, parts, settings, trained))
+        parts, self.axis, self.schema, self.notes = ranks.once(partial(self._describe, parts, selection))
         self.notes += [*on_files, *on_values]
         reference = "in training" if trained else f"in {parts[names[0]][0].file}"
         self._fields = ranks.each(
@@ -55,18 +57,22 @@ class FieldSeries:
             self.dtypes[variable.role] = np.result_type(self.dtypes[variable.role], stored)
 
     def _describe(
-        self, parts: dict[str, list[StoredPart]], settings: Data, trained: FieldSchema | None
+        self, parts: dict[str, list[StoredPart]], selection: FieldSelection
     ) -> tuple[dict[str, list[StoredPart]], TimeAxis, FieldSchema, list[str]]:
+        settings, trained = selection.settings, selection.trained
         parts, notes = into_series(parts, settings.series, self._opened)
-        if trained:
-            roles = {variable.name: variable.role for variable in trained.variables}
-            axis, schema = time_axis(self.path, parts, roles, trained.step), trained
-        else:
-            roles = roles_of(parts, settings.targets)
-            axis = time_axis(self.path, parts, roles, None)
+        roles = {one.name: one.role for one in trained.variables} if trained else roles_of(parts, settings.targets)
+        parts, on_constants = with_shared_constants(parts, [name for name in roles if roles[name] == CONSTANT])
+        dims = [dim for name in roles for dim in self._opened[parts[name][0].file].variables[name].dims]
+        parts = selection.of_series(parts, dims, self.path)
+        parts = selection.of_times(parts, [name for name in roles if roles[name] != CONSTANT], self.path)
+        axis = time_axis(self.path, parts, roles, trained.step if trained else None)
+        if (schema := trained) is None:
             files = {name: parts[name][0].file for name in roles}
             schema, on_levels = read_schema(roles, files, settings.series, axis.step, self._opened)
+            schema = with_areas(schema, files[schema.variables[0].name], self.files, self._opened)
             notes += on_levels
+        notes += on_constants
         name, (first, *_) = next(iter(parts.items()))
         if not time_coordinate(self._opened[first.file], name):
             notes.append(f'{first.file} gives no times for "{name}": its entries are taken for consecutive steps')
@@ -87,10 +93,22 @@ class FieldSeries:
         """The files on the disk that decide the values."""
         return [*stored_files(self.files, [*self._fields, "time"])]
 
+    def valid_ranges(self) -> dict[str, list[float]]:
+        """By the names of the variables: see `StoredField.valid_range`."""
+        return {name: field.valid_range() for name, field in self._fields.items()}
+
     @property
-    def piece_height(self) -> int:
-        """The rows that are best read together."""
-        return max(field.piece_height for field in self._fields.values())
+    def resolution(self) -> float:
+        """The step between two values of the first target, if it is packed; else 0."""
+        coding = self._fields[self.schema.variables[0].name].coding
+        return abs(coding.scale) if coding.is_packed and coding.dtype.kind in "iu" else 0.0
+
+    @property
+    def block_height(self) -> int:
+        """The rows that a pass over the series reads at a time."""
+        height = max(field.piece_height for field in self._fields.values())
+        height *= math.ceil(_LEAST_BLOCK_VALUES / (height * self.row_size))
+        return max(min(height, _MOST_BLOCK_VALUES // self.row_size), 1)
 
     @property
     def row_size(self) -> int:

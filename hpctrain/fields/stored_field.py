@@ -15,11 +15,13 @@ import numpy as np
 from hpctrain.data.grid import Alignment, SampleGrid, align
 from hpctrain.data.sources.decoded_array import DecodedArray, Region, piece_of
 from hpctrain.data.sources.files import reading
+from hpctrain.data.sources.netcdf import Coding
 from hpctrain.errors import DataError
 from hpctrain.fields.dimensions import latitude_of, single_levels, space_dimensions, time_dimension
 from hpctrain.fields.files import OpenFiles, legacy_variable, reading_values, stored_variable
 from hpctrain.fields.parts import StoredPart
 from hpctrain.fields.schema import FieldSchema, FieldVariable, axis_of, coordinate_of
+from hpctrain.fields.selection import as_slice
 from hpctrain.job.settings import Data
 
 _CACHE_BYTES = 2**26  # of all variables, for the rows that were read last
@@ -58,6 +60,11 @@ class StoredField:
         dims = [time_dimension(dataset, variable.name), *self._aligned(parts[0].file)[0]]
         chunks = stored.encoding.get("preferred_chunks")
         chunk = [chunks.get(dim, 1) for dim in dims] if chunks else [1, *shape[1:]]
+        # With data.select, the times of a part may begin inside of a chunk, and skip some.
+        firsts = [0 if part.positions is None else part.positions[0] for part in parts]
+        stride = 1 if parts[0].positions is None else int(np.diff(parts[0].positions[:2]).max(initial=1))
+        self._skipped = np.array([*firsts, 0]) % chunk[0] // stride
+        chunk[0] = max(chunk[0] // stride, 1)
         piece = piece_of(chunk, shape, dtype)
         advice = f'Each window reads whole chunks of {chunk[0]:,} times; data.order="chunks" shares them among windows'
         self.chunk_height, self.piece_height = int(chunk[0]), piece[0]
@@ -98,8 +105,21 @@ class StoredField:
     def first_of_chunk(self, rows: np.ndarray) -> np.ndarray:
         """For each row, the first one in the same stored chunk."""
         starts = np.array(self._starts)
-        of_parts = starts[starts.searchsorted(rows, side="right") - 1]
-        return np.asarray(rows - (rows - of_parts) % self.chunk_height)
+        parts = starts.searchsorted(rows, side="right") - 1
+        return np.asarray(rows - (rows - starts[parts] + self._skipped[parts]) % self.chunk_height)
+
+    @property
+    def coding(self) -> Coding:
+        """That of its first file."""
+        file = self._parts[0].file
+        return stored_variable(self._opened[file], self._variable.name, file, self._settings)[1]
+
+    def valid_range(self) -> list[float]:
+        """The least and the greatest value that its `coding` allows, which may be infinite."""
+        coding = self.coding
+        least = -math.inf if coding.least is None else coding.least.item()
+        most = math.inf if coding.most is None else coding.most.item()
+        return sorted(float(limit) * coding.scale + coding.offset for limit in (least, most))
 
     def _decode(self, region: Region) -> Iterator[np.ndarray]:
         rows, *space = region
@@ -121,7 +141,7 @@ class StoredField:
             stored, coding = stored_variable(dataset, name, part.file, self._settings)
         selection: dict[str, Any] = dict.fromkeys(stored.dims, 0) | {**part.member}
         if time:
-            selection[time] = times
+            selection[time] = times if part.positions is None else as_slice(part.positions[times])
         # Libraries read a list of positions slowly, so the whole axis is read, and then reordered.
         for axis, (dim, cut) in enumerate(zip(dims, space, strict=True)):
             selection[dim] = slice(None) if axis in alignment.positions else cut

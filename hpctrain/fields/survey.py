@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 from functools import partial
 from zlib import crc32
@@ -17,7 +16,6 @@ from hpctrain.fields.series import FieldSeries
 from hpctrain.layout.blocks import block
 from hpctrain.layout.rank_group import RankGroup
 
-_LEAST_BLOCK_VALUES, _MOST_BLOCK_VALUES = 2**18, 2**24  # that are read at a time, unless a row has more
 _MODULUS = 10**8  # a run compares the numbers of a fingerprint to nine digits
 
 
@@ -91,8 +89,7 @@ def _check_trained_channels(series: FieldSeries, sums: _Sums) -> None:
 def _sums_of_rank(series: FieldSeries, is_training: np.ndarray, ranks: RankGroup) -> _Sums:
     axis, schema = series.axis, series.schema
     no_values = {role: series.read(role, np.empty(0, np.int64)) for role in ROLES}
-    height = series.piece_height * math.ceil(_LEAST_BLOCK_VALUES / (series.piece_height * series.row_size))
-    height = max(min(height, _MOST_BLOCK_VALUES // series.row_size), 1)
+    height = series.block_height
     starts = range(0, len(axis), height)
     starts = starts[block(len(starts), ranks.size, ranks.rank)]
 

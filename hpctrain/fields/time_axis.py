@@ -38,6 +38,11 @@ class TimeAxis:
     def __len__(self) -> int:
         return len(self.series)
 
+    def with_series_of(self, rows: np.ndarray) -> TimeAxis:
+        """An axis that lists only the series of these rows. It is valid for them alone."""
+        numbers = np.unique(self.series[rows])
+        return replace(self, labels=[self.labels[at] for at in numbers], series=numbers.searchsorted(self.series))
+
 
 class _PartsOfVariable:
     """Finds the parts of a series, of which there may be thousands."""
@@ -65,8 +70,8 @@ class _PartsOfVariable:
         for part in parts:
             if part.times is None or reference.times is None:
                 raise DataError(
-                    f'{part.file}: "{self.name}" has no time. Call that dimension "time", or give it units such as '
-                    '"hours since 2000-01-01"'
+                    f'{part.file}: "{self.name}" has no time. If one of its dimensions is the time, name it, as in '
+                    'data.dimensions={timestep="time"}'
                 )
             if not part.times.is_comparable(reference.times):
                 raise DataError(

@@ -95,11 +95,26 @@ class FieldTimes:
 
         return cftime.num2date(self.values.round(), EPOCH, self.calendar)
 
+    def span_in_words(self) -> str:
+        """From the earliest to the latest."""
+        return f"from {self.in_words(int(self.values.argmin()))} to {self.in_words(int(self.values.argmax()))}"
+
     def in_words(self, position: int) -> str:
         """One of the times, for messages."""
         if not self.calendar:
             return f"{self.values[position]:g}"
         return str(self.at(np.array([position])).dates()[0]).removesuffix(":00").removesuffix(" 00:00")
+
+
+def with_units_of_days(variable: Any) -> None:
+    """Give an `xarray.Variable` its units, if it has none and its numbers are dates such as 20200131."""
+    if "units" in variable.attrs or variable.dtype.kind not in "iuf":
+        return
+    days = np.floor(variable.values)
+    months, days_of_month = days // 100 % 100, days % 100
+    are_dates = (abs(days - 2e7) < 1e7) & (abs(months - 6.5) < 6) & (abs(days_of_month - 16) < 16)
+    if are_dates.all():
+        variable.attrs["units"] = _DIGITS_OF_DAYS
 
 
 def _date_of(digits: float, calendar: str) -> Any:

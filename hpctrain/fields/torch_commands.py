@@ -13,7 +13,7 @@ from hpctrain.inference.kind_commands import KindCommands
 class FieldCommands(KindCommands):
     """See `KindCommands`."""
 
-    options = ("lead_steps",)
+    options = ("lead_steps", "starts")
     pictures = ("", MAPS)
 
     def evaluate(self, data_name: str) -> Evaluation:

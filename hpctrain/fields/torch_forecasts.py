@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
@@ -24,17 +25,17 @@ class FieldForecasts:
         windows: those of --data, or of the validation period.
     """
 
-    def __init__(self, run: RestoredRun, leads: int | None, batch_size: int | None, *, needs_truth: bool) -> None:
-        """`leads`, `batch_size`: the options."""
+    def __init__(self, run: RestoredRun, given: argparse.Namespace, *, needs_truth: bool) -> None:
+        """`given`: the options."""
         self._run = run
         assert isinstance(run.task.task, FieldForecast)
         self.task = run.task.task
-        self.task.use_for(leads, needs_truth=needs_truth)
+        self.task.use_for(given.lead_steps, given.starts, needs_truth=needs_truth)
         self._data = run.open_labelled()
         self.windows: FieldWindows = self._data.test.reader.dataset
         # More leads than in training take the memory of as many further samples.
         share = min(self.task.trained.rollout / self.windows.leads, 1)
-        self._batch_size = batch_size or max(int(share * run.batch_size(self._data)), 1)
+        self._batch_size = given.batch_size or max(int(share * run.batch_size(self._data)), 1)
 
     def load_model(self) -> None:
         """The checks of a mesh get a short window, because they also make a backward pass."""

@@ -10,6 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from hpctrain.base.formatting import count, duration
 from hpctrain.base.printable import shell_line
 from hpctrain.errors import InputError, Preempted
@@ -34,13 +36,18 @@ def write_forecasts(run: RestoredRun, given: argparse.Namespace, store: Forecast
             raise InputError(f"{flag} is not for forecasts of fields: omit it")
     _check_not_data(store.path, given.data or run.job.data.test_path or run.job.data.path)
     ranks.once(store.finished_origin)  # an occupied --out is refused before the data are read
-    forecasts = FieldForecasts(run, given.lead_steps, given.batch_size, needs_truth=False)
+    forecasts = FieldForecasts(run, given, needs_truth=False)
     forecasts.load_model()
     windows, trained = forecasts.windows, forecasts.task.trained
     axis = windows.period.series.axis
-    layout = ForecastLayout(trained.schema, axis, windows.start_rows, windows.leads, trained.mean_field.dtype)
+    listed = axis.with_series_of(windows.start_rows) if run.job.data.test_select else axis
+    layout = ForecastLayout(trained.schema, listed, windows.start_rows, windows.leads, trained.mean_field.dtype)
 
-    if num_left_out := len(windows.period.starts(trained.history)[0]) - len(windows):
+    possible = windows.period.starts(run.job.data)[0]
+    if starts := forecasts.task.starts:
+        possible = possible[starts.among(axis, possible)]
+        run.note(f"the starts are {axis.times.at(windows.start_rows).span_in_words()}")
+    if num_left_out := len(np.setdiff1d(possible, windows.start_rows)):
         run.note(f"{count(num_left_out, 'start')} left out: the forcings end before the last of {windows.leads} leads")
     access = run.job.run.access
     if run.keyring.is_run_encrypted:
@@ -77,7 +84,7 @@ def _check_not_data(out: Path, data: str) -> None:
 
 
 def _origin(run: RestoredRun, given: argparse.Namespace, forecasts: FieldForecasts) -> dict[str, Any]:
-    options = result_options(given.settings)
+    options = result_options(given.settings) + (["--starts", given.starts] if given.starts else [])
     return {
         "run": str(run.run_dir.path),
         "checkpoint": given.checkpoint,

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+import threading
+from collections.abc import Callable, Sequence
 from os import PathLike, fspath
 from typing import Any
 
@@ -14,13 +15,21 @@ from hpctrain.base.printable import one_line, say
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.errors import SettingsError
+from hpctrain.fields.cycles import Clock
 from hpctrain.fields.periods import FieldPeriod, FieldReading
 from hpctrain.fields.scaling import FieldScaling
 from hpctrain.fields.schema import CONSTANT, FORCING, TARGET
+from hpctrain.fields.selection import Starts
 from hpctrain.fields.window_chunks import WindowChunks
 from hpctrain.job.load import load_section
 from hpctrain.job.settings import Data
 from hpctrain.launch.environment import detect_launcher
+
+_SETTINGS = {
+    *("test_fraction", "test_path", "test_select", "select", "dimensions", "series", "future_forcings"),
+    *("netcdf", "decoded_copy"),
+}
+_READING = threading.Lock()  # neither the caches nor the netCDF library are safe beside the thread that reads ahead
 
 
 class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
@@ -32,21 +41,31 @@ class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
     - "future": (leads, channels, height, width), the targets after it
     - "weights": for "future": the share of each point in the area, and 0 where it or the start is missing
     - "mask": (channels, height, width), 1 where the start has a value
-    - "forcings": (history + leads - 1, channels, height, width)
+    - "forcings": (history + leads - 1, channels, height, width); one time more with `future_forcings`
     - "constants": (channels, height, width)
     """
 
     def __init__(
-        self, reading: FieldReading, period: FieldPeriod, scaling: FieldScaling, leads: int, true_leads: int
+        self,
+        reading: FieldReading,
+        period: FieldPeriod,
+        scaling: FieldScaling,
+        leads: int,
+        true_leads: int,
+        starts: Starts | None = None,
     ) -> None:
-        """Each window has at least `true_leads` times of "future"; 0: none are read. Raises DataError."""
+        """Each window has at least `true_leads` times of "future"; 0: none are read. Raises InputError."""
         self.period, self.scaling, self.leads = period, scaling, leads
         self._reading, self._history = reading, reading.settings.history
-        rows, with_forcings, with_truth = period.starts(self._history)
+        rows, with_forcings, with_truth = period.starts(reading.settings)
         if not ((with_truth if true_leads else with_forcings) >= leads).any():
             raise period.too_short(self._history, leads)
         is_taken = with_truth >= true_leads if true_leads else with_forcings >= leads
+        if starts:
+            is_taken[is_taken] = starts.among(period.series.axis, rows[is_taken])
         self.start_rows = rows[is_taken]
+        self.clock = Clock(period.series.axis)
+        self.offsets: Callable[[np.ndarray], np.ndarray] | None = None  # see `TrainedFields.offsets`
         self._num_forced = with_forcings[is_taken].clip(max=leads)
         self._num_true = with_truth[is_taken].clip(max=leads if true_leads else 0)
         self._areas = period.series.schema.areas().astype(np.float32)
@@ -69,21 +88,24 @@ class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
     ) -> tuple[FieldWindows, FieldWindows | None]:
         """Return the windows for training, and those for validation, which are the latest times.
 
-        The arguments are settings of the section `data`, and so are `test_fraction`, `test_path`, `series`, `netcdf`
-        and `decoded_copy`. With `group=hpctrain.init()` all ranks must call; they then read the data once together, and
-        share a decoded copy on each node. Raises SettingsError and DataError.
+        The arguments are settings of the section `data`, and so are `test_fraction`, `test_path`, `test_select`,
+        `select`, `dimensions`, `series`, `future_forcings`, `netcdf` and `decoded_copy`. With `group=hpctrain.init()`
+        all ranks must call; they then read the data once together, and share a decoded copy on each node. Raises
+        SettingsError and DataError.
         """
-        if unknown := sorted(settings.keys() - {"test_fraction", "test_path", "series", "netcdf", "decoded_copy"}):
+        if unknown := sorted(settings.keys() - _SETTINGS):
             raise SettingsError(f"FieldWindows.split() has no argument {unknown[0]}")
         if leads < 1:
             raise SettingsError(f"leads is {leads}, but must be at least 1")
         names = {"target": _listed(target), "features": _listed(features)}
         paths = {"path": fspath(path) or ".", "test_path": fspath(settings.pop("test_path", ""))}
         data = load_section(Data, {**paths, **names, "history": history, **settings})
+        if data.test_path and data.test_select:
+            raise SettingsError("test_path and test_select both name the validation data: omit one of them")
         reading = FieldReading(data, group or Group(Solo()))
         split, validation = reading.open_training(None)
-        _print_notes(split.earlier, validation or split.earlier)
-        training = cls(reading, split.earlier, split.scaling, leads, leads)
+        _print_notes(split.training, validation or split.training)
+        training = cls(reading, split.training, split.scaling, leads, leads)
         return training, cls(reading, validation, split.scaling, leads, leads) if validation else None
 
     def like(self, path: str | PathLike[str]) -> FieldWindows:
@@ -107,10 +129,16 @@ class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
 
     def __getitem__(self, number: int) -> dict[str, torch.Tensor]:
         start, history, leads = int(self.start_rows[number]), self._history, self.leads
-        first = start - history + 1
-        targets = self._read(TARGET, number, first, history + int(self._num_true[number]), history + leads)
-        forcings = self._read(FORCING, number, first, history + int(self._num_forced[number]) - 1, history + leads - 1)
-        (constants,) = self._read(CONSTANT, number, start, 1, 1)
+        first, before = start - history + 1, history - 1 + self._reading.settings.future_forcings
+        with _READING:
+            targets = self._read(TARGET, number, first, history + int(self._num_true[number]), history + leads)
+            forcings = self._read(FORCING, number, first, before + int(self._num_forced[number]), before + leads)
+            (constants,) = self._read(CONSTANT, number, start, 1, 1)
+        of_anomalies = {}
+        if self.offsets:
+            offsets = self.offsets(self.clock.phases(start, np.arange(1 - history, leads + 1)))
+            targets -= offsets
+            of_anomalies["climatology"] = offsets[history - 1 :]
 
         is_known = ~np.isnan(targets)
         mask = is_known[history - 1]
@@ -127,6 +155,7 @@ class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
             "mask": mask.astype(np.float32),
             "forcings": _without_nan(forcings),
             "constants": _without_nan(constants),
+            **of_anomalies,
         }
         return {name: torch.from_numpy(values) for name, values in sample.items()}
 

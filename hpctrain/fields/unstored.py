@@ -27,7 +27,7 @@ def add_unstored(unstored: Unstored, file: Path, codings: Mapping[str, Coding]) 
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # such as for codecs that are not in the specification
             group = zarr.open_group(file, mode="r")
-            arrays: dict[str, Any] = {name: group[name] for name in codings}
+            arrays: dict[str, Any] = {name: group[name] for name in codings if name in group}
         for name, array in arrays.items():
             if array.shape and (lack := lack_of_chunks(_stored_chunks(array, file / name), array.shape, array.chunks)):
                 unstored.add_fill(f'{file}: "{name}" {lack}', array.fill_value or 0, codings[name])
@@ -38,7 +38,9 @@ def add_unstored(unstored: Unstored, file: Path, codings: Mapping[str, Coding]) 
             # With other options than netCDF's, an HDF5 library that both share would refuse to open it again.
             with h5py.File(file, "r") as opened:
                 for name, coding in codings.items():
-                    unstored.add_dataset(opened[RENAMED + name if RENAMED + name in opened else name], file, coding)
+                    # A coordinate may have its name from data.dimensions.
+                    if (dataset := opened.get(RENAMED + name, opened.get(name))) is not None:
+                        unstored.add_dataset(dataset, file, coding)
 
 
 def _stored_chunks(array: Any, folder: Path) -> np.ndarray:

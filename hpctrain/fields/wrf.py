@@ -28,8 +28,4 @@ def with_coordinates(dataset: Any) -> Any:
         places = dataset.variables[name]
         if places.ndim == 3 and len(places) and np.array_equal(places[0].values, places[-1].values):
             coordinates[name] = places[0]
-    if not coordinates:
-        return dataset
-    converted = dataset.assign_coords(coordinates)
-    converted.set_close(dataset.close)
-    return converted
+    return dataset.assign_coords(coordinates) if coordinates else dataset

@@ -32,6 +32,9 @@ def common_parser(command: str, description: str) -> Parser:
     parser.add_argument(
         "--lead-steps", type=positive, metavar="N", help="of each forecast of fields; default: training.rollout"
     )
+    parser.add_argument(
+        "--starts", metavar="TIMES", help="of forecasts of fields: latest, a time, or FIRST/LAST[/STRIDE]; default: all"
+    )
     parser.add_argument("--key-file", default="", help="of an encrypted run; default: by environment or job.json")
     return parser
 

@@ -16,7 +16,10 @@ from hpctrain.train.scores.score import score
 from hpctrain.train.tasks.kinds import commands_class
 
 # The options that only some kinds take, and which those are.
-_OF_SOME_KINDS = {"lead_steps": 'task.kind "field_forecast"', "max_new_tokens": "a task.kind that generates text"}
+_OF_SOME_KINDS = {
+    **dict.fromkeys(["lead_steps", "starts"], 'task.kind "field_forecast"'),
+    "max_new_tokens": "a task.kind that generates text",
+}
 
 
 class KindCommands:

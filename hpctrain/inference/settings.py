@@ -30,7 +30,7 @@ _RECORDED = {
 _CHANGEABLE = {
     "data": "source target text missing header delimiter decimal encoding skip_lines max_tokens packing cache_dir "
     "missing_marks unseen_categories workers prefetch retries timeout_seconds changed series netcdf decoded_copy "
-    "other_regions",
+    "other_regions dimensions",
     "model": "engine factory pretrained",
     "task": "factory options",
     "run": "device threads compat",

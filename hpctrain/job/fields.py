@@ -15,8 +15,9 @@ OF_FIELDS = frozenset(
     {
         *(f"data.{key}" for key in ("source", "path", "test_path", "test_fraction", "split", "decoded_copy")),
         *(f"data.{key}" for key in ("features", "target", "history", "series", "shuffle_bytes", "chunk_order")),
+        *(f"data.{key}" for key in ("dimensions", "select", "test_select", "anomalies", "future_forcings", "bounds")),
         *("data.netcdf", "data.legacy_netcdf"),
-        *(f"model.{key}" for key in ("kind", "channels", "kernel_size", "norm", "factory", "options")),
+        *(f"model.{key}" for key in ("kind", "channels", "kernel_size", "norm", "wrap", "factory", "options")),
     }
 )
 _SOURCES = ("fields", "ocean")
@@ -63,6 +64,12 @@ def check_fields(job: Job) -> Iterator[Problem]:
             yield Problem((name,), f"{name} is a URL, but fields are read from files and folders: download it")
         elif path and not matches_a_file(path):
             yield Problem((name,), f'{name} is "{path}", but no file or folder matches that (in {Path.cwd()})')
+    if data.test_path and data.test_select:
+        text = "data.test_path and data.test_select both name the validation data: omit one of them"
+        yield Problem(("data.test_select", "data.test_path"), text)
+    if others := [name for name in data.bounds if name not in data.targets] if isinstance(data.bounds, dict) else []:
+        text = f'data.bounds has "{others[0]}", but only targets are forecast: name some of {", ".join(data.targets)}'
+        yield Problem(("data.bounds", "data.target"), text)
     if data.split != "time":
         text = f'data.split is "{data.split}", but windows overlap, so the latest times are held out: omit it'
         yield Problem(("data.split", "task.kind"), text)

@@ -102,6 +102,10 @@ SETTINGS: Mapping[str, float] = {
 LENGTHS: Mapping[str, int] = {
     "run.metrics_to": 1000,
     "data.mix": 10_000,
+    "data.dimensions": 100,
+    "data.select": 100,
+    "data.test_select": 100,
+    "data.bounds": 10_000,
     "data.features": 10**6,
     "data.target": 10**6,
     "data.ignore": 10**6,

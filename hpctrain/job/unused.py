@@ -16,6 +16,10 @@ _TABLES, _ARRAYS, _TOKENS = ("csv", "parquet"), ("npy", "hdf5"), ("text", "stdli
 _NUMBERS = (*_TABLES, *_ARRAYS, "idx", "cifar", "images", "digits", "burgers")
 _TEXT_TASKS = ("causal_lm", "masked_lm", "seq2seq", "text_classification", "token_classification")
 _FIELDS = ("fields", "ocean")
+_ONLY_OF_FIELDS = (
+    *("data.history", "data.series", "data.dimensions", "data.select", "data.test_select", "data.anomalies"),
+    *("data.future_forcings", "data.bounds", "model.wrap", "training.rollout"),
+)
 _COMPRESSED = ("fp16", "bf16", "int8", "sign", "top_k", "random_k", "powersgd")
 
 
@@ -33,9 +37,7 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "data.time_format": {"data.split": ("time",)},
     "data.digits_as_dates": {"data.split": ("time",)},
     "data.target": {"data.source": (*_TABLES, *_ARRAYS, "cifar", "jsonl", "conll", *_FIELDS)},
-    "data.history": {"task.kind": ("field_forecast",)},
-    "data.series": {"task.kind": ("field_forecast",)},
-    "training.rollout": {"task.kind": ("field_forecast",)},
+    **{name: {"task.kind": ("field_forecast",)} for name in _ONLY_OF_FIELDS},
     "data.categories": {"data.source": _TABLES},
     "data.missing_marks": {"data.source": _TABLES},
     "data.unseen_categories": {"data.source": _TABLES},

@@ -34,6 +34,7 @@ class TaskKind:
         reads_records: whether it takes texts or images for predictions: see `record_batches`.
         has_vocabulary: whether its classes are tokens, which are too many for figures by class.
         tags_words: whether its classes may mark entities, which then get scores of their own.
+        reads_in_thread: whether its samples and batches draw no random numbers, so that a thread can read them ahead.
         model_notes: for the user, once the model exists.
     """
 
@@ -42,6 +43,7 @@ class TaskKind:
     reads_records = False
     has_vocabulary = False
     tags_words = False
+    reads_in_thread = False
     model_notes: Sequence[str] = ()
 
     @property
@@ -99,6 +101,10 @@ class TaskKind:
     def shortened(self, inputs: Any, num_ranks: int = 1) -> Any:
         """Return inputs for the checks of a mesh, which keep activations several times. `num_ranks`: of `domain`."""
         return inputs
+
+    def adapted_rate(self, rate: Callable[[int, int], float], run: Run) -> Callable[[int, int], float]:
+        """Return the learning rate by the step and the number of all steps, given that of the settings. All ranks."""
+        return rate
 
     def checkpoint_entries(self) -> dict[str, Any]:
         """Return further entries for the state of each checkpoint."""

@@ -17,5 +17,7 @@ def test_there_are_jobs() -> None:
 
 
 @pytest.mark.parametrize("path", JOBS, ids=lambda path: path.name)
-def test_the_job_is_valid(path: Path) -> None:
+def test_the_job_is_valid(path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("fields.nc").touch()  # the user's own file, of field_forecast.toml
     assert load_job(path).run.name == path.stem

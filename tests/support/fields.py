@@ -5,6 +5,7 @@ import pandas as pd
 import xarray as xr
 
 GRID = ("lat", "lon")
+RECOMMENDED = ("data.anomalies=true", "data.future_forcings=true", "model.wrap=true")
 
 
 def weather(num_times=30, seed=0, start="2001-01-01"):
@@ -34,10 +35,20 @@ def weather(num_times=30, seed=0, start="2001-01-01"):
     return xr.Dataset(variables, coordinates)
 
 
+def with_days(data):
+    """With a course of the day in "t2m" and "sst"."""
+    course = 40 * np.sin(np.deg2rad(15 * data.time.dt.hour + data.lon)).astype(np.float32)
+    return data.assign({name: data[name].copy(data=(data[name] + course).values) for name in ("t2m", "sst")})
+
+
+def by_lead(values):
+    """The mean over all else, by area."""
+    others = [dim for dim in values.dims if dim != "prediction_timedelta"]
+    return values.astype(np.float64).weighted(np.cos(np.deg2rad(values.lat))).mean(others).values
+
+
 def rmse(error):
-    """For each lead, over all else."""
-    others = [dim for dim in error.dims if dim != "prediction_timedelta"]
-    return np.sqrt((error.astype(np.float64) ** 2).weighted(np.cos(np.deg2rad(error.lat))).mean(others)).values
+    return np.sqrt(by_lead(error.astype(np.float64) ** 2))
 
 
 def truth_for(forecast, data):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import codecs
 from os.path import expanduser
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, PlainSerializer
 
@@ -23,11 +23,23 @@ DataPath = Annotated[
     AfterValidator(lambda text: expanduser(with_variables(text.removeprefix("file://")))),
     PlainSerializer(without_credentials),  # job.json is readable for everybody
 ]
+_Real = Annotated[float, Field(ge=-1e38, le=1e38)]
+_Value = str | Annotated[int, Field(ge=-(10**18), le=10**18)] | _Real
+Choices = Annotated[
+    dict[str, _Value | list[_Value]],
+    Words('a table such as {time = "1991/2015", level = [500, 850]}, with dates in quotes'),
+]
 
 
-def _two(numbers: list[int]) -> list[int]:
+def _two(numbers: list[Any]) -> list[Any]:
     if len(numbers) != 2:
         raise ValueError(f"there are {len(numbers)}")
+    return numbers
+
+
+def _ascending(numbers: list[float]) -> list[float]:
+    if not numbers[0] < numbers[1]:
+        raise ValueError("the first is not the lesser")
     return numbers
 
 
@@ -120,6 +132,35 @@ class Data(Section):
         min_length=1,
         description="fields: what tells members and simulations apart: the name of a dimension, a single value or an "
         "attribute; file; or folder. auto: the usual names, or else files that have the same times",
+    )
+    dimensions: Annotated[
+        list[str] | dict[str, str], Words('a table such as {timestep = "time"}, or a list such as ["time", "y", "x"]')
+    ] = Field(
+        [],
+        description='fields: new names of dimensions, such as {timestep = "time"}; or, for axes without names, the '
+        'names in their order, such as ["member", "time", "y", "x"]',
+    )
+    select: Choices = Field(
+        {},
+        description='fields: the part of data.path that is read, such as {time = "1991/2015", level = [500, 850], '
+        'lat = "30/60/2"}. A text with a slash is a range with both ends, and may end with a stride',
+    )
+    test_select: Choices = Field(
+        {},
+        description="fields: the times or the series that are held out in place of data.test_fraction, such as {time = "
+        '"2011/2015"} or {member = [8, 9]}',
+    )
+    anomalies: bool = Field(
+        False, description="fields: learn the departure from the climatology, for targets with a yearly or daily cycle"
+    )
+    future_forcings: bool = Field(False, description="fields: a step also sees the forcings at the time it predicts")
+    bounds: Annotated[
+        Literal["none", "auto"] | dict[str, Annotated[list[_Real], AfterValidator(_two), AfterValidator(_ascending)]],
+        Words('"none", "auto", or a table of finite limits such as {ice = [0, 1], rain = [0, 1e30]}'),
+    ] = Field(
+        "none",
+        description="fields: limits of forecasts. auto: where the values of training pile up or end at 0, or else the "
+        "valid range; a table such as {ice = [0, 1], rain = [0, 1e30]}: these, and auto for the other targets",
     )
     labelled: Literal["auto", True, False] = Field(
         "auto",

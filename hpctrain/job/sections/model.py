@@ -63,6 +63,9 @@ class Model(SectionWithOptions):
         [16, 32], description="cnn: output channels of each convolution block; unet: of each level, from the top"
     )
     kernel_size: Odd = Field(3, description="cnn, unet: side of the convolution kernels")
+    wrap: bool = Field(
+        False, description="field_forecast: on a global grid, the unet joins the eastern and the western edge"
+    )
     norm: Literal["none", "image"] = Field(
         "none",
         description="cnn, unet: image: normalise each image after each convolution to mean 0 and variance 1, "

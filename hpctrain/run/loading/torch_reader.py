@@ -9,7 +9,7 @@ import signal
 import threading
 import traceback
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from multiprocessing import resource_tracker
@@ -101,6 +101,10 @@ class SampleReader:
                 yield from map(self._checked, results)
         finally:
             self._is_reading = was_reading
+
+    def leave_generators_alone(self) -> None:
+        """For samples that draw nothing. Another thread would take the draws of a step for theirs, and undo them."""
+        self._batches.draws = False
 
     def read_here(self, request: SampleRequest) -> list[Any]:
         """The same for one request, without workers."""
@@ -246,6 +250,7 @@ class _Batches:
     def __init__(self, dataset: Any, collate: Collate, seed: int) -> None:
         self.dataset, self._collate, self._seed = dataset, collate, seed
         self._generators: KeyedGenerators | None = None
+        self.draws = True
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_generators": None}  # a spawned worker has its own
@@ -254,7 +259,7 @@ class _Batches:
         generators = self._generators = self._generators or KeyedGenerators(self._seed)
         while True:  # again if a generator turns out to be used
             num_used = len(generators.used)
-            with generators.watching():
+            with generators.watching() if self.draws else nullcontext():
                 made = [self._batch(ids.tolist(), request, generators) for ids in request.parts]
             if len(generators.used) == num_used:
                 return next((batch for batch in made if isinstance(batch, Failure)), made)

@@ -14,7 +14,7 @@ from hpctrain.run.loading.source_choice import num_samples_of
 from hpctrain.run.loading.torch_reader import Collate, SampleReader
 from hpctrain.run.loading.torch_stream_source import is_stream
 from hpctrain.train.task import Task, overrides
-from hpctrain.train.task_kind import IncludedTask
+from hpctrain.train.task_kind import IncludedTask, kind_of
 from hpctrain.train.tasks.torch_task_samples import TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
 
@@ -43,6 +43,8 @@ class TaskData:
             )
         collate = task.collate if overrides(task, "collate") else None
         samples = partial(task_samples, collate=collate, seed=seed, rank=rank, workers=workers, prefetch=prefetch)
+        if kind_of(task).reads_in_thread and not workers:
+            samples = partial(samples, in_thread=True)
         train, test = samples(found[0]), None if found[1] is None else samples(found[1])
         if not train:
             raise DataError(f"the training data of the task {type(task).__name__} have no samples")
@@ -54,11 +56,17 @@ class TaskData:
 
 
 def task_samples(
-    dataset: Any, collate: Collate | None, *, seed: int, rank: int, workers: int, prefetch: int
+    dataset: Any, collate: Collate | None, *, seed: int, rank: int, workers: int, prefetch: int, in_thread: bool = False
 ) -> TaskSamples:
-    """Prepare the reading of a map-style data set or a stream. Raises DataError."""
+    """Prepare the reading of a map-style data set or a stream. Raises DataError.
+
+    `in_thread`: see `TaskKind.reads_in_thread`.
+    """
     options = {"num_workers": workers, "prefetch_factor": prefetch or 1, "persistent_workers": True} if workers else {}
     if is_stream(dataset):
         return TaskStream.of(dataset, collate, seed=seed, rank=rank, **options)
     reader = SampleReader(dataset, collate, seed=seed, rank=rank, **options)
-    return TaskSamples(reader, num_samples_of(dataset), getattr(dataset, "chunk_keeper", None))
+    if in_thread:
+        reader.leave_generators_alone()
+    keeper = getattr(dataset, "chunk_keeper", None)
+    return TaskSamples(reader, num_samples_of(dataset), keeper, prefetch if in_thread else 0)

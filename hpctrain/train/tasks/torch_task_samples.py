@@ -18,6 +18,7 @@ from hpctrain.data.chunks import SampleChunks
 from hpctrain.data.lanes import Lanes
 from hpctrain.data.loader import BatchPlace, Loader
 from hpctrain.data.order import Indices, ids_at
+from hpctrain.data.prefetch import ahead
 from hpctrain.data.rounds import Rounds
 from hpctrain.data.rows import LazyIndices
 from hpctrain.layout.blocks import blocks
@@ -47,11 +48,16 @@ class ChunkKeeper(Protocol):
 
 @dataclass(frozen=True)
 class TaskSamples:
-    """Implements `Samples`: a data set of which every rank can read every sample."""
+    """Implements `Samples`: a data set of which every rank can read every sample.
+
+    Attributes:
+        prefetch: the batches that a thread may read ahead.
+    """
 
     reader: SampleReader
     length: int
     keeper: ChunkKeeper | None = None
+    prefetch: int = 0
     held: None = None
     sample_shape: tuple[int, ...] = ()  # unknown, like the next: see `SampleSizes`
     num_outputs: int = 0
@@ -141,7 +147,7 @@ class TaskBatch(CollatedBatch):
 
 
 class TaskLoader(Loader):
-    """Reads in this thread or in workers: the user's code draws from the generators of its process."""
+    """Reads a user's data set in this thread or in workers, because it draws from the generators of its process."""
 
     def __init__(
         self,
@@ -153,7 +159,7 @@ class TaskLoader(Loader):
         **settings: Any,
     ) -> None:
         """Each batch has so many `parts`, unless `tokens` has a limit."""
-        super().__init__(dataset, prefetch=0, **settings)
+        super().__init__(dataset, prefetch=dataset.prefetch, **settings)
         self._samples, self._number = dataset, num_micro_batches
         self._costs = costs
         self._tokens = tokens
@@ -191,10 +197,14 @@ class TaskLoader(Loader):
         return ids[self._costs.places(ids.tolist(), self._rank, self._num_parts)]
 
     def _read_all(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
-        ahead, current = tee(map(self._unread, places))  # workers read ahead
+        batches = self._read_in_turn(places)
+        return ahead(batches, self._prefetch) if self.has_thread else batches
+
+    def _read_in_turn(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
+        asked, current = tee(map(self._unread, places))  # workers read ahead
         requests = (
             SampleRequest([part.ids for part in batch.parts if len(part)], batch.epoch, batch.indices)
-            for batch in ahead
+            for batch in asked
         )
         with closing(self._samples.reader.read(requests, (*self._pass_key, self._rank))) as results:
             for batch, collated in zip(current, results, strict=True):

@@ -179,8 +179,10 @@ class UserTask:
         train_loader: Callable[..., TaskLoader] = partial(loader, costs=costs)
         if passes:
             train_loader = partial(SamplerLoader, passes=passes, costs=costs, **loader.keywords)
+        of_settings: Callable[[int, int], float]
         of_settings = partial(learning_rate, job.schedule, model.base_lr, num_replicas=plan.num_replicas)
         if not is_trial:
+            of_settings = kind.adapted_rate(of_settings, run)
             for note in kind.model_notes:
                 run.note(note)
         state = kind.checkpoint_entries()

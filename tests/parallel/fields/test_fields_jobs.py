@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 import xarray as xr
-from support.fields import rmse, truth_for, weather
+from support.fields import RECOMMENDED, by_lead, rmse, truth_for, weather, with_days
 from support.result_tasks import command
 
 import hpctrain
@@ -82,6 +82,76 @@ def test_any_mesh_trains_as_one_process(train, world, folder, mesh):
     torch.testing.assert_close(hpctrain.load_model(folder / "run").module.state_dict(), weights)
 
 
+TEMPLATE = (*RECOMMENDED, "data.bounds={sst=[-20,50]}", "model.channels=[3,4]")
+
+
+@pytest.mark.parametrize("mesh", MESHES)
+def test_any_mesh_trains_the_recommended_model_as_one_process(train, world, folder, mesh):
+    world.ranks.once(lambda: with_days(weather()).to_netcdf(folder / "a.nc"))
+    domain = 2 + world.group.size % 2 if world.group.size > 1 else 1
+    train("data.shuffle=false", *TEMPLATE, *mesh.replace("domain=2", f"domain={domain}").split())
+    job = hpctrain.load_job(None, [*JOB, f"data.path={folder}/a.nc", *TEMPLATE])
+    expected, weights = in_one_process([range(5), range(5, 10), range(10, 15)], job)
+    np.testing.assert_allclose(losses(folder / "run"), expected, rtol=1e-5)
+    trained = hpctrain.load_model(folder / "run")
+    assert trained.task.trained.anomalous == [0, 1]
+    torch.testing.assert_close(trained.module.state_dict(), weights)
+
+
+def test_a_longer_roll_out_begins_gently_and_keeps_the_checkpoint_before_it(train, folder):
+    def rates(name):
+        lines = map(json.loads, (folder / name / "metrics.jsonl").read_text().splitlines())
+        return [line["learning_rate"] for line in lines if "learning_rate" in line]
+
+    for name, ends in {"run": (3, 5, 6), "whole": (3, 6)}.items():
+        for end in ends:
+            train(f"training.max_steps={end}", f"training.rollout={2 + 2 * (end > 3)}", "checkpoint.keep=1", name=name)
+    assert rates("run") == pytest.approx([0.05] * 3 + [0.025 * step / 200 for step in (1, 2, 3)])
+    assert losses(folder / "run") == losses(folder / "whole")
+    assert sorted(path.name[-1] for path in (folder / "run/checkpoints").glob("step-*")) == ["3", "6"]
+
+
+def test_all_scores_of_anomalies_agree_with_xarray(train, world, folder, capsys):
+    training, data = with_days(weather()), with_days(weather(14, seed=5, start="2005-01-01"))
+    training["t2m"][2, 3, 3] = np.nan
+    world.ranks.once(lambda: (training.to_netcdf(folder / "a.nc"), data.to_netcdf(folder / "new.nc4")))
+    train(*TEMPLATE, "optimizer.name=adam", "optimizer.lr=0.01")
+    words = [folder / "run", "--data", folder / "new.nc4", "--lead-steps", 3, "--starts"]
+    assert command(world, "evaluate", *words, "2005-01-01T12/2005-01-03T00", "--out", folder / "scores.json") == 0
+    assert command(world, "predict", *words, "2005-01-01T12/2005-01-03T00", "--out", folder / "f.nc") == 0
+    assert command(world, "predict", *words, "latest", "--out", folder / "latest.nc") == 0
+    forecast, scores = xr.load_dataset(folder / "f.nc"), json.loads((folder / "scores.json").read_text())
+    np.testing.assert_array_equal(forecast.time, data.time[2:9])
+    np.testing.assert_array_equal(xr.load_dataset(folder / "latest.nc").time, data.time[[-4]])  # it needs the sun
+    assert (forecast.sst.min(), forecast.sst.max()) == (-20, 50)
+
+    period = training[TARGET].isel(time=slice(24)).astype(np.float64)
+    by_hour = period.groupby("time.hour").mean()
+    anomalies = (period.groupby("time.hour") - by_hour).drop_vars("hour")
+    before = anomalies.shift(time=1).where(anomalies.notnull())
+    damping = ((before * anomalies).sum("time") / (before**2).sum("time")).clip(-1, 1)
+    truth, start = truth_for(forecast, data[TARGET]), data[TARGET].sel(time=forecast.time)
+    usual = by_hour.sel(hour=(forecast.time + forecast.prediction_timedelta).dt.hour).drop_vars("hour")
+    first = start - by_hour.sel(hour=forecast.time.dt.hour).drop_vars("hour")
+    damped = usual + first * damping ** (forecast.prediction_timedelta / np.timedelta64(6, "h"))
+    errors = {"rmse": forecast, "persistence_rmse": start, "mean_rmse": period.mean("time")}
+    errors |= {"climatology_rmse": usual, "damped_persistence_rmse": damped}
+    for name, found, level in [
+        ("t2m", scores, {}),
+        ("sst", scores, {}),
+        ("z level=850", scores["levels"], {"level": 850}),
+    ]:
+        variable = name.split()[0]
+        ours, true = ((values - usual)[variable].sel(level) for values in (forecast, truth))
+        expected = {key: rmse((predicted - truth)[variable].sel(level)) for key, predicted in errors.items()}
+        expected["anomaly_correlation"] = by_lead(ours * true) / rmse(ours) / rmse(true)
+        for key, values in expected.items():
+            np.testing.assert_allclose(found[key][name], values, rtol=1e-4, err_msg=key)
+        np.testing.assert_allclose(found["bias"][name], by_lead(ours - true), atol=1e-4 * rmse(true).max())
+    assert scores["true_forcings"] == ["sun"]
+    assert world.group.rank or "the model got the true future of sun" in capsys.readouterr().out
+
+
 def test_a_resume_is_exact_and_may_have_a_longer_roll_out(train, world, folder, monkeypatch):
     monkeypatch.setattr("hpctrain.data.survey_record.FEWEST_BYTES", 0)
     train("training.max_steps=4", name="whole")
@@ -94,6 +164,8 @@ def test_a_resume_is_exact_and_may_have_a_longer_roll_out(train, world, folder, 
     assert losses(folder / "run")[4] > 1.5 * losses(folder / "run")[3]
     with pytest.raises(hpctrain.SettingsError, match=r"trained with data\.history=2, and cannot take 3"):
         train("training.max_steps=6", "data.history=3")
+    with pytest.raises(hpctrain.SettingsError, match=r"trained with data\.anomalies=False"):
+        train("training.max_steps=6", "data.anomalies=true")
 
     def edit():
         data = weather()
@@ -162,12 +234,18 @@ def test_scores_and_forecasts_agree_with_xarray(train, world, folder, out, mesh,
     assert (folder / "scores-maps.png").exists()
 
 
-def test_it_says_if_the_model_does_not_beat_persistence(train, world, folder, capsys):
+def test_it_names_the_best_baseline_that_the_model_does_not_beat(train, world, folder, capsys):
     train("optimizer.lr=1e-30", "training.max_steps=1")
     capsys.readouterr()
-    command(world, "evaluate", folder / "run")
+    command(world, "evaluate", folder / "run", "--lead-steps", 4, "--out", folder / "scores.json")
     if world.group.rank == 0:
-        assert "note: the model does not beat persistence for sst at any lead" in capsys.readouterr().out
+        scores = json.loads((folder / "scores.json").read_text())
+        names = {"persistence": "persistence", "mean": "training mean", "climatology": "climatology"}
+        names["damped_persistence"] = "damped persistence"
+        best = [names[min(names, key=lambda key: scores[f"{key}_rmse"]["sst"][lead])] for lead in range(4)]
+        assert scores["best_baseline"]["sst"] == best
+        assert best[-1] != "persistence"
+        assert f"note: the model does not beat {best[-1]} for sst at" in capsys.readouterr().out
 
 
 def test_a_stopped_prediction_goes_on_and_other_files_are_kept(train, world, folder, monkeypatch):
@@ -211,6 +289,19 @@ def test_a_stopped_prediction_goes_on_and_other_files_are_kept(train, world, fol
     assert (folder / "taken.nc").read_text() == "mine"
     with pytest.raises(hpctrain.InputError, match=r"ends with \.zarr or \.nc"):
         predict("folder")
+
+
+def test_a_held_out_member_is_forecast_alone_and_counts_as_unseen(train, world, folder, capsys):
+    members = xr.concat([weather(9, seed) for seed in (1, 2, 3)], "member", data_vars=TARGET)
+    world.ranks.once(lambda: members.assign_coords(member=[4, 6, 9]).to_netcdf(folder / "a.nc"))
+    train("data.test_select={member=6}")
+    with pytest.raises(hpctrain.SettingsError, match=r"trained with data\.test_select=\{'member': 6\}"):
+        train("data.test_select={member=9}", "training.max_steps=4")
+    assert command(world, "predict", folder / "run", "--out", folder / "f.zarr") == 0
+    forecast = xr.load_dataset(folder / "f.zarr")
+    assert (forecast.member.values.tolist(), forecast.t2m.isnull().any()) == ([6], False)
+    assert command(world, "evaluate", folder / "run", "--data", folder / "a.nc") == 0
+    assert world.group.rank or "note: 12 of the starts lie in the period of training" in capsys.readouterr().out
 
 
 def convolution(in_channels, out_channels):

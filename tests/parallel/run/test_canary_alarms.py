@@ -66,7 +66,7 @@ def assert_no_alarm(world, run, meshes=(), precisions=("bf16_mixed",), loads=Tru
 
 
 def test_all_examples_are_covered():
-    assert {*EXAMPLES, "tune_gpt2"} == {path.stem for path in ROOT.glob("jobs/*.toml")}
+    assert {*EXAMPLES, "tune_gpt2", "field_forecast"} == {path.stem for path in ROOT.glob("jobs/*.toml")}
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""What format 1 has stored keeps its meaning. format-1.npz has the state of a task, its weights, and a forecast."""
+"""What each format has stored keeps its meaning. format-N.npz has the state of a task, its weights, and a forecast."""
 
 import json
 from contextlib import ExitStack
@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 import xarray as xr
-from support.fields import weather
+from support.fields import RECOMMENDED, weather
 
 from hpctrain import CheckpointError, FieldWindows, InputError, load_job
 from hpctrain.fields.forecast_layout import ForecastLayout
@@ -24,19 +24,36 @@ PROGRESS = (
 )
 
 
-def test_a_stored_model_gives_its_stored_forecast(tmp_path):
+@pytest.mark.parametrize(("version", "settings"), [(1, []), (2, [*RECOMMENDED, "data.bounds={sst=[14,16]}"])])
+def test_a_stored_model_gives_its_stored_forecast(tmp_path, version, settings):
     weather(6, seed=3).to_netcdf(tmp_path / "a.nc")
-    with np.load(Path(__file__).with_name("format-1.npz")) as arrays:
+    with np.load(Path(__file__).with_name(f"format-{version}.npz")) as arrays:
         stored = decode(arrays.__getitem__)
-    job = load_job(None, [*JOB.split(), "model.channels=[2,2]", f"data.path={tmp_path}"])
+    job = load_job(None, [*JOB.split(), "model.channels=[2,2]", f"data.path={tmp_path}", *settings])
     task = create_task(job, saved=stored["task"], is_resumed=True)
     model = task.model()
     model.load_state_dict(stored["model"])
     with torch.no_grad():
         forecast = task.prediction_step(model, task.collate([task.read_data(str(tmp_path))[1]]))
     torch.testing.assert_close(forecast, stored["forecast"], equal_nan=True)
-    with pytest.raises(CheckpointError, match="has the format 2"):
-        create_task(job, saved={**stored["task"], "format": 2}, is_resumed=True)
+    with pytest.raises(CheckpointError, match="has the format 3"):
+        create_task(job, saved={**stored["task"], "format": 3}, is_resumed=True)
+
+
+def test_a_run_of_format_1_keeps_its_data_and_gets_a_climatology(tmp_path):
+    weather().to_netcdf(tmp_path / "a.nc")
+    weather().isel(time=slice(20, None)).to_netcdf(tmp_path / "test.nc4")
+    with np.load(Path(__file__).with_name("format-1.npz")) as arrays:
+        stored = decode(arrays.__getitem__)
+    job = load_job(None, [*JOB.split(), f"data.path={tmp_path}/a.nc", f"data.test_path={tmp_path}/test.nc4"])
+    task = create_task(job, saved=stored["task"], is_resumed=True)
+    training, _ = task.datasets()
+    task.load_state_dict(stored["task"])
+    assert len(training) == 28
+    assert "this run has trained on them" in " ".join(task.report)
+    again = create_task(job, saved=task.state_dict(), is_resumed=True)
+    assert again.trained.climatology.cycles.in_words() == "time of day"
+    assert len(again.datasets()[0]) == 28
 
 
 def test_xarray_opens_the_forecasts_for_months_since_a_date(tmp_path):
