@@ -94,9 +94,9 @@ def fit_climatology(period: FieldPeriod, mean_field: np.ndarray, ranks: RankGrou
 
 def _own_blocks(series: FieldSeries, rows: np.ndarray, ranks: RankGroup) -> Iterator[np.ndarray]:
     own = rows[block(len(rows), ranks.size, ranks.rank)]
-    for start in range(0, len(own), series.block_height):
+    for some in np.split(own, np.flatnonzero(np.diff(own // series.block_height)) + 1) if len(own) else ():
         note_progress()
-        yield own[start : start + series.block_height]
+        yield some
 
 
 def _fit_waves(
@@ -114,7 +114,9 @@ def _fit_waves(
     def sums_of(numbers: np.ndarray) -> np.ndarray:
         sums = np.zeros((2, len(numbers), *mean_field.shape))
         for some in _own_blocks(series, rows[np.isin(bins, numbers)], ranks):
-            values, places = series.read(TARGET, some) - mean_field, bins[rows.searchsorted(some)] - numbers[0]
+            # With the rows between them, or each would decode its chunk again.
+            values = series.read(TARGET, np.arange(some[0], some[-1] + 1))[some - some[0]] - mean_field
+            places = bins[rows.searchsorted(some)] - numbers[0]
             for place in np.unique(places):
                 sums[0, place] += np.count_nonzero(~np.isnan(values[places == place]), axis=0)
                 sums[1, place] += np.nansum(values[places == place], axis=0, dtype=np.float64)

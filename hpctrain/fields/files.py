@@ -112,7 +112,10 @@ def open_file(file: Path, selection: Opening | None = None) -> Any:
         if engine == "netcdf4":
             _add_plugins()
         options: dict[str, Any] = {"engine": engine, "cache": False, "decode_cf": False}
-        stored = xarray.open_dataset(file, **options)
+        try:
+            stored = xarray.open_dataset(file, **options)
+        except AttributeError as error:  # how netCDF4 fails for such a file
+            raise ValueError(f"{error}. If only some axes of an HDF5 dataset have a scale, give all one") from error
         groups, names = {"/": stored}, selection.names if selection else []
         if not any(name in stored.variables for name in names) or any("/" in name for name in names):
             stored.close()

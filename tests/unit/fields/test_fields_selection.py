@@ -174,6 +174,15 @@ def test_variables_may_lie_in_groups(name):
         split(target="t2m", features=[])
 
 
+def test_hdf5_that_names_only_some_axes_is_refused():
+    with h5py.File("a.h5", "w") as file:
+        file["time"], file["a"] = np.arange(30), weather().t2m.values
+        file["time"].make_scale("time")
+        file["a"].dims[0].attach_scale(file["time"])
+    with pytest.raises(DataError, match=r"a\.h5 cannot be read"):
+        split("a.h5", "a", [])
+
+
 def test_plain_hdf5_with_simulations_and_components():
     random = np.random.default_rng(0)
     density, velocity, wall = (random.normal(size=shape) for shape in [(3, 9, 6, 6), (3, 9, 6, 6, 2), (3, 6, 6)])
