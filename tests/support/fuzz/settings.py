@@ -45,6 +45,7 @@ def job_files(folder: Path):
 
 
 def read_job(options: int, content: bytes, folder: Path) -> None:
+    put(folder / "fields.nc", b"")  # the user's own file, of field_forecast.toml
     job = load_job(put(folder / "job.toml", content))
     recorded = json.loads(json.dumps(record_content(job, job), default=str))
     for section, table in tomllib.loads(content.decode("utf-8-sig").replace("\r\n", "\n").replace("\r", "\n")).items():
