@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import FunctionType
@@ -17,11 +16,11 @@ from hpctrain.adopt.torch_fingerprint import MAPPINGS, Budget, Changes, Fingerpr
 from hpctrain.adopt.torch_slot_values import mark_of, state_of, without_large_constants
 from hpctrain.adopt.torch_slots import SlotSearch, StateSlot
 from hpctrain.arrays.nest import arrays_in
+from hpctrain.run.comparing.signal_flags import names_in_signal_handlers
 
 MOST_ARRAYS = 10_000  # of one slot: each becomes an array of the checkpoint
 
 _MOST_BYTES_OF_DATA = 2**26  # that are saved of one attribute of a data set
-_STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT)
 
 
 @dataclass
@@ -88,7 +87,8 @@ class SlotChanges:
             if changes := changes_between(self._marks.get(path), mark, self.changed.get(path, {})):
                 self.changed[path] = changes
         storages = {*map(_storage_of, arrays_in(saved_tensors, torch.is_tensor))}
-        left_alone = {*OF_ONE_PROCESS, *_names_in_signal_handlers()}
+        flags = (name for module, name in names_in_signal_handlers() if not module.startswith("hpctrain."))
+        left_alone = {*OF_ONE_PROCESS, *flags}
         incomplete = set()
         for path, slot in look.search.slots.items():
             mark, holder = look.marks[path], slot.holder
@@ -182,13 +182,3 @@ def _is_made_when_needed(thing: Any) -> bool:
     if type(thing) is FunctionType:
         return not is_of_script(thing.__module__ or "")
     return is_of_library(type(thing)) and not isinstance(thing, torch.nn.Module | Dataset | DataLoader)
-
-
-def _names_in_signal_handlers() -> set[Any]:
-    """A flag that the script's handler has set must not stop the next start."""
-    names: set[Any] = set()
-    for handler in map(signal.getsignal, _STOP_SIGNALS):
-        code = getattr(handler, "__code__", None)
-        if code and not str(handler.__module__).startswith("hpctrain."):
-            names.update(code.co_names, code.co_freevars, (text for text in code.co_consts if type(text) is str))
-    return names

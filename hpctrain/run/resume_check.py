@@ -11,7 +11,6 @@ that of the save, a value may rightly differ. Then only one counts that is back 
 from __future__ import annotations
 
 import secrets
-import signal
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -34,6 +33,7 @@ from hpctrain.run.comparing.fingerprints import (
     is_generator,
 )
 from hpctrain.run.comparing.next_steps import NextSteps
+from hpctrain.run.comparing.signal_flags import names_in_signal_handlers
 from hpctrain.run.comparing.source_names import SourceNames, file_of, is_of_script, key_name
 from hpctrain.run.comparing.switches import Switches
 from hpctrain.run.reporters.reporter import StepRecord
@@ -49,7 +49,6 @@ _MOST_RESUMES = 20  # in the summary
 _MONTH = 30 * 24 * 3600
 _CPU_ROUNDING, _GPU_ROUNDING = 1e-4, 2e-2  # of a loss
 _SWITCH = "What the script switches in one round only, it must switch in each: if epoch >= 3, not if epoch == 3"
-_STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT)
 
 _Arguments = ParamSpec("_Arguments")
 _Method = Callable[Concatenate[Any, _Arguments], None]
@@ -225,10 +224,8 @@ class ResumeCheck(Service):
             return abs(value - time.time()) < _MONTH or self._began <= value <= time.monotonic()
         if type(value) is not bool:
             return False
-        codes = [getattr(signal.getsignal(number), "__code__", None) for number in _STOP_SIGNALS]
-        names = [name for code in codes if code for name in (*code.co_names, *code.co_freevars, *code.co_consts)]
         last = path.rpartition(" ")[2]
-        return any(last in (name, f".{name}", key_name(name)) for name in names if type(name) is str)
+        return any(last in (name, f".{name}", key_name(name)) for _, name in names_in_signal_handlers())
 
     # A resume
 
