@@ -26,7 +26,6 @@ SCRIPT = """
 import copy, itertools, time, types
 import numpy as np
 import torch, hpctrain
-from tqdm import tqdm
 
 WEIGHT = 1.0
 
@@ -136,7 +135,7 @@ EXACT = {
         "# epoch ends": "str((spent, waits, m.sum))",
     },
     "progress bars": {
-        "# set-up": "bar = tqdm(total=12, file=open('/dev/null', 'w'))",
+        "# set-up": "from tqdm import tqdm; bar = tqdm(total=12, file=open('/dev/null', 'w'))",
         "# stepped": "bar.update(); bar.set_postfix(loss=loss.item())",
         "in loader": "in tqdm(loader, disable=True)",
     },
