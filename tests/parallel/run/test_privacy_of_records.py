@@ -61,9 +61,12 @@ def job(folder, *settings):
 
 
 def published(folder):
-    """The files of a run, without times, measurements of the machine, random ids, and checksums of these."""
+    """The files of a run, without times, measurements of the machine, random ids, and checksums of these.
+
+    The state of git is left out too, because somebody may edit or commit in the checkout between two runs.
+    """
     varying = re.compile(
-        "second|^id$|^inode$|^began$|time|written|^checksum$|^sha256$|peak|energy|flops|other_load|^nodes$"
+        "second|^id$|^inode$|^began$|time|written|^checksum$|^sha256$|peak|energy|flops|other_load|^nodes$|^git$"
     )
 
     def parsed(text):
