@@ -11,29 +11,40 @@ from hpctrain.base.printable import say
 from hpctrain.errors import InputError
 from hpctrain.version import __version__
 
-_COMMANDS = {
-    "new": "write a job file, a task, a loop, a site profile or an example to start from",
-    "preview": "show what the model of a job will be fed, without training",
-    "train": "train what a job file describes",
-    "rehearse": "check that a job or a script gives the same result after a stop, and on one rank",
-    "evaluate": "score a checkpoint of a run on new data",
-    "predict": "write the predictions of a run for new data, as Parquet",
-    "submit": "train as a Slurm job",
-    "supervise": "train, and start the ranks again after a failure",
-    "local": "start ranks of a program on this machine, without MPI",
-    "doctor": "check whether jobs will work on this machine",
-    "plan": "predict memory, network traffic and step time of a job before it runs",
-    "bench": "measure the collectives of this machine, and tune all_reduce for it",
-    "study": "run a job on several numbers of ranks, and report how it scales",
-    "sweep": "train a grid of settings, seeds or arguments side by side",
-    "compare": "show the settings in which runs differ, and their results",
-    "watch": "show how a run goes",
-    "flight": "show what each rank was doing when a run hung or died",
-    "checkpoint": "list, verify, show, prune and restore checkpoints, and export the weights",
-    "signature": "sign a model with a key, and verify it",
-    "encrypt": "encrypt data files, which jobs then read without a plain copy",
-    "key": "create a key for encryption, or rotate that of a run or of data",
+_GROUPS = {
+    "Train on MPI ranks": {
+        "new": "write a job file, a task, a loop, a site profile or an example to start from",
+        "train": "train what a job file describes",
+        "preview": "show what the model of a job will be fed, without training",
+        "rehearse": "check that a job or a script gives the same result after a stop, and on one rank",
+        "watch": "show the progress and the curves of a run",
+        "supervise": "train, and start the ranks again after a failure",
+        "local": "start ranks of a program on this machine, without MPI",
+        "flight": "show what each rank was doing when a run hung or died",
+    },
+    "Submit to Slurm": {
+        "submit": "train as a Slurm job that resumes after time limits and failures",
+        "doctor": "check whether jobs will work on this machine",
+    },
+    "Study the scaling": {
+        "study": "run a job on several numbers of ranks, and report how it scales",
+        "plan": "estimate memory, network traffic and step time of a job before it runs",
+        "bench": "measure the collectives of this machine, and tune all_reduce for it",
+    },
+    "Use and compare the results": {
+        "evaluate": "score a checkpoint of a run on new data",
+        "predict": "write the predictions of a run for new data, or its forecasts of fields",
+        "checkpoint": "list, verify, show, prune and restore checkpoints, and export the weights",
+        "sweep": "train a grid of settings, seeds or arguments side by side",
+        "compare": "show the settings in which runs differ, and their results",
+    },
+    "Protect data and models": {
+        "encrypt": "encrypt data files, which jobs then read without a plain copy",
+        "key": "create a key for encryption, or rotate that of a run or of data",
+        "signature": "sign a model with a key, and verify it",
+    },
 }
+_COMMANDS = [command for group in _GROUPS.values() for command in group]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -62,8 +73,10 @@ def module_of(command: str) -> str:
 
 
 def _usage() -> str:
-    lines = ["usage: hpctrain COMMAND ...", "       python -m hpctrain COMMAND ...", ""]
-    lines += [f"  {name:<12}{meaning}" for name, meaning in _COMMANDS.items()]
+    lines = ["usage: hpctrain COMMAND ...", "       python -m hpctrain COMMAND ..."]
+    for title, group in _GROUPS.items():
+        lines += ["", f"{title}:"]
+        lines += [f"  {name:<12}{meaning}" for name, meaning in group.items()]
     return "\n".join([*lines, "", "hpctrain COMMAND --help says more."]) + "\n"
 
 
