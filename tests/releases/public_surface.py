@@ -241,8 +241,10 @@ def lacking(recorded: dict[str, Any], is_newest: bool) -> Iterator[str]:
 
     for kind, load in ("jobs", hpctrain.load_job), ("sites", load_site):
         for name, text in recorded[kind].items():
-            with tempfile.TemporaryDirectory() as folder:
-                (Path(folder) / name).write_text(text)
+            with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+                Path(name).write_text(text)
+                for path in re.findall(r'^path = "(.*)"', text, re.MULTILINE):  # a template names its user's data
+                    Path(path).touch()
                 try:
                     load(f"{folder}/{name}")
                 except hpctrain.InputError as error:
