@@ -30,21 +30,25 @@ markdown_extensions:
       permalink: true
 
 nav:
-  - Start: [index.md, install.md, tutorial.md]
-  - Your centre: [centres.md, slurm.md, gpus.md, without_mpi.md, failures.md]
-  - Your script: [unchanged_scripts.md, trainers.md, rehearse.md]
-  - Fields: [fields.md]
-  - Tuning: [pretrained.md, tuning_tasks.md]
-  - Jobs and your own code: [jobs.md, data.md, tasks.md, own_loop.md, pitfalls.md, samplers.md, optimizers.md, fast_steps.md]
-  - Runs and results: [output.md, checkpoints.md, runs.md, metrics.md, results.md, sweeps.md, studies.md]
-  - Large models and rare strategies: [strategies.md, sharding.md, pipeline.md, tensor.md, domain.md, slow_networks.md, collectives.md, scale.md]
+  - Start: [index.md, install.md, tutorial.md, evidence.md, silent_errors.md]
+  - Train on MPI ranks: [jobs.md, data.md, tasks.md, own_loop.md, pitfalls.md, rehearse.md, checkpoints.md, output.md, gpus.md]
+  - Submit to Slurm: [slurm.md, centres.md, failures.md, without_mpi.md]
+  - Study the scaling: [studies.md, performance.md, reproduced.md, scale.md]
+  - Scripts, fields and tuning: [unchanged_scripts.md, trainers.md, fields.md, pretrained.md, tuning_tasks.md]
+  - Parallelism: [strategies.md, sharding.md, pipeline.md, tensor.md, domain.md, slow_networks.md, collectives.md]
+  - More on training: [runs.md, metrics.md, samplers.md, optimizers.md, fast_steps.md]
+  - Results: [results.md, sweeps.md]
   - Private data: [security.md, encryption.md, privacy.md]
-  - Migrate: [from_torchrun.md, from_horovod.md]
-  - Look up: [performance.md, reproduced.md, limits.md, compatibility.md, changelog.md, architecture.md, glossary.md]
+  - Migrate: [from_torchrun.md, from_horovod.md, compatibility.md, changelog.md]
+  - Develop: [architecture.md]
   - Reference:
+      - reference/glossary.md
       - reference/settings.md
       - reference/api.md
       - reference/commands.md
+      - reference/run_files.md
+      - reference/limits.md
+      - reference/jobs.md
       - reference/clusters.md
       - reference/gpus.md
       - reference/scripts.md

@@ -70,7 +70,7 @@ def settings() -> Iterator[str]:
     yield "# Settings"
     yield (
         "A job file has a table for each section. On the command line, write `section.key=value`. "
-        "Numbers have [upper limits](../limits.md)."
+        "Numbers have [upper limits](limits.md)."
     )
     for name, section in sections().items():
         rows = ["| setting | default | meaning |", "| --- | --- | --- |"]

@@ -99,10 +99,10 @@ def table(groups: dict[str, Sequence[Question]], margins: dict[str, Margins]) ->
     """Yield the lines of a table with a column for each group."""
     columns = [_column(asked, margins) for asked in groups.values()]
     names = [
-        "times to forecast",
+        "estimated times",
         *(f"error of {name}" for name in FORECASTS),
         "inside the interval",
-        "its median width",
+        "median width of the interval, from end to end",
     ]
     return markdown(["", *groups], zip(names, *columns, strict=True))
 

@@ -1,4 +1,4 @@
-"""Upper limits of the numbers and lists in a job and on command lines; docs/limits.md shows them.
+"""Upper limits of the numbers and lists in a job and on command lines; docs/reference/limits.md shows them.
 
 A limit is above anything real, and catches a slip of the keyboard before time or memory is spent on it. Whether a model
 or a table fits into the memory of this machine is checked later, by `train/forecast/memory_check.py`.
@@ -187,7 +187,7 @@ def too_large_to_show(tables: Mapping[str, Any]) -> str:
     level = [*tables.values()]
     for _ in range(_DEPTH):
         if any(type(value) is int and value.bit_length() > _BITS for value in level):
-            return "a number has thousands of digits (see docs/limits.md)"
+            return "a number has thousands of digits (see docs/reference/limits.md)"
         inner = [value.values() if type(value) is dict else value for value in level if type(value) in (dict, list)]
         if not (level := [*chain.from_iterable(inner)]):
             return ""
@@ -231,7 +231,7 @@ def written(number: float) -> str:
 
 
 def _at_most(limit: float) -> str:
-    return f"at most {written(limit)} (see docs/limits.md)"
+    return f"at most {written(limit)} (see docs/reference/limits.md)"
 
 
 def _largest(values: Any) -> float:

@@ -237,7 +237,7 @@ def _parse(name: str, text: str) -> Tables:
             hint = f"; it has a {unicodedata.name(pasted[0]).lower()}, as from a web page: type the line again"
         raise SettingsError(f"{name}, line {line}, column {column}: not TOML: {reason}: {shown}{hint}") from None
     except ValueError:
-        raise SettingsError(f"{name}: a number has thousands of digits (see docs/limits.md)") from None
+        raise SettingsError(f"{name}: a number has thousands of digits (see docs/reference/limits.md)") from None
     if problem := too_large_to_show(tables):
         raise SettingsError(f"{name}: {problem}")
     return tables

@@ -108,7 +108,7 @@ def _cause_on_mesh(facts: RecordedFacts) -> str:
         sentences.append("a loss or a logged value is that of one replica: use run.mean().")
     pages = []
     if "pipeline" in facts.model_axes or "domain" in facts.model_axes:
-        pages.append("docs/pitfalls.md#wrong-numbers-without-an-error")
+        pages.append("docs/silent_errors.md#split-models")
     if "tensor" in facts.model_axes:
         pages.append("docs/tensor.md#weights-and-activations-in-your-loop")
     return f"{' Or '.join(sentences)} See {listed(pages)}"

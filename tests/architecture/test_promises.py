@@ -1,37 +1,90 @@
-"""Each promise of README has a test that `make test-features` runs."""
+"""Each promise of README and of the manual's first page has a test that CI runs, or a measurement."""
 
 import ast
+import re
 
 import pytest
 
-# README's words, the file below tests/, and the name of the test.
-PROMISES = """
-data, pipeline, tensor | parallel/distribute/test_compositions.py | every_mesh_trains_as_one_process
-domain | parallel/domain/test_domain.py | gradients_add_up_to_those_of_whole_images
-expert parallelism | parallel/tensor/test_experts.py | experts_on_other_ranks_train_as_those_of_one_process
-survives time limits | system/slurm/test_preemption.py | a_job_that_comes_to_its_time_limit
-lost nodes | system/slurm/test_preemption.py | a_job_that_loses_a_node_goes_on_with_its_spare
+from scripts.tiers.features import all_stories
+
+# The words, the file below tests/, and the name of the test.
+IN_README = """
 standard wheels, with nothing to compile | system/package/test_installed.py | the_main_job_and_every_command
+handwritten digits, on 8 ranks | system/package/test_readme.py | make_train_is_the_main_job
 follow the [tutorial] | system/package/test_readme.py | the_tutorial_works_on_a_laptop
-the same job on 8 ranks | system/package/test_readme.py | make_train_is_the_main_job
-runs here [unchanged] | system/adopt/test_plain_scripts.py | a_script_is_a_run
-without code, also with LoRA | system/package/test_readme.py | a_model_is_tuned_with_lora_and_exported
-the same command resumes | system/checkpoint/test_resume.py | ten_steps_equal_five_and_five
-resumes on any number of ranks | system/examples/test_examples.py | the_starting_points_and_the_pinn
-prints its Slurm script | system/package/test_readme.py | the_commands_work_as_printed
-tested on an emulated device | parallel/device/test_device_jobs.py | a_built_in_job
+[your own torch module] | system/examples/test_examples.py | the_starting_points_and_the_pinn
+A stopped run [resumes] | system/checkpoint/test_resume.py | ten_steps_equal_five_and_five
+on another number of ranks | system/checkpoint/test_resume.py | a_run_can_go_on_with_other_ranks_and_longer
+Three engines | system/train/test_train.py | a_gan_draws_the_same_with_either_engine
+[NumPy and CuPy] | gpu/test_gpu_cupy_ranks.py | a_job
+[ring all-reduce] | parallel/collectives/test_all_reduce.py | it_equals_numpy
+another algorithm | parallel/collectives/test_all_reduce.py | auto_uses_the_thresholds
+GPipe, 1F1B and zero-bubble | parallel/pipeline/test_pipeline.py | a_pipeline_trains_as_one_process
+[sharding] | parallel/data/test_sharded.py | steps_equal_serial_steps
+[tensor] | parallel/distribute/test_compositions.py | every_mesh_trains_as_one_process
+[domain and | parallel/domain/test_domain.py | gradients_add_up_to_those_of_whole_images
+expert parallelism] | parallel/tensor/test_experts.py | experts_on_other_ranks_train_as_those_of_one_process
+prints the batch script | system/package/test_readme.py | the_commands_work_as_printed
+saves before its time limit | system/slurm/test_preemption.py | a_job_that_comes_to_its_time_limit
+If a rank or | system/slurm/test_first_day.py | a_job_file_in_a_container_ends_as_an_undisturbed_one
+a node dies | system/slurm/test_preemption.py | a_job_that_loses_a_node_goes_on_with_its_spare
+in a container, and without MPI | system/slurm/test_first_day.py | the_host_has_no_torch_and_nobody_has_mpi
+shows the speed-up | system/commands/test_study.py | a_study_runs_and_is_graded
+names the cause of | system/commands/test_study_causes.py | a_planted_cause_is_named_with_a_command_that_works
+paragraph for a proposal | unit/study/test_study_report_proposal.py | numbers_in_words_are_those_of_the_tables
+computes the hours | unit/study/test_study_runs_commands.py | a_request_shows_its_arithmetic_and_marks_forecasts
+submitted and | system/adopt/test_plain_scripts.py | a_script_is_a_run
+studied [unchanged] | system/adopt/test_study_and_watch.py | a_study_finds_the_samples_and_attributes_no_time
+[Lightning or | system/slurm/test_first_day.py | a_lightning_script_ends_as_without_hpctrain
+transformers' Trainer] | system/adopt/test_transformers_scripts.py | a_kill_and_the_loss_of_output_dir_lose_nothing
+does it resume correctly | system/adopt/test_rehearsals.py | the_rows_of_a_script
+with a job file alone | system/fields/test_fields_manual.py | a_killed_prediction_goes_on
+climatology and persistence | parallel/fields/test_fields_jobs.py | all_scores_of_anomalies_agree_with_xarray
+needs no code either, also with LoRA | system/package/test_readme.py | a_model_is_tuned_with_lora_and_exported
+only on an emulated device | parallel/device/test_device_jobs.py | a_built_in_job
 Losses are the same | system/train/test_world_size.py | losses_do_not_depend_on_the_number_of_ranks
 [encryption] | system/checkpoint/test_encrypted_runs.py | train_rotate_lose_the_directory_continue_and_use
 [differential privacy] | parallel/run/test_privacy.py | the_noise_is_added_once_and_does_not_follow_from_the_seed
 [compatibility] | system/checkpoint/test_releases.py | a_run_continues_as_with_its_release
 """
+IN_INDEX = """
+nothing to compile | system/package/test_installed.py | the_main_job_and_every_command
+resumes the run after a time limit | system/slurm/test_preemption.py | a_job_that_comes_to_its_time_limit
+restarts it after a failure | system/slurm/test_first_day.py | a_job_file_in_a_container_ends_as_an_undisturbed_one
+has the speed-up | system/commands/test_study.py | a_study_runs_and_is_graded
+the cause of lost | system/commands/test_study_causes.py | a_planted_cause_is_named_with_a_command_that_works
+the hours for a proposal | unit/study/test_study_runs_commands.py | a_request_shows_its_arithmetic_and_marks_forecasts
+"""
+PROMISES = [("README.md", row) for row in IN_README.strip().splitlines()]
+PROMISES += [("docs/index.md", row) for row in IN_INDEX.strip().splitlines()]
+
+MOST_WORDS = 42_000
+# These pages describe no feature, or only a part of one.
+WITHOUT_EVIDENCE = (
+    "architecture compatibility evidence index install metrics optimizers pitfalls runs samplers silent_errors "
+    "tuning_tasks tutorial"
+)
 
 
-@pytest.mark.parametrize("row", PROMISES.strip().splitlines())
-def test_a_promise_has_a_test_that_is_not_slow(repository, row):
+@pytest.mark.parametrize(("page", "row"), PROMISES)
+def test_a_promise_has_a_test_in_ci(repository, page, row):
     words, file, name = row.split(" | ")
-    assert words in " ".join((repository / "README.md").read_text().split())
+    assert words in " ".join((repository / page).read_text().split())
     statements = ast.parse((repository / "tests" / file).read_text()).body
     (test,) = (node for node in statements if getattr(node, "name", "") == f"test_{name}")
-    assert "pytest.mark.slow" not in map(ast.unparse, test.decorator_list)
-    assert "pytestmark = pytest.mark.slow" not in map(ast.unparse, statements)
+    marks = [*map(ast.unparse, test.decorator_list), *map(ast.unparse, statements)]
+    if {"slow", "pytest.mark.slow", "pytestmark = pytest.mark.slow"} & {*marks}:
+        assert f"{file.removeprefix('system/')}::test_{name}" in [story.partition("[")[0] for story in all_stories()]
+
+
+def test_the_table_of_evidence_has_every_feature(repository):
+    page = (repository / "docs/evidence.md").read_text()
+    _, _, *rows = (line.split(" | ") for line in page.splitlines() if line.startswith("| "))
+    assert {row[1] for row in rows} == {"real", "emulated", "read"}
+    pages = {path.stem for path in repository.glob("docs/*.md")}
+    assert pages - {*re.findall(r"\]\((\w+)\.md", page)} == {*WITHOUT_EVIDENCE.split()}
+
+
+def test_the_manual_is_short(repository):
+    num_words = sum(len(page.read_text().split()) for page in repository.glob("docs/*.md"))
+    assert num_words <= MOST_WORDS, "move edge cases to docs/reference/"

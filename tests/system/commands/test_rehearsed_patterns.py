@@ -79,7 +79,7 @@ def test_a_pattern_is_found(rehearse, name):
     else:
         assert f"{ONE} DIFFERENT" in text
         assert f"Likely cause: with parallel.{AXES[name]}," in text
-        assert "docs/pitfalls.md#wrong-numbers-without-an-error" in text
+        assert "docs/silent_errors.md#split-models" in text
         assert "run.mean()" not in text
 
 
@@ -98,7 +98,7 @@ def test_a_hook_around_the_blocks_of_a_pipeline_gets_all_rows(rehearse):
 
 
 def test_each_row_of_the_manual_has_its_test(repository):
-    section = (repository / "docs/pitfalls.md").read_text().split("## Wrong numbers without an error")[1]
+    section = (repository / "docs/silent_errors.md").read_text().split("## Split models")[1]
     rows = [line.split(" | ") for line in section.split("\n## ")[0].splitlines() if line.startswith("| ")][2:]
     classes = re.findall(r"^class (\w+)", (repository / PROGRAM).read_text(), re.MULTILINE)
     for (axis, pattern, _, found_by, _), (tested_axis, words, names) in zip(rows, TABLE, strict=True):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-PAGE = (Path(__file__).parents[3] / "docs" / "centres.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/reference/clusters.md").read_text()
 STAND_INS = {
     "module": "",
     "conda": "",

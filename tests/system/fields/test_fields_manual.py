@@ -69,7 +69,8 @@ def test_the_example_beats_persistence_at_every_lead(launch, tmp_path):
 def test_the_task_of_the_manual(launch, repository, tmp_path):
     from support.fields import weather
 
-    task = re.search(r"```python\n(class Sea.*?)```", (repository / "docs/fields.md").read_text(), re.DOTALL)[1]
+    page = (repository / "docs/reference/data.md").read_text()
+    task = re.search(r"```python\n(class Sea.*?)```", page, re.DOTALL)[1]
     (tmp_path / "sea.py").write_text(f"import hpctrain, torch\n{task}")
     weather().to_netcdf(tmp_path / "fields.nc")
     settings = "task.factory=sea:Sea", "training.epochs=1", "run.dir=run", "run.curves=false"

@@ -70,7 +70,8 @@ def test_the_commands_of_a_page_work(launch: Callable, tmp_path: Path, page: Pat
 
 
 def test_the_commands_work_as_printed(launch: Callable, repository: Path, tmp_path: Path) -> None:
-    main_job, *_ = run_commands(launch, (repository / "README.md").read_text(), tmp_path, shortened)
+    _, main_job, script = run_commands(launch, (repository / "README.md").read_text(), tmp_path, shortened)
+    assert "#SBATCH --nodes=2" in script
     assert_the_tutorial_shows(main_job)
     assert_the_run_directory_is_documented(tmp_path / "runs" / "digits_cnn" / "latest", repository)
 
@@ -129,8 +130,8 @@ def assert_the_tutorial_shows(printed: str) -> None:
 
 
 def assert_the_run_directory_is_documented(run_dir: Path, repository: Path) -> None:
-    """Every file and every key stands on the page about them."""
-    page = (repository / "docs" / "output.md").read_text()
+    """Every file and every key stands on the pages about them."""
+    page = "".join((repository / "docs" / name).read_text() for name in ("output.md", "reference/run_files.md"))
     names = {path.name for path in run_dir.iterdir()} - {"logs", "checkpoints"}
     assert names >= {"job.json", "environment.json", "metrics.jsonl", "summary.json"}
     for file in ("summary.json", "environment.json"):

@@ -67,7 +67,7 @@ def test_every_numeric_option_has_a_limit() -> None:
 
 
 def page_section(heading: str) -> str:
-    return (ROOT / "docs" / "limits.md").read_text().partition(f"\n## {heading}")[2].partition("\n## ")[0]
+    return (ROOT / "docs/reference/limits.md").read_text().partition(f"\n## {heading}")[2].partition("\n## ")[0]
 
 
 def table(heading: str) -> list[tuple[str, str]]:
