@@ -31,6 +31,12 @@ def clip_selection(space: Any, shape: tuple[int, ...]) -> int:
     return int(space.get_select_npoints())
 
 
+def rows_differ(space: Any, shape: tuple[int, ...]) -> bool:
+    """Whether the selection is a block with as many axes as an array of this shape, but with rows of another size."""
+    sides = [int(last - first + 1) for first, last in zip(*space.get_select_bounds(), strict=True)][-len(shape) :]
+    return math.prod(sides) == int(space.get_select_npoints()) and math.prod(sides[1:]) != math.prod(shape[1:])
+
+
 def is_pattern(mapping: Any) -> bool:
     """Whether a mapping stands for as many files or datasets as there are."""
     return "%" in mapping.file_name + mapping.dset_name

@@ -15,7 +15,7 @@ import numpy as np
 from hpctrain.data.sources.catalog import note_progress
 from hpctrain.data.sources.files import Place
 from hpctrain.data.sources.hdf5_filters import filters_of
-from hpctrain.data.sources.hdf5_virtual import clip_selection, file_of, is_pattern, mapped_file, mappings
+from hpctrain.data.sources.hdf5_virtual import clip_selection, file_of, is_pattern, mapped_file, mappings, rows_differ
 from hpctrain.data.sources.names import shown
 from hpctrain.data.sources.netcdf import Coding, packing_of
 from hpctrain.errors import DataError
@@ -74,6 +74,8 @@ class Unstored:
             self.add_fill(f"{where} {lack}", dataset.fillvalue, coding)
 
     def _add_virtual(self, dataset: Any, path: Place, coding: Coding | None, where: str) -> None:
+        from h5py import h5s
+
         shapes: dict[tuple[str, str], tuple[int, ...] | None] = {}  # many mappings may have one source
         has_source, num_mapped = np.zeros(dataset.shape[:1] or 1, bool), 0
         for mapping in mappings(dataset):
@@ -87,12 +89,18 @@ class Unstored:
             if source not in shapes:
                 shapes[source] = self._add_source(dataset, path, mapping, coding)
             shape = shapes[source]
+            taken = f'{where} takes the rows {first:,} to {last:,} from "{mapping.dset_name}" in {mapping.file_name}'
+            advice = "correct that file, or the virtual dataset"
             if shape is None or clip_selection(mapping.src_space, shape) < num_values:
                 problem = "is absent or cannot be read" if shape is None else f"has only the shape {[*shape]}"
-                self.faults.append(
-                    f'{where} takes the rows {first:,} to {last:,} from "{mapping.dset_name}" in {mapping.file_name}, '
-                    f"which {problem}: correct that file, or the virtual dataset"
-                )
+                self.faults.append(f"{taken}, which {problem}: {advice}")
+            elif mapping.src_space.get_select_type() == h5s.SEL_ALL and math.prod(shape) > num_values:
+                # HDF5 keeps no shape of a source that is mapped whole, and takes its first values in their flat order.
+                mixed = f"{taken}, which has the shape {[*shape]}, so values of different rows are mixed"
+                if num_values % math.prod(shape[1:]):
+                    self.faults.append(f"{mixed}: {advice}")
+                elif dataset.shape and rows_differ(mapping.vspace, shape):
+                    self.doubts.append(f"{mixed}: unless it is reshaped on purpose, {advice}")
         # Mappings may overlap, so their sum alone could hide rows without any.
         num_unmapped = max(dataset.size - num_mapped, int((~has_source).sum()) * math.prod(dataset.shape[1:]))
         if num_unmapped:

@@ -75,6 +75,58 @@ def test_a_broken_source_of_a_virtual_dataset_is_refused(content, problem, slice
     assert "1.h5" in opened(legacy_netcdf=True).notes[0]
 
 
+def map_whole(stored, declared, virtual, place=...):
+    """all.h5 takes a source that it has declared with one shape, and that is stored with another."""
+    with h5py.File("part.h5", "w") as file:
+        file["x"] = np.arange(np.prod(stored), dtype="f8").reshape(stored)
+    layout = h5py.VirtualLayout(virtual, "f8")
+    for region in place if isinstance(place, list) else [place]:
+        layout[region] = h5py.VirtualSource("part.h5", "x", declared)
+    with h5py.File("all.h5", "w") as file:
+        file.create_virtual_dataset("x", layout)
+        file["y"] = np.arange(virtual[0]) % 2
+
+
+def test_a_source_that_is_wider_than_declared_is_refused():
+    map_whole((10, 6), (10, 4), (10, 4))
+    with pytest.raises(DataError, match=r"part\.h5, which has the shape \[10, 6\], so values of different rows"):
+        opened()
+    assert "part.h5" in opened(legacy_netcdf=True).notes[0]
+
+
+@pytest.mark.parametrize(("virtual", "place"), [((10, 4), ...), ((2, 10, 4), [0, 1])])
+def test_a_wider_source_that_could_be_reshaped_is_named(virtual, place):
+    map_whole((10, 8), (10, 4), virtual, place)
+    assert "[10, 8], so values of different rows are mixed: unless it is reshaped on purpose" in opened().notes[0]
+
+
+@pytest.mark.parametrize(
+    ("stored", "declared", "virtual", "place"),
+    [
+        ((13, 4), (10, 4), (10, 4), ...),
+        ((13, 2, 2), (10, 2, 2), (10, 4), ...),
+        ((5, 8), (5, 8), (10, 4), ...),
+        ((13,), (10,), (10, 2), [np.s_[:, 0], np.s_[:, 1]]),
+        ((13, 4), (10, 4), (20, 4), [np.s_[::2], np.s_[1::2]]),
+        ((13, 4), (10, 4), (10, 8), [np.s_[:, ::2], np.s_[:, 1::2]]),
+    ],
+)
+def test_a_source_may_have_more_rows_or_be_reshaped(stored, declared, virtual, place):
+    map_whole(stored, declared, virtual, place)
+    source = opened()
+    assert not source.notes
+    assert source.read(np.arange(1, 2))[0].max() < 8
+
+
+def test_a_slice_may_leave_out_columns_of_its_source():
+    join(sliced=True)
+    with h5py.File("1.h5", "w") as file:
+        file["x"] = np.pad(X[10:20], [(0, 0), (0, 1)])
+    source = opened()
+    np.testing.assert_array_equal(source.read(np.arange(30))[0], X)
+    assert not source.notes
+
+
 def test_unmapped_rows_and_half_written_sources_are_named():
     join(parts=(0, 2))
     with h5py.File("2.h5", "w") as file:

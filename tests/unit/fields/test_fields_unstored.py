@@ -67,15 +67,21 @@ def test_a_half_written_netcdf_file(fill):
         assert "in the rows 27 to 29. These values count as missing" in notes("a.nc")[0]
 
 
-def test_a_virtual_dataset_without_its_source_is_refused():
+@pytest.mark.parametrize(
+    ("name", "problem"),
+    [("other.h5", r"has values in part\.h5, which does not exist"), ("part.h5", "values of different rows are mixed")],
+)
+def test_a_virtual_dataset_with_an_absent_or_wider_source_is_refused(name, problem):
+    with h5py.File(name, "w") as file:
+        file["t2m"] = np.ones((30, 7, 11), "f4")
     layout = h5py.VirtualLayout((30, 7, 9), "f4")
-    layout[:] = h5py.VirtualSource("lost.h5", "t2m", (30, 7, 9))
+    layout[:] = h5py.VirtualSource("part.h5", "t2m", (30, 7, 9))
     weather()[["sst"]].to_netcdf("a.nc")
     with h5py.File("a.nc", "a") as file:
         variable = file.create_virtual_dataset("t2m", layout)
         for dimension, name in zip(variable.dims, ("time", "lat", "lon"), strict=True):
             dimension.attach_scale(file[name])
-    with pytest.raises(DataError, match=r"has values in lost\.h5, which does not exist"):
+    with pytest.raises(DataError, match=problem):
         notes("a.nc")
 
 
