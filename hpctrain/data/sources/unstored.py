@@ -6,6 +6,8 @@ Writers may leave out chunks that equal the fill value, so most findings are not
 from __future__ import annotations
 
 import math
+import os
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -59,11 +61,15 @@ class Unstored:
         from h5py import h5d
 
         note_progress()
-        if not dataset.size or dataset.external:
+        if not dataset.size:
             return
         where = f'{file_of(dataset, path)}: "{dataset.name.lstrip("/")}"'
         if dataset.is_virtual:
             self._add_virtual(dataset, path, coding, where)
+            return
+        if dataset.external:
+            for lack in _lacks_of_raw_files(dataset):
+                self.add_fill(f"{where} {lack}", 0, coding)  # whatever its fill value is
             return
         self.filters |= filters_of(dataset)
         lack = _lack_of_storage(dataset)
@@ -124,6 +130,17 @@ class Unstored:
                 shape: tuple[int, ...] | None = source.shape
                 return shape
         return None
+
+
+def _lacks_of_raw_files(dataset: Any) -> Iterator[str]:
+    """The external files that end too early: cut, or never written to the end. HDF5 itself reports an absent one."""
+    prefix = os.fsdecode(dataset.id.get_access_plist().get_efile_prefix())  # empty: the working directory
+    remaining_bytes = dataset.size * dataset.id.get_type().get_size()
+    for name, offset, reserved_bytes in dataset.external:
+        file, num_bytes = os.path.join(prefix, name), min(reserved_bytes, remaining_bytes)
+        remaining_bytes -= num_bytes
+        if num_bytes and os.path.isfile(file) and (length := os.path.getsize(file)) < offset + num_bytes:
+            yield f"has values up to byte {offset + num_bytes:,} of {file}, which has only {length:,} bytes"
 
 
 def _lack_of_storage(dataset: Any) -> str:

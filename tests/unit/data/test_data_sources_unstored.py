@@ -1,5 +1,6 @@
 """Values of HDF5 files that were never stored, and compressions that need plugins."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -159,6 +160,41 @@ def test_a_virtual_dataset_may_grow_with_its_source():
     source = opened()
     np.testing.assert_array_equal(source.read(np.arange(30))[0], X)
     assert (source.notes, source.layouts()[0].file_starts) == ((), (0,))
+
+
+def write_raw(path, segments):
+    with h5py.File(path, "w") as file:
+        file.create_dataset("x", data=X, external=segments, fillvalue=7)
+        file["y"] = np.arange(30) % 2
+
+
+@pytest.mark.parametrize("last", [[("b.bin", 16, h5py.h5f.UNLIMITED)], [("b.bin", 16, 999), ("unused.bin", 8, 8)]])
+def test_a_short_raw_file_is_named(last):
+    Path("far").mkdir()
+    write_raw("far/all.h5", [("a.bin", 0, 80), *last])
+    for name in ("far/b.bin", "unused.bin"):  # HDF5 reads neither
+        Path(name).touch()
+    source = opened("far/all.h5")
+    np.testing.assert_array_equal(source.read(np.arange(30))[0], X)
+    assert not source.notes
+
+    os.truncate("b.bin", 408)
+    (note,) = opened("far/all.h5").notes
+    assert '"x" has values up to byte 416 of b.bin, which has only 408 bytes. These values are read as 0' in note
+    Path("b.bin").unlink()
+    with pytest.raises(DataError, match="external raw data file"):
+        opened("far/all.h5").read(np.arange(30))
+
+
+def test_a_raw_file_is_looked_for_under_the_prefix_of_hdf5():
+    write_raw("all.h5", [("a.bin", 0, X.nbytes)])
+    Path("far").mkdir()
+    Path("far/a.bin").touch()
+    access, unstored = h5py.h5p.create(h5py.h5p.DATASET_ACCESS), Unstored()
+    access.set_efile_prefix(b"${ORIGIN}/far")
+    with h5py.File("all.h5") as file:
+        unstored.add_dataset(h5py.Dataset(h5py.h5d.open(file.id, b"x", access)), Path("all.h5"), None)
+    assert "far/a.bin, which has only 0 bytes" in unstored.doubts[0]
 
 
 def test_a_compression_without_a_plugin_is_named():

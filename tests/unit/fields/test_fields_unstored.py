@@ -1,5 +1,6 @@
 """Fields name the values that their files have never stored, and the files that they do not read."""
 
+import os
 import shutil
 from pathlib import Path
 
@@ -83,6 +84,17 @@ def test_a_virtual_dataset_with_an_absent_or_wider_source_is_refused(name, probl
             dimension.attach_scale(file[name])
     with pytest.raises(DataError, match=problem):
         notes("a.nc")
+
+
+def test_a_short_raw_file_is_named():
+    weather()[["sst"]].to_netcdf("a.nc")
+    with h5py.File("a.nc", "a") as file:
+        variable = file.create_dataset("t2m", data=weather().t2m.values, external="raw.bin")
+        for dimension, name in zip(variable.dims, ("time", "lat", "lon"), strict=True):
+            dimension.attach_scale(file[name])
+    assert not notes("a.nc")
+    os.truncate("raw.bin", 800)
+    assert "of raw.bin, which has only 800 bytes. These values are read as 0" in notes("a.nc")[0]
 
 
 def test_a_compression_that_netcdf_lacks_is_named():
