@@ -20,6 +20,7 @@ import numpy as np
 from hpctrain.base.formatting import count
 from hpctrain.data.sources.files import reading
 from hpctrain.data.sources.names import Names, shown
+from hpctrain.data.sources.netcdf import notes_on_ignored_ranges
 from hpctrain.data.sources.unstored import Unstored
 from hpctrain.errors import DataError
 from hpctrain.fields.dimensions import is_member, time_coordinate, time_dimension
@@ -64,8 +65,8 @@ def find_parts(
     All ranks, each of which opens some of the files.
     """
 
-    def of_own_files() -> tuple[list[tuple[str, StoredPart]], list[str], Unstored, set[str]]:
-        parts, unstored, with_range = [], Unstored(), set[str]()
+    def of_own_files() -> tuple[list[tuple[str, StoredPart]], list[str], Unstored, set[str], set[str]]:
+        parts, unstored, with_range, with_ignored_range = [], Unstored(), set[str](), set[str]()
         available: dict[str, None] = {}
         for file in files[block(len(files), ranks.size, ranks.rank)]:
             dataset = opened[file]
@@ -77,9 +78,10 @@ def find_parts(
                     _, codings[name] = stored_variable(dataset, name, file, settings)
                 add_unstored(unstored, file, codings)
                 with_range.update(name for name, coding in codings.items() if coding.has_range)
-        return parts, [*available], unstored, with_range
+                with_ignored_range.update(name for name, coding in codings.items() if coding.ignores_range)
+        return parts, [*available], unstored, with_range, with_ignored_range
 
-    parts, available_names, unstored, with_range = zip(*ranks.collect(of_own_files), strict=True)
+    parts, available_names, unstored, with_range, with_ignored_range = zip(*ranks.collect(of_own_files), strict=True)
     available = Names(chain(*available_names), "variable", Path(path))
     by_name: dict[str, list[StoredPart]] = {name: [] for name in names}
     for name, part in chain(*parts):
@@ -94,6 +96,7 @@ def find_parts(
     limited = [f'"{name}"' for name in sorted({*chain(*with_range)})]
     if limited and not settings.legacy_netcdf:  # conversions of units often leave a range behind that is wrong
         notes.append(f"values of {shown(limited)} outside their valid range count as missing (data.netcdf)")
+    notes += notes_on_ignored_ranges(chain(*with_ignored_range))
     return by_name, [name for name in available.places if name not in by_name], notes
 
 

@@ -26,7 +26,7 @@ from hpctrain.data.sources.hdf5_filters import filters_of, load_filters
 from hpctrain.data.sources.hdf5_virtual import file_of, find_file, is_pattern, mapped_file, mappings
 from hpctrain.data.sources.joined import JoinedPart, JoinedRows, merge_parts
 from hpctrain.data.sources.names import TARGET_NAMES, Names, shown
-from hpctrain.data.sources.netcdf import Variables, coding_of, units_and_calendar
+from hpctrain.data.sources.netcdf import Variables, coding_of, notes_on_ignored_ranges, units_and_calendar
 from hpctrain.data.sources.source import RowArray, SourceOptions, StoredLayout, by_piece, import_for
 from hpctrain.data.sources.unstored import Unstored
 from hpctrain.errors import DataError
@@ -60,6 +60,7 @@ class HdfRows:
 
     Attributes:
         has_gaps: attributes mark some numbers as missing. Such inputs become NaN, and such labels an empty word.
+        ignores_range: see `Coding`.
         metadata: see `Source.column_metadata`.
         grid: None unless the conventions of netCDF apply.
         decoded: the numbers as they are stored, if they are in chunks.
@@ -96,6 +97,7 @@ class HdfRows:
         self.dtype: np.dtype = np.dtype(np.str_) if is_text else dataset.dtype
         self._coding = coding_of(dataset, conventions, is_legacy=is_legacy) if self.dtype.kind in "iuf" else None
         self.has_gaps = bool(self._coding and self._coding.has_gaps)
+        self.ignores_range = bool(self._coding and self._coding.ignores_range)
         self._is_text = is_text and not self._are_letters
         is_plain = not (is_text or dataset.is_virtual or dataset.chunks)  # chunks have the decoded copy
         self._may_keep = is_target and is_plain and dataset.nbytes <= _MOST_KEPT_BYTES
@@ -276,6 +278,7 @@ def _source(h5py: Any, file: Any, path: Place, options: SourceOptions) -> ArrayS
     read_whole = cache(partial(_read_whole, h5py, path))
     files: list[Place | None] = [path]
     lacks: dict[str, list[str]] = {}
+    with_ignored_range: list[str] = []
 
     def load(name: str) -> RowArray:
         dataset = existing(name)
@@ -287,6 +290,8 @@ def _source(h5py: Any, file: Any, path: Place, options: SourceOptions) -> ArrayS
             lacks[name] = unstored.notes(accepts_faults=is_legacy)
             load_filters(unstored.filters, f'{path}: "{name}"')
             files.extend(rows.files)
+            if rows.ignores_range:
+                with_ignored_range.append(name)
             if not (variables and rows.shape):
                 return rows
             rows.grid = variables.grid(name, sample_axis, rows.shape[1:], read_whole)
@@ -308,6 +313,7 @@ def _source(h5py: Any, file: Any, path: Place, options: SourceOptions) -> ArrayS
         notes.append(f'the samples are read along the axis "{samples}", as in training')
     source = array_source(options, names, chosen, load, notes)
     source.notes += tuple(note for of_dataset in lacks.values() for note in of_dataset)
+    source.notes += tuple(notes_on_ignored_ranges(with_ignored_range))
     source.files = None if None in files else sorted({file for file in files if file}, key=str)
     return source
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 import posixpath
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -21,6 +21,7 @@ from numpy.typing import DTypeLike
 
 from hpctrain.data.grid import Axis, SampleGrid, short_name
 from hpctrain.data.grid_record import GridRecord
+from hpctrain.data.sources.names import shown
 from hpctrain.data.targets import is_number
 from hpctrain.errors import DataError
 
@@ -46,6 +47,7 @@ class Coding:
         marks: stored numbers that stand for missing values.
         least, most: stored numbers beyond these are missing values; None: no limit.
         scale, offset: a value is `stored * scale + offset`.
+        ignores_range: the variable has limits that are not applied.
     """
 
     dtype: np.dtype
@@ -54,6 +56,7 @@ class Coding:
     most: np.generic | None = None
     scale: float = 1.0
     offset: float = 0.0
+    ignores_range: bool = False
 
     @classmethod
     def of(cls, attributes: Mapping[str, Any], in_file: np.dtype, conventions: str, fill: float | None) -> Coding:
@@ -71,10 +74,13 @@ class Coding:
         def stored(name: str) -> list[np.generic]:
             return _as_stored(attributes[name], in_file, dtype) if name in attributes else []
 
-        def limits(name: str) -> list[np.generic]:
+        def is_ignored(name: str) -> bool:
             """Some files give the limits of packed integers as real values, which are rounded: they are ignored."""
             is_real = np.asarray(attributes.get(name, 0)).dtype.kind == "f"
-            return [] if is_real and dtype.kind != "f" and (scale, offset) != (1, 0) else stored(name)
+            return is_real and dtype.kind != "f" and (scale, offset) != (1, 0)
+
+        def limits(name: str) -> list[np.generic]:
+            return [] if is_ignored(name) else stored(name)
 
         marks = [*stored("_FillValue"), *stored("missing_value")]
         if conventions != "all":
@@ -83,7 +89,8 @@ class Coding:
             marks += _as_stored(fill, in_file, dtype)
         both = limits("valid_range")
         least, most = both if len(both) == 2 else (next(iter(limits(name)), None) for name in _LIMITS)
-        return cls(dtype, (*marks,), least, most, scale, offset)
+        ignores_range = len(both) != 2 and any(map(is_ignored, ("valid_range", *_LIMITS)))
+        return cls(dtype, (*marks,), least, most, scale, offset, ignores_range)
 
     @property
     def is_packed(self) -> bool:
@@ -111,6 +118,14 @@ class Coding:
         if self.most is not None:
             is_missing |= stored > self.most
         return stored.astype(unpacked) * self.scale + self.offset if self.is_packed else stored, is_missing
+
+
+def notes_on_ignored_ranges(names: Iterable[str]) -> list[str]:
+    """A note on these variables, whose coding `ignores_range`, if there are any."""
+    quoted = [f'"{name}"' for name in sorted({*names})]
+    if not quoted:
+        return []
+    return [f"the valid range of {shown(quoted)} is ignored, because it is in real numbers and the values are packed"]
 
 
 def packing_of(attributes: Mapping[str, Any]) -> tuple[float, float]:

@@ -229,3 +229,23 @@ def test_a_source_with_a_packing_of_its_own_is_named():
         file["x"].attrs["scale_factor"] = 0.5
     (note,) = opened().notes
     assert note.startswith('"x" in 1.h5 has a scale_factor or add_offset that the virtual dataset in all.h5 does not')
+
+
+@pytest.mark.parametrize(
+    ("limits", "netcdf", "is_named", "last"),
+    [
+        ({"valid_range": [0.0, 10.0]}, "all", True, 30),
+        ({"valid_max": 10.0}, "all", True, 30),
+        ({"valid_range": [0, 20]}, "all", False, np.nan),
+        ({"valid_range": [0, 20], "valid_max": 10.0}, "all", False, np.nan),
+        ({"valid_range": [0.0, 10.0]}, "packing", False, 30),
+        ({}, "all", False, 30),
+    ],
+)
+def test_a_valid_range_that_is_ignored_is_named(limits, netcdf, is_named, last):
+    with h5py.File("all.h5", "w") as file:
+        file.create_dataset("x", data=X, dtype="i2").attrs.update(scale_factor=0.5, **limits)
+        file["y"] = np.arange(30) % 2
+    source = opened(netcdf=netcdf)
+    np.testing.assert_array_equal(source.read(np.arange(30))[0][-1, -1], last)
+    assert [note.partition(",")[0] for note in source.notes] == ['the valid range of "x" is ignored'] * is_named

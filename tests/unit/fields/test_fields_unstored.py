@@ -113,3 +113,13 @@ def test_files_that_are_left_out_are_counted():
         weather().to_netcdf(f"data/{name}")
     assert notes("data") == ["data: files that are not read: 1 .h5, 1 .part"]
     assert not notes("data/c.h5")
+
+
+def test_a_valid_range_that_is_ignored_is_named():
+    weather()[["t2m"]].to_netcdf("a.nc", encoding={"t2m": PACKING})
+    assert not notes("a.nc")
+    shutil.copy("a.nc", "b.nc")
+    with netCDF4.Dataset("b.nc", "a") as file:
+        file["t2m"].setncattr("valid_range", np.float32([150, 350]))
+    (note,) = notes("b.nc")
+    assert note.startswith('the valid range of "t2m" is ignored')
