@@ -63,7 +63,7 @@ class NodeSnapshots:
     """
 
     def __init__(self, folder: Path, comm: Communicator, node: Sequence[int], key: SecretKey | None = None) -> None:
-        """`folder`: on this rank's node, whose ranks are `node`."""
+        """`folder`: on this rank's node, whose ranks are `node`. It lies two levels below that of the supervisor."""
         self._folder, self._comm, self._node, self._key = folder, comm, [*node], key
         # Two launches may save one step differently.
         self._launch = comm.gather_objects("" if comm.rank else secrets.token_hex(8))[0]
@@ -105,6 +105,8 @@ class NodeSnapshots:
 
         `on_unreadable` is called with the cause if a rank later asks for values that it cannot get.
         """
+        if why := self._first(_why_foreign(self._folder)):
+            return None, f"no snapshot is used: {why}"
         comm, found, problem = self._comm, set(), ""
         for slot in _SLOTS if comm.rank == self._node[0] else ():
             indexes = (_read_index(file, self._key) for file in self._folder.glob(f"slot-{slot}.*.bytes"))
@@ -144,22 +146,25 @@ class NodeSnapshots:
         return {name: entry for arrays in gathered for name, entry in arrays.items()}
 
     def why_unusable(self) -> str:
-        """Why an earlier launch could not continue from a snapshot; empty if none has failed."""
-        why = ""
+        """Why the folder cannot be used, or an earlier launch could not continue from a snapshot; else empty."""
+        why = _why_foreign(self._folder)
         with suppress(OSError):
-            why = (self._folder / _UNUSABLE).read_text(encoding="utf-8") or "one could not be read"
+            why = why or (self._folder / _UNUSABLE).read_text(encoding="utf-8") or "one could not be read"
         return self._first(why)
 
     @property
     def num_bytes(self) -> int:
         """The size of this rank's files in both slots. Any rank."""
+        if _why_foreign(self._folder):
+            return 0
         files = (self._file(slot, self._comm.rank) for slot in _SLOTS)
         return sum(file.stat().st_size for file in files if file.exists())
 
     def remove(self) -> None:
         """Free both slots."""
-        for file in self._folder.glob("slot-*") if self._comm.rank == self._node[0] else ():
-            file.unlink(missing_ok=True)
+        if self._comm.rank == self._node[0] and not _why_foreign(self._folder):
+            for file in self._folder.glob("slot-*"):
+                file.unlink(missing_ok=True)
         self._comm.idle_barrier()
 
 
@@ -202,6 +207,8 @@ class _SlotWriter:
         with self._noting_problem():
             for folder in reversed(file.parents):
                 folder.mkdir(0o700, exist_ok=True)
+                if why := _why_foreign(file.parent):
+                    raise OSError(errno.EPERM, why)
             file.with_suffix(".json").unlink(missing_ok=True)
             file.with_name(_FETCHED).unlink(missing_ok=True)
             file.touch(0o600)
@@ -252,6 +259,8 @@ class _SlotWriter:
                 self._file.with_suffix(".json").write_bytes(content)
 
     def remove(self) -> None:
+        if _why_foreign(self._file.parent):
+            return
         for file in (self._file.with_suffix(".json"), self._file):
             with suppress(OSError):
                 file.unlink()
@@ -350,6 +359,15 @@ class NodeSnapshot(Checkpoint):
             Path(self.path, _UNUSABLE).write_text(why, encoding="utf-8")
         self._on_unreadable(cause := f"the snapshot of step {self.step} cannot be used: {why}")
         raise UnreadableSnapshotError(cause)
+
+
+def _why_foreign(folder: Path) -> str:
+    """Each launch checks the supervisor's folder, but a site may clear /dev/shm later, and then anyone can make it."""
+    root = folder.parents[1]
+    with suppress(OSError):
+        if root.is_symlink() or root.lstat().st_uid != os.geteuid():
+            return f"{root} is a link, or belongs to another user"
+    return ""
 
 
 def _check_room(folder: Path, needed: int, num_ranks: int, resume_bytes: int = 0) -> None:
