@@ -55,6 +55,7 @@ _SHORT_ADDRESSES = """\
 if [ "$SLURM_JOB_NUM_NODES" -gt 1 ] && [ -z "$MPIR_CVAR_CH4_NETMOD" ] &&
     {mpichversion} 2>/dev/null | grep -q '^MPICH Device:.*ucx.*ofi'; then
     export MPIR_CVAR_CH4_NETMOD=ofi FI_PROVIDER=${{FI_PROVIDER:-^sockets}}
+    echo "train.sbatch: MPICH uses libfabric, as UCX can fail under pmi2; MPIR_CVAR_CH4_NETMOD=ucx keeps UCX" >&2
 fi"""
 _PMI_LIBRARY = """\
 # Intel MPI needs Slurm's PMI-2 library under srun. Other MPIs ignore the variable.

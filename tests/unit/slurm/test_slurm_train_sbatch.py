@@ -160,6 +160,7 @@ def test_under_pmi2_mpich_avoids_ucx_if_it_can(
 ) -> None:
     cluster.program("mpichversion", f"echo 'MPICH Version:      5.0.2'; echo 'MPICH Device:       {device}'")
     assert seen_by_srun(cluster, launcher, "$MPIR_CVAR_CH4_NETMOD $FI_PROVIDER", **slurm) == network
+    assert sum("MPIR_CVAR_CH4_NETMOD=ucx keeps UCX" in line for line in cluster.said("log")) == ("ofi" in network)
 
 
 def test_intel_mpi_is_told_the_pmi_library_of_slurm(cluster: Cluster) -> None:
