@@ -10,8 +10,8 @@ from itertools import pairwise
 from types import CodeType, FunctionType
 from typing import Any
 
-from hpctrain.run.comparing.source_names import LIBRARIES
-from hpctrain.run.comparing.source_names import is_of_script as is_of_script
+from hpctrain.base.own_modules import LIBRARIES
+from hpctrain.base.own_modules import is_of_script as is_of_script
 
 _LAYERS = ("torch.nn.modules.", "transformers.models.")  # whose attributes a callback may change, such as a dropout
 

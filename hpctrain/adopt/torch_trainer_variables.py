@@ -11,9 +11,9 @@ import torch
 
 from hpctrain.adopt.code_origin import is_of_library, names_of_library, package_of_class
 from hpctrain.adopt.library_names import OF_ONE_PROCESS
+from hpctrain.base.own_modules import is_of_script
 from hpctrain.run.comparing.fingerprints import weights_in
 from hpctrain.run.comparing.later_reads import variable_name
-from hpctrain.run.comparing.source_names import is_of_script
 from hpctrain.run.following.script_stack import variables_of
 from hpctrain.run.resume_check import LoopVariables
 

@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterable, Sequence
 from types import FrameType
 from typing import Any
 
+from hpctrain.base.own_modules import is_of_script
 from hpctrain.run.comparing.fingerprints import Fingerprints, is_fed_by_run, weights_in
 from hpctrain.run.comparing.later_reads import GRADIENTS, LaterReads, count_assignments, variable_name
-from hpctrain.run.comparing.source_names import is_of_script
 from hpctrain.run.following.passes import LoaderPass, SavedPass
 from hpctrain.run.following.script_stack import ScriptStack, variables_of
 from hpctrain.run.following.source_loops import SourceLoop

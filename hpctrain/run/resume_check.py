@@ -24,6 +24,7 @@ from typing import Any, Concatenate, NamedTuple, ParamSpec
 from zlib import crc32
 
 from hpctrain.base.formatting import listed
+from hpctrain.base.own_modules import file_of, is_of_script
 from hpctrain.run.comparing.fingerprints import (
     Fingerprints,
     LeftOut,
@@ -34,7 +35,7 @@ from hpctrain.run.comparing.fingerprints import (
 )
 from hpctrain.run.comparing.next_steps import NextSteps
 from hpctrain.run.comparing.signal_flags import names_in_signal_handlers
-from hpctrain.run.comparing.source_names import SourceNames, file_of, is_of_script, key_name
+from hpctrain.run.comparing.source_names import SourceNames, key_name
 from hpctrain.run.comparing.switches import Switches
 from hpctrain.run.reporters.reporter import StepRecord
 from hpctrain.run.run_state import RunState

@@ -26,7 +26,8 @@ from zlib import crc32
 import numpy as np
 
 from hpctrain.arrays.library import on_host
-from hpctrain.run.comparing.source_names import is_of_script, key_name
+from hpctrain.base.own_modules import is_of_script
+from hpctrain.run.comparing.source_names import key_name
 from hpctrain.run.following.script_stack import variables_of
 from hpctrain.run.saving.stateful import stateful
 

@@ -15,7 +15,7 @@ from itertools import takewhile
 from types import CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple
 
-from hpctrain.run.comparing.source_names import is_of_script
+from hpctrain.base.own_modules import is_of_script
 
 GRADIENTS = "<gradients>"
 """They count as a variable, which `zero_grad()` sets and `backward()` reads."""

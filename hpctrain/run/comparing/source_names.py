@@ -7,42 +7,15 @@ are set by a computed key are `total[]`.
 from __future__ import annotations
 
 import ast
-import sys
 from collections import defaultdict
-from functools import cache
-from pathlib import Path
 from zlib import crc32
 
 from hpctrain.run.following.source_loops import name_of_call, scope_and_loops_at
 
-LIBRARIES = {
-    *("torch", "transformers", "tokenizers", "accelerate", "datasets", "hpctrain"),
-    *("lightning", "pytorch_lightning", "lightning_fabric"),
-}
 _CLOCKS = {"time", "monotonic", "perf_counter", "process_time", "default_timer", "now", "elapsed_time"}
 _PRINTING = {"print", "say", "info", "debug", "set_postfix", "set_postfix_str", "set_description"}
 _TERMINAL, _ANYTHING = "<terminal>", "<anything>"
 _KEEPING_UNITS = {"min", "max", "sum", "round", "float", "int", "total_seconds"}
-
-
-@cache
-def is_of_script(module_name: str) -> bool:
-    """Return whether this module is the user's own: neither installed nor part of Python."""
-    package = module_name.partition(".")[0]
-    if package == "__main__":
-        return True
-    if package in sys.stdlib_module_names or package in LIBRARIES:
-        return False
-    file = file_of(module_name)
-    return bool(file) and not {"site-packages", "dist-packages"} & {*Path(file).parts}
-
-
-def file_of(module_name: str) -> str:
-    """Return its source file, or an empty text. A lazy module is not made to load."""
-    module = sys.modules.get(module_name)
-    if not issubclass(type(module), type(sys)):
-        return ""
-    return str(object.__getattribute__(module, "__dict__").get("__file__") or "")
 
 
 def key_name(key: str) -> str:
