@@ -43,6 +43,7 @@ from hpctrain.train.scores.score import Scorer
 from hpctrain.train.step import ADVICE, name_non_finite, non_finite_gradient, train_step
 from hpctrain.train.stops import JobStops
 from hpctrain.train.task import Callback
+from hpctrain.train.unsaved_state import UnsavedState
 
 if TYPE_CHECKING:  # jobs with a fixed strategy do not need this slow import
     from hpctrain.costs.mesh_step import MeshStep
@@ -128,6 +129,7 @@ class Trainer:
         self.average = MovingAverage(self.synchronizer, self.training.ema, EMA) if self.training.ema else None
         self._num_skipped = 0  # number of consecutive skipped steps
         self._note_once = cache(run.note)
+        self._unsaved = UnsavedState(run, [getattr(self.engine, "task", None), *self.callbacks])
 
         # For evaluations.
         names, terms = self._metric_names(), getattr(self.engine, "terms", ())
@@ -221,6 +223,7 @@ class Trainer:
             self.monitor.best.go_on()
         for callback in self.callbacks:
             callback.on_start(self.run, self.engine.module)
+        self._unsaved.check()
         self._check_canary()  # only now, because callbacks may restore attributes of the model
         if self.training.evaluate_at_start and not self.step:
             self._evaluate_initial_weights()
@@ -517,7 +520,7 @@ class Trainer:
         """See `SavedLoop`."""
         sums = {name: total if isfinite(total) else f"{total}" for name, total in self._epoch_sums.metrics.items()}
         epoch = {**sums, "samples": self._epoch_sums.samples}  # JSON has no NaN, which a metric may be
-        state = {"epoch": epoch, **self.state, **self.monitor.state()}
+        state = {"epoch": epoch, **self.state, **self.monitor.state(), **self._unsaved.state()}
         if self.canary and not is_snapshot:
             state[ENTRY] = self._record_canary(self.canary)
         return {**state, "is_ended": True} if self.stops.is_ended else state

@@ -28,6 +28,7 @@ class SourceNames:
 
     Attributes:
         assigned: what is set anywhere.
+        setters: for each of those, and each generator that is seeded, the functions that do it; "" for none.
         carried: what some function sets after it has read it, so that a new value may depend on the old one.
         timers: what is computed from clocks.
         caches: what a data set fills when it is asked for a sample.
@@ -36,6 +37,7 @@ class SourceNames:
 
     def __init__(self, filename: str) -> None:
         self.assigned: set[str] = set()
+        self.setters: defaultdict[str, set[str]] = defaultdict(set)
         self.carried: set[str] = set()
         self.timers: set[str] = set()
         self.caches: set[str] = set()
@@ -60,11 +62,14 @@ class SourceNames:
             case ast.Call(func=ast.Attribute(value=owner, attr="append" | "add" | "update"), args=[value, *_]):
                 if self._is_time(value):
                     self.timers.add(_spelled(owner).removesuffix("[]"))
+            case ast.Call(func=ast.Attribute(value=owner, attr="seed" | "manual_seed" | "set_state" | "setstate")):
+                self.setters[_spelled(owner)].add(function)
             case ast.Name(ctx=ast.Load()) | ast.Attribute(ctx=ast.Load()) | ast.Subscript(ctx=ast.Load()):
                 read.add(_spelled(node))
             case ast.Name() | ast.Attribute() | ast.Subscript():
                 name = _spelled(node)
                 self.assigned.add(name)
+                self.setters[name].add(function)
                 if name.removesuffix("[]") in read:
                     self.carried.add(name)
                 if function == "__getitem__" and name.endswith("[]"):
