@@ -15,6 +15,7 @@ from typing import Any
 from hpctrain.run.following.loader_passes import LoaderPasses
 from hpctrain.run.following.passes import SavedPass
 from hpctrain.run.position import LoopPosition
+from hpctrain.run.saving.optimizer_edits import OptimizerEdits
 from hpctrain.run.saving.set_up_changes import SetUpChanges
 from hpctrain.run.saving.set_up_edits import SetUpEdits
 from hpctrain.run.saving.tracked import TrackedState
@@ -41,6 +42,7 @@ class LoopArrival:
         self._note = note
         self._load_sources = load_sources
         self._edits = SetUpEdits(tracked, note)
+        self._optimizers = OptimizerEdits(note)
         self._changes = SetUpChanges(tracked, note, has_old_meanings=has_old_meanings)
         self._records_changes = has_old_meanings  # until the first step of the first start
         self._calls: Counter[str] = Counter()
@@ -53,6 +55,7 @@ class LoopArrival:
         is_in_pass = any(saved.loads == "all" for saved in self._passes.saved())
         landmark = ("pass", self._calls["track"]) if is_in_pass else self._landmark
         state = {"landmark": self._target or landmark, "edits": self._edits.state_dict()}
+        state["optimizers"] = self._optimizers.recorded
         if self._changes.at_first_start:
             state["changed"] = sorted(self._changes.at_first_start)
         return state
@@ -64,6 +67,7 @@ class LoopArrival:
             self._changes.at_first_start = {*state.get("changed", ())}
             self._target = state["landmark"]
             self._edits.load_state_dict(state["edits"])
+            self._optimizers.recorded = state.get("optimizers", {})
         elif self._position.loops_ahead is not None:
             self._target = _BEGINNING
         else:
@@ -98,7 +102,8 @@ class LoopArrival:
             known = [name for name in objects if self._tracked.objects.get(name) is objects[name]]
             unchanged = self._changes.before_load(known)
         may_differ = may_differ and not is_there
-        self._tracked.add(objects, loads_known=self.is_pending, may_differ=may_differ, unchanged=unchanged)
+        with self._optimizers.tracking(objects, is_pending=self.is_pending):
+            self._tracked.add(objects, loads_known=self.is_pending, may_differ=may_differ, unchanged=unchanged)
         if self.is_pending:
             self._edits.note_loaded(objects)
         if (self.is_pending and not is_there) or self._records_changes:
@@ -185,6 +190,7 @@ class LoopArrival:
     def end_step(self) -> None:
         """What has changed since the set-up is the work of training."""
         self._records_changes = False
+        self._optimizers.compare(self._edits.new_options)
         self._changes.end()
         self._edits.end()
 

@@ -32,10 +32,10 @@ class _Option(NamedTuple):
 
     def get(self) -> Any:
         value = self.holder[self.key]
-        return value.item() if _is_scalar_tensor(value) else copy(value)
+        return value.item() if is_scalar_tensor(value) else copy(value)
 
     def set(self, value: Any) -> None:
-        if _is_scalar_tensor(self.holder[self.key]):
+        if is_scalar_tensor(self.holder[self.key]):
             self.holder[self.key].detach().fill_(value)
         else:
             self.holder[self.key] = value
@@ -64,6 +64,11 @@ class SetUpEdits:
     def has_new_values(self) -> bool:
         """Whether the script has set one anew."""
         return bool(self._set_anew)
+
+    @property
+    def new_options(self) -> set[str]:
+        """The names of those that the script has set anew, such as "lr"."""
+        return {label.partition(" of ")[0] for label in self._set_anew}
 
     def begin(self) -> None:
         """Set-up begins."""
@@ -125,11 +130,11 @@ class SetUpEdits:
                 continue
             if label in self._set_anew:
                 option.set(value)
-                self._note(f"{label} is {_shown(value)}, as the script has set it; the checkpoint had {_shown(saved)}")
+                self._note(f"{label} is {shown(value)}, as the script has set it; the checkpoint had {shown(saved)}")
             elif option.is_of_optimizer:
                 self._note(
-                    f"{label} is {_shown(saved)}, as in the checkpoint; repeating the script's set-up gave "
-                    f"{_shown(value)}"
+                    f"{label} is {shown(saved)}, as in the checkpoint; repeating the script's set-up gave "
+                    f"{shown(value)}"
                 )
 
     def _edits(self) -> dict[str, tuple[Any, Any]]:
@@ -159,16 +164,18 @@ class SetUpEdits:
                 if len(holder) > _MOST_ENTRIES:
                     continue
                 for key, value in holder.items():
-                    if _is_option(value) or (groups and _is_scalar_tensor(value)):
+                    if is_option(value) or (groups and is_scalar_tensor(value)):
                         options[f"{key} of {title}"] = _Option(name, holder, key, bool(groups))
         return options
 
 
-def _is_scalar_tensor(value: Any) -> bool:
+def is_scalar_tensor(value: Any) -> bool:
+    """Whether it is a tensor with one element, as a rate may be."""
     return hasattr(value, "fill_") and value.numel() == 1
 
 
-def _is_option(value: Any) -> bool:
+def is_option(value: Any) -> bool:
+    """Whether it is a number, a text, or a short list of numbers."""
     if isinstance(value, Counter):  # the milestones of a scheduler
         return len(value) <= _MOST_ENTRIES and all(isinstance(key, int) for key in value)
     if type(value) in (list, tuple):
@@ -191,7 +198,8 @@ def _is_same_edit(edit: tuple[Any, Any], earlier: tuple[Any, Any]) -> bool:
     return has_same_factor or isclose(after - before, earlier_after - earlier_before)
 
 
-def _shown(value: Any) -> str:
+def shown(value: Any) -> str:
+    """An option as a short text."""
     return f"{value:.6g}" if isinstance(value, float) else f"{value!s:.60}"
 
 

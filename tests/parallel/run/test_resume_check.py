@@ -293,3 +293,57 @@ def test_format_1_is_compared(group, start, folder):
     name = resumed.run.checkpoint.state["fingerprints"]["trainings"]["0"]["name"]
     stored = NextSteps(RunDir(Path(__file__).parent / "fingerprints_format_1"), name).of_resumed
     assert stored["learning rate"] == pytest.approx(0.05 * 0.9**6)
+
+
+@pytest.fixture
+def printed(group, start, capfd):
+    """Returns what a start has printed on rank 0."""
+
+    def printed(edits, **disturbance):
+        capfd.readouterr()
+        start(edits, **disturbance)
+        return group.comm.gather_objects(" ".join(capfd.readouterr().out.split()))[0]
+
+    return printed
+
+
+SGD = "SGD(model.parameters(), 0.05)"
+OPTIMIZERS = {
+    "in parallel": {},
+    "whole": {"ema = ": "optimizer.register_state_dict_pre_hook(lambda _: None); ema = "},
+    "not distributed": {"hpctrain.distribute(model, optimizer, group=run.world)": ""},
+}
+
+
+@pytest.mark.parametrize("case", OPTIMIZERS)
+def test_options_that_the_checkpoint_overrides_are_named_at_each_resume(printed, case):
+    edits = OPTIMIZERS[case] | TRACKED | {"# updated": "schedule.step()"}
+    printed(edits, stop=2)
+    assert "has changed" not in printed(edits, stop=4)
+    edits |= {SGD: "SGD(model.parameters(), 0.01, weight_decay=0.5)"}
+    for stop in (6, 8):
+        assert printed(edits, stop=stop).count("has changed lr and weight_decay of SGD, but the values of") == 1
+
+
+@pytest.mark.parametrize("place", ["# set-up", "# epoch begins"])
+def test_options_that_the_script_also_sets_itself_get_no_note(printed, place):
+    printed({}, stop=4)
+    edits = {SGD: "SGD(model.parameters(), 0.01)", place: "optimizer.param_groups[0]['lr'] = 0.01"}
+    assert "has changed" not in printed(edits, stop=6) + printed(edits)
+
+
+@pytest.mark.parametrize("stop", [12, 14])
+def test_the_optimizer_of_a_later_phase_gets_no_note(printed, stop):
+    phase = """optimizer = torch.optim.Adam(ema.parameters(), 0.3); run.track(other=optimizer)
+    for _ in run.epochs(1):
+        for x in loader:
+            disturb(); run.mean(ema(x)).backward(); optimizer.step(); optimizer.zero_grad(); run.step()
+    return model"""
+    edits = {"# set-up": "run.track(other=torch.optim.SGD(ema.parameters(), 0.1))", "return model": phase}
+    printed(edits, stop=stop)
+    assert "the script has changed" not in printed(edits)
+
+
+def test_another_kind_of_optimizer_is_named(printed):
+    printed({"SGD": "Adam"}, stop=2)
+    assert "has changed Adam to AdamW, which gets the options and the state of Adam" in printed({"SGD": "AdamW"})
