@@ -133,6 +133,11 @@ class ResumeCheck(Service):
         if stored.get("format") == FORMAT:
             self._trainings, self._resumes = dict(stored["trainings"]), [*stored["resumes"]]
             self._of_checkpoint = dict(self._trainings)
+        elif self.run.checkpoint:
+            self.run.note(
+                f"the resume from step {self.run.checkpoint.step:,} is not compared with its save, which another "
+                "version of hpctrain has written: state that the checkpoint lacks begins anew without a note"
+            )
 
     # Any start
 

@@ -347,3 +347,11 @@ def test_the_optimizer_of_a_later_phase_gets_no_note(printed, stop):
 def test_another_kind_of_optimizer_is_named(printed):
     printed({"SGD": "Adam"}, stop=2)
     assert "has changed Adam to AdamW, which gets the options and the state of Adam" in printed({"SGD": "AdamW"})
+
+
+def test_a_checkpoint_without_fingerprints_is_said_not_to_be_compared(printed, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(resume_check.ResumeCheck, "state", lambda _: {})
+        assert "not compared" not in printed({}, stop=2)
+    assert printed({}, stop=4).count("the resume from step 2 is not compared with its save") == 1
+    assert "not compared" not in printed({})
