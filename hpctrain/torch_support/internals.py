@@ -278,7 +278,9 @@ NOT_RISKY = {
         *("_parameters", "_buffers", "_modules", "_non_persistent_buffers_set", "_metadata"),
         *("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"),
         *("_forward_hooks_with_kwargs", "_forward_pre_hooks_with_kwargs"),
+        *("_load_state_dict_pre_hooks", "_load_state_dict_post_hooks"),
     ),
+    "The method that torch tells modules to override for loading older states.": ("_load_from_state_dict",),
     "Part of the keys of saved weights, which torch keeps loading.": ("_orig_mod", "_u", "_v"),
     "torch reads these in every call of a module. They are the same in the oldest and the newest tested version.": (
         *("_call_impl", "_compiled_call_impl", "_global_forward_hooks", "_global_forward_pre_hooks"),

@@ -175,6 +175,11 @@ class TrackedLoader:
             if model and "layout" in entry and not is_unchanged:
                 for message in ModelState(model.synchronizer, entry["prefix"]).load(self._checkpoint, entry["layout"]):
                     self._note(message)
+                if skipped := model.own_load_code():
+                    self._note(
+                        f"a resume writes the weights into {name} without calling {listed(skipped)}: if that rebuilds "
+                        "something from them, rebuild it after run.track(), or in on_start() of a task's callback"
+                    )
             loaded = model.options() if model and "layout" in entry else self._stateful(name)
             present = None if model else loaded.get()
             known = encode(loaded.get() if model else present, name) if is_unchanged and "layout" not in entry else {}

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 from weakref import ref
 
 from hpctrain.arrays.global_generators import Stateful
+from hpctrain.base.own_modules import is_of_script
 from hpctrain.parallel.local_parts import whole_module
 from hpctrain.parallel.loop_state.state_dict import load_state_dict, state_dict
 from hpctrain.parallel.memory import is_torch
@@ -88,6 +89,18 @@ class TrackedModel:
             )
             for key, state in states
         )
+
+    def own_load_code(self) -> list[str]:
+        """Names of the script's hooks and methods that `load_state_dict()` would call, and `ModelState` does not."""
+        if not is_torch(self.module):
+            return []
+        calls = [self.module.load_state_dict]
+        for layer in self.module.modules():
+            calls += [layer._load_from_state_dict, *layer._load_state_dict_post_hooks.values()]
+            calls += [wrapped.hook for wrapped in layer._load_state_dict_pre_hooks.values()]
+        calls = [getattr(call, "func", call) for call in calls]  # of a partial
+        own = [call for call in calls if is_of_script(str(getattr(call, "__module__", "")))]
+        return sorted({getattr(call, "__qualname__", type(call).__name__) for call in own})
 
     def whole(self) -> Stateful:
         """All state, as one process holds it. All ranks."""

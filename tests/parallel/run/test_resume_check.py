@@ -355,3 +355,23 @@ def test_a_checkpoint_without_fingerprints_is_said_not_to_be_compared(printed, m
         assert "not compared" not in printed({}, stop=2)
     assert printed({}, stop=4).count("the resume from step 2 is not compared with its save") == 1
     assert "not compared" not in printed({})
+
+
+def test_own_code_for_loading_is_named_if_a_resume_skips_it(printed):
+    edits = {
+        "def main(": "class Net(torch.nn.Linear):\n    def load_state_dict(self, state): pass\n"
+        "def before(*_): pass\ndef after(*_): pass\ndef main(",
+        "torch.nn.Linear(3, 1)": "Net(3, 1)",
+        "ema = ": "model.register_load_state_dict_pre_hook(before); "
+        "model.register_load_state_dict_post_hook(after); _ = ",
+    }
+    assert "without calling" not in printed(edits, stop=2)
+    assert printed(edits).count("into model without calling Net.load_state_dict, after and before:") == 1
+
+
+def test_the_load_hooks_of_torch_get_no_note(printed):
+    layers = "torch.nn.utils.spectral_norm(torch.nn.Linear(3, 3)), torch.nn.BatchNorm1d(3), "
+    layers += "torch.nn.utils.parametrizations.weight_norm(torch.nn.Linear(3, 1))"
+    edits = {"torch.nn.Linear(3, 1)": f"torch.nn.Sequential({layers})", "model.weight.tolist()": "0"}
+    printed(edits, stop=2)
+    assert "without calling" not in printed(edits)
