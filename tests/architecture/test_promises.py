@@ -12,9 +12,11 @@ IN_README = """
 standard wheels, with nothing to compile | system/package/test_installed.py | the_main_job_and_every_command
 handwritten digits, on 8 ranks | system/package/test_readme.py | make_train_is_the_main_job
 follow the [tutorial] | system/package/test_readme.py | the_tutorial_works_on_a_laptop
+tables, arrays, images or text | system/checkpoint/test_releases.py | a_run_continues_as_with_its_release
 [your own torch module] | system/examples/test_examples.py | the_starting_points_and_the_pinn
-A stopped run [resumes] | system/checkpoint/test_resume.py | ten_steps_equal_five_and_five
+a stopped run [resumes] | system/checkpoint/test_resume.py | ten_steps_equal_five_and_five
 on another number of ranks | system/checkpoint/test_resume.py | a_run_can_go_on_with_other_ranks_and_longer
+on another number of ranks | system/examples/test_examples.py | the_starting_points_and_the_pinn
 Three engines | system/train/test_train.py | a_gan_draws_the_same_with_either_engine
 [NumPy and CuPy] | gpu/test_gpu_cupy_ranks.py | a_job
 [ring all-reduce] | parallel/collectives/test_all_reduce.py | it_equals_numpy
@@ -28,21 +30,22 @@ prints the batch script | system/package/test_readme.py | the_commands_work_as_p
 saves before its time limit | system/slurm/test_preemption.py | a_job_that_comes_to_its_time_limit
 If a rank or | system/slurm/test_first_day.py | a_job_file_in_a_container_ends_as_an_undisturbed_one
 a node dies | system/slurm/test_preemption.py | a_job_that_loses_a_node_goes_on_with_its_spare
-in a container, and without MPI | system/slurm/test_first_day.py | the_host_has_no_torch_and_nobody_has_mpi
+a node dies | system/slurm/test_preemption.py | without_a_spare_it_goes_on_with_fewer_ranks
+in a container, and without MPI | system/slurm/test_first_day.py | a_job_file_in_a_container_ends_as_an_undisturbed_one
 shows the speed-up | system/commands/test_study.py | a_study_runs_and_is_graded
 names the cause of | system/commands/test_study_causes.py | a_planted_cause_is_named_with_a_command_that_works
 paragraph for a proposal | unit/study/test_study_report_proposal.py | numbers_in_words_are_those_of_the_tables
-computes the hours | unit/study/test_study_runs_commands.py | a_request_shows_its_arithmetic_and_marks_forecasts
-submitted and | system/adopt/test_plain_scripts.py | a_script_is_a_run
+estimates the hours | unit/study/test_study_runs_commands.py | a_request_shows_its_arithmetic_and_marks_forecasts
+submitted and | system/slurm/test_first_day.py | a_lightning_script_ends_as_without_hpctrain
 studied [unchanged] | system/adopt/test_study_and_watch.py | a_study_finds_the_samples_and_attributes_no_time
 [Lightning or | system/slurm/test_first_day.py | a_lightning_script_ends_as_without_hpctrain
 transformers' Trainer] | system/adopt/test_transformers_scripts.py | a_kill_and_the_loss_of_output_dir_lose_nothing
 does it resume correctly | system/adopt/test_rehearsals.py | the_rows_of_a_script
-with a job file alone | system/fields/test_fields_manual.py | a_killed_prediction_goes_on
+with a job file alone | parallel/fields/test_fields_jobs.py | scores_and_forecasts_agree_with_xarray
 climatology and persistence | parallel/fields/test_fields_jobs.py | all_scores_of_anomalies_agree_with_xarray
 needs no code either, also with LoRA | system/package/test_readme.py | a_model_is_tuned_with_lora_and_exported
 only on an emulated device | parallel/device/test_device_jobs.py | a_built_in_job
-Losses are the same | system/train/test_world_size.py | losses_do_not_depend_on_the_number_of_ranks
+are the same on any number of ranks | system/train/test_world_size.py | losses_do_not_depend_on_the_number_of_ranks
 [encryption] | system/checkpoint/test_encrypted_runs.py | train_rotate_lose_the_directory_continue_and_use
 [differential privacy] | parallel/run/test_privacy.py | the_noise_is_added_once_and_does_not_follow_from_the_seed
 [compatibility] | system/checkpoint/test_releases.py | a_run_continues_as_with_its_release
