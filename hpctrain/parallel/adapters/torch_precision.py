@@ -17,6 +17,7 @@ from hpctrain.torch_support.tracing.torch_deferred_init import in_dtypes, is_def
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor
 
 _SIXTEEN_BITS = torch.bfloat16, torch.float16
+_HAS_FLOAT32_INPUTS = "_hpctrain_has_float32_inputs"  # by the prefix, a resume knows that it is not the script's state
 
 
 def kept_dtypes(model: torch.nn.Module, precision: Precision) -> dict[torch.Tensor, torch.dtype]:
@@ -71,11 +72,11 @@ def _has_float32(inputs: Any) -> bool:
 
 def _note_inputs(model: torch.nn.Module, *given: Any) -> None:
     """Before `_to_weights`, if the model has weights of its own."""
-    model.__dict__["_has_float32_inputs"] = _has_float32(given)
+    model.__dict__[_HAS_FLOAT32_INPUTS] = _has_float32(given)
 
 
 def _like_inputs(model: torch.nn.Module, _: Any, outputs: Any) -> Any:
-    is_wanted = model.__dict__["_has_float32_inputs"]
+    is_wanted = model.__dict__[_HAS_FLOAT32_INPUTS]
     return map_arrays(outputs, lambda x: x.float(), _has_sixteen_bits) if is_wanted else None
 
 

@@ -44,7 +44,7 @@ _WITHOUT_STATE = (
     *("hpctrain", "tqdm", "rich", "matplotlib", "wandb", "mlflow", "tensorboard", "tensorboardX", "torch.profiler"),
     *("torch.distributions", "torch.distributed", "torch.nn.parallel", "torch._dynamo", "torch.utils.data.dataloader"),
 )
-_OF_ONE_PROCESS = re.compile(r"(?i)cache|memo$|^_computed$|timer$|stopwatch|progress_?(bar|meter)?$|mfu$")
+_OF_ONE_PROCESS = re.compile(r"(?i)^_hpctrain_|cache|memo$|^_computed$|timer$|stopwatch|progress_?(bar|meter)?$|mfu$")
 
 
 class Fingerprints:

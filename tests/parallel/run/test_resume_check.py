@@ -375,3 +375,9 @@ def test_the_load_hooks_of_torch_get_no_note(printed):
     edits = {"torch.nn.Linear(3, 1)": f"torch.nn.Sequential({layers})", "model.weight.tolist()": "0"}
     printed(edits, stop=2)
     assert "without calling" not in printed(edits)
+
+
+def test_a_completed_loop_in_mixed_precision_starts_again_without_an_alarm(start):
+    edits = {"group=run.world": "group=run.world, precision='bf16_mixed'"}
+    start(edits)
+    assert start(edits).names == []
