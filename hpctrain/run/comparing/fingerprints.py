@@ -175,6 +175,8 @@ class Fingerprints:
         left_out = self._left_out(kind) if _has_state(kind) else None
         names = [] if left_out is None else attributes.keys() - left_out
         parts = {name: attributes[name] for name in names}
+        if "_step_count" in parts and _counts_only_for_torch(kind):
+            del parts["_step_count"]
         if "_modules" in attributes and "torch" in sys.modules:
             parts = {name: value for name, value in parts.items() if name not in _names_of_every_module()}
             if kind.__module__.startswith("torch.nn."):  # a hook may keep a weight there that it computes for each pass
@@ -236,6 +238,13 @@ def _code_of(thing: Any) -> object:
     if kind is BuiltinFunctionType:
         return thing.__name__
     return kind.__name__ if "_modules" in attributes_of(thing) else None
+
+
+def _counts_only_for_torch(kind: type) -> bool:
+    """Whether it is a scheduler whose rates do not follow from `_step_count`, which `last_epoch=` does not restore."""
+    added = [base for base in kind.__mro__ if base.__module__ != "torch.optim.lr_scheduler"]
+    methods = [member for base in added for member in vars(base).values() if type(member) is FunctionType]
+    return len(added) < len(kind.__mro__) and not any("_step_count" in method.__code__.co_names for method in methods)
 
 
 def _is_own(kind: type) -> bool:

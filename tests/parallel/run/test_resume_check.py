@@ -381,3 +381,16 @@ def test_a_completed_loop_in_mixed_precision_starts_again_without_an_alarm(start
     edits = {"group=run.world": "group=run.world, precision='bf16_mixed'"}
     start(edits)
     assert start(edits).names == []
+
+
+@pytest.mark.parametrize(("count", "names"), [("last_epoch + 1", []), ("_step_count", ["schedule"])])
+def test_a_scheduler_that_is_made_again_at_its_step_is_exact_unless_it_counts_its_calls(start, count, names):
+    edits = SCHEDULED | {
+        "def main(": "class Late(torch.optim.lr_scheduler.LRScheduler):\n"
+        f"    def get_lr(self): return [0.05 if self.{count} < 9 else 0.01]\ndef main(",
+        "# set-up": "schedule = Late(optimizer, last_epoch=run.num_steps - 1)",
+    }
+    expected = start(edits, name="whole").result
+    start(edits, stop=6)
+    resumed = start(edits)
+    assert (resumed.result == expected, resumed.names) == (not names, names)
