@@ -26,8 +26,9 @@ class UnsavedState:
         self._run = run
         own = [thing for thing in objects if type(thing).__module__.partition(".")[0] not in ("hpctrain", "builtins")]
         self._objects = [] if run.world.rank or run.privacy else own
-        files = {file_of(kind.__module__) for thing in self._objects for kind in type(thing).__mro__}
-        self._sources = [*map(SourceNames, files)]
+        kinds = {kind for thing in self._objects for kind in type(thing).__mro__}
+        other_tasks = _names_of_subclasses(Task) - {kind.__name__ for kind in kinds}  # they may use the same names
+        self._sources = [SourceNames(file, other_tasks) for file in {file_of(kind.__module__) for kind in kinds}]
         self._at_start = self._digests()
 
     def check(self) -> None:
@@ -64,6 +65,10 @@ class UnsavedState:
         is_carried = type(value) is not bool and any(name in source.carried for source in self._sources)
         is_set_by_callback = isinstance(thing, Task) and bool(setters & _BETWEEN_STEPS)
         return (is_carried or is_set_by_callback) and isinstance(_plain(value), int | float | None)
+
+
+def _names_of_subclasses(kind: type) -> set[str]:
+    return {kind.__name__}.union(*map(_names_of_subclasses, kind.__subclasses__()))
 
 
 def _plain(value: Any) -> Any:

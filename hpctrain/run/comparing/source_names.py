@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 from collections import defaultdict
+from collections.abc import Collection
 from zlib import crc32
 
 from hpctrain.run.following.source_loops import name_of_call, scope_and_loops_at
@@ -35,7 +36,8 @@ class SourceNames:
         only_printed: the variables whose values lead to nothing but the terminal, such as a running loss.
     """
 
-    def __init__(self, filename: str) -> None:
+    def __init__(self, filename: str, unused_classes: Collection[str] = ()) -> None:
+        self._unused_classes = unused_classes
         self.assigned: set[str] = set()
         self.setters: defaultdict[str, set[str]] = defaultdict(set)
         self.carried: set[str] = set()
@@ -51,6 +53,8 @@ class SourceNames:
         """In the order of evaluation. `read`: so far, in this function."""
         children = [*ast.iter_child_nodes(node)]
         match node:
+            case ast.ClassDef() if node.name in self._unused_classes:
+                return
             case ast.FunctionDef():
                 read, function = set(), node.name
             case ast.Assign(value=value, targets=[target, *_]) | ast.AugAssign(value=value, target=target):

@@ -72,6 +72,19 @@ class Careful(Forgetful):
         self.calls, self.starts, self.rng.bit_generator.state = int(state["calls"]), state["starts"], state["rng"]
 
 
+class Noisy(Forgetful):
+    """`Careful` seeds a generator of the same name in each step."""
+
+    def __init__(self):
+        self.noise = torch.Generator().manual_seed(0)
+
+    def callbacks(self):
+        return []
+
+    def loss(self, outputs, batch):
+        return (outputs[:, 0] - torch.rand((), generator=self.noise)).square()
+
+
 @pytest.fixture
 def fit(group, folder, capfd):
     """Returns what a start has printed on rank 0."""
@@ -96,3 +109,8 @@ def test_restored_and_recomputed_values_clocks_and_edited_constants_get_no_note(
     task = Careful()
     assert "does not restore" not in fit(task, 4)
     assert task.starts == 2
+
+
+def test_another_task_in_the_file_hides_no_generator(fit):
+    fit(Noisy(), 3)
+    assert "does not restore Noisy.noise, which" in fit(Noisy(), 4)
