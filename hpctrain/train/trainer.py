@@ -129,7 +129,8 @@ class Trainer:
         self.average = MovingAverage(self.synchronizer, self.training.ema, EMA) if self.training.ema else None
         self._num_skipped = 0  # number of consecutive skipped steps
         self._note_once = cache(run.note)
-        self._unsaved = UnsavedState(run, [getattr(self.engine, "task", None), *self.callbacks])
+        has_stages = self.plan.axes["pipeline"].size > 1
+        self._unsaved = UnsavedState(run, [getattr(self.engine, "task", None), *self.callbacks], has_stages=has_stages)
 
         # For evaluations.
         names, terms = self._metric_names(), getattr(self.engine, "terms", ())

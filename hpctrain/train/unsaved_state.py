@@ -19,13 +19,18 @@ _SET_UP = {"", "__init__", "model", "datasets", "callbacks", "on_start", "load_s
 
 
 class UnsavedState:
-    """Only rank 0 looks. With DP-SGD it records nothing, because a number may depend on the data."""
+    """All ranks call each method. Rank 0 looks, and in a pipeline also the last rank, which computes the loss.
 
-    def __init__(self, run: RunState, objects: Iterable[Any]) -> None:
+    With DP-SGD it records nothing, because a number may depend on the data.
+    """
+
+    def __init__(self, run: RunState, objects: Iterable[Any], *, has_stages: bool) -> None:
         """`objects`: the task and its callbacks, which are loaded."""
-        self._run = run
+        self._run, self._has_stages = run, has_stages
+        is_last_stage = has_stages and run.world.rank == run.world.size - 1
+        self._key = f"changed_attributes_of_rank_{run.world.rank}" if run.world.rank else "changed_attributes"
         own = [thing for thing in objects if type(thing).__module__.partition(".")[0] not in ("hpctrain", "builtins")]
-        self._objects = [] if run.world.rank or run.privacy else own
+        self._objects = own if (run.world.rank == 0 or is_last_stage) and not run.privacy else []
         kinds = {kind for thing in self._objects for kind in type(thing).__mro__}
         other_tasks = _names_of_subclasses(Task) - {kind.__name__ for kind in kinds}  # they may use the same names
         self._sources = [SourceNames(file, other_tasks) for file in {file_of(kind.__module__) for kind in kinds}]
@@ -34,9 +39,10 @@ class UnsavedState:
     def check(self) -> None:
         """Call it after `on_start`, in which a callback may either restore a value or count on from it."""
         loaded, self._at_start = self._at_start, self._digests()
-        saved = self._run.checkpoint.state.get("changed_attributes", {}) if self._run.checkpoint else {}
+        saved = self._run.checkpoint.state.get(self._key, {}) if self._run.checkpoint else {}
         differing = [name for name, digest in self._at_start.items() if saved.get(name, digest) != digest]
-        if lost := [name for name in differing if saved[name] != loaded.get(name)]:
+        of_ranks = self._of_ranks([name for name in differing if saved[name] != loaded.get(name)])
+        if lost := [*dict.fromkeys(name for names in of_ranks for name in names)]:
             self._run.note(
                 f"the resume does not restore {listed(lost)}, which training had changed. If results depend on that, "
                 "keep it with state_dict() and load_state_dict() in its class"
@@ -45,7 +51,10 @@ class UnsavedState:
     def state(self) -> dict[str, Any]:
         """For a checkpoint or a snapshot: digests of the attributes that training has changed."""
         changed = {name: digest for name, digest in self._digests().items() if digest != self._at_start.get(name)}
-        return {"changed_attributes": changed} if changed else {}
+        return dict(entry for entry in self._of_ranks((self._key, changed) if changed else None) if entry)
+
+    def _of_ranks(self, value: Any) -> list[Any]:
+        return self._run.world.comm.gather_objects(value) if self._has_stages else [value]
 
     def _digests(self) -> dict[str, int]:
         values = {}

@@ -29,7 +29,7 @@ class Forgetful(hpctrain.Task):
         self.rng = np.random.default_rng(0)
 
     def model(self):
-        return torch.nn.Linear(3, 1)
+        return torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.Linear(3, 1))
 
     def datasets(self):
         return torch.utils.data.TensorDataset(torch.arange(24.0).reshape(8, 3) / 24), None
@@ -114,3 +114,12 @@ def test_restored_and_recomputed_values_clocks_and_edited_constants_get_no_note(
 def test_another_task_in_the_file_hides_no_generator(fit):
     fit(Noisy(), 3)
     assert "does not restore Noisy.noise, which" in fit(Noisy(), 4)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize(("task", "is_lost"), [(Forgetful, True), (Careful, False)])
+def test_the_last_stage_of_a_pipeline_is_compared_too(fit, task, is_lost):
+    settings = "parallel.pipeline=2", "checkpoint.snapshot_seconds=0.001"
+    fit(task(), 3, *settings)
+    printed = fit(task(), 4, *settings)
+    assert ("does not restore" in printed, "Forgetful.calls" in printed) == (is_lost, is_lost)
