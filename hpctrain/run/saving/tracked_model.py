@@ -100,7 +100,7 @@ class TrackedModel:
             calls += [wrapped.hook for wrapped in layer._load_state_dict_pre_hooks.values()]
         calls = [getattr(call, "func", call) for call in calls]  # of a partial
         own = [call for call in calls if is_of_script(str(getattr(call, "__module__", "")))]
-        return sorted({getattr(call, "__qualname__", type(call).__name__) for call in own})
+        return sorted({*map(_name_of_call, own)})
 
     def whole(self) -> Stateful:
         """All state, as one process holds it. All ranks."""
@@ -151,3 +151,9 @@ def tracked_model(thing: Any) -> TrackedModel | None:
             return TrackedModel(model, [(model, synchronizer)])
     found = distributed_in(thing) if callable(getattr(thing, "named_parameters", None)) else []
     return TrackedModel(thing, found) if found else None
+
+
+def _name_of_call(call: Any) -> str:
+    if getattr(call, "__name__", "") == "<lambda>" and hasattr(call, "__code__"):
+        return f"the lambda at {call.__code__.co_filename}:{call.__code__.co_firstlineno}"
+    return getattr(call, "__qualname__", type(call).__name__)

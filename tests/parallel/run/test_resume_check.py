@@ -394,3 +394,10 @@ def test_a_scheduler_that_is_made_again_at_its_step_is_exact_unless_it_counts_it
     start(edits, stop=6)
     resumed = start(edits)
     assert (resumed.result == expected, resumed.names) == (not names, names)
+
+
+def test_a_load_hook_that_is_a_lambda_is_named_by_its_place(printed):
+    edits = {"ema = ": "model.register_load_state_dict_post_hook(lambda *_: None); ema = "}
+    printed(edits, stop=2)
+    line = SCRIPT[: SCRIPT.index("ema = ")].count("\n") + 1
+    assert f"looped_1.py:{line}: if that rebuilds" in printed(edits)
