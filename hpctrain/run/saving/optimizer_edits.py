@@ -16,6 +16,13 @@ from hpctrain.run.saving.tracked_model import tracked_model
 
 _Options = dict[str, list[str]]  # the values of all groups, by the name of the option
 
+_AFTER_TRACK = "set the new ones in its param_groups after run.track()"
+# Set-up cannot change the schedulers within a SequentialLR: they are loaded again.
+_WITH_SCHEDULER = (
+    "set the new ones in its param_groups at the top of the inner loop (a scheduler returns to its own rate, so "
+    "multiply lr by new / initial_lr, then set initial_lr and the base_lrs of each scheduler to the new rate)"
+)
+
 
 class OptimizerEdits:
     """`recorded`: for checkpoints, the class and the options of each optimizer, by its tracked name and its number."""
@@ -61,10 +68,15 @@ class OptimizerEdits:
             ignored = [key for key in edited if in_use.get(key) != given[key] != loaded.get(key) == present.get(key)]
             if ignored:
                 self._note(
-                    f"the script has changed {listed(ignored)} of {kind}, but the values of the checkpoint stay: set "
-                    "the new ones in its param_groups after run.track(), or start again in another directory"
+                    f"the script has changed {listed(ignored)} of {kind}, but the values of the checkpoint stay: "
+                    f"{_remedy(optimizer, ignored)}, or start again in another directory"
                 )
             self.recorded[label] = kind, given | {key: earlier[key] for key in ignored}  # the next resume says it too
+
+
+def _remedy(optimizer: Any, options: Collection[str]) -> str:
+    has_scheduler = any("initial_lr" in group for group in getattr(optimizer, "param_groups", ()))
+    return _WITH_SCHEDULER if has_scheduler and "lr" in options else _AFTER_TRACK
 
 
 def _options_of(optimizer: Any, rate: str = "initial_lr") -> _Options:

@@ -401,3 +401,30 @@ def test_a_load_hook_that_is_a_lambda_is_named_by_its_place(printed):
     printed(edits, stop=2)
     line = SCRIPT[: SCRIPT.index("ema = ")].count("\n") + 1
     assert f"looped_1.py:{line}: if that rebuilds" in printed(edits)
+
+
+def scheduled(scheduler):
+    return {
+        "import torch, hpctrain": "import torch, hpctrain; from torch.optim.lr_scheduler import *",
+        "torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)": scheduler,
+        "# updated": "schedule.step()",
+        "], result": "], optimizer.param_groups[0]['lr']",
+        **TRACKED,
+    }
+
+
+WARM_UP = "SequentialLR(optimizer, [LinearLR(optimizer), CosineAnnealingLR(optimizer, 24)], [5])"
+
+
+@pytest.mark.parametrize("scheduler", ["LambdaLR(optimizer, lambda step: 1 / (1 + step))", WARM_UP])
+def test_the_advice_on_a_rate_under_a_scheduler_works(start, printed, scheduler):
+    edits = scheduled(scheduler)
+    start(edits, stop=2)
+    edits |= {SGD: "SGD(model.parameters(), 0.01)"}
+    assert "multiply lr by new / initial_lr, then set initial_lr and the base_lrs" in printed(edits, stop=3)
+    expected = start(edits, name="whole").result[-1]
+    edits["optimizer.zero_grad()"] = """optimizer.zero_grad(); (group,) = optimizer.param_groups
+            group['lr'] *= 0.01 / group['initial_lr']; group['initial_lr'] = 0.01
+            for each in getattr(schedule, '_schedulers', [schedule]): each.base_lrs = [0.01]"""
+    assert "has changed" not in printed(edits, stop=4)
+    assert start(edits).result[-1] == pytest.approx(expected)
