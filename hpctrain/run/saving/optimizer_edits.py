@@ -1,12 +1,14 @@
 """`OptimizerEdits`: names the options that a resumed script has changed in vain, because the checkpoint's win.
 
 Schedulers change options too. So checkpoints record those that each optimizer had before it was first tracked.
+A scheduler is treated as an optimizer, with the arguments that it keeps as its options.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
+from inspect import signature
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -15,13 +17,6 @@ from hpctrain.run.saving.set_up_edits import is_option, is_scalar_tensor, shown
 from hpctrain.run.saving.tracked_model import tracked_model
 
 _Options = dict[str, list[str]]  # the values of all groups, by the name of the option
-
-_AFTER_TRACK = "set the new ones in its param_groups after run.track()"
-# Set-up cannot change the schedulers within a SequentialLR: they are loaded again.
-_WITH_SCHEDULER = (
-    "set the new ones in its param_groups at the top of the inner loop (a scheduler returns to its own rate, so "
-    "multiply lr by new / initial_lr, then set initial_lr and the base_lrs of each scheduler to the new rate)"
-)
 
 
 class OptimizerEdits:
@@ -40,7 +35,7 @@ class OptimizerEdits:
         for name, thing in objects.items():
             model = tracked_model(thing)
             for number, optimizer in enumerate(model.optimizers if model else [thing]):
-                is_optimizer = model or hasattr(thing, "param_groups")
+                is_optimizer = model or hasattr(thing, "param_groups") or _is_scheduler(thing)
                 if is_optimizer and hasattr(optimizer, "__weakref__") and id(optimizer) not in self._known:
                     self._known[id(optimizer)] = optimizer
                     new[f"{name} {number}"] = optimizer, _options_of(optimizer)
@@ -75,14 +70,20 @@ class OptimizerEdits:
 
 
 def _remedy(optimizer: Any, options: Collection[str]) -> str:
-    has_scheduler = any("initial_lr" in group for group in getattr(optimizer, "param_groups", ()))
-    return _WITH_SCHEDULER if has_scheduler and "lr" in options else _AFTER_TRACK
+    if _is_scheduler(optimizer):
+        return "set the new ones, and what it derives from them, as its attributes at the top of the inner loop"
+    if "lr" in options and any("initial_lr" in group for group in getattr(optimizer, "param_groups", ())):
+        return (  # not in the set-up, after which the schedulers in a SequentialLR are loaded again
+            "set the new ones in its param_groups at the top of the inner loop (a scheduler returns to its own rate, "
+            "so multiply lr by new / initial_lr, then set initial_lr and the base_lrs of each scheduler to new)"
+        )
+    return "set the new ones in its param_groups after run.track()"
 
 
 def _options_of(optimizer: Any, rate: str = "initial_lr") -> _Options:
     """`rate`: the entry that stands for "lr". By default it is the one that schedulers do not change."""
     options: _Options = {}
-    for group in getattr(optimizer, "param_groups", None) or [vars(optimizer)]:
+    for group in getattr(optimizer, "param_groups", None) or _arguments_of(optimizer) or [vars(optimizer)]:
         for key, value in group.items():
             if key == "lr":
                 value = group.get(rate, value)
@@ -91,3 +92,17 @@ def _options_of(optimizer: Any, rate: str = "initial_lr") -> _Options:
             if is_option(value) and key != "initial_lr":
                 options.setdefault(key, []).append(shown([*value] if isinstance(value, tuple) else value))
     return options
+
+
+def _is_scheduler(thing: Any) -> bool:
+    names = getattr(thing, "__dict__", {})
+    return "optimizer" in names and ("last_epoch" in names or "_schedulers" in names)
+
+
+def _arguments_of(thing: Any) -> list[dict[str, Any]]:
+    """Those of a scheduler, and of the schedulers in it. Its other attributes are state."""
+    if not _is_scheduler(thing):
+        return []
+    names = signature(type(thing).__init__).parameters.keys() - {"last_epoch"}
+    own = {name.lstrip("_"): value for name, value in vars(thing).items() if name.lstrip("_") in names}
+    return [own, *(arguments for inner in vars(thing).get("_schedulers", ()) for arguments in _arguments_of(inner))]

@@ -428,3 +428,24 @@ def test_the_advice_on_a_rate_under_a_scheduler_works(start, printed, scheduler)
             for each in getattr(schedule, '_schedulers', [schedule]): each.base_lrs = [0.01]"""
     assert "has changed" not in printed(edits, stop=4)
     assert start(edits).result[-1] == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("scheduler", ["CosineAnnealingLR(optimizer, 24)", WARM_UP])
+def test_an_edited_option_of_a_scheduler_is_named_until_the_script_sets_it(start, printed, scheduler):
+    start(scheduled(scheduler), stop=2)
+    edits = scheduled(scheduler.replace("24", "100"))
+    assert f"has changed T_max of {scheduler.partition('(')[0]}, but the values" in printed(edits, stop=4)
+    edits["disturb()"] = "disturb(); getattr(schedule, '_schedulers', [schedule])[-1].T_max = 100"
+    assert "has changed" not in printed(edits, stop=6) + printed(edits)
+
+
+@pytest.mark.parametrize(
+    "scheduler",
+    [
+        "CosineAnnealingWarmRestarts(optimizer, 2, 2, last_epoch=run.num_steps - 1)",
+        "OneCycleLR(optimizer, 0.1, total_steps=20)",
+    ],
+)
+def test_the_state_of_a_scheduler_is_not_taken_for_an_edit(printed, scheduler):
+    edits = scheduled("None") | {"# set-up": f"schedule = {scheduler}; run.track(schedule=schedule)"}
+    assert "has changed" not in printed(edits, stop=3) + printed(edits, stop=7) + printed(edits)
