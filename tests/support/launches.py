@@ -58,7 +58,7 @@ class Launched:
             stdout=self._stdout,
             stderr=self._stderr,
             start_new_session=True,
-            preexec_fn=_end_with_parent,
+            preexec_fn=_set_up_signals,
         )
 
     def stdout(self) -> str:
@@ -169,9 +169,12 @@ def _folder_for_mpirun() -> str:
     return folder
 
 
-def _end_with_parent() -> None:
+def _set_up_signals() -> None:
     """Have Linux end this process when the one that started it ends: a pytest-xdist worker may, before its fixtures."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+    # Tests send these, and they are ignored in a pytest that runs under nohup, or in the background of a script.
+    for number in (signal.SIGHUP, signal.SIGINT):
+        signal.signal(number, signal.SIG_DFL)
 
 
 def _read(file: IO[bytes]) -> str:
