@@ -31,7 +31,7 @@ import pyarrow.parquet
 import xarray
 
 REPOSITORY = Path(__file__).resolve().parents[1]
-FIRST, SECOND, THIRD, FOURTH = "3835b1a", "ef529ebf", "161c021c", "bd6942ca"
+FIRST, SECOND, THIRD, FOURTH, FIFTH = "3835b1a", "ef529ebf", "161c021c", "bd6942ca", "54b92e8f"
 SMALL = "model.engine=numpy training.dtype=float64 training.batch_size=8 schedule.warmup_steps=2 optimizer.lr=0.05"
 MLP = f"{SMALL} model.kind=mlp model.hidden=[3]"
 HOUSES = "data.source=csv data.path=houses.csv"
@@ -66,6 +66,11 @@ SINCE_FIFTH = {
     "chunks": f"{MLP} data.source=hdf5 data.path=chunks.h5 data.order=chunks data.shuffle_bytes=512",
     "fields": f"{TORCH} task.kind=field_forecast data.path=waves.nc data.target=[height] data.features=[height,wind] "
     "data.history=2 training.rollout=2 model.channels=[2,2]",
+}
+SINCE_SIXTH = {
+    "anomalies": f"{TORCH} task.kind=field_forecast data.path=seasons.nc data.target=[height] "
+    "data.features=[height,wind] data.anomalies=true data.future_forcings=true data.bounds=auto model.wrap=true "
+    "model.channels=[2,2]",
 }
 STUDY_JOB = """\
 [data]
@@ -121,6 +126,20 @@ def write_chunks_and_fields(folder: Path) -> None:
     xarray.Dataset(variables, coordinates).to_netcdf(folder / "waves.nc")
 
 
+def write_seasons(folder: Path) -> None:
+    """The data of `SINCE_SIXTH`: five years of months on a global grid."""
+    random = np.random.default_rng(2)
+    cycle = np.sin(np.arange(60) * np.pi / 6)[:, None, None]
+    height = np.maximum(cycle + 0.3 * random.normal(size=(60, 4, 4)), 0).astype(np.float32)
+    variables = {"height": (("time", "lat", "lon"), height), "wind": ("time", random.normal(size=60))}
+    coordinates = {
+        "time": np.arange("2001-01", "2006-01", dtype="datetime64[M]").astype("datetime64[ns]"),
+        "lat": ("lat", [-60.0, -20.0, 20.0, 60.0], {"units": "degrees_north"}),
+        "lon": ("lon", [0.0, 90.0, 180.0, 270.0], {"units": "degrees_east"}),
+    }
+    xarray.Dataset(variables, coordinates).to_netcdf(folder / "seasons.nc")
+
+
 def make(commit: str, work: Path) -> None:
     """Write the fixtures of a commit; `work` is an empty folder."""
     code, project, continued = work / "code", work / "out" / "project", work / "out" / "continued"
@@ -163,6 +182,9 @@ def make(commit: str, work: Path) -> None:
     if commit not in (FIRST, SECOND, THIRD, FOURTH):
         write_chunks_and_fields(project)
         jobs = SINCE_FIFTH | jobs
+    if commit not in (FIRST, SECOND, THIRD, FOURTH, FIFTH):
+        write_seasons(project)
+        jobs = SINCE_SIXTH | jobs
     for name, settings in jobs.items():
         train = ["-m", "hpctrain.train", *settings.split(), *([] if commit == FIRST else ["run.curves=false"])]
         python(*train, f"run.dir=run-{name}", "training.max_steps=4")

@@ -231,8 +231,10 @@ def test_format_1_resumes(adopted, undisturbed, tmp_path):
     assert_same_losses(results(tmp_path), undisturbed(ranks=1))
 
 
-def test_format_2_resumes(adopted, undisturbed, tmp_path):
-    shutil.unpack_archive(Path(__file__).with_name("lightning_format_2.tar.xz"), tmp_path / "run", filter="data")
+@pytest.mark.parametrize("number", [2, 3])
+def test_a_later_format_resumes(adopted, undisturbed, tmp_path, number):
+    archive = Path(__file__).with_name(f"lightning_format_{number}.tar.xz")
+    shutil.unpack_archive(archive, tmp_path / "run", filter="data")
     assert adopted("teacher", ranks=1).count(BATCH) == 14
     assert_same_losses(results(tmp_path), undisturbed("teacher", ranks=1))
 

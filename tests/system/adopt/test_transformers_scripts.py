@@ -219,9 +219,12 @@ def test_a_checkpoint_of_format_1_is_resumed(plain, adopted):
     assert adopted.read()[0]["loss"] == pytest.approx(plain.read()[0]["loss"], rel=1e-4)  # processors round differently
 
 
-def test_a_checkpoint_of_format_2_with_the_trainers_folder_is_resumed(plain, adopted):
-    shutil.unpack_archive(Path(__file__).with_name("transformers_format_2.tar.xz"), adopted.path / "run", filter="data")
-    case = {**CASES["one_rank"], "features": "own_state"}
+@pytest.mark.parametrize(("number", "features"), [(2, "own_state"), (3, "distilling")])
+def test_a_checkpoint_of_a_later_format_is_resumed(plain, adopted, number, features):
+    """That of format 2 has a folder of the Trainer, and that of 3 a teacher outside the model."""
+    archive = Path(__file__).with_name(f"transformers_format_{number}.tar.xz")
+    shutil.unpack_archive(archive, adopted.path / "run", filter="data")
+    case = {**CASES["one_rank"], "features": features}
     assert adopted.start(**case) == plain.start(**case) == 0
     assert adopted.seen() == [line for line in plain.seen() if int(line.split()[0]) >= 1]
     assert adopted.read()[0]["loss"] == pytest.approx(plain.read()[0]["loss"], rel=1e-4)
