@@ -24,6 +24,8 @@ OTHER_COMMANDS = {
     "own_model.py": f"{TRAIN} model.factory=own_model:network training.max_steps=30",
     "optuna_search.py": "optuna_search.py model.engine=numpy training.max_steps=30 --rounds 1",
     "tune_gpt2.toml": f"{TRAIN} tune_gpt2.toml training.max_steps=2",
+    # The cut would be timed, and it changes the rounding.
+    "pipeline_gpt.toml": f"{TRAIN} pipeline_gpt.toml training.max_steps=30 parallel.cut=[3,5,7]",
     "my_task.py": "",  # its job file runs it
 }
 OTHER_RANKS = {"optuna_search.py": 0, "plain_loop.py": 0, "in_simulation.py": 3, "pipeline_gpt.toml": 4}
