@@ -270,6 +270,7 @@ def test_a_failure_of_the_check_costs_nothing(group, start, monkeypatch, capfd):
     assert (resumed.result, resumed.run.info.first_step) == (expected, 6)
 
 
+@pytest.mark.outside_core
 def test_with_privacy_nothing_depends_on_the_data(group, start):
     edits = {
         "# updated": "schedule.step(); gain += x.sum().item() / 1000",
