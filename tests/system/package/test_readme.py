@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 RUNNABLE = re.compile(r"^```(sh|console) runnable\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-SECONDS = 120.0  # for one command, on a very busy machine
+SECONDS = 300.0  # for one command on a very busy machine; a rehearsal makes nine launches
 ROOT = Path(__file__).parents[3]
 TUTORIAL = ROOT / "docs" / "tutorial.md"
 OTHER_PAGES = [
