@@ -55,7 +55,8 @@ setup(
         "data": ["h5py>=3.11", "pillow>=10", "pyarrow>=16"],
         "fields": [
             "cftime>=1.6.3",
-            "h5py>=3.11",
+            # It only checks files, and has no wheel for Python 3.15.
+            "h5py>=3.11; python_version < '3.15'",
             "matplotlib>=3.8.4",
             "netCDF4>=1.7.2",
             "torch>=2.8.0a0",

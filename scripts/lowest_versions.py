@@ -13,7 +13,7 @@ def user_requirements() -> list[str]:
     for extra, packages in ast.literal_eval(keywords["extras_require"]).items():
         if extra not in FOR_DEVELOPERS:
             requirements += packages
-    return requirements
+    return [requirement.partition(";")[0] for requirement in requirements]
 
 
 def lowest_versions() -> dict[str, tuple[int, ...]]:

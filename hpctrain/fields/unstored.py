@@ -41,6 +41,10 @@ def add_unstored(unstored: Unstored, file: Path, codings: Mapping[str, Coding]) 
                     # A coordinate may have its name from data.dimensions.
                     if (dataset := opened.get(RENAMED + name, opened.get(name))) is not None:
                         unstored.add_dataset(dataset, file, coding)
+    elif codings and file.is_file():
+        with file.open("rb") as stream:
+            if stream.read(3) != b"CDF":
+                unstored.doubts.append("netCDF-4 files are not checked for values that were never stored: install h5py")
 
 
 def _stored_chunks(array: Any, folder: Path) -> np.ndarray:

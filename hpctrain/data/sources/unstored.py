@@ -186,6 +186,7 @@ def _ranges(is_chosen: np.ndarray, height: int, num_rows: int) -> str:
 
 def _first_of(sentences: list[str]) -> list[str]:
     """A thousand files may all lack something."""
+    sentences = [*dict.fromkeys(sentences)]
     if len(sentences) <= _MOST_NOTES:
         return sentences
     return [*sentences[:_MOST_NOTES], f"values were never stored in {len(sentences) - _MOST_NOTES:,} more such cases"]

@@ -2,7 +2,6 @@
 
 from pathlib import Path
 
-import h5py
 import numpy as np
 import pandas as pd
 import pytest
@@ -175,6 +174,7 @@ def test_variables_may_lie_in_groups(name):
 
 
 def test_hdf5_that_names_only_some_axes_is_refused():
+    h5py = pytest.importorskip("h5py")
     with h5py.File("a.h5", "w") as file:
         file["time"], file["a"] = np.arange(30), weather().t2m.values
         file["time"].make_scale("time")
@@ -184,6 +184,7 @@ def test_hdf5_that_names_only_some_axes_is_refused():
 
 
 def test_plain_hdf5_with_simulations_and_components():
+    h5py = pytest.importorskip("h5py")
     random = np.random.default_rng(0)
     density, velocity, wall = (random.normal(size=shape) for shape in [(3, 9, 6, 6), (3, 9, 6, 6, 2), (3, 6, 6)])
     with h5py.File("flow.hdf5", "w") as file:

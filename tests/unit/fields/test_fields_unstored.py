@@ -2,9 +2,9 @@
 
 import os
 import shutil
+import sys
 from pathlib import Path
 
-import h5py
 import netCDF4
 import numpy as np
 import pytest
@@ -12,6 +12,8 @@ import zarr
 from support.fields import weather
 
 from hpctrain import DataError, FieldWindows
+
+h5py = pytest.importorskip("h5py")
 
 PACKING = {"dtype": "i2", "scale_factor": 0.01, "add_offset": 273.15, "_FillValue": -32767}
 
@@ -84,6 +86,16 @@ def test_a_virtual_dataset_with_an_absent_or_wider_source_is_refused(name, probl
             dimension.attach_scale(file[name])
     with pytest.raises(DataError, match=problem):
         notes("a.nc")
+
+
+def test_without_h5py_one_note_says_that_files_are_not_checked(monkeypatch):
+    Path("data").mkdir()
+    for first in range(0, 30, 6):
+        weather().isel(time=slice(first, first + 6)).to_netcdf(f"data/{first:02}.nc")
+    weather()[["t2m"]].to_netcdf("classic.nc", format="NETCDF3_64BIT")
+    monkeypatch.setitem(sys.modules, "h5py", None)
+    assert notes("data") == ["netCDF-4 files are not checked for values that were never stored: install h5py"]
+    assert not notes("classic.nc")
 
 
 def test_a_short_raw_file_is_named():
