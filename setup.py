@@ -55,12 +55,12 @@ setup(
         "data": ["h5py>=3.11", "pillow>=10", "pyarrow>=16"],
         "fields": [
             "cftime>=1.6.3",
-            # It only checks files, and has no wheel for Python 3.15.
-            "h5py>=3.11; python_version < '3.15'",
+            # It only checks files, and has no wheel for Python 3.15. Older wheels clash with netCDF4's HDF5.
+            "h5py>=3.12.1; python_version < '3.15'",
             "matplotlib>=3.8.4",
             "netCDF4>=1.7.2",
             "torch>=2.8.0a0",
-            "xarray>=2025.1.2",
+            "xarray>=2025.3",  # earlier ones cannot open the groups of a Zarr store
             "zarr>=3.0.8",
         ],
         # HTTP and WebHDFS; other stores have packages of their own, which the error for a missing one names.

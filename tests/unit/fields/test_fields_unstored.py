@@ -38,7 +38,7 @@ def write_store(version, **encoding):
     [
         (2, PACKING, "2.0.1", "count as missing"),
         (3, PACKING, "c/2/0/1", "are read as 273.15"),
-        (3, {}, "c/2/0/1", "count"),
+        (2, {}, "2.0.1", "count"),  # as NaN, which an old xarray does not write as the fill value of version 3
     ],
 )
 def test_a_lost_chunk_of_zarr_is_named(version, encoding, lost, meaning, capsys):
