@@ -166,7 +166,8 @@ def test_the_layout_of_the_files_changes_no_window(layout, decoded_copy):
         torch.testing.assert_close(
             stacked(windows), stacked(expected), atol=2e-4 if "packed" in layout else 1e-5, rtol=0
         )
-        assert notes(windows) == (NO_TIMES if layout == "no coordinate" else "")
+        of_layout = [note for note in windows.period.series.notes if not note.endswith("install h5py")]
+        assert of_layout == ([NO_TIMES] if layout == "no coordinate" else [])
 
 
 def test_a_coordinate_in_float64_does_not_widen_the_states():
