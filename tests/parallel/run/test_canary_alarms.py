@@ -49,7 +49,7 @@ def as_one_process(monkeypatch):
 def restore(world, run, *settings):
     """Check the canary as `evaluate` does, without its pass over the data."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("hpctrain.train.scores.score.score", lambda *_: None)
+        patch.setattr("hpctrain.inference.kind_commands.score", lambda *_: None)
         patch.setattr(Evaluation, "of", lambda *_: Evaluation(0, [], {}))
         assert command(world, "evaluate", run, *settings) == 0
 
