@@ -133,6 +133,14 @@ def world(request: pytest.FixtureRequest) -> World:
     return request.config.stash[JOINED][request.param]
 
 
+@pytest.fixture(scope="session", autouse=True)
+def no_stall_watch() -> Iterator[None]:
+    """Its thread would outlive the test whose job starts it, and its messages could count in the traffic of others."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("hpctrain.launch.watchdog.Watchdog.watch_stalls", lambda *_: None)
+        yield
+
+
 @pytest.fixture(scope="session")
 def group(world: World) -> Group:
     """All ranks of the world."""
