@@ -2,6 +2,7 @@
 
 import shutil
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -82,8 +83,13 @@ def test_score_adds_the_metrics_that_fit(world, tmp_path, folder, loss, model):
             f"data.normalize_targets={'standard' if loss == 'mse' else 'none'}",
         ],
     )
-    scores = score(trainer_of(job, world, tmp_path), job, pytest.fail)
-    alone = score(trainer_of(job, replace(world, group=world.group.alone()), tmp_path), job, pytest.fail)
+
+    def scores_on(ranks):
+        trainer = trainer_of(job, ranks, tmp_path)
+        part = {name: getattr(trainer, name) for name in ("synchronizer", "engine", "data", "test_loader")}
+        return score(SimpleNamespace(**part, task=None), job, pytest.fail)
+
+    scores, alone = scores_on(world), scores_on(replace(world, group=world.group.alone()))
     assert scores.samples == 60
     assert scores.figures == pytest.approx(alone.figures, abs=1e-6, rel=1e-6)
     if loss == "mse":
