@@ -19,14 +19,18 @@ def study() -> bytes:
     browser = _chromium()
     with folder_with_job("digits_cnn"):
         job = "digits_cnn.toml model.engine=numpy training.batch_size=512"
-        hpctrain(f"study {job} --ranks 1,2 --mode strong --repeats 3 --steps 60 --out study")
+        hpctrain(f"study {job} --ranks 1,2 --mode strong --repeats 7 --steps 200 --out study")
+        page = Path("study/report.html")
+        # Its commands name the temporary folder.
+        text = page.read_text(encoding="utf-8").replace(f"cd {Path.cwd()} &amp;&amp; ", "")
+        page.write_text(text.replace(f"{Path.cwd()}/", ""), encoding="utf-8")
         hidden = [
             "header p:last-of-type",  # it has the date
             # The whole report is many screens long: keep its answer, and its first and last chart.
             "#paragraph, blockquote, #form, #strong ~ *, #strong .scroll, footer",
             "#strong figure:not(:first-child, :last-child)",
         ]
-        return _screenshot(browser, Path("study/report.html"), ", ".join(hidden))
+        return _screenshot(browser, page, ", ".join(hidden))
 
 
 def comparison() -> bytes:
