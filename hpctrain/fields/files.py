@@ -197,11 +197,16 @@ def _small_cache() -> Iterator[None]:
         netCDF4.set_chunk_cache(*before)
 
 
+def is_classic(file: Path) -> bool:
+    """Whether a netCDF file has one of the formats before netCDF-4."""
+    with file.open("rb") as opened:
+        return opened.read(3) == b"CDF"
+
+
 def _check_length(file: Path, dataset: Any) -> None:
     """The netCDF library reads the lost end of a classic file as zeros."""
-    with file.open("rb") as opened:
-        if opened.read(3) != b"CDF":
-            return
+    if not is_classic(file):
+        return
     variables = dataset.variables.values()
     needed = sum(variable.size * variable.encoding.get("dtype", variable.dtype).itemsize for variable in variables)
     if file.stat().st_size < needed:

@@ -15,6 +15,7 @@ import numpy as np
 from hpctrain.data.sources.catalog import note_progress
 from hpctrain.data.sources.netcdf import RENAMED, Coding
 from hpctrain.data.sources.unstored import Unstored, chunk_grid, lack_of_chunks
+from hpctrain.fields.files import is_classic
 
 _NO_OFFSET = 2**64 - 1  # in the index of a shard, for a chunk that it does not have
 
@@ -41,10 +42,8 @@ def add_unstored(unstored: Unstored, file: Path, codings: Mapping[str, Coding]) 
                     # A coordinate may have its name from data.dimensions.
                     if (dataset := opened.get(RENAMED + name, opened.get(name))) is not None:
                         unstored.add_dataset(dataset, file, coding)
-    elif codings and file.is_file():
-        with file.open("rb") as stream:
-            if stream.read(3) != b"CDF":
-                unstored.doubts.append("netCDF-4 files are not checked for values that were never stored: install h5py")
+    elif codings and file.is_file() and not is_classic(file):
+        unstored.doubts.append("netCDF-4 files are not checked for values that were never stored: install h5py")
 
 
 def _stored_chunks(array: Any, folder: Path) -> np.ndarray:

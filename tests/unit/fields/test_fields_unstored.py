@@ -1,5 +1,6 @@
 """Fields name the values that their files have never stored, and the files that they do not read."""
 
+import json
 import os
 import shutil
 import sys
@@ -13,14 +14,18 @@ from support.fields import weather
 
 from hpctrain import DataError, FieldWindows
 
-h5py = pytest.importorskip("h5py")
-
 PACKING = {"dtype": "i2", "scale_factor": 0.01, "add_offset": 273.15, "_FillValue": -32767}
 
 
 @pytest.fixture(autouse=True)
 def in_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def h5py():
+    """The extra `fields` lacks it on a Python for which it has no wheel."""
+    return pytest.importorskip("h5py")
 
 
 def notes(path, name="t2m"):
@@ -38,7 +43,7 @@ def write_store(version, **encoding):
     [
         (2, PACKING, "2.0.1", "count as missing"),
         (3, PACKING, "c/2/0/1", "are read as 273.15"),
-        (2, {}, "2.0.1", "count"),  # as NaN, which an old xarray does not write as the fill value of version 3
+        (2, {}, "2.0.1", "count"),
     ],
 )
 def test_a_lost_chunk_of_zarr_is_named(version, encoding, lost, meaning, capsys):
@@ -49,6 +54,15 @@ def test_a_lost_chunk_of_zarr_is_named(version, encoding, lost, meaning, capsys)
     assert capsys.readouterr().err == f"note: {note}\n"
 
 
+def test_a_lost_chunk_of_version_3_whose_fill_value_is_nan_counts_as_missing():
+    write_store(3)
+    metadata = Path("a.zarr/t2m/zarr.json")  # an old xarray writes 0 there
+    metadata.write_text(json.dumps(json.loads(metadata.read_text()) | {"fill_value": "NaN"}))
+    Path("a.zarr/t2m/c/2/0/1").unlink()
+    (note,) = notes("a.zarr")
+    assert '"t2m" lacks 1 of 16 chunks, the first at [8, 0, 5], in the rows 8 to 11. These values count' in note
+
+
 def test_lost_shards_and_chunks_that_a_shard_lacks_are_named():
     write_store(3, shards=(12, 7, 10), **PACKING)
     shutil.rmtree("a.zarr/t2m/c/2")
@@ -57,7 +71,7 @@ def test_lost_shards_and_chunks_that_a_shard_lacks_are_named():
 
 
 @pytest.mark.parametrize("fill", [None, False])
-def test_a_half_written_netcdf_file(fill):
+def test_a_half_written_netcdf_file(fill, h5py):
     weather()[["sst"]].to_netcdf("a.nc")
     with netCDF4.Dataset("a.nc", "a") as file:
         variable = file.createVariable("t2m", "i2", ("time", "lat", "lon"), chunksizes=(3, 7, 9), fill_value=fill)
@@ -74,7 +88,7 @@ def test_a_half_written_netcdf_file(fill):
     ("name", "problem"),
     [("other.h5", r"has values in part\.h5, which does not exist"), ("part.h5", "values of different rows are mixed")],
 )
-def test_a_virtual_dataset_with_an_absent_or_wider_source_is_refused(name, problem):
+def test_a_virtual_dataset_with_an_absent_or_wider_source_is_refused(name, problem, h5py):
     with h5py.File(name, "w") as file:
         file["t2m"] = np.ones((30, 7, 11), "f4")
     layout = h5py.VirtualLayout((30, 7, 9), "f4")
@@ -98,7 +112,7 @@ def test_without_h5py_one_note_says_that_files_are_not_checked(monkeypatch):
     assert not notes("classic.nc")
 
 
-def test_a_short_raw_file_is_named():
+def test_a_short_raw_file_is_named(h5py):
     weather()[["sst"]].to_netcdf("a.nc")
     with h5py.File("a.nc", "a") as file:
         variable = file.create_dataset("t2m", data=weather().t2m.values, external="raw.bin")
@@ -109,7 +123,7 @@ def test_a_short_raw_file_is_named():
     assert "of raw.bin, which has only 800 bytes. These values are read as 0" in notes("a.nc")[0]
 
 
-def test_a_compression_that_netcdf_lacks_is_named():
+def test_a_compression_that_netcdf_lacks_is_named(h5py):
     weather()[["sst"]].to_netcdf("a.nc")
     with h5py.File("a.nc", "a") as file:
         variable = file.create_dataset("t2m", data=np.ones((30, 7, 9)), compression="lzf")
@@ -119,7 +133,7 @@ def test_a_compression_that_netcdf_lacks_is_named():
         notes("a.nc")
 
 
-def test_files_that_are_left_out_are_counted():
+def test_files_that_are_left_out_are_counted(h5py):
     Path("data").mkdir()
     for name in ("a.nc", "b.nc.part", "c.h5"):
         weather().to_netcdf(f"data/{name}")
@@ -127,7 +141,7 @@ def test_files_that_are_left_out_are_counted():
     assert not notes("data/c.h5")
 
 
-def test_a_valid_range_that_is_ignored_is_named():
+def test_a_valid_range_that_is_ignored_is_named(h5py):
     weather()[["t2m"]].to_netcdf("a.nc", encoding={"t2m": PACKING})
     assert not notes("a.nc")
     shutil.copy("a.nc", "b.nc")

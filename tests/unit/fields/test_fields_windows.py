@@ -1,5 +1,6 @@
 """Fields give the same windows however they are stored, and what cannot be a series is refused by its cause."""
 
+from importlib.util import find_spec
 from pathlib import Path
 
 import numpy as np
@@ -166,7 +167,9 @@ def test_the_layout_of_the_files_changes_no_window(layout, decoded_copy):
         torch.testing.assert_close(
             stacked(windows), stacked(expected), atol=2e-4 if "packed" in layout else 1e-5, rtol=0
         )
-        of_layout = [note for note in windows.period.series.notes if not note.endswith("install h5py")]
+        of_layout = windows.period.series.notes
+        if not find_spec("h5py"):
+            of_layout = [note for note in of_layout if not note.endswith("install h5py")]
         assert of_layout == ([NO_TIMES] if layout == "no coordinate" else [])
 
 
