@@ -17,6 +17,7 @@ from hpctrain.data.sources.files import HIDDEN, FolderListing, Place, reading
 from hpctrain.data.sources.hdf5_filters import filters_in, lacking_filters, plugin_folder
 from hpctrain.data.sources.netcdf import Coding, default_fill
 from hpctrain.errors import DataError, EnvironmentProblem
+from hpctrain.fields.classic_netcdf import check_length, is_classic
 from hpctrain.fields.dimensions import is_time_name
 from hpctrain.fields.naming import flattened, variables_by_path
 from hpctrain.fields.times import with_units_of_days
@@ -116,6 +117,8 @@ def open_file(file: Path, selection: Opening | None = None) -> Any:
             stored = xarray.open_dataset(file, **options)
         except AttributeError as error:  # how netCDF4 fails for such a file
             raise ValueError(f"{error}. If only some axes of an HDF5 dataset have a scale, give all one") from error
+        if engine == "netcdf4" and is_classic(file):
+            check_length(file)
         groups, names = {"/": stored}, selection.names if selection else []
         if not any(name in stored.variables for name in names) or any("/" in name for name in names):
             stored.close()
@@ -125,8 +128,6 @@ def open_file(file: Path, selection: Opening | None = None) -> Any:
             for name in filter(is_time_name, map(str, stored.variables)):
                 with_units_of_days(stored.variables[name])
         dataset = xarray.decode_cf(stored, decode_times=False, decode_timedelta=False)
-        if engine == "netcdf4":
-            _check_length(file, dataset)
         dataset = with_coordinates(dataset)
         if selection and (positions := selection.in_space(dataset, file)):
             dataset, stored = dataset.isel(positions), stored.isel(positions)
@@ -195,25 +196,6 @@ def _small_cache() -> Iterator[None]:
         yield
     finally:
         netCDF4.set_chunk_cache(*before)
-
-
-def is_classic(file: Path) -> bool:
-    """Whether a netCDF file has one of the formats before netCDF-4."""
-    with file.open("rb") as opened:
-        return opened.read(3) == b"CDF"
-
-
-def _check_length(file: Path, dataset: Any) -> None:
-    """The netCDF library reads the lost end of a classic file as zeros."""
-    if not is_classic(file):
-        return
-    variables = dataset.variables.values()
-    needed = sum(variable.size * variable.encoding.get("dtype", variable.dtype).itemsize for variable in variables)
-    if file.stat().st_size < needed:
-        raise DataError(
-            f"{file} is incomplete: it has {file.stat().st_size:,} bytes, but its variables need {needed:,}. Copy it "
-            "again"
-        )
 
 
 class OpenFiles:

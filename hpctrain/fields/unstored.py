@@ -15,7 +15,7 @@ import numpy as np
 from hpctrain.data.sources.catalog import note_progress
 from hpctrain.data.sources.netcdf import RENAMED, Coding
 from hpctrain.data.sources.unstored import Unstored, chunk_grid, lack_of_chunks
-from hpctrain.fields.files import is_classic
+from hpctrain.fields.classic_netcdf import is_classic
 
 _NO_OFFSET = 2**64 - 1  # in the index of a shard, for a chunk that it does not have
 
