@@ -73,7 +73,7 @@ def module_of(command: str) -> str:
 
 
 def _usage() -> str:
-    lines = ["usage: hpctrain COMMAND ...", "       python -m hpctrain COMMAND ..."]
+    lines = ["usage: hpctrain COMMAND ...", "       python -m hpctrain COMMAND ...", "       hpctrain --version"]
     for title, group in _GROUPS.items():
         lines += ["", f"{title}:"]
         lines += [f"  {name:<12}{meaning}" for name, meaning in group.items()]
