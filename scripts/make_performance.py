@@ -69,7 +69,8 @@ NAMES = {
     "async_save": "`async_save`",
     "async_save_cached": "`async_save`",
 }
-NAMES |= {f"{mpi} {way}": mpi for mpi in ("Open MPI", "MPICH", "Intel MPI") for way in ("in place", "out")}
+WAYS_OF_MPI = ("in place", "in pieces", "out")
+NAMES |= {f"{mpi} {way}": mpi for mpi in ("Open MPI", "MPICH", "Intel MPI") for way in WAYS_OF_MPI}
 
 
 @dataclass(frozen=True)
@@ -200,7 +201,7 @@ def goodput() -> str:
 DDP = ["ddp", "ddp_tuned", "ddp_zero"]
 TRL = ["trl", "trl_returning"]
 DATA_LOADERS = ["DataLoader", "DataLoader, all chunks cached", "DataLoader, in memory", "DataLoader, cached"]
-MPIS = [*(name for name in NAMES if name.endswith((" in place", " out"))), "Gloo"]
+MPIS = [*(name for name in NAMES if name.endswith(WAYS_OF_MPI)), "Gloo"]
 STEP = Pair("step_time/result", "{model}", DDP)
 MAIN_STEP = Pair("main_step/result", "{ranks}", DDP)
 INPUT = Pair("input/result", "{data}", DATA_LOADERS, unit="s")
@@ -295,7 +296,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "collectives": partial(
         compare,
-        replace(ALL_REDUCE, only={"size": ["4 B", "64 KiB", "1 MiB", "16 MiB", "64 MiB"]}),
+        replace(ALL_REDUCE, only={"size": ["4 B", "64 KiB", "1 MiB", "16 MiB"]}),
         replace(ALL_REDUCE, title="{size} in a `shared_array`", ours="hpctrain window out", only={"size": ["16 MiB"]}),
     ),
     "own_mpi": partial(

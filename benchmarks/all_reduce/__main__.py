@@ -1,10 +1,10 @@
 """How long does it take to sum an array over the ranks of one node?
 
 Arrays of float32, in place or into another array (out). Open MPI, MPICH and Intel MPI by mpi4py on private buffers,
-Gloo by torch.distributed, and hpctrain: on arrays in memory that the node shares, with the sum in an array that the
-node has once (window out) or in place; on private arrays, by the algorithm that it chooses (auto); and beside that the
-MPI's own all-reduce, reached through the same communicator (native). The yard-stick is the time to read the arrays of
-all ranks and to write one, shared out among the ranks, with no sum and no waiting.
+also in pieces of 2 MiB, Gloo by torch.distributed, and hpctrain: on arrays in memory that the node shares, with the sum
+in an array that the node has once (window out) or in place; on private arrays, by the algorithm that it chooses (auto);
+and beside that the MPI's own all-reduce, reached through the same communicator (native). The yard-stick is the time to
+read the arrays of all ranks and to write one, shared out among the ranks, with no sum and no waiting.
 
 Microseconds of one call out of many in a row, on the slowest rank. Every repeat launches every MPI once: ratios are
 taken inside a repeat. Each sum is checked, number by number, before it is measured. algbw is the size over the time,
@@ -32,7 +32,7 @@ from benchmarks.harness.summary import Row
 SIZES = "4,64,1KiB,4KiB,16KiB,64KiB,256KiB,1MiB,4MiB,16MiB,64MiB"
 LONGEST_SECONDS = 300.0  # of one launch: what takes longer hangs
 
-PEER_FORMS = {"mpi_in_place": "in place", "mpi_out": "out"}
+PEER_FORMS = {"mpi_in_place": "in place", "mpi_in_pieces": "in pieces", "mpi_out": "out"}
 OURS = {
     "window_out": "hpctrain window out",
     "window_in_place": "hpctrain window in place",

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     import hpctrain
 
 PIECE = 2**15  # elements that the yard-stick moves at a time: 128 KiB, which stay in a core's cache
+MPI_PIECE = 2**19  # elements: the 2 MiB that hpctrain's `native` passes to MPI at a time
 
 
 @dataclass(frozen=True)
@@ -41,6 +42,18 @@ def mpi_in_place(length: int) -> Reducer:
     """MPI_Allreduce of a private buffer, in place."""
     array = np.zeros(length, np.float32)
     return Reducer(array, array, lambda: MPI.COMM_WORLD.Allreduce(MPI.IN_PLACE, array))
+
+
+def mpi_in_pieces(length: int) -> Reducer:
+    """The same, with a call for each piece of a long buffer, as hpctrain makes them."""
+    array = np.zeros(length, np.float32)
+    pieces = [array[start : start + MPI_PIECE] for start in range(0, length, MPI_PIECE)]
+
+    def all_reduce() -> None:
+        for piece in pieces:
+            MPI.COMM_WORLD.Allreduce(MPI.IN_PLACE, piece)
+
+    return Reducer(array, array, all_reduce)
 
 
 def mpi_out(length: int) -> Reducer:
@@ -124,6 +137,7 @@ REDUCERS: Mapping[str, Callable[[int], Reducer]] = {
     maker.__name__: maker
     for maker in (
         mpi_in_place,
+        mpi_in_pieces,
         mpi_out,
         gloo,
         window_out,
