@@ -63,6 +63,7 @@ def test_fields_refuse_a_file_wherever_it_is_cut(file_format, unlimited, tmp_pat
     FieldWindows.split(str(file), "t2m", decoded_copy="none")
     num_bytes = file.stat().st_size
     for length in (num_bytes - 4, num_bytes - 4000, 3000, 40, 8):
-        os.truncate(file, length)
-        with pytest.raises(DataError, match=r"a\.nc (is incomplete|cannot be read)"):
-            FieldWindows.split(str(file), "t2m", decoded_copy="none")
+        cut = tmp_path / f"{length}.nc"  # HDF5 does not look again at a file that this process still has open
+        cut.write_bytes(file.read_bytes()[:length])
+        with pytest.raises(DataError, match=rf"{length}\.nc (is incomplete|cannot be read)"):
+            FieldWindows.split(str(cut), "t2m", decoded_copy="none")
