@@ -8,10 +8,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from statistics import mode
 
+from benchmarks.all_reduce import __main__ as all_reduce
 from benchmarks.campaign.parts import PARTS
 from benchmarks.goodput import lost_time
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.page import SCALES, digits, markdown
+from benchmarks.harness.peers import MPIS
 from benchmarks.harness.result_files import KEPT, read_environment, read_measurements
 from benchmarks.harness.samples import read_samples
 from benchmarks.harness.summary import Spread, summarise
@@ -69,8 +71,7 @@ NAMES = {
     "async_save": "`async_save`",
     "async_save_cached": "`async_save`",
 }
-WAYS_OF_MPI = ("in place", "in pieces", "out")
-NAMES |= {f"{mpi} {way}": mpi for mpi in ("Open MPI", "MPICH", "Intel MPI") for way in WAYS_OF_MPI}
+NAMES |= {f"{mpi} {form}": mpi for mpi in MPIS.values() for form in all_reduce.PEER_FORMS.values()}
 
 
 @dataclass(frozen=True)
@@ -201,14 +202,13 @@ def goodput() -> str:
 DDP = ["ddp", "ddp_tuned", "ddp_zero"]
 TRL = ["trl", "trl_returning"]
 DATA_LOADERS = ["DataLoader", "DataLoader, all chunks cached", "DataLoader, in memory", "DataLoader, cached"]
-MPIS = [*(name for name in NAMES if name.endswith(WAYS_OF_MPI)), "Gloo"]
 STEP = Pair("step_time/result", "{model}", DDP)
 MAIN_STEP = Pair("main_step/result", "{ranks}", DDP)
 INPUT = Pair("input/result", "{data}", DATA_LOADERS, unit="s")
 TUNING = Pair("finetune/result", "distilgpt2", TRL)
 SHARDED = Pair("sharded_parameters/result", "sharded {model}", ["fully_shard"], {"clock": ["wall"]})
 HOST = Pair("host_overhead/result", "{mesh}", ["ddp", "fully_shard", "dtensor", "torch_1f1b"])
-ALL_REDUCE = Pair("all_reduce/result", "{size}", MPIS, ours="hpctrain auto", unit="us")
+ALL_REDUCE = Pair("all_reduce/result", "{size}", all_reduce.PEERS, ours="hpctrain auto", unit="us")
 RING = Pair("hosts_all_reduce/result", "{size}, {link}", ["Open MPI", "Open MPI ring", "Gloo"], ours="hpctrain auto")
 HOSTS = Pair("hosts_step_time/result", "{link}", DDP)
 PIPELINE = Pair("pipeline/result", "GPT in a pipeline, {link}", ["torch_1f1b"], ours="hpctrain_1f1b")
