@@ -21,8 +21,8 @@ from hpctrain.data.order import (
     SampleOrder,
     batch_of,
     epoch_order,
+    held_in_order,
     ids_at,
-    interleaved_batch,
     num_batches,
 )
 from hpctrain.data.prefetch import ahead
@@ -116,6 +116,7 @@ class Loader:
         self._seed, self._shuffle = seed, shuffle
         self._prefetch, self.has_thread = prefetch, prefetch > 0
         self._chunks = dataset.chunks
+        self._held_order: tuple[int, Indices, Indices] | None = None
         self.lanes = self._lanes_of(self._chunks, 0) if self._chunks else None
 
     @property
@@ -150,6 +151,8 @@ class Loader:
         Close the iterator (or delete it) to stop early; the background thread ends with it.
         """
         self.error = None
+        if self._dataset.held is not None and not self.draw:
+            return self._read_all(self._held_epoch(self._dataset.held, number, start, stop))
         places = self._epoch(number, start, stop)
         if self._chunks:
             order = ChunkOrder(self._lanes_of(self._chunks, number), self._seed, number)
@@ -163,6 +166,8 @@ class Loader:
         they are read in chunks: in the order of the file, all ranks would read the same chunk.
         """
         self.error = None
+        if self._dataset.held is not None:
+            return self._read_all(self._held_evaluation(self._dataset.held, batch_size))
         places = self._evaluation(batch_size)
         if self._chunks:
             order = ChunkOrder(Lanes(self._chunks.bounds, batch_size, self._chunks.most_kept), 0, 0)
@@ -192,10 +197,32 @@ class Loader:
         dataset = cast(Dataset, self._dataset)
         return ChunkBuffer(dataset.read_and_keep if keeps_all else dataset.read, lanes, num_slots)
 
+    def _order_of(self, epoch: int) -> Indices | LazyIndices:
+        if self._shuffle and not self.draw and not self.lanes:
+            return epoch_order(len(self._dataset), self._seed, epoch, self._order)
+        return RowRange(0, len(self._dataset))
+
+    def _held_epoch(self, held: Indices, number: int, start: int, stop: int | None) -> Iterator[BatchPlace]:
+        if self._held_order is None or self._held_order[0] != number:  # evaluations may interrupt an epoch
+            ids, positions = held_in_order(self._order_of(number), held)
+            ends = np.arange(self.batches_per_epoch + 1) * self.batch_size
+            self._held_order = number, ids, positions.searchsorted(ends)
+            del positions
+        _, ids, cuts = self._held_order
+        for index in range(self.batches_per_epoch)[start:stop]:
+            batch = batch_of(len(self._dataset), self.batch_size, index)
+            yield BatchPlace(ids[cuts[index] : cuts[index + 1]], len(batch), number, index)
+
+    def _held_evaluation(self, held: Indices, batch_size: int) -> Iterator[BatchPlace]:
+        """Of n batches, each has every n-th sample. Neighbours are on the same rank, and all ranks need work."""
+        count = self.evaluation_length(batch_size)
+        ids = held[np.argsort(held % count, kind="stable")]
+        cuts = (ids % count).searchsorted(np.arange(count + 1))
+        for index in range(count):
+            yield BatchPlace(ids[cuts[index] : cuts[index + 1]], len(range(index, len(self._dataset), count)), 0, index)
+
     def _epoch(self, number: int, start: int, stop: int | None) -> Iterator[BatchPlace]:
-        length, share = len(self._dataset), self._share
-        is_shuffled = self._shuffle and not self.draw and not self.lanes
-        order = epoch_order(length, self._seed, number, self._order) if is_shuffled else RowRange(0, length)
+        length, share, order = len(self._dataset), self._share, self._order_of(number)
         for index in range(self.batches_per_epoch)[start:stop]:
             key = number
             if self.draw:
@@ -206,10 +233,7 @@ class Loader:
     def _evaluation(self, batch_size: int) -> Iterator[BatchPlace]:
         length = len(self._dataset)
         for index in range(self.evaluation_length(batch_size)):
-            if self._dataset.held is None:
-                batch = batch_of(length, batch_size, index)  # neighbours are close on disk
-            else:
-                batch = interleaved_batch(length, batch_size, index)  # neighbours are on the same rank
+            batch = batch_of(length, batch_size, index)
             for part in self._parts[: max(1, len(batch) - self._parts.start)]:  # the others have no sample
                 share = self._even_share(len(batch), range(part, part + 1))
                 yield BatchPlace(self._mine(RowRange(0, length), batch, share), len(batch), 0, index)

@@ -17,13 +17,14 @@ from typing import Literal
 
 import numpy as np
 
-from hpctrain.data.rows import LazyIndices, RowRange, Rows, RowsExcept, TiledRows, hashed
+from hpctrain.data.rows import LazyIndices, RowRange, Rows, RowsExcept, TiledRows, chunks_of, hashed
 
 MOST_SORTED = 2**20
 """Sorting so many samples takes about 30 MB, and makes all orders equally likely."""
 _WORD = 2**64
 _ROUNDS = 6
 _MOST_IN_PATTERN = 2**16
+_IDS_IN_CACHE = 2**14  # of the processor
 
 SampleOrder = Literal["auto", "sorted", "chunks"]
 """The setting `data.order`. "chunks" is "auto" for all but the order of an epoch; see `hpctrain.data.rounds`."""
@@ -61,10 +62,24 @@ class FeistelPermutation(LazyIndices):
         return self._length
 
     def _at(self, positions: Indices) -> Indices:
-        numbers = self._permuted(positions.astype(np.uint64))  # the square may exceed int64
+        return self._walk(self._permuted, positions)
+
+    def positions_of(self, ids: Indices) -> Indices:
+        """The inverse permutation."""
+        return self._walk(self._inverted, ids)
+
+    def _walk(self, network: Callable[[np.ndarray], np.ndarray], start: Indices) -> Indices:
+        numbers = network(start.astype(np.uint64))  # the square may exceed int64
         while (is_outside := numbers >= np.uint64(self._length)).any():
-            numbers[is_outside] = self._permuted(numbers[is_outside])
+            numbers[is_outside] = network(numbers[is_outside])
         return numbers.view(np.int64)
+
+    def _inverted(self, numbers: np.ndarray) -> np.ndarray:
+        side = np.uint64(self._side)
+        left, right = np.divmod(numbers, side)
+        for key in reversed(self._keys):
+            left, right = (right + side - hashed(left, key, self._side).view(np.uint64)) % side, left
+        return np.asarray(left * side + right)
 
     def _permuted(self, numbers: np.ndarray) -> np.ndarray:
         side = np.uint64(self._side)
@@ -101,7 +116,34 @@ def keyed_order(
     generator = np.random.Philox(key=key, counter=np.array([0, 0, 0, purpose], dtype=np.uint64))
     if not is_sorted(length, order):
         return FeistelPermutation(length, generator.random_raw(_ROUNDS).tolist())
-    return np.argsort(generator.random_raw(length), kind="stable").astype(np.int64, copy=False)
+    return _sorting_order(generator.random_raw(length))
+
+
+def _sorting_order(keys: np.ndarray) -> Indices:
+    """A stable `argsort` of uint64. Sorting the keys with their positions in the low bits is several times as fast."""
+    low_bits = np.uint64(2 ** len(keys).bit_length() - 1)
+    packed = keys & ~low_bits
+    packed |= np.arange(len(keys), dtype=np.uint64)
+    packed.sort()
+    has_ties = (packed[1:] ^ packed[:-1] <= low_bits).any()
+    packed &= low_bits
+    order = packed.view(np.int64)
+    return order[keys[order].argsort(kind="stable")] if has_ties else order
+
+
+def held_in_order(order: Indices | LazyIndices, held: Indices) -> tuple[Indices, Indices]:
+    """Some ascending ids as they come in an epoch's order, and their positions in it."""
+    if isinstance(order, np.ndarray):
+        is_held = np.zeros(len(order), bool)
+        is_held[held] = True
+        positions = np.flatnonzero(is_held[order])
+        return order[positions], positions
+    if not isinstance(order, FeistelPermutation) or not len(held):
+        return held, held
+    positions = np.concatenate([order.positions_of(ids) for ids in chunks_of(held, _IDS_IN_CACHE)])
+    ids = held[positions.argsort()]
+    positions.sort()
+    return ids, positions
 
 
 def epoch_order(length: int, seed: int, epoch: int, order: SampleOrder = "auto") -> Indices | LazyIndices:
@@ -156,11 +198,3 @@ def batch_of(length: int, batch_size: int, index: int) -> range:
 def ids_at(order: Indices | LazyIndices, positions: range) -> Indices:
     """The ids at these positions of an order."""
     return order[positions.start : positions.stop : positions.step]
-
-
-def interleaved_batch(length: int, batch_size: int, index: int) -> range:
-    """The ids of batch `index`, spread evenly over `range(length)`: the batches together contain each id once.
-
-    If every rank holds one range of the samples, such batches give all ranks work at the same time.
-    """
-    return range(index, length, num_batches(length, batch_size))

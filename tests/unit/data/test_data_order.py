@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpctrain.data.order import Purpose, batch_of, epoch_order, hold_out, interleaved_batch, keyed_order, num_batches
+from hpctrain.data.loader import Loader
+from hpctrain.data.order import Purpose, _sorting_order, batch_of, epoch_order, hold_out, keyed_order, num_batches
 
 
 @given(st.integers(0, 300), st.integers(0, 2**70), st.integers(0, 2**40))
@@ -48,9 +50,45 @@ def test_batches_cover_the_order(length: int, batch_size: int) -> None:
     batches = [order[batch_of(length, batch_size, index)] for index in range(count)]
     assert all(len(batch) == batch_size for batch in batches[:-1])
     np.testing.assert_array_equal(np.concatenate([np.empty(0, np.int64), *batches]), order)
-    spread = [interleaved_batch(length, batch_size, index) for index in range(count)]
-    assert all(0 < len(batch) <= batch_size for batch in spread)
-    np.testing.assert_array_equal(np.sort(np.concatenate([np.empty(0, np.int64), *spread])), np.arange(length))
+
+
+@given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 40))))
+def test_keys_that_are_equal_or_differ_only_in_their_low_bits_are_sorted_stably(pairs):
+    keys = np.array([high * 2**62 + low for high, low in pairs], np.uint64)
+    np.testing.assert_array_equal(_sorting_order(keys), np.argsort(keys, kind="stable"))
+
+
+class Shard:
+    chunks = None
+
+    def __init__(self, length, held):
+        self.length, self.held = length, held
+
+    def __len__(self):
+        return self.length
+
+    def read(self, ids):
+        return ids, ids
+
+
+@pytest.mark.parametrize(("length", "shuffle"), [(1, True), (1000, False), (1000, True), (2**20 + 77, True)])
+@pytest.mark.parametrize("part", [slice(0), slice(None, None, 7), slice(300, 900)])
+def test_a_rank_gets_the_samples_of_each_batch_that_it_holds(length, shuffle, part):
+    ids, batch_size = np.arange(length), length // 5 + 3
+    loader = Loader(
+        Shard(length, ids[part]), batch_size=batch_size, rank=0, size=3, seed=4, shuffle=shuffle, prefetch=0
+    )
+    count = loader.batches_per_epoch
+
+    def check(batches, global_batches):
+        for batch, whole in zip(batches, global_batches, strict=True):
+            assert batch.global_size == len(whole)
+            np.testing.assert_array_equal(batch.ids, whole[np.isin(whole, ids[part])])
+
+    for epoch, start in (0, 0), (0, 3), (1, 4):
+        order = epoch_order(length, 4, epoch) if shuffle else ids
+        check(loader.epoch(epoch, start), [order[k * batch_size : (k + 1) * batch_size] for k in range(start, count)])
+    check(loader.evaluation(batch_size), [ids[k::count] for k in range(count)])
 
 
 @given(st.integers(0, 300), st.floats(0, 0.999), st.integers(0, 2**32))
