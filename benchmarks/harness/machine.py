@@ -25,7 +25,7 @@ def describe_machine() -> Mapping[str, str | int]:
         "Python": platform.python_version(),
         **{package: _version(package) for package in PACKAGES},
         "MPI": mpi(Path(sys.executable)),
-        "git": _commit(),
+        "git": commit_of(ROOT),
     }
 
 
@@ -63,12 +63,12 @@ def _version(package: str) -> str:
         return "not installed"
 
 
-def _commit() -> str:
-    commit = _output(["git", "-C", str(ROOT), "rev-parse", "--short=12", "HEAD"])
+def commit_of(checkout: Path) -> str:
+    commit = _output(["git", "-C", str(checkout), "rev-parse", "--short=12", "HEAD"])
     if not commit:
         return "not a commit"
     not_results = [f":!benchmarks/*/result*.{suffix}" for suffix in ("md", "jsonl", "png")]
-    changes = _output(["git", "-C", str(ROOT), "status", "--porcelain", "--", ".", *not_results])
+    changes = _output(["git", "-C", str(checkout), "status", "--porcelain", "--", ".", *not_results])
     return f"{commit} and changes" if changes else commit
 
 

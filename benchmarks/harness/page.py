@@ -9,11 +9,11 @@ from benchmarks.harness.summary import Row, Spread
 Table = Sequence[Sequence[str]]  # the header first; every line as long as the header
 Columns = Mapping[str, Callable[[Row], str]]  # title -> what is computed from a row
 
-SCALES = {"us": 1e6, "ms": 1e3, "s": 1.0, "MiB": 2**-20}
+SCALES = {"us": 1e6, "ms": 1e3, "s": 1.0, "MiB": 2**-20, "/s": 1.0, "%": 100.0}
 
 
 def tabulate(rows: Sequence[Row], comparisons: Sequence[str], unit: str, columns: Columns) -> Table:
-    """One line for each row, in `unit` ("us", "ms", "s" or "MiB"). A column that nobody has an entry in is left out."""
+    """One line for each row, in `unit` (a key of `SCALES`). A column that nobody has an entry in is left out."""
     header = [*rows[0].case, "contender", f"median {unit}", "quartiles", *columns, *comparisons, "place"]
     lines = (_line(row, comparisons, unit, columns) for row in rows)
     return _without_empty_columns([header, *lines])

@@ -6,14 +6,14 @@ import argparse
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-from benchmarks.harness.page import Columns, aligned, overview, page, tabulate
+from benchmarks.harness.page import Columns, Table, aligned, overview, page, tabulate
 from benchmarks.harness.result_files import (
     ResultFiles,
     read_environment,
     result_files,
 )
 from benchmarks.harness.samples import Sample, append_samples, read_samples
-from benchmarks.harness.summary import Comparisons, summarise
+from benchmarks.harness.summary import Comparisons, Row, summarise
 
 
 @dataclass(frozen=True)
@@ -23,7 +23,8 @@ class Report:
     Attributes:
         name: of the benchmark, and of its folder.
         question: what it asks, for the top of the page.
-        unit: of the tables: "us", "ms" or "s" for values in seconds, "MiB" for values in bytes.
+        unit: of the tables: "us", "ms" or "s" for values in seconds, "MiB" for values in bytes. A benchmark of several
+            quantities gives the unit for each value of "measured" in its cases, and gets a table for each.
         comparisons, competing: as in `summarise`.
         columns: what else is computed from a row: title -> function of the row.
         environment: what the page says of the machine besides, e.g. the versions of peers.
@@ -32,7 +33,7 @@ class Report:
 
     name: str
     question: str
-    unit: str
+    unit: str | Mapping[str, str]
     comparisons: Comparisons
     competing: Collection[str] = ()
     columns: Columns = field(default_factory=dict)
@@ -61,13 +62,28 @@ def publish(samples: Iterable[Sample], report: Report, asked: argparse.Namespace
 def _show(report: Report, files: ResultFiles) -> None:
     samples = list(read_samples(files.data))
     rows = summarise(samples, report.comparisons, report.competing)
-    tables = {
-        "Medians": overview(rows, report.unit),
-        "Spread and ratios": tabulate(rows, list(report.comparisons), report.unit, report.columns),
-    }
+    tables = _tables(report, rows)
     files.page.write_text(page(report.name, report.question, tables, read_environment(files.data)), encoding="utf-8")
-    for table in reversed(tables.values()):
-        print(aligned(table), end="\n\n")
+    for heading, table in reversed(tables.items()):
+        print(heading, aligned(table), sep="\n", end="\n\n")
+
+
+def _tables(report: Report, rows: list[Row]) -> dict[str, Table]:
+    comparisons = list(report.comparisons)
+    if isinstance(report.unit, str):
+        return {
+            "Medians": overview(rows, report.unit),
+            "Spread and ratios": tabulate(rows, comparisons, report.unit, report.columns),
+        }
+    by_quantity: dict[str, list[Row]] = {}
+    for row in rows:
+        case = dict(row.case)
+        quantity = str(case.pop("measured"))
+        by_quantity.setdefault(quantity, []).append(replace(row, case=case))
+    return {
+        quantity.capitalize(): tabulate(chosen, comparisons, report.unit[quantity], report.columns)
+        for quantity, chosen in by_quantity.items()
+    }
 
 
 def _repeats(samples: Iterable[Sample]) -> dict[tuple[tuple[str, str | int], ...], int]:

@@ -84,7 +84,7 @@ def _best(names: Collection[str], middles: Mapping[str, float]) -> str | None:
 
 
 def _ratios(repeats: Mapping[int, float], baseline: Mapping[int, float]) -> list[float]:
-    return [value / baseline[repeat] for repeat, value in repeats.items() if repeat in baseline]
+    return [value / baseline[repeat] for repeat, value in repeats.items() if baseline.get(repeat)]
 
 
 def _places(middles: Mapping[str, float]) -> dict[str, str]:

@@ -42,6 +42,7 @@ TINY = {
     "tensor": "--ranks 2 --models mlp --contenders dtensor,hpctrain",
     "unchanged": "",
     "waiting": "--ranks 2 --seconds 1 --programs openmpi,hpctrain",
+    "whole_jobs": "--scale 0.02 --cases csv-light,jpeg-light",
 }
 # The fixtures that skip a benchmark on a machine without what it needs.
 NEEDS = {
