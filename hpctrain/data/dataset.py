@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import threading
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from math import prod
 from typing import Protocol
@@ -11,12 +11,16 @@ import numpy as np
 
 from hpctrain.data.chunks import SampleChunks
 from hpctrain.data.order import Indices
-from hpctrain.data.rows import Rows, chunks_of
-from hpctrain.data.share import CHUNK_BYTES, Share
+from hpctrain.data.rows import Rows
+from hpctrain.data.share import Share
 from hpctrain.data.targets import Targets
 from hpctrain.data.transform import Transform
 from hpctrain.errors import DataError
 from hpctrain.layout.slabs import WHOLE, DomainPart
+
+Allocate = Callable[[Sequence[int], np.dtype], np.ndarray]
+"""Like `np.empty`."""
+_BLOCK_VALUES = 2**17  # are prepared at once, so that they are still in the processor's cache when they are copied
 
 
 class Reader(Protocol):
@@ -25,8 +29,8 @@ class Reader(Protocol):
     def part(self, domain: DomainPart) -> Reader:
         """A reader for that part of each sample; it keeps no more in memory."""
 
-    def read(self, ids: Indices) -> tuple[np.ndarray, np.ndarray]:
-        """Inputs (n, *sample_shape) and targets, as returned by `Dataset.read`, of samples that this rank can read."""
+    def read(self, ids: Indices, allocate: Allocate = np.empty) -> tuple[np.ndarray, np.ndarray]:
+        """As `Dataset.read`, for samples that this rank can read. The inputs may be in an array from `allocate`."""
 
 
 @dataclass(frozen=True)
@@ -74,81 +78,24 @@ class OnDemandReader:
                 return replace(self, share=replace(self.share, source=in_part), prepare=self.prepare.part(domain))
         return replace(self, domain=domain)
 
-    def read(self, ids: Indices) -> tuple[np.ndarray, np.ndarray]:
+    def read(self, ids: Indices, allocate: Allocate = np.empty) -> tuple[np.ndarray, np.ndarray]:
         """Reads and prepares the samples."""
         return self.domain.cut(*self.prepare(self.share.read(self.rows[ids])))
 
+    def write(self, ids: Indices, inputs: np.ndarray, targets: np.ndarray, places: Indices) -> None:
+        """Put the same at these places of two arrays, with the share's workers."""
+        share, rows = self.share, self.rows[ids]
+        length = max(_BLOCK_VALUES // max(prod(self.prepare.transform.shape), 1), 1)
+        chunk = share.read(rows) if share.whole_chunks else None  # each worker would decode all of it
 
-@dataclass(frozen=True)
-class PreparedReader:
-    """Implements `Reader` with samples prepared in advance, in memory.
+        def write_part(part: slice) -> None:
+            raw_inputs, raw_targets = (chunk[0][part], chunk[1][part]) if chunk else share.read(rows[part])
+            for start in range(0, len(raw_inputs), length):
+                cut = slice(start, start + length)
+                prepared = self.domain.cut(*self.prepare((raw_inputs[cut], raw_targets[cut])))
+                inputs[places[part][cut]], targets[places[part][cut]] = prepared
 
-    Attributes:
-        inputs, targets: as returned by `Dataset.read`.
-        ids: of these samples, ascending; None if all samples are here.
-    """
-
-    inputs: np.ndarray
-    targets: np.ndarray
-    ids: Indices | None
-
-    @classmethod
-    def of(cls, share: Share, rows: Rows, ids: Indices | None, prepare: Preparation) -> PreparedReader:
-        """Read and prepare these rows, piece by piece, so that raw and prepared samples are never completely in memory
-        together.
-        """
-        inputs, targets = prepare(share.read(rows[:0]))
-        all_inputs = np.empty((len(rows), *inputs.shape[1:]), inputs.dtype)
-        all_targets = np.empty((len(rows), *targets.shape[1:]), targets.dtype)
-        done = 0
-        for chunk in share.chunks(rows):
-            part = slice(done, done + len(chunk))
-            all_inputs[part], all_targets[part] = prepare(share.read(chunk))
-            done = part.stop
-        return cls(all_inputs, all_targets, ids)
-
-    def part(self, domain: DomainPart) -> PreparedReader:
-        """Takes the part once."""
-        inputs, targets = domain.cut(self.inputs, self.targets)
-        return PreparedReader(inputs, targets, self.ids)
-
-    def read(self, ids: Indices) -> tuple[np.ndarray, np.ndarray]:
-        """Returns prepared samples."""
-        places = ids if self.ids is None else np.searchsorted(self.ids, ids)
-        return self.inputs[places], self.targets[places]
-
-
-class CachingReader:
-    """Implements `Reader`: keeps each of `length` samples in memory from the time when it is first read.
-
-    Once it has a tenth of them, it reads the others in their order, which takes far fewer requests.
-    """
-
-    def __init__(self, reader: Reader, length: int) -> None:
-        self._reader = reader
-        inputs, targets = reader.read(np.empty(0, np.int64))
-        self._inputs = np.empty((length, *inputs.shape[1:]), inputs.dtype)
-        self._targets = np.empty((length, *targets.shape[1:]), targets.dtype)
-        self._is_cached = np.zeros(length, bool)
-        self._num_read = 0
-        self._lock = threading.Lock()
-
-    def part(self, domain: DomainPart) -> CachingReader:
-        """Keeps only this part."""
-        return CachingReader(self._reader.part(domain), len(self._is_cached))
-
-    def read(self, ids: Indices) -> tuple[np.ndarray, np.ndarray]:
-        """Reads the samples that it does not have yet."""
-        missing = ids[~self._is_cached[ids]]
-        if len(missing):
-            with self._lock:
-                if 10 * self._num_read > len(self._is_cached):
-                    missing = np.flatnonzero(~self._is_cached)
-                for chunk in chunks_of(missing, max(CHUNK_BYTES // max(8 * self._inputs[0].size, 1), 1)):
-                    self._inputs[chunk], self._targets[chunk] = self._reader.read(chunk)
-                    self._is_cached[chunk] = True
-                self._num_read += len(missing)
-        return self._inputs[ids], self._targets[ids]
+        share.workers.divide(write_part, len(ids))
 
 
 @dataclass(frozen=True)
@@ -162,9 +109,9 @@ class Reconstruction:
         """Targets may be whole if inputs are not: so whole samples are read, and then divided."""
         return replace(self, domain=domain)
 
-    def read(self, ids: Indices) -> tuple[np.ndarray, np.ndarray]:
+    def read(self, ids: Indices, allocate: Allocate = np.empty) -> tuple[np.ndarray, np.ndarray]:
         """Inputs (n, *sample_shape), and the same numbers as (n, size)."""
-        inputs, _ = self.reader.read(ids)
+        inputs, _ = self.reader.read(ids)  # a model may change an array from `allocate` in place
         return self.domain.cut(inputs, inputs.reshape(len(inputs), prod(inputs.shape[1:])))
 
 
@@ -179,7 +126,7 @@ class WithClasses:
         """The part of the inputs without the class."""
         return replace(self, reader=self.reader.part(domain))
 
-    def read(self, ids: Indices) -> tuple[np.ndarray, np.ndarray]:
+    def read(self, ids: Indices, allocate: Allocate = np.empty) -> tuple[np.ndarray, np.ndarray]:
         """Inputs (n, size + num_classes), and the class numbers."""
         inputs, targets = self.reader.read(ids)
         classes = (targets[:, None] == np.arange(self.num_classes)).astype(inputs.dtype)
@@ -197,6 +144,7 @@ class Dataset:
         reader: reads the samples.
         held: the samples that this rank holds and computes on, ascending; None: every rank can read every sample.
         chunks: with `data.order="chunks"`, those that a loader reads whole.
+        allocate: makes the array for the inputs of a batch.
     """
 
     length: int
@@ -205,6 +153,7 @@ class Dataset:
     reader: Reader
     held: np.ndarray | None
     chunks: SampleChunks | None = None
+    allocate: Allocate = np.empty
     _kept: dict[int, tuple[np.ndarray, np.ndarray]] = field(default_factory=dict, init=False, repr=False)
 
     def __len__(self) -> int:
@@ -235,7 +184,7 @@ class Dataset:
         Targets: (n,) int64 class numbers, (n, outputs) of the training dtype for a regression, (n, context) int64 for
         text. Raises DataError for errors that appear only during reading, such as a damaged image.
         """
-        return self.reader.read(ids)
+        return self.reader.read(ids, np.empty if self.chunks else self.allocate)
 
     def read_and_keep(self, ids: Indices) -> tuple[np.ndarray, np.ndarray]:
         """As `read`, for a whole chunk, which is read from the files only the first time."""

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("hpctrain")
 
 _ALIGNMENT = 64
-_NOTED_BYTES = 2**26  # a smaller copy is not worth a line of output
+NOTED_BYTES = 2**26  # a smaller copy is not worth a line of output
 _PROGRESS_SECONDS = 5.0
 
 
@@ -71,6 +71,10 @@ class Reserved:
 class CopyStorage(Protocol):
     """Where copies are kept."""
 
+    @property
+    def num_ranks(self) -> int:
+        """How many share a copy."""
+
     def reserve(self, num_bytes: int, is_encrypted: bool) -> Reserved | None:
         """None if no copy is wanted, or for 0 bytes. All ranks, also with 0 bytes; raises NoRoom on all."""
 
@@ -80,6 +84,7 @@ class PrivateStorage:
     """Implements `CopyStorage` with the memory of this process, of which it takes at most half of `free_bytes`."""
 
     free_bytes: float
+    num_ranks = 1
 
     def reserve(self, num_bytes: int, is_encrypted: bool) -> Reserved | None:
         """See `CopyStorage`."""
@@ -119,13 +124,13 @@ class DecodedCopy:
             array.memory = CopyMemory(values, flags, reserved.descriptor, start, progress)
         if not reserved.folder and not any(array.needs_copy for array in arrays):
             self.spare_bytes = self._num_bytes
-        if self._num_bytes >= _NOTED_BYTES:
+        if self._num_bytes >= NOTED_BYTES:
             place = f"the disk of {reserved.folder}" if reserved.folder else "memory"
             taken = f"{size(self._num_bytes)} of {place}"
             self.notes = (f"{self._names()}: decoded once for each node, into {taken} (data.decoded_copy)",)
 
     def release(self) -> None:
-        """Give the memory back. All ranks, while none of them reads."""
+        """Give the memory back, which is free once all ranks have done so. No thread of this rank may be reading."""
         for array in self._arrays:
             array.memory = None
         self._arrays, self.spare_bytes = [], 0

@@ -10,6 +10,7 @@ import numpy as np
 
 from hpctrain.base.formatting import count, size
 from hpctrain.data.chunks import is_read_in_chunks
+from hpctrain.data.decoded_copy import CopyStorage
 from hpctrain.data.sources.categories import Categories
 from hpctrain.data.sources.names import shown
 from hpctrain.data.sources.source import Source
@@ -21,10 +22,17 @@ if TYPE_CHECKING:
 _MOMENT_BYTES = 16  # mean and variance of each position of a sample, as float64
 
 
-def check_memory(settings: Data, sources: Sequence[Source], dtype: np.dtype, num_ranks: int, free_bytes: float) -> None:
+def check_memory(
+    settings: Data,
+    sources: Sequence[Source],
+    dtype: np.dtype,
+    num_ranks: int,
+    free_bytes: float,
+    storage: CopyStorage | None = None,
+) -> None:
     """Raise MemoryShortage if a lower bound of what a rank holds is more than `free_bytes`.
 
-    `num_ranks` divide the samples of `sources`, and prepare them as `dtype`.
+    `num_ranks` divide the samples of `sources`, and prepare them as `dtype`. Those of a `storage` share a table.
     """
     first = sources[0]
     width, num_samples = prod(first.input_shape), sum(map(len, sources))
@@ -42,7 +50,7 @@ def check_memory(settings: Data, sources: Sequence[Source], dtype: np.dtype, num
     stored = first.read(np.empty(0, np.int64))[0].itemsize
     is_divided = settings.partition != "batch"
     needed = num_samples * width * ((stored + dtype.itemsize) / num_ranks if is_divided else stored)
-    if needed <= free_bytes:
+    if needed <= free_bytes * (storage.num_ranks if storage and not is_divided else 1):
         return
     holder = f"each of {num_ranks:,} ranks" if is_divided and num_ranks > 1 else "a rank"
     table = f"{count(num_samples, 'sample')} of {width:,} numbers, for which {holder} needs at least {size(needed)}"

@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hpctrain.base.formatting import count
+from hpctrain.base.worker_threads import WorkerThreads
 from hpctrain.data.chunks import SampleChunks, is_read_in_chunks
 from hpctrain.data.clean import TARGET, CleaningReport
 from hpctrain.data.masks import find_mask
 from hpctrain.data.rows import RowRange, Rows, RowsExcept
 from hpctrain.data.scan import ScannedShare, ScanPlan, scan
-from hpctrain.data.share import Partition, Share
+from hpctrain.data.share import LoadRows, Partition, Share, read_rows
 from hpctrain.data.sources.marks import Replaced, notes_on_replaced, usual_marks_at
 from hpctrain.data.sources.names import not_among
 from hpctrain.data.sources.source import Source
@@ -63,6 +64,7 @@ def look_through(
     replica: RankGroup = ALONE,
     findings: RecordedFindings = UNRECORDED,
     trained: Targets | None = None,
+    load: LoadRows = read_rows,
 ) -> list[SurveyedSource]:
     """Take this rank's share of each source, and agree on what is kept. `are_words`: if the targets are known to be.
 
@@ -73,6 +75,7 @@ def look_through(
     scanned: list[Share] = []
     found: list[Survey] = []
     mask = trained.mask if trained else None
+    workers = WorkerThreads(settings.workers)
 
     def survey_last() -> Survey:
         scanned[-1], of_all_ranks = _survey(settings, shares[-1], plan, ranks, replica)
@@ -81,7 +84,8 @@ def look_through(
     for number, source in enumerate(sources):
         if source.marks:
             source.marks.replaced.clear()  # the search for categories has read some cells
-        share = replica.each(partial(_share, settings, source, ranks, of_classes))
+        share = replace(replica.each(partial(_share, settings, source, ranks)), of_classes=of_classes, workers=workers)
+        share = replica.each(partial(ranks.each, partial(share.with_loaded, load)))
         if not (number or trained) and settings.missing != "refuse" and _may_have_target_mask(source):
             mask = findings.get("mask", partial(replica.each, partial(find_mask, share, share.read_targets, ranks)))
         if mask is not None:
@@ -186,16 +190,14 @@ def _count_replaced(share: Share, are_words: bool, ranks: RankGroup) -> Replaced
     return ranks.merged(marks.replaced.copy, add)
 
 
-def _share(settings: Data, source: Source, ranks: RankGroup, of_classes: bool) -> Share:
-    """This rank's share of a source. All ranks."""
+def _share(settings: Data, source: Source, ranks: RankGroup) -> Share:
+    """This rank's share of a source."""
     if settings.order == "chunks" and is_read_in_chunks(source):
-        share = Share.in_chunks(source, ranks.rank, ranks.size, SampleChunks.of(source, settings))
-        return replace(share, of_classes=of_classes)
+        return Share.in_chunks(source, ranks.rank, ranks.size, SampleChunks.of(source, settings))
     automatic: Partition = "batch" if source.random_access else "range"
     asked = settings.partition
     partition: Partition = automatic if asked == "auto" or asked == "feature" else asked
-    share = ranks.each(lambda: Share.of(source, partition, ranks.rank, ranks.size, settings.split_seed, settings.order))
-    return replace(share, of_classes=of_classes)
+    return Share.of(source, partition, ranks.rank, ranks.size, settings.split_seed, settings.order)
 
 
 def _may_have_target_mask(source: Source) -> bool:

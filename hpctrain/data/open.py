@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
 from hpctrain.data.chunks import notes_on_rereading
 from hpctrain.data.class_counts import ClassCounts, has_one_class_each
-from hpctrain.data.dataset import CachingReader, Dataset, OnDemandReader, Preparation, PreparedReader, Reader
+from hpctrain.data.dataset import Dataset, OnDemandReader, Preparation, Reconstruction, WithClasses
 from hpctrain.data.decoded_copy import CopyStorage, DecodedCopy, copy_for
 from hpctrain.data.fingerprint import fingerprint, held_out_digest, named_checksums
 from hpctrain.data.held_memory import check_memory
@@ -28,10 +28,11 @@ from hpctrain.data.measure import (
 )
 from hpctrain.data.open_sources import open_sources
 from hpctrain.data.preparation_file import from_arrays, name_arrays, to_arrays
-from hpctrain.data.rows import RowRange, Rows, RowsAt, positions_in
+from hpctrain.data.prepared_samples import PreparedSamples
+from hpctrain.data.rows import RowRange, Rows
 from hpctrain.data.saved_preparation import SavedPreparation
 from hpctrain.data.scan import ScanPlan
-from hpctrain.data.share import Share
+from hpctrain.data.share import LoadRows, Share, read_rows
 from hpctrain.data.sources.channels import ChannelsFirst
 from hpctrain.data.sources.source import ColumnUse
 from hpctrain.data.survey import measured_rows
@@ -47,10 +48,6 @@ if TYPE_CHECKING:
     from numpy.typing import DTypeLike
 
     from hpctrain.job.settings import Data
-
-PREPARED_BYTES = 256 * 2**20
-"""Data up to this size after preparation are prepared completely by every rank and kept in memory."""
-_TINY_BYTES = 2**20
 
 
 @dataclass(frozen=True)
@@ -90,6 +87,28 @@ class OpenedData:
         """The same samples, of which a rank reads only that part."""
         return replace(self, train=self.train.part(domain), test=None if self.test is None else self.test.part(domain))
 
+    @property
+    def prepared(self) -> list[PreparedSamples]:
+        """The readers that can keep the training and the test samples; none for data that are read in chunks."""
+        readers = [data.reader for data in (self.train, self.test) if data is not None and not data.chunks]
+        readers = [reader.reader if isinstance(reader, Reconstruction | WithClasses) else reader for reader in readers]
+        return [reader for reader in dict.fromkeys(readers) if isinstance(reader, PreparedSamples)]
+
+    def keep_in_this_process(self) -> None:
+        """Keep shards and small data without the other ranks of the node. Raises DataError."""
+        for samples in self.prepared:
+            if samples.is_held or samples.is_small:
+                samples.keep_in(np.zeros(samples.num_bytes, np.uint8))
+            if samples.fills_at_start:
+                samples.fill(RowRange(0, len(samples.ids)))
+        self.free_stored_samples()
+
+    def free_stored_samples(self) -> None:
+        """Free what the prepared samples have replaced. No thread of this rank may be reading."""
+        are_complete = [samples.close_source_if_complete() for samples in self.prepared]
+        if are_complete and all(are_complete) and self.decoded_copy and not self.test_reader:
+            self.decoded_copy.release()
+
 
 def open_data(
     settings: Data,
@@ -107,6 +126,7 @@ def open_data(
     saved: SavedPreparation | None = None,
     keeps_test_reader: bool = False,
     storage: CopyStorage | None = None,
+    load: LoadRows = read_rows,
 ) -> OpenedData:
     """Open, clean and measure the data, and prepare reading. All `size` ranks must call.
 
@@ -115,7 +135,8 @@ def open_data(
     ranks that call, if there are several such groups; only the first of them lists and indexes files. `replica`:
     the ranks of these groups that have the same `rank`, and divide its survey. `saved`: the preparation of the weights
     that the job starts from. What the `SurveyRecord` in use has of these data is not read again.
-    `storage`: for decoded data; None: this process's memory.
+    `storage`, `load`: for decoded data and for tables, with which the caller also provides the memory for
+    `OpenedData.prepared`; by default, all are in this process's memory.
 
     `predicts`: see `Job.predicts`. With "values" (or normalised targets) integer targets are values, otherwise labels
     of classes; with "classes" real numbers that are all integers are labels too; with "inputs" targets are not used.
@@ -127,7 +148,7 @@ def open_data(
     of_classes = predicts == "classes"
     sources, findings = open_sources(settings, world or ranks, for_images, predicts, saved)
     copy = copy_for(settings, sources, storage, free_bytes)
-    replica.each(lambda: ranks.each(partial(check_memory, settings, sources, dtype, size, free_bytes)))
+    replica.each(lambda: ranks.each(partial(check_memory, settings, sources, dtype, size, free_bytes, storage)))
 
     def plan(share: Share) -> ScanPlan | None:
         if len(sources) == 1:
@@ -136,7 +157,7 @@ def open_data(
 
     resumed = from_arrays(saved.arrays).targets if saved and saved.is_resumed else None
     parts = look_through(
-        settings, sources, ranks, of_classes, plan=plan, replica=replica, findings=findings, trained=resumed
+        settings, sources, ranks, of_classes, plan=plan, replica=replica, findings=findings, trained=resumed, load=load
     )
     main, *tests = parts
     trained, tested = main.scanned, parts[-1].scanned
@@ -210,12 +231,12 @@ def open_data(
             "and the scores, and are NaN in predictions"
         )
     dataset_of = partial(prepared_dataset, prepare=prepare, is_resumed=bool(saved and saved.is_resumed))
-    train_set = ranks.each(lambda: dataset_of(main.share, train_rows))
-    test_set = ranks.each(lambda: dataset_of(parts[-1].share, test_rows)) if len(test_rows) else None
+    train_set = dataset_of(main.share, train_rows)
+    test_set = dataset_of(parts[-1].share, test_rows) if len(test_rows) else None
     if counts and (chunks := train_set.chunks) and chunks.in_rounds and chunks.num_rounds > 1:
         measure = partial(crowding_of_classes, settings, trained, train_rows, chunks, targets, ranks)
         train_set = replace(train_set, chunks=replace(chunks, crowding=findings.get("crowding", measure)))
-    is_read_by_row = isinstance(train_set.reader, OnDemandReader) and not train_set.chunks
+    is_read_by_row = not (cast(PreparedSamples, train_set.reader).is_small or main.share.is_held or train_set.chunks)
     if storage and is_read_by_row and settings.shuffle and not copy.notes:  # these give the same advice
         notes += ranks.once(partial(notes_on_rereading, main.share.source))
     target_shape = main.share.read_targets(train_rows[:0]).shape[1:]
@@ -234,9 +255,7 @@ def open_data(
         (*report_on(parts, targets), *copy.notes, *notes),
     )
     test_fingerprint = findings.get("test digest", partial(held_out_digest, tested, test_rows, targets, ranks))
-    if not keeps_test_reader and all(isinstance(data.reader, PreparedReader) for data in (train_set, test_set) if data):
-        copy.release()
-    return OpenedData(
+    data = OpenedData(
         train_set,
         test_set,
         summary,
@@ -251,30 +270,17 @@ def open_data(
         copy,
         OnDemandReader(replace(main.share, loaded=None), train_rows, prepare) if keeps_test_reader else None,
     )
+    if storage is None:
+        ranks.each(data.keep_in_this_process)
+    return data
 
 
 def prepared_dataset(share: Share, rows: Rows, prepare: Preparation, is_resumed: bool = False) -> Dataset:
-    """The data set whose sample k is in row `rows[k]` of the source.
-
-    Small data are kept in memory. They are prepared in advance unless that would read their files once more.
-    """
-
-    def dataset(reader: Reader, held: np.ndarray | None) -> Dataset:
-        return Dataset(len(rows), prepare.transform.shape, prepare.targets, reader, held)
-
-    if share.whole_chunks:
-        return replace(dataset(OnDemandReader(share, rows, prepare), None), chunks=share.whole_chunks.at(rows))
-    if share.is_held:
-        ids = positions_in(rows, share.rows)[:]
-        return dataset(PreparedReader.of(share, RowsAt(rows, ids), ids, prepare), ids)
-    sample_bytes = sum(array.itemsize * math.prod(array.shape[1:]) for array in prepare(share.read(rows[:0])))
-    if share.source.decoded_when_read or len(rows) * sample_bytes > PREPARED_BYTES:
-        return dataset(OnDemandReader(share, rows, prepare), None)
-    has_copy = bool(share.source.as_stored().decoded_arrays)  # the survey has filled it
-    is_in_files = share.source.files is not None and not has_copy and len(rows) * sample_bytes > _TINY_BYTES
-    if share.loaded is None and (is_resumed or is_in_files):
-        return dataset(CachingReader(OnDemandReader(share, rows, prepare), len(rows)), None)
-    return dataset(PreparedReader.of(share, rows, None, prepare), None)
+    """The data set whose sample k is in row `rows[k]` of the source."""
+    samples = PreparedSamples(OnDemandReader(share, rows, prepare), is_resumed=is_resumed)
+    held = samples.ids[:] if share.is_held else None
+    chunks = share.whole_chunks.at(rows) if share.whole_chunks else None
+    return Dataset(len(rows), prepare.transform.shape, prepare.targets, samples, held, chunks)
 
 
 def _summary(main: SurveyedSource, train: Dataset, test: Dataset | None, uses_targets: bool) -> str:

@@ -13,6 +13,7 @@ from math import prod
 
 import numpy as np
 
+from hpctrain.base.worker_threads import NO_WORKERS
 from hpctrain.data.checksums import Checksums, checksums_at
 from hpctrain.data.clean import Missing
 from hpctrain.data.order import Indices
@@ -174,9 +175,9 @@ def scan(share: Share, plan: ScanPlan, replica: RankGroup = ALONE) -> ScannedSha
 
 def _scan_span(share: Share, plan: ScanPlan, span: Rows, first_rows: Rows) -> _ScannedSpan:
     part = _ScannedSpan(_ChunkMoments(share.chunk_length), _ChunkMoments(share.chunk_length))
-    for rows in _blocks(share, span):
+    workers = share.workers if share.source.random_access else NO_WORKERS
+    for rows, (inputs, targets) in workers.map(lambda rows: (rows, share.read(rows)), _blocks(share, span)):
         note_progress()
-        inputs, targets = share.read(rows)
         if plan.missing:
             part.survey = part.survey.merge(survey_rows(share, rows, (inputs, targets), plan.missing))
         part.checksums += checksums_at(rows, {"inputs": inputs, "targets": targets}, plan.rows)

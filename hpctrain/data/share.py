@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Literal
 
 import numpy as np
 
+from hpctrain.base.worker_threads import NO_WORKERS, WorkerThreads
 from hpctrain.data.chunks import SampleChunks, merged
 from hpctrain.data.order import Indices, SampleOrder
 from hpctrain.data.partition import by_hash, by_random, by_range, by_units, unit_bounds
@@ -17,6 +18,8 @@ from hpctrain.data.sources.source import Source
 from hpctrain.data.targets import as_labels
 
 Partition = Literal["batch", "range", "random", "hash"]
+LoadRows = Callable[["Share", Rows], tuple[np.ndarray, np.ndarray]]
+"""Like `read_rows`."""
 CHUNK_BYTES = 16 * 2**20
 """Size of the pieces, as float64, in which data are read for statistics."""
 UNEVEN = 1.25
@@ -32,36 +35,43 @@ class Share:
         source: the source that is divided.
         rows: those that only this rank checks.
         is_held: whether only this rank computes on them in training; else any rank can read any row.
-        loaded: rows, inputs and targets in memory; None: read from the source when needed.
+        loaded: rows, inputs and targets in the node's memory, until they are prepared; None: they are in the source.
         of_classes: integer targets are labels even if they are stored as real numbers.
         whole_chunks: those of the source, with `data.order="chunks"`.
         target_mask: the flat points that a sample's target may lack.
+        workers: those of `data.workers`.
     """
 
     source: Source
     rows: Rows
     is_held: bool
-    loaded: tuple[Rows, np.ndarray, np.ndarray] | None
+    loaded: tuple[Rows, np.ndarray, np.ndarray] | None = None
     of_classes: bool = False
     whole_chunks: SampleChunks | None = None
     target_mask: np.ndarray | None = None
+    workers: WorkerThreads = NO_WORKERS
 
     @classmethod
     def of(
         cls, source: Source, partition: Partition, rank: int, size: int, seed: int, order: SampleOrder = "auto"
     ) -> Share:
-        """This rank's part. Reads it into memory if it is held, or if samples cannot be read individually."""
+        """This rank's part. Nothing is read yet."""
         if partition == "batch":
-            everything = None if source.random_access else RowRange(0, len(source))
-            return cls(source, by_range(len(source), size, rank), False, _load(source, everything))
-        held = _held(source, partition, rank, size, seed, order)
-        return cls(source, held, True, _load(source, held))
+            return cls(source, by_range(len(source), size, rank), False)
+        return cls(source, _held(source, partition, rank, size, seed, order), True)
 
     @classmethod
     def in_chunks(cls, source: Source, rank: int, size: int, chunks: SampleChunks) -> Share:
         """This rank's part of a source that stays in its files."""
         rows = _held(source, "range", rank, size, 0, "chunks")
         return cls(source, rows, False, None, whole_chunks=chunks)
+
+    def with_loaded(self, load: LoadRows) -> Share:
+        """Reads the rows into memory if they are held, or if they cannot be read individually."""
+        if self.whole_chunks or (self.source.random_access and not self.is_held):
+            return self
+        rows = self.rows if self.is_held else RowRange(0, len(self.source))
+        return replace(self, loaded=(rows, *load(self, rows)))
 
     def own(self, rows: Rows) -> Rows:
         """Those of some rows that this rank checks."""
@@ -76,7 +86,7 @@ class Share:
             inputs, targets = (array[places] for array in self.source.read(ascending))
         else:
             places = self.loaded[0].searchsorted(rows)
-            inputs, targets = self.loaded[1][places], self.loaded[2][places]
+            inputs, targets = self.loaded[1].take(places, axis=0), self.loaded[2][places]
         return inputs, as_labels(targets) if self.of_classes else targets
 
     def read_targets(self, rows: Indices) -> np.ndarray:
@@ -112,5 +122,17 @@ def _held(source: Source, partition: Partition, rank: int, size: int, seed: int,
     return by_range(length, size, rank)
 
 
-def _load(source: Source, rows: Rows | None) -> tuple[Rows, np.ndarray, np.ndarray] | None:
-    return None if rows is None else (rows, *source.read(rows[:]))
+def read_rows(share: Share, rows: Rows) -> tuple[np.ndarray, np.ndarray]:
+    """Raw inputs and targets, in the memory of this process."""
+    source = share.source
+    if not source.decoded_when_read:
+        inputs, targets = source.read(rows[:])
+        return np.ascontiguousarray(inputs), targets
+    inputs, targets = (np.empty((len(rows), *empty.shape[1:]), empty.dtype) for empty in source.read(rows[:0]))
+
+    def decode(part: slice) -> None:
+        inputs[part], targets[part] = source.read(rows[part])
+
+    length = share.chunk_length
+    list(share.workers.map(decode, (slice(start, start + length) for start in range(0, len(rows), length))))
+    return inputs, targets

@@ -57,13 +57,16 @@ class _NewJobData(JobData):
         prepare = new.prepare
         if self.predicts == "inputs":
             prepare = replace(prepare, targets=replace(prepare.targets, classes=None, outputs=0, units=None))
-        ranks.each(lambda: check_memory(settings, [source], prepare.transform.dtype, ranks.size, room.rank_bytes))
+        dtype = prepare.transform.dtype
+        world.each(lambda: check_memory(settings, [source], dtype, ranks.size, room.rank_bytes, self.storage))
         # `AsTrained` has turned all targets into numbers, classes or gaps.
-        (part,) = look_through(settings, [source], ranks, of_classes=False, are_words=True, trained=prepare.targets)
+        (part,) = look_through(
+            settings, [source], ranks, of_classes=False, are_words=True, trained=prepare.targets, load=self.load
+        )
         cleaning = part.found.cleaning
         if cleaning.first and cleaning.imputed and prepare.transform.fill is None:
             raise missing_error(settings, source.where(*cleaning.first))
-        samples = ranks.each(lambda: prepared_dataset(part.share, part.kept, prepare))
+        samples = prepared_dataset(part.share, part.kept, prepare)
         summary = f"{source.name}: {len(samples):,} samples"
         report = (*report_on([part], prepare.targets), *copy.notes)
         return OpenedData(samples, samples, summary, report, self.saved.arrays, has_test_source=True, decoded_copy=copy)

@@ -10,7 +10,7 @@ import numpy as np
 
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
-from hpctrain.data.dataset import Dataset
+from hpctrain.data.dataset import Allocate, Dataset
 from hpctrain.data.decoding import Decoding
 from hpctrain.data.grid_record import GridRecord
 from hpctrain.data.new_data import missing_error, open_new
@@ -151,5 +151,5 @@ class _Repeated:
     def part(self, domain: DomainPart) -> _Repeated:
         return _Repeated(*domain.cut(self.inputs, self.targets))
 
-    def read(self, ids: Indices) -> tuple[np.ndarray, np.ndarray]:
+    def read(self, ids: Indices, allocate: Allocate = np.empty) -> tuple[np.ndarray, np.ndarray]:
         return self.inputs.repeat(len(ids), axis=0), self.targets.repeat(len(ids), axis=0)

@@ -65,9 +65,6 @@ def _task(job: Job) -> Iterator[Problem]:
     if job.task.options and not job.task.factory:
         text = "task.options are passed to task.factory, which is not set: set it, or omit the options"
         yield Problem(("task.options", "task.factory"), text)
-    if job.data.workers and not job.has_task:
-        text = "data.workers only works with a task; built-in data are read by a thread: use data.prefetch"
-        yield Problem(("data.workers",), text)
     of_kind = OF_FIELDS if job.task.forecasts_fields else OF_PRETRAINED
     for name in _REPLACED_BY_TASK if job.has_task else ():
         if is_set(job, name) and not (job.task.kind and name in of_kind):

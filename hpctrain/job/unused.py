@@ -55,7 +55,7 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "data.text_pair": {"task.kind": ("text_classification",)},
     "data.mask_fraction": {"task.kind": ("masked_lm",)},
     "data.max_tokens": {"task.kind": _TEXT_TASKS},
-    "data.decoded_copy": {"data.source": (*_ARRAYS, "idx", "images", *_FIELDS)},
+    "data.decoded_copy": {"data.source": (*_ARRAYS, *_TABLES, "idx", "cifar", "images", "burgers", *_FIELDS)},
     "data.cache_dir": {"task.kind": _TEXT_TASKS},
     "data.packing": {"task.kind": ("causal_lm",)},
     "training.levers": {"task.kind": ("causal_lm",)},

@@ -16,6 +16,7 @@ from hpctrain.run.run import Run
 from hpctrain.run.tf32 import leaves_tensor_cores_idle
 from hpctrain.train.build_model import BuiltInWorkload
 from hpctrain.train.canary.of_job import canary_of
+from hpctrain.train.data_advice import DataWaits
 from hpctrain.train.engines.build_engine import import_library
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.forecast.memory_check import check_threads
@@ -93,6 +94,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         from hpctrain.train.balance import Balance
 
         balance = Balance(plan, part.train_loader, batch_size, run.timer)
+    may_have_workers = not (job.has_task and job.data.order == "chunks")
     return Trainer(
         run=run,
         training=job.training,
@@ -117,6 +119,9 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         retries=part.retries,
         callbacks=part.callbacks,
         schedule=job.schedule,
+        keep_samples=part.keep_samples,
+        free_stored_samples=part.free_stored_samples,
+        data_waits=DataWaits(run.session.world, job.data.workers, run.note) if may_have_workers else None,
     )
 
 

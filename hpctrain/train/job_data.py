@@ -10,6 +10,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.object_tree import reduce_objects
 from hpctrain.data.open import OpenedData, open_data
 from hpctrain.data.saved_preparation import SavedPreparation
+from hpctrain.data.share import LoadRows, read_rows
 from hpctrain.data.sources.encrypted import share_data_keys
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import DataError, StoreUnavailableError
@@ -17,6 +18,7 @@ from hpctrain.job.settings import Data, Training
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.train.free_memory import Room
+from hpctrain.train.node_samples import NodeSamples
 from hpctrain.train.node_storage import NodeStorage
 
 if TYPE_CHECKING:
@@ -32,7 +34,7 @@ class JobData:
         predicts, sees_images, draws: see the properties of `Job`.
         saved: the preparation of the weights that the job starts from.
         keeps_test_reader: see `OpenedData`.
-        storage: for the decoded copy; `open` sets it.
+        storage, load: see `open_data`; `open` sets them.
     """
 
     settings: Data
@@ -43,6 +45,7 @@ class JobData:
     saved: SavedPreparation | None = None
     keeps_test_reader: bool = False
     storage: NodeStorage | None = None
+    load: LoadRows = read_rows
 
     def open(self, world: Group, mesh: Mesh, staged: StagedCopies | None, retries: Retries) -> OpenedData:
         """All ranks. Those of a replica get the same samples. Reads from copies if there are some."""
@@ -59,11 +62,13 @@ class JobData:
             for comm in (replicas, everyone, same_replica)
         )
         room = Room.here(world.local_size)
-        on_nodes = replace(self, storage=NodeStorage(world, self.settings.decoded_copy))
+        node = NodeSamples(world, has_split_replicas=replica.size > 1)
+        on_nodes = replace(self, storage=NodeStorage(world, self.settings.decoded_copy), load=node.load)
         try:
             with retries.in_use():
                 share_data_keys((self.settings.path, self.settings.test_path), everybody)
                 data = everybody.each(lambda: on_nodes._open_staged(staged, readers, everybody, replica, room))
+                data = node.keep_from_start(data)
         except StoreUnavailableError as error:
             error.is_everywhere = True
             raise
@@ -102,6 +107,7 @@ class JobData:
             saved=self.saved,
             keeps_test_reader=self.keeps_test_reader,
             storage=self.storage,
+            load=self.load,
         )
         if not self.training.reproducible:
             return open_as(settings, rank=ranks.rank, size=ranks.size, gather=ranks.gather, reduce=ranks.reduce)

@@ -80,6 +80,8 @@ class TaskOnRank:
     callbacks: Sequence[Callback] = ()
     domain: DomainPart = WHOLE
     task: Task | None = None
+    keep_samples: Callable[[float], None] = lambda num_epochs: None
+    free_stored_samples: Callable[[], None] = lambda: None
 
 
 class JobTask(Protocol):

@@ -7,6 +7,7 @@ cannot end in a bus error, and every later check of the free memory knows of it.
 from __future__ import annotations
 
 import os
+import re
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from hpctrain.base.formatting import size
+from hpctrain.base.text import system_text
 from hpctrain.collectives.group import Group
 from hpctrain.comm.available_memory import free_memory, left_by_ulimit
 from hpctrain.comm.shared_memory import Backing, anonymous, claim_at_once, common_file, in_shm, map_untouched
@@ -22,7 +24,6 @@ from hpctrain.data.sources.catalog import note_progress
 from hpctrain.errors import SharedMemoryError
 from hpctrain.launch.environment import slurm_memory_bytes
 from hpctrain.resilience.node_flights import file_system_of, is_on_local_disk
-from hpctrain.run.timing.step_statistics import peak_rss_bytes
 
 _SHARE = 0.5
 """Of the free memory or disk space, a copy takes at most so much: the model, saves and other jobs need the rest."""
@@ -41,17 +42,22 @@ class NodeStorage:
     world: Group
     setting: str
 
+    @property
+    def num_ranks(self) -> int:
+        """See `CopyStorage`."""
+        return self.world.local_size
+
     def reserve(self, num_bytes: int, is_encrypted: bool) -> Reserved | None:
         """See `CopyStorage`. The ranks of a node ask for the same size."""
         # Nodes may have their own files, which may be stored differently.
         if self.setting == "none" or not all(self.world.comm.gather_objects(num_bytes > 0)):
             return None
         if self.setting == "memory":
-            return self._in_memory(num_bytes)
+            return self.in_memory(num_bytes)
         if self.setting == "disk":
             return self._on_disk(num_bytes, is_encrypted)
         try:
-            return self._in_memory(num_bytes)
+            return self.in_memory(num_bytes)
         except NoRoom as error:
             of_memory = str(error)
         try:
@@ -59,12 +65,17 @@ class NodeStorage:
         except NoRoom as error:
             raise NoRoom(of_memory if str(error) == of_memory else f"{of_memory}; {error}") from None
 
-    def _in_memory(self, num_bytes: int) -> Reserved:
-        # Not every site enforces Slurm's limit with a control group.
-        left_by_slurm = slurm_memory_bytes() - sum(self.world.node_comm.gather_objects(peak_rss_bytes()))
-        self._agree(
-            _beyond_share(num_bytes, min(free_memory(), max(left_by_slurm, 0)), "of memory that are free for the job")
+    def in_memory(self, num_bytes: int, spared_bytes: int = 0) -> Reserved:
+        """As `reserve`. `spared_bytes` do not count as free, because this rank may need them later."""
+        private, shared, spared = zip(
+            *self.world.node_comm.gather_objects((*memory_in_use(), spared_bytes)), strict=True
         )
+        # Not every site enforces Slurm's limit with a control group.
+        left_by_slurm = slurm_memory_bytes() - sum(private) - max(shared)
+        free_bytes = min(free_memory(), left_by_slurm) - sum(spared)
+        if spared_bytes:
+            free_bytes = min(free_bytes, left_by_ulimit() - spared_bytes)
+        self._agree(_beyond_share(num_bytes, max(free_bytes, 0), "of memory that are free for the job"))
         return self._shared_file(num_bytes, (anonymous, in_shm), "")
 
     def _on_disk(self, num_bytes: int, is_encrypted: bool) -> Reserved:
@@ -110,6 +121,13 @@ class NodeStorage:
         """Raise the error on all ranks if any has an obstacle."""
         for first in filter(None, self.world.comm.gather_objects(obstacle)):
             raise error(first)
+
+
+def memory_in_use() -> tuple[int, int]:
+    """This process's peak memory without the files and the shared memory that it now maps; and that shared memory."""
+    status = dict(re.findall(r"^(\w+):\s+(\d+) kB", system_text(Path("/proc/self/status")), re.MULTILINE))
+    peak, of_files, shared = (1024 * int(status.get(name, 0)) for name in ("VmHWM", "RssFile", "RssShmem"))
+    return peak - of_files - shared, shared
 
 
 def _nameless_in(folder: str) -> tuple[int, str]:

@@ -36,6 +36,7 @@ from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.model_state import ModelState
 from hpctrain.run.votes import AgreedVotes, Interruption, late_sums
 from hpctrain.train.canary.canary import ENTRY, Canary
+from hpctrain.train.data_advice import DataWaits
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.job_task import TrainingData
 from hpctrain.train.monitor import MetricMonitor
@@ -83,6 +84,9 @@ class Trainer:
         retries: of remote data, whose loaders defer their errors; None: all data are local.
         callbacks: of the task, on all ranks.
         schedule: for "plateau", whose reductions `learning_rate` does not know.
+        keep_samples: gives the data the memory that a step has left, for so many more epochs. All ranks.
+        free_stored_samples: see `OpenedData`.
+        data_waits: None if `data.workers` could not help.
         weights_sha256: hash of the final weights; empty after a `QuickStop`.
     """
 
@@ -109,6 +113,9 @@ class Trainer:
     callbacks: Sequence[Callback] = ()
     schedule: Schedule = field(default_factory=Schedule)
     trial_steps: Mapping[str, float] = field(default_factory=dict)
+    keep_samples: Callable[[float], None] = lambda num_epochs: None
+    free_stored_samples: Callable[[], None] = lambda: None
+    data_waits: DataWaits | None = None
     weights_sha256: str = field(default="", init=False)
 
     saves_generators = False  # each pass seeds them
@@ -128,6 +135,7 @@ class Trainer:
         self.stops = JobStops(run, self.plan, self.retries, may_end=is_observed)
         self.average = MovingAverage(self.synchronizer, self.training.ema, EMA) if self.training.ema else None
         self._num_skipped = 0  # number of consecutive skipped steps
+        self._keeps_samples = False
         self._note_once = cache(run.note)
         has_stages = self.plan.axes["pipeline"].size > 1
         self._unsaved = UnsavedState(run, [getattr(self.engine, "task", None), *self.callbacks], has_stages=has_stages)
@@ -202,6 +210,7 @@ class Trainer:
         # Train, with evaluations between the epochs.
         self.timer.restart()  # earlier time does not belong to the first step
         while self.step < self.total_steps and not stopped:
+            self.free_stored_samples()
             stopped = self._run_epoch()
             if self.balance and not stopped and self.step < self.total_steps:
                 self.balance.adjust(self.run.note)
@@ -345,6 +354,10 @@ class Trainer:
         )
         if is_preempted:
             self.stops.note_stop()
+        if (mode.together or has_met) and not (stops or self._keeps_samples):
+            self._keeps_samples = True
+            self.keep_samples((self.total_steps - self.step) / self.train_loader.batches_per_epoch)
+            self.timer.restart()
         return stops
 
     def _handle_non_finite(self, batch: Batch, agreed: AgreedVotes) -> None:
@@ -373,6 +386,8 @@ class Trainer:
     ) -> StepRecord:
         if self.balance:
             self.balance.add(seconds, len(batch))
+        if self.data_waits:
+            self.data_waits.add(seconds)
         if privacy := self.run.privacy:  # the metrics and the real size of a batch are secret
             means, samples = {}, privacy.batch_size
             local_samples = 0 if self.plan.world.rank else samples

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
 from functools import cache
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import numpy as np
 
@@ -32,7 +32,8 @@ from hpctrain.errors import DataError
 
 _VALIDATION = ("_val", "_valid", "_validation", "_dev")
 _FEW_ARRAYS = 12
-_MANY_ROWS = 2**12
+_MANY_ROWS, _MANY_BYTES = 2**12, 2**20
+_SPARSE = 2**10  # releasing the pages of so many rows takes about as long as reading one
 _BLOCK_BYTES = 2**14  # of an encrypted file, and of a request through a remote file object
 
 
@@ -82,10 +83,12 @@ def least_read(path: Place, num_bytes: int) -> int:
 
 
 def _take(array: RowArray, rows: Indices) -> np.ndarray:
-    """`array[rows]`. Many ascending rows are part of a pass over the file, which would otherwise stay resident."""
-    if not isinstance(array, np.ndarray) or len(rows) < _MANY_ROWS or not (rows[1:] > rows[:-1]).all():
+    """`array[rows]`. Ascending rows are of a pass, or for the node's copy: the file must not stay resident."""
+    if not isinstance(array, np.ndarray) or not len(rows) or not (rows[1:] > rows[:-1]).all():
         return array[rows]
     span = array[rows[0] : rows[-1] + 1]
+    if len(rows) < _MANY_ROWS and len(rows) * array[0].nbytes < max(_MANY_BYTES, span.nbytes // _SPARSE):
+        return cast(np.ndarray, array[rows])
     taken: np.ndarray = span.copy() if len(span) == len(rows) and span.flags.c_contiguous else array[rows]
     release_pages(span)
     return taken

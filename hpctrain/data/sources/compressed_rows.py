@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
@@ -18,6 +19,7 @@ from hpctrain.data.sources.files import Place, check_memory, reading
 LEAST_SHARED_BYTES = 2**20
 """Each rank decompresses a smaller array when it opens the file."""
 _PART_BYTES = 2**23
+_ALLOCATING = threading.Lock()
 
 OpenValues = Callable[[], AbstractContextManager[IO[bytes]]]
 """Opens the stream, at the first value."""
@@ -45,9 +47,10 @@ class CompressedRows:
         """The rows with these numbers, in this order. Raises DataError."""
         if not len(rows):
             return np.empty((0, *self.shape[1:]), self.dtype)
-        if not self.decoded.has_copy:
-            check_memory(self.decoded.name, self.decoded.num_bytes)
-            self.decoded.memory = CopyMemory(np.empty(self.decoded.num_bytes, np.uint8), np.zeros(1, np.uint8))
+        with _ALLOCATING:
+            if not self.decoded.has_copy:
+                check_memory(self.decoded.name, self.decoded.num_bytes)
+                self.decoded.memory = CopyMemory(np.empty(self.decoded.num_bytes, np.uint8), np.zeros(1, np.uint8))
         return self.decoded[rows]
 
 

@@ -13,9 +13,11 @@ from __future__ import annotations
 
 import fcntl
 import math
+import os
+import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -47,6 +49,7 @@ class CopyMemory:
         values, flags: `DecodedArray.num_bytes` and `num_pieces` bytes, at first zeros.
         descriptor, first_lock: the shared file, and the byte of it that is locked for piece 0; -1: it is not shared.
         on_progress: called after each decoded part, with a function that returns the decoded share of the array.
+        thread_locks: by process and piece, while it is decoded. The threads of a process share its locks of a file.
     """
 
     values: np.ndarray
@@ -54,6 +57,7 @@ class CopyMemory:
     descriptor: int = -1
     first_lock: int = 0
     on_progress: Callable[[Callable[[], float]], None] = lambda share: None
+    thread_locks: dict[tuple[int, int], threading.Lock] = field(default_factory=dict)
 
     def publish(self, piece: int) -> None:
         """Set the flag of a piece. Arm could otherwise show it to another core before the values."""
@@ -117,7 +121,7 @@ class DecodedArray:
             for waits in (False, True):
                 for piece in np.unique(missing[memory.flags[missing] == 0]).tolist():
                     with _locked(memory, piece, waits) as is_locked:
-                        if (is_locked or waits) and not memory.flags[piece]:
+                        if is_locked and not memory.flags[piece]:
                             self._fill(memory, values, piece)
         Fence()()  # between the flags and the values
         taken: np.ndarray = values[rows]
@@ -143,14 +147,21 @@ class DecodedArray:
 
 @contextmanager
 def _locked(memory: CopyMemory, piece: int, waits: bool) -> Iterator[bool]:
-    """Yields whether this process got the lock of a piece. The system releases it if the process is killed."""
-    byte, is_locked = memory.first_lock + piece, False
-    if memory.descriptor >= 0:
-        with suppress(OSError):  # another rank has it, or the file system has no locks
-            fcntl.lockf(memory.descriptor, fcntl.LOCK_EX if waits else fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte)
-            is_locked = True
+    """Yields whether it is this thread's turn for a piece. The system releases the lock if the process is killed."""
+    key, byte = (os.getpid(), piece), memory.first_lock + piece
+    lock = memory.thread_locks.setdefault(key, threading.Lock())
+    if not lock.acquire(blocking=waits):
+        yield False
+        return
+    is_locked = False
     try:
-        yield is_locked
+        if memory.descriptor >= 0:
+            with suppress(OSError):  # another rank has it, or the file system has no locks
+                fcntl.lockf(memory.descriptor, fcntl.LOCK_EX if waits else fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte)
+                is_locked = True
+        yield is_locked or waits or memory.descriptor < 0
     finally:
         if is_locked:
             fcntl.lockf(memory.descriptor, fcntl.LOCK_UN, 1, byte)
+        memory.thread_locks.pop(key, None)
+        lock.release()

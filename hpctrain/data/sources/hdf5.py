@@ -22,6 +22,7 @@ from hpctrain.data.sources.arrays import ArraySource, array_source, choose_array
 from hpctrain.data.sources.decoded_array import DecodedArray, Region, piece_of
 from hpctrain.data.sources.encrypted import EncryptedPath
 from hpctrain.data.sources.files import Place, existing_file, opened, reading
+from hpctrain.data.sources.hdf5_contiguous import contiguous_rows
 from hpctrain.data.sources.hdf5_filters import filters_of, load_filters
 from hpctrain.data.sources.hdf5_virtual import file_of, find_file, is_pattern, mapped_file, mappings
 from hpctrain.data.sources.joined import JoinedPart, JoinedRows, merge_parts
@@ -32,7 +33,7 @@ from hpctrain.data.sources.unstored import Unstored
 from hpctrain.errors import DataError
 
 _DENSE = 8  # rows with a smaller mean distance are read as one slab: HDF5 selects single rows very slowly
-_MOST_KEPT_BYTES = 2**24  # of targets: HDF5 takes about a millisecond to select the labels of a shuffled batch
+_MOST_KEPT_BYTES = 2**24  # of targets at a URL, where each label of a shuffled batch would cost a request
 _CALL = threading.RLock()  # h5py also allows only one thread at a time
 _FILES_IN_BLOCK = 16
 _OPEN_BLOCKS = 4
@@ -63,13 +64,12 @@ class HdfRows:
         ignores_range: see `Coding`.
         metadata: see `Source.column_metadata`.
         grid: None unless the conventions of netCDF apply.
-        decoded: the numbers as they are stored, if they are in chunks.
+        decoded: the numbers as they are stored, if they are in chunks, or are small targets at a URL.
         files: those with its values; None for one that only HDF5 can find.
     """
 
     grid: SampleGrid | None = None
     decoded: DecodedArray | None = None
-    _kept: np.ndarray | None = None  # all rows of small targets, from their first shuffled read on
 
     def __init__(
         self,
@@ -99,13 +99,15 @@ class HdfRows:
         self.has_gaps = bool(self._coding and self._coding.has_gaps)
         self.ignores_range = bool(self._coding and self._coding.ignores_range)
         self._is_text = is_text and not self._are_letters
-        is_plain = not (is_text or dataset.is_virtual or dataset.chunks)  # chunks have the decoded copy
-        self._may_keep = is_target and is_plain and dataset.nbytes <= _MOST_KEPT_BYTES
+        self._contiguous = None if sample_axis else contiguous_rows(dataset, path)
         if self._coding:
             self.dtype = np.dtype(np.float64) if self._coding.is_packed else self._coding.dtype
         if self.has_gaps and not is_target:
             self.dtype = np.result_type(self.dtype, np.float32)
-        if dataset.dtype.kind in "biuf" and (chunk := _chunk_shape(dataset, path)):
+        chunk = _chunk_shape(dataset, path)
+        if is_target and not (chunk or isinstance(path, Path)) and dataset.nbytes <= _MOST_KEPT_BYTES:
+            chunk = dataset.shape
+        if dataset.dtype.kind in "biuf" and chunk:
             chunk = (chunk[sample_axis], *chunk[:sample_axis], *chunk[sample_axis + 1 :])
             self.decoded = DecodedArray(
                 f'{path}: "{dataset.name.lstrip("/")}"',
@@ -177,11 +179,8 @@ class HdfRows:
     def _read(self, rows: Indices) -> np.ndarray:
         if self.decoded and self.decoded.has_copy:
             return self.decoded[rows]
-        if self._kept is None and self._may_keep and (rows[1:] < rows[:-1]).any():
-            self._kept = self._read(np.arange(self.shape[0]))
-        if self._kept is not None:
-            kept: np.ndarray = self._kept[rows]
-            return kept
+        if self._contiguous:
+            return self._contiguous[rows]
         wanted, places = np.unique(rows, return_inverse=True)
         first, stop = int(wanted[0]), int(wanted[-1]) + 1
         with reading(f"{self._path}: rows {first} to {stop - 1}"), _nothing_collected():

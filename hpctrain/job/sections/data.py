@@ -267,11 +267,17 @@ class Data(Section):
         "data.changed, it holds for one start",
     )
     prefetch: int = Field(2, ge=0, description="batches prepared in the background; 0: none")
-    workers: int = Field(0, ge=0, le=1024, description="tasks: processes of each rank that read samples; 0: none")
+    workers: int = Field(
+        0,
+        ge=0,
+        le=1024,
+        description="threads of each rank that read, decode and prepare samples; for tasks, processes; 0: none",
+    )
     decoded_copy: Literal["auto", "memory", "disk", "none"] = Field(
         "auto",
-        description="chunked or compressed arrays, and images: where each node keeps what its ranks have decoded. "
-        "disk: in $TMPDIR; auto: in memory if it takes at most half of what is free, or else on a local disk",
+        description="where each node keeps the chunks and images that its ranks have decoded. disk: in $TMPDIR; "
+        "auto: in memory if they take at most half of what is free, or else on a local disk. With auto and memory, "
+        "it also keeps prepared samples of more than 256 MiB if they fit",
     )
     retries: int = Field(
         7,

@@ -99,11 +99,11 @@ def _for_job(plan: StudyPlan, planned: PlannedRun, run: FinishedRun, cause: str)
     name = "batch_size" if planned.mode is Scaling.STRONG else "batch_per_rank"
     batch = getattr(training, name)
     larger_batch = ("Try a larger batch, and check what it learns", f"training.{name}={batch},{4 * batch}")
-    workers = ("Try more processes that read", f"data.workers={data.workers},{max(4, 2 * data.workers)}")
+    workers = ("Try more workers that read", f"data.workers={data.workers},{max(4, 2 * data.workers)}")
     compression = ("Try gradients of 16 bits", "parallel.compression=none,bf16")
     candidates = {
         "reading": [
-            *([workers] if run.job.task.factory else []),
+            workers,
             *([("Try a copy of the data on each node", "run.stage=none,node")] if run.job.run.stage == "none" else []),
             ("Try reading further ahead", f"data.prefetch={data.prefetch},{max(4, 4 * data.prefetch)}"),
         ],

@@ -23,6 +23,7 @@ from hpctrain.run.device import describe_device
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot
 from hpctrain.train.engines.build_loss import reported
+from hpctrain.train.engines.torch_batch_buffers import input_tensor
 from hpctrain.train.outputs import SampleOutputs, join_outputs
 
 
@@ -142,9 +143,7 @@ class TorchEngine(TorchChunks):
         return sum(kept.values())
 
     def _to_device(self, array: np.ndarray | torch.Tensor) -> torch.Tensor:
-        """A copy at an aligned address, because the address can change the last bits of a product."""
-        tensor, device = torch.as_tensor(array), self._torch_device
-        return tensor.clone() if tensor.device == device else to_device(tensor, device)
+        return to_device(input_tensor(array, self._torch_device), self._torch_device)
 
     def zero_grad(self) -> None:
         """Delete the gradients."""

@@ -16,6 +16,7 @@ from hpctrain.base.formatting import listed
 from hpctrain.base.url import is_url
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.collectives.group import Group
+from hpctrain.comm.available_memory import free_memory
 from hpctrain.comm.rank_ranges import named
 from hpctrain.data.batch import Batch
 from hpctrain.data.dataset import Dataset
@@ -27,7 +28,9 @@ from hpctrain.data.saved_preparation import SavedPreparation, misfit_error
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import MemoryShortage, SettingsError
 from hpctrain.job.settings import Data, Job, Parallel
+from hpctrain.launch.environment import slurm_memory_bytes
 from hpctrain.layout.mesh import Mesh
+from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.models.layers.blocks import LayerBlocks
 from hpctrain.optim.learning_rate import learning_rate
 from hpctrain.parallel.division import Division, divides_model
@@ -36,12 +39,14 @@ from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.run import Run
 from hpctrain.run.saving.model_state import ModelState
 from hpctrain.train.build_model import BuiltInWorkload, create_model, engine_builder, first_samples
+from hpctrain.train.data_advice import notes_on_unequal_parts
 from hpctrain.train.engines.build_engine import check_lr_factors
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.forecast.memory_check import agreed_room, size_check
 from hpctrain.train.job_data import JobData
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.micro_batches import num_accumulated
+from hpctrain.train.node_samples import NodeSamples
 from hpctrain.train.weights_origin import preparation_of, read_origin
 
 if TYPE_CHECKING:  # most jobs do not need these imports
@@ -49,6 +54,8 @@ if TYPE_CHECKING:  # most jobs do not need these imports
     from hpctrain.services.stage.staged import StagedCopies
     from hpctrain.train.forecast.pipeline_stages import ModelInChunks, ModelTimings
     from hpctrain.train.forecast.workload import Workload
+
+_ROOM_FOR_TABLE = 4  # as stored, a table may have twice the bytes, and it may take half of the free memory
 
 
 class BuiltInTask:
@@ -152,15 +159,27 @@ class BuiltInTask:
         ranks.each(lambda: engine.prepare_backward(1 if run.privacy else plan.num_passes, plan.splits_backward))
 
         state = cut.chunks.state() if cut.chunks else {}
-        part = self._with_loaders(job, data.part(stage.domain), synchronizer, engine, state)
+        part = self._with_loaders(job, data, synchronizer, engine, state, stage.domain)
         notes = [f"the model is cut into {cut.chunks}"] if cut.chunks else []
-        return replace(part, expected=cut.forecast, notes=[*notes, *part.notes], domain=stage.domain)
+        return replace(part, expected=cut.forecast, notes=[*notes, *part.notes])
 
     def _with_loaders(
-        self, job: Job, data: OpenedData, synchronizer: Synchronizer, engine: Engine, state: Mapping[str, Any]
+        self,
+        job: Job,
+        data: OpenedData,
+        synchronizer: Synchronizer,
+        engine: Engine,
+        state: Mapping[str, Any],
+        domain: DomainPart = WHOLE,
     ) -> TaskOnRank:
         """`state`: the entries of a checkpoint on the cut of the model."""
-        plan = synchronizer.plan
+        plan, data = synchronizer.plan, data.part(domain)
+        train, test = data.train, data.test
+        if job.model.engine == "torch":
+            from hpctrain.train.engines.torch_batch_buffers import empty_inputs
+
+            allocate = partial(empty_inputs, self._run.device)
+            train, test = replace(train, allocate=allocate), test and replace(test, allocate=allocate)
         is_remote = is_url(job.data.path) or is_url(job.data.test_path)
         batch_size = job.training.batch_per_rank * plan.num_replicas or job.training.batch_size
         loader = partial(
@@ -178,15 +197,43 @@ class BuiltInTask:
             synchronizer=synchronizer,
             engine=engine,
             data=data,
-            train_loader=_train_loader(loader, data.train, plan),
-            test_loader=partial(_test_loader, loader, data.test, plan),
+            train_loader=_train_loader(loader, train, plan),
+            test_loader=partial(_test_loader, loader, test, plan),
             learning_rate=partial(learning_rate, job.schedule, job.optimizer.lr, num_replicas=plan.num_replicas),
             model_name=job.model.factory or job.model.kind,
             numbers=f"{job.training.dtype}, {job.model.engine}",
             model_state=model_state,
             state={**model_state.layout(), **state, "preparation": to_state(data.preparation)},
             retries=self._retries if is_remote else None,
+            notes=self._notes_on_shards(data, plan, batch_size, shuffle=job.data.shuffle),
+            domain=domain,
+            keep_samples=partial(self._keep_samples, job.data, data, domain),
+            free_stored_samples=data.free_stored_samples,
         )
+
+    def _notes_on_shards(self, data: OpenedData, plan: Plan, batch_size: int, *, shuffle: bool) -> list[str]:
+        """All ranks; only rank 0 gets them."""
+        if data.train.held is None or plan.num_replicas == 1:
+            return []
+        replica = plan.part_of_batch(plan.axes["data"])[0]
+        shard = len(data.train.held), sum(samples.num_bytes for samples in data.prepared)
+        shards = dict(self._run.world.comm.gather_objects((replica, shard), root=0)).values()
+        table_bytes = sum(num_bytes for _, num_bytes in shards)
+        if not shards or _ROOM_FOR_TABLE * table_bytes > min(free_memory(), slurm_memory_bytes()):
+            return []
+        return notes_on_unequal_parts([length for length, _ in shards], batch_size, table_bytes, shuffle=shuffle)
+
+    def _keep_samples(self, settings: Data, data: OpenedData, domain: DomainPart, num_epochs: float) -> None:
+        world = self._run.world
+        # In an epoch a node reads only its part of the samples. Tokens would take 16 times the bytes of their text.
+        is_useful = num_epochs > world.num_nodes and settings.source not in ("text", "stdlib")
+        keeps_large = is_useful and settings.decoded_copy in ("auto", "memory")
+        node = NodeSamples(world)
+        num_weights = self._run.info.num_weights if self._run.info else 0
+        with self._retries.in_use():
+            node.keep_after_step(data, domain, num_weights, keeps_large=keeps_large)
+        for note in node.notes:
+            self._run.note(self._staged.original(note) if self._staged else note)
 
     def _choose_memory_format(self, module: Any, job: Job, data: OpenedData, mesh: Mesh) -> None:
         if job.model.engine == "torch" and self._run.device.type == "cpu" and not job.privacy.is_on:

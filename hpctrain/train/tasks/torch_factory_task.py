@@ -22,6 +22,7 @@ from hpctrain.nn.torch_loss import LOSSES
 from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.train.build_model import first_samples
 from hpctrain.train.engines.build_loss import build_loss, choose_loss, reported
+from hpctrain.train.engines.torch_batch_buffers import input_tensor
 from hpctrain.train.outputs import SampleOutputs, host_copy
 from hpctrain.train.task import Task
 from hpctrain.train.tasks.torch_task_draws import FactoryDraws, FactoryStageDraws
@@ -61,7 +62,7 @@ class FactoryTask(Task):
 
     def first(self, num_samples: int) -> CollatedBatch:
         """See `first_samples`."""
-        return _as_tensors(first_samples(self._data, num_samples), copies=True)
+        return _as_tensors(first_samples(self._data, num_samples), torch.device("cpu"))
 
     @cached_property
     def example(self) -> CollatedBatch:
@@ -118,15 +119,14 @@ class FactoryEngine(TaskEngine):
     def _collated(self, batch: Batch) -> CollatedBatch:
         if batch.targets is not None:
             self._check_targets(batch.targets)
-        return _as_tensors(batch, copies=self._torch_device.type == "cpu")
+        return _as_tensors(batch, self._torch_device)
 
     def _draws_of_pass(self, batch: Batch) -> FactoryDraws:
         return FactoryDraws(batch.epoch, self._use_seed(hash((self._seed, batch.epoch, int(batch.ids[0]))) % 2**64))
 
 
-def _as_tensors(batch: Batch, *, copies: bool) -> CollatedBatch:
-    """Copies are aligned: the address of an array can change the last bits of a product."""
-    tensors = map_arrays((batch.inputs, batch.targets), torch.tensor if copies else torch.as_tensor)
+def _as_tensors(batch: Batch, device: torch.device) -> CollatedBatch:
+    tensors = map_arrays((batch.inputs, batch.targets), partial(input_tensor, device=device))
     place = batch.ids, batch.global_size, batch.epoch, batch.index
     return CollatedBatch(None, None, *place, collated=tensors, is_placeholder=batch.is_placeholder)
 

@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 from support.trainers import trainer_of
 
-from hpctrain.data import open as opening
 from hpctrain.data.decoded_copy import DecodedCopy
 from hpctrain.data.sources.decoded_array import DecodedArray
 from hpctrain.job.load import load_job
@@ -122,7 +121,7 @@ class Losses(Reporter):
 @pytest.fixture
 def trainer(world, folder, monkeypatch):
     h5py = pytest.importorskip("h5py")
-    monkeypatch.setattr(opening, "PREPARED_BYTES", 0)
+    monkeypatch.setattr("hpctrain.data.prepared_samples.SMALL_BYTES", 0)
 
     def write():
         (folder / "job.toml").touch()

@@ -223,7 +223,7 @@ def test_parquet_is_not_held_in_memory(rows, tmp_path, open_one):
     x = np.random.default_rng(0).random((40_000, 16), np.float32)
     settings = write_parquet(tmp_path / "a.parquet", x, np.arange(40_000) % 2, rows)
     data = open_one("float32", **settings, **ALL, order="chunks", shuffle_bytes=x.nbytes // 4)
-    assert data.train.reader.share.loaded is None
+    assert data.train.reader.reader.share.loaded is None
     tracemalloc.start()
     try:
         assert sum(map(len, loader_of(data.train, 64).epoch(0))) == 40_000
@@ -247,7 +247,7 @@ def test_a_small_buffer_is_noted(tmp_path, open_one):
     [(64, {}, True), (2, {}, False), (64, {"decoded_copy": "auto"}, False), (64, {"order": "chunks"}, False)],
 )
 def test_a_job_that_rereads_names_the_setting(height, more, is_noted, tmp_path, monkeypatch):
-    monkeypatch.setattr("hpctrain.data.open.PREPARED_BYTES", 0)
+    monkeypatch.setattr("hpctrain.data.prepared_samples.SMALL_BYTES", 0)
     x = np.zeros((1100, 2048), np.float32)  # more than HDF5's cache
     settings = write_hdf5(tmp_path / "a.h5", x, np.arange(1100) % 2, chunks=(height, 2048), fletcher32=True)
     chosen = Data(**{**settings, **ALL, "decoded_copy": "none", **more})

@@ -33,7 +33,7 @@ LABELS = np.arange(len(X)) % 3
 
 @pytest.fixture(autouse=True)
 def as_large_data(monkeypatch):
-    monkeypatch.setattr(opening, "PREPARED_BYTES", 0)
+    monkeypatch.setattr("hpctrain.data.prepared_samples.SMALL_BYTES", 0)
 
 
 def bytes_read():
@@ -206,17 +206,18 @@ def test_slow_decoding_shows_its_progress(monkeypatch, capsys):
 
 @pytest.mark.parametrize("domain", [WHOLE, DomainPart(features=range(3, 9))])
 def test_a_resumed_run_reads_small_data_as_it_uses_them_and_only_once(tmp_path, monkeypatch, domain):
-    monkeypatch.setattr(opening, "PREPARED_BYTES", 2**28)
+    monkeypatch.setattr("hpctrain.data.prepared_samples.SMALL_BYTES", 2**28)
     source = open_source("hdf5", SourceOptions(write_hdf5(tmp_path / "a.h5")["path"]))
     share, rows = Share.of(source, "batch", 0, 1, 0), np.arange(len(X))
     prepare = Preparation(Transform((1024,), np.dtype("f4"), divisor=3.0), Targets(np.arange(3), 3, np.dtype("f4")))
     first = opening.prepared_dataset(share, rows, prepare).part(domain)
-    first.read(rows)
+    inputs, targets = first.read(rows)
     before = bytes_read()
     resumed = opening.prepared_dataset(share, rows, prepare, is_resumed=True).part(domain)
+    resumed.reader.keep_in(np.zeros(resumed.reader.num_bytes, np.uint8))
     assert bytes_read() - before < X.nbytes / 100
     for ids in (np.array([7, 300, 7]), rows[::-1], rows):
-        np.testing.assert_equal(resumed.read(ids), first.read(ids))
+        np.testing.assert_equal(resumed.read(ids), (inputs[ids], targets[ids]))
     assert bytes_read() - before < 1.1 * X.nbytes
 
 

@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from hpctrain.data import open as opening
 from hpctrain.data.batch import Batch
 from hpctrain.data.loader import Loader, UnreadBatch
 from hpctrain.errors import DataError
@@ -120,7 +119,7 @@ def test_data_read_on_demand_equals_data_prepared_beforehand(
 ) -> None:
     settings = {"source": "npy", "path": archive, "partition": partition}
     prepared = [list(loader.epoch(1)) for loader in loaders(open_ranks(3, **settings))]
-    monkeypatch.setattr(opening, "PREPARED_BYTES", 0)
+    monkeypatch.setattr("hpctrain.data.prepared_samples.SMALL_BYTES", 0)
     demanded = [list(loader.epoch(1)) for loader in loaders(open_ranks(3, **settings))]
     for batches, others in zip(prepared, demanded, strict=True):
         for batch, other in zip(batches, others, strict=True):
@@ -138,7 +137,7 @@ def test_a_rank_reads_some_numbers_of_each_sample(
     numbers[3, 1, 1, 2] = np.nan
     np.savez(tmp_path / "images.npz", x=numbers, y=np.arange(31) % 4)
     np.savetxt(tmp_path / "table.csv", np.c_[numbers[:, 0, 0], np.arange(31) % 4], delimiter=",")
-    monkeypatch.setattr(opening, "PREPARED_BYTES", prepared_bytes)
+    monkeypatch.setattr("hpctrain.data.prepared_samples.SMALL_BYTES", prepared_bytes)
     for source, name in (("npy", "images.npz"), ("csv", "table.csv")):
         settings = {"path": str(tmp_path / name), "missing": "impute", "normalize_per": normalize_per}
         (data,) = open_ranks(1, source=source, partition="feature", **settings)
@@ -191,7 +190,7 @@ def test_a_deferred_error_gives_zeros_from_its_batch_on(open_ranks: Open, archiv
     (data,) = open_ranks(1, source="npy", path=archive, test_fraction=0.0, normalize="none")
     asked: list[int] = []
 
-    def read(ids: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    def read(ids, allocate) -> tuple[np.ndarray, np.ndarray]:
         asked.extend(ids)
         if 15 in ids:
             raise DataError("gone")

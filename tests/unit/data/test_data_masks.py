@@ -69,7 +69,7 @@ def test_only_samples_with_further_gaps_are_dropped(arrays, tmp_path, open_ranks
 
 
 def test_a_rank_reads_its_rows_of_a_masked_target(arrays, tmp_path, open_one, monkeypatch):
-    monkeypatch.setattr("hpctrain.data.open.PREPARED_BYTES", 0)
+    monkeypatch.setattr("hpctrain.data.prepared_samples.SMALL_BYTES", 0)
     samples = open_one(**stored(tmp_path, x=arrays["u"], y=arrays["y"])).train
     _, targets = samples.part(DomainPart(1, 2, range(2, 4), 4, gives_rows=True)).read(np.arange(40))
     np.testing.assert_array_equal(targets, arrays["y"][:, 2:].reshape(40, 12))

@@ -7,7 +7,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hpctrain.data.dataset import OnDemandReader
 from hpctrain.data.open import open_data
 from hpctrain.data.sources.burgers import VISCOSITY, Burgers, draw_waves, velocity
 from hpctrain.errors import DataError
@@ -47,7 +46,7 @@ def test_a_job_gets_fields_as_targets() -> None:
 @pytest.mark.parametrize("is_file", [False, True])
 def test_a_rank_reads_its_rows_alone(is_file: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Normalised as the whole fields are."""
-    monkeypatch.setattr("hpctrain.data.open.PREPARED_BYTES", 0)
+    monkeypatch.setattr("hpctrain.data.prepared_samples.SMALL_BYTES", 0)
     settings = Data(source="burgers", grid=[24, 16])
     if is_file:
         inputs, targets = Burgers(24, 16).read(np.arange(20))
@@ -56,8 +55,8 @@ def test_a_rank_reads_its_rows_alone(is_file: bool, tmp_path: Path, monkeypatch:
     data = open_data(settings, dtype="float32", rank=0, size=1, gather=lambda value: [value])
     domain = DomainPart(1, 2, range(12, 24), 24, gives_rows=True)
     found = data.part(domain).train
-    assert isinstance(found.reader, OnDemandReader)
-    assert found.reader.share.source.input_shape == (2, 12, 16)
+    assert not found.reader.has_memory
+    assert found.reader.reader.share.source.input_shape == (2, 12, 16)
     ids = np.array([7, 3])
     for part, expected in zip(found.read(ids), domain.cut(*data.train.read(ids)), strict=True):
         np.testing.assert_array_equal(part, expected)

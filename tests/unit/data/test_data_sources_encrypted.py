@@ -202,6 +202,6 @@ def test_a_decoded_copy_knows_that_its_data_are_encrypted(tmp_path, monkeypatch,
         with Keyring(KeySource(text=KEY)).in_use():
             source = open_source(kind, SourceOptions(str(tmp_path / folder / name)))
         expected = source.read(np.array([0]))
-        assert [array.is_encrypted for array in source.decoded_arrays] == [is_encrypted]
+        assert {array.is_encrypted for array in source.decoded_arrays} == {is_encrypted}
         DecodedCopy(source.decoded_arrays, PrivateStorage(1e9))
         np.testing.assert_equal(source.read(np.array([0])), expected)

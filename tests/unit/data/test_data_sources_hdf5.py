@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from collections.abc import Callable
@@ -41,23 +42,31 @@ def test_rows_in_any_order(file: Path, rows: list[int]) -> None:
     assert inputs.shape == (len(rows), 4)
 
 
-@pytest.mark.parametrize(("most_bytes", "expected"), [(4000, [500]), (3999, [2, 2, 2])])
-def test_small_targets_are_read_once_for_all_shuffled_batches(file, monkeypatch, most_bytes, expected):
-    lengths, rows_of = [], hdf5._rows_of
+@pytest.mark.parametrize(("dtype", "width"), [("<f4", 2000), (">f8", 3), ("u1", 1), ("?", 5), ("<f2", 700)])
+@pytest.mark.parametrize("userblock_size", [0, 1024])
+def test_datasets_without_chunks_are_read_without_h5py(tmp_path, monkeypatch, dtype, width, userblock_size):
+    values = np.random.default_rng(0).integers(0, 3, (500, width)).astype(dtype)
+    with h5py.File(tmp_path / "linked.h5", "w", userblock_size=userblock_size) as linked:
+        linked["x"] = values
+    with h5py.File(tmp_path / "a.h5", "w", userblock_size=userblock_size) as file:
+        file["x"], file["label"] = h5py.ExternalLink("linked.h5", "x"), np.arange(500) % 3
+    source = open_source(SourceOptions(str(tmp_path / "a.h5")))
+    monkeypatch.delattr(hdf5, "_rows_of")
+    for rows in map(np.array, ([499, 2], [0], [7, 8, 9, 9, 3, 4], range(500), range(499, 0, -3))):
+        np.testing.assert_equal(source.read(rows), (values[rows], rows % 3))
+    os.truncate(tmp_path / "linked.h5", 100)
+    with pytest.raises(DataError, match="truncated"):
+        source.read(np.array([499]))
 
-    def counting(dataset, rows, axis):
-        lengths.append(len(rows))
-        return rows_of(dataset, rows, axis)
 
-    monkeypatch.setattr(hdf5, "_rows_of", counting)
-    monkeypatch.setattr(hdf5, "_MOST_KEPT_BYTES", most_bytes)
-    source = open_source(SourceOptions(str(file), features=("scans/x",)))
-    lengths.clear()
-    for rows in np.array([[499, 2], [499, 2], [301, 300]]):
-        targets = source.read_targets(rows)
-        np.testing.assert_array_equal(targets, rows % 3)
-        targets[:] = -1
-    assert lengths == expected
+def test_numbers_that_hdf5_converts_are_read_by_it(tmp_path):
+    of_12_bits = h5py.h5t.STD_I16LE.copy()
+    of_12_bits.set_precision(12)
+    of_12_bits.set_offset(2)
+    with h5py.File(tmp_path / "a.h5", "w") as file:
+        h5py.h5d.create(file.id, b"x", of_12_bits, h5py.h5s.create_simple((3, 1)))
+        file["x"][:, 0], file["label"] = [-5, 0, 9], [0, 1, 0]
+    assert open_source(SourceOptions(str(tmp_path / "a.h5"))).read(np.array([2, 0]))[0].tolist() == [[9], [-5]]
 
 
 def test_words_are_classes(open_ranks: Open, everything: Open, file: Path) -> None:

@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from hpctrain.data.dataset import OnDemandReader, PreparedReader
 from hpctrain.errors import DataError
 
 image = pytest.importorskip("PIL.Image")
@@ -43,7 +42,7 @@ def test_colours(open_ranks: Open, everything: Open, folder: Path, size: int, pa
     np.testing.assert_allclose(inputs, np.moveaxis(PIXELS, -1, 1) / 255)
     assert targets.tolist() == [0, 0, 1, 1, 2, 2]
     assert opened[0].train.class_names == ("cat", "dog", "eel")
-    assert isinstance(opened[0].train.reader, OnDemandReader if partition == "batch" else PreparedReader)
+    assert opened[0].train.reader.has_memory == (partition != "batch")
 
 
 def test_grey_images_and_normalisation_per_channel(open_ranks: Open, everything: Open, tmp_path: Path) -> None:

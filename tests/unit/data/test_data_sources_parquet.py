@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from hpctrain.data.share import Share
+from hpctrain.data.share import Share, read_rows
 from hpctrain.data.sources.parquet import Parquet, open_source
 from hpctrain.data.sources.source import SourceOptions
 from hpctrain.errors import DataError
@@ -69,7 +69,7 @@ def test_a_rank_reads_only_its_row_groups(file: Path, ranks: int, monkeypatch: p
     monkeypatch.setattr(Parquet, "_batches", counted)
     for rank in range(ranks):
         groups.append([])
-        share = Share.of(open_source(SourceOptions(str(file))), "range", rank, ranks, 0)
+        share = Share.of(open_source(SourceOptions(str(file))), "range", rank, ranks, 0).with_loaded(read_rows)
         assert 100 / ranks - 7 <= len(share.rows) <= 100 / ranks + 7
     assert [group for part in groups for group in part] == list(range(15))
 

@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 from remote_servers import serve
 
-from hpctrain.data.share import Share
+from hpctrain.data.share import Share, read_rows
 from hpctrain.data.sources.kinds import open_source
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.data.sources.retries import Retries
@@ -158,7 +158,9 @@ def test_a_rank_reads_its_own_bytes_alone(tmp_path: Path, where: str, kind: str)
     with serve(where, tmp_path) as (url, server):
         for rank in range(4):
             server.num_bytes = 0
-            share = Share.of(open_source(kind, SourceOptions(f"{url}/data")), "range", rank, 4, 0)
+            share = Share.of(open_source(kind, SourceOptions(f"{url}/data")), "range", rank, 4, 0).with_loaded(
+                read_rows
+            )
             assert abs(4 * len(share.rows) - len(share.source)) < 4
             read.append(server.num_bytes)
     assert max(read) < size / 4 + 4 * 2**16

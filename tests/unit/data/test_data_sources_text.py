@@ -33,7 +33,7 @@ def test_a_folder_of_files(
     partition: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(opening, "PREPARED_BYTES", prepared_bytes)
+    monkeypatch.setattr("hpctrain.data.prepared_samples.SMALL_BYTES", prepared_bytes)
     texts = [b"the quick brown fox", b"", b"jumps", b"\xff\x00 over the lazy dog"]
     for number, text in enumerate(texts):
         (tmp_path / f"{number}.txt").write_bytes(text)

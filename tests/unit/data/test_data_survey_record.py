@@ -152,7 +152,7 @@ def test_a_first_start_reads_once_and_a_resume_at_most_a_hundredth(folder, reads
         2**18 if case in ("remote", "encrypted", "parquet", "parquet by chunks") else 0
     )  # each small read fetches at least 16 KiB
     if case == "chunks without a copy":
-        monkeypatch.setattr("hpctrain.data.open.PREPARED_BYTES", 0)
+        monkeypatch.setattr("hpctrain.data.prepared_samples.SMALL_BYTES", 0)
     monkeypatch.setattr(share, "CHUNK_BYTES", 2**21)
     with ExitStack() as stack:
         if case == "remote":
@@ -385,7 +385,7 @@ def test_all_ranks_divide_the_pass_without_changing_a_bit(
 ):
     monkeypatch.setattr(share, "CHUNK_BYTES", 37 * 8 * 6)
     monkeypatch.setattr(scan, "_ROUND_BYTES", 5 * 32 * 8)
-    monkeypatch.setattr("hpctrain.data.open.PREPARED_BYTES", 0)
+    monkeypatch.setattr("hpctrain.data.prepared_samples.SMALL_BYTES", 0)
     values, rows = RANDOM.normal(1e6, 1, (1000, 6)), np.arange(1000)
     if missing != "refuse":
         values[::97, 2] = np.nan

@@ -1,0 +1,141 @@
+"""The ranks of a node parse, prepare and hold each sample once, or do without and say so."""
+
+import numpy as np
+import pytest
+from support.trainers import trainer_of
+
+from hpctrain.data import prepared_samples
+from hpctrain.data.dataset import OnDemandReader
+from hpctrain.data.sources.csv_file import Csv
+from hpctrain.data.sources.retries import Retries
+from hpctrain.errors import DataError, MemoryShortage
+from hpctrain.job.load import load_job
+from hpctrain.job.settings import Data, Parallel, Training
+from hpctrain.parallel.plan import Plan
+from hpctrain.train import node_samples, node_storage
+from hpctrain.train.free_memory import Room
+from hpctrain.train.job_data import JobData
+
+X = np.random.default_rng(0).normal(size=(200, 6)).round(3)
+LABELS = np.arange(len(X)) % 3
+
+
+@pytest.fixture(autouse=True)
+def files(world, folder, monkeypatch):
+    monkeypatch.setattr(node_samples, "TINY_BYTES", 0)
+    monkeypatch.setattr("hpctrain.data.share.CHUNK_BYTES", 1000)
+
+    def write():
+        lines = [",".join(map(str, [*row, label])) for row, label in zip(X, LABELS, strict=True)]
+        lines[3] = lines[190] = "NA,1,1,1,1,1,0"
+        (folder / "a.csv").write_text("\n".join(["a,b,c,d,e,f,label", *lines]))
+        np.savez(folder / "a.npz", x=X, label=LABELS)
+        (folder / "job.toml").touch()
+
+    world.ranks.once(write)
+
+
+def record_rows(monkeypatch, owner, method):
+    rows, original = [], getattr(owner, method)
+    monkeypatch.setattr(owner, method, lambda self, some, *more: rows.extend(some) or original(self, some, *more))
+    return rows
+
+
+def table(folder, **settings):
+    settings = Data(**{"source": "csv", "path": f"{folder}/a.csv", "missing": "drop", "normalize": "none", **settings})
+    return JobData(settings, Training(), "auto", sees_images=False, draws=False)
+
+
+def open_on(group, data, **axes):
+    return data.open(group, Plan.fit(Parallel(**axes), group.size), None, Retries(0, 1.0))
+
+
+def assert_same(data, expected):
+    assert data.fingerprint == expected.fingerprint
+    assert {*expected.report} <= {*data.report}
+    for samples, others in (data.train, expected.train), (data.test, expected.test):
+        np.testing.assert_equal(samples.read(np.arange(len(samples))), others.read(np.arange(len(others))))
+
+
+@pytest.mark.parametrize("partition", ["batch", "range"])
+def test_ranks_that_need_the_same_rows_of_a_table_parse_and_prepare_each_once(nodes, folder, monkeypatch, partition):
+    expected = table(folder).open_alone()
+    parsed, prepared = record_rows(monkeypatch, Csv, "read"), record_rows(monkeypatch, OnDemandReader, "write")
+    data = open_on(nodes, table(folder, partition=partition), tensor=nodes.size if partition == "range" else 1)
+    assert_same(data, expected)
+    assert np.sum(nodes.node_comm.gather_objects([len(parsed), len(prepared)]), axis=0).tolist() == [200, 198]
+    assert data.train.reader.reader is None
+
+
+def test_labels_that_are_missing_in_the_rows_of_one_rank(group, world, folder):
+    arrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+    columns = {f"x{number}": column for number, column in enumerate(X.T)} | {"label": [*LABELS[1:], None]}
+    world.ranks.once(lambda: parquet.write_table(arrow.table(columns), folder / "a.parquet", row_group_size=30))
+    data = table(folder, source="parquet", path=f"{folder}/a.parquet", partition="batch")
+    assert_same(open_on(group, data), data.open_alone())
+
+
+def test_a_wrong_cell_is_reported_on_all_ranks(group, world, folder):
+    world.ranks.once(lambda: (folder / "a.csv").write_text("a,label\n" + "1.5,0\n2.5,1\n" * 2000 + "oops,1\n"))
+    with pytest.raises(DataError, match="oops"):
+        open_on(group, table(folder, partition="batch"))
+
+
+@pytest.mark.mpi(min_size=2)
+def test_without_shared_memory_each_rank_keeps_a_table_if_that_fits(group, folder, monkeypatch):
+    if group.rank == 1:
+        monkeypatch.setattr(node_storage, "claim_at_once", lambda *_: "No space left on device")
+    data = open_on(group, table(folder, partition="batch"))
+    assert_same(data, table(folder).open_alone())
+    assert sum("each rank keeps its own copy" in note for note in data.report) == 1
+    monkeypatch.setattr(Room, "here", lambda num_ranks: Room(1.5 * X.nbytes, num_ranks, 1e9))
+    with pytest.raises(MemoryShortage, match="cannot share one copy: No space left"):
+        open_on(group, table(folder, partition="batch"))
+
+
+@pytest.fixture
+def train(world, folder, monkeypatch):
+    """Returns the hash of the weights, the number of samples that all ranks have prepared, and the notes."""
+    monkeypatch.setattr(prepared_samples, "SMALL_BYTES", 0)
+    prepared = record_rows(monkeypatch, OnDemandReader, "write")
+    common = ["data.source=npy", f"data.path={folder}/a.npz", "model.kind=mlp", "model.hidden=[24]", "data.prefetch=0"]
+    common += ["training.epochs=4", "training.batch_size=24", "checkpoint.canary=false"]
+
+    def run(name, *settings):
+        trainer = trainer_of(load_job(folder / "job.toml", [*common, *settings]), world, folder / name)
+        prepared.clear()
+        trainer.fit()
+        notes = " ".join([*trainer.notes, *trainer.run.reports.notes])
+        return trainer.weights_sha256, sum(world.comm.gather_objects(len(prepared))), notes
+
+    return run
+
+
+@pytest.mark.parametrize("engine", ["numpy", "torch"])
+def test_large_data_are_prepared_once_after_the_first_step(train, engine):
+    weights, num_prepared, _ = train("plain", f"model.engine={engine}", "data.decoded_copy=none")
+    assert num_prepared == 4 * 200
+    assert train("kept", f"model.engine={engine}", "data.workers=2")[:2] == (weights, 24 + 200)
+
+
+def test_ranks_that_divide_the_features_keep_their_own(train, group):
+    settings = "data.partition=feature", f"parallel.tensor={group.size}"
+    assert train("kept", *settings)[0] == train("plain", *settings, "data.decoded_copy=none")[0]
+
+
+def test_the_copy_leaves_the_job_room_to_double(train, group, monkeypatch):
+    weights = train("roomy")[0]
+    monkeypatch.setattr(node_storage, "free_memory", lambda: 0.9 * node_storage.memory_in_use()[0])
+    *result, notes = train("tight")
+    assert result == [weights, 4 * 200]
+    assert "samples are prepared again in each epoch" in notes
+
+
+@pytest.mark.mpi(min_size=2)
+def test_unequal_parts_of_a_table_get_a_note_if_it_fits(train, group, folder, monkeypatch):
+    settings = "data.source=csv", f"data.path={folder}/a.csv", "data.missing=drop", "training.max_steps=1"
+    advice = "data.partition=batch gives equal parts"
+    assert (advice in train("shards", *settings)[2]) == (group.rank == 0)
+    assert advice not in train("equal", *settings, "data.partition=batch")[2]
+    monkeypatch.setattr("hpctrain.train.tasks.built_in_task.free_memory", lambda: X.nbytes)
+    assert advice not in train("large", *settings)[2]
