@@ -19,15 +19,7 @@ import numpy as np
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices
 from hpctrain.data.sources.catalog import PackedList, changed_file, note_progress
-from hpctrain.data.sources.files import (
-    FileList,
-    Place,
-    existing,
-    list_folder,
-    opened,
-    parts_below,
-    reading,
-)
+from hpctrain.data.sources.files import FileList, Place, existing, list_folder, opened, parts_below, reading
 from hpctrain.data.sources.marks import Marks
 from hpctrain.data.sources.names import (
     Names,
@@ -61,7 +53,7 @@ from hpctrain.errors import DataError
 
 _ENDINGS = (".parquet", ".parq", ".pq")
 _TABLE_LOGS = {"_delta_log": "Delta", ".hoodie": "Hudi"}
-_BUFFER_BYTES = 2**16  # for each column of a streamed file
+_BUFFER_BYTES = 2**16  # for each column
 _VALUES_AT_ONCE = 2**19
 _VALUES_FOR_TRAINING = 2**21
 _HEAD_ROWS = 256
@@ -72,9 +64,7 @@ _SPARK_NULL = "__HIVE_DEFAULT_PARTITION__"
 
 @dataclass(frozen=True)
 class _ParquetFile:
-    """A file, the number of samples in each of its row groups, and the values of columns that are given by its
-    folders.
-    """
+    """A file, the lengths of its row groups, and the values of the columns that its folders give."""
 
     path: Place
     schema: Any
@@ -336,7 +326,7 @@ class Parquet(Source):
             metadata=footer,
             page_checksum_verification=True,
             pre_buffer=is_remote and not is_too_large,
-            buffer_size=_BUFFER_BYTES if self._is_streamed else 0,
+            buffer_size=_BUFFER_BYTES,
         )
         has_room = self._is_streamed and num_rows and file.num_row_groups > 1 and self._footer_bytes < _FOOTER_BYTES
         if key not in self._footers and (is_remote or has_room):
@@ -396,7 +386,7 @@ class Parquet(Source):
         table = self._pyarrow.Table.from_batches([*cursor.read(span)])
         if lacking := {*columns} - {*table.column_names}:
             raise changed_file(file.path, f'no column "{min(lacking)}"', "it")
-        if self._is_streamed:
+        if self._is_streamed or span.stop < self.units[piece]:  # the next range may begin here
             self._cursors[columns] = cursor
         return table
 
@@ -412,8 +402,7 @@ class Parquet(Source):
                 if (length := parquet.metadata.row_group(group).num_rows) != expected:
                     raise changed_file(file.path, f"{length:,} rows in row group {group}", f"{expected:,}")
                 # The ranks of a node read at the same time, so additional threads in each would compete for the cores.
-                batch_rows = self._batch_rows if self._is_streamed else expected
-                yield from parquet.iter_batches(batch_rows, [group], columns, use_threads=False)
+                yield from parquet.iter_batches(self._batch_rows, [group], columns, use_threads=False)
         except (self._pyarrow.ArrowException, OSError) as error:
             raise DataError(f"{file.path}: row group {group} cannot be read: {error}") from error
         raise DataError(f"{file.path}: row group {group} is damaged: it has fewer than {expected:,} rows")

@@ -48,8 +48,8 @@ def numpy_dtype(pyarrow: Any, kind: Any, where: str, is_trained: bool = False, a
     if pyarrow.types.is_decimal(kind) or pyarrow.types.is_null(kind):
         return np.dtype(np.float64)
     if _is_whole(pyarrow, kind) or pyarrow.types.is_floating(kind):
-        dtype: np.dtype = np.dtype(kind.to_pandas_dtype())
-        return dtype
+        # With pyarrow 16, `to_pandas_dtype` needs pandas.
+        return np.dtype(f"float{kind.bit_width}" if pyarrow.types.is_floating(kind) else str(kind))
     if is_trained:
         raise DataError(f"{where} has type {declared}, but the model was trained with numbers: convert the column")
     raise DataError(
@@ -60,8 +60,7 @@ def numpy_dtype(pyarrow: Any, kind: Any, where: str, is_trained: bool = False, a
 
 def numbers(pyarrow: Any, column: Any) -> np.ndarray:
     """A column of numbers as (n,) float64; null becomes NaN."""
-    values: np.ndarray = column.cast(pyarrow.float64(), safe=False).to_numpy(zero_copy_only=False)
-    return values
+    return _as_numpy(column.cast(pyarrow.float64(), safe=False))
 
 
 def list_numbers(pyarrow: Any, column: Any, shape: tuple[int, ...], where: Callable[[int], str]) -> np.ndarray:
@@ -104,7 +103,7 @@ def target_values(pyarrow: Any, column: Any, where: str) -> np.ndarray:
     elif not (_is_whole(pyarrow, kind) or is_text(pyarrow, kind)):
         raise DataError(f"{where} has type {kind}, but targets and categories must be numbers or words")
     if pyarrow.types.is_integer(kind) and not column.null_count:
-        return np.asarray(column.to_numpy())
+        return _as_numpy(column)
     try:
         words = column.cast(pyarrow.string()).fill_null("")
     except pyarrow.ArrowInvalid as error:
@@ -151,6 +150,11 @@ def _array(column: Any) -> Any:
     """A column in one piece; for an extension type, such as a tensor, the lists in which it is stored."""
     array = column.combine_chunks() if hasattr(column, "chunks") else column
     return getattr(array, "storage", array)
+
+
+def _as_numpy(column: Any) -> np.ndarray:
+    """A column of numbers. Arrow's `to_numpy` imports pandas, which is slow, so it serves only for nulls."""
+    return np.asarray(column) if column.null_count or not len(column) else np.from_dlpack(_array(column))
 
 
 def _is_real(pyarrow: Any, kind: Any) -> bool:

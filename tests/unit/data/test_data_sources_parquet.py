@@ -325,3 +325,21 @@ def test_lists_that_are_no_samples(open_one: Open, tmp_path: Path, lists: list[A
     pq.write_table(pa.table({"x": lists, "label": [0, 1, 0]}), tmp_path / "a.parquet", row_group_size=2)
     with pytest.raises(DataError, match=message):
         open_one(source="parquet", path=str(tmp_path / "a.parquet"))
+
+
+def test_consecutive_ranges_decode_each_row_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pq.write_table(pa.table({"a": np.arange(1000.0), "label": np.arange(1000)}), tmp_path / "a.parquet")
+    monkeypatch.setattr("hpctrain.data.sources.parquet._VALUES_FOR_TRAINING", 200)
+    source, decoded = open_source(SourceOptions(str(tmp_path / "a.parquet"))), []
+    batches = source._batches
+
+    def counted_batches(*arguments):
+        for batch in batches(*arguments):
+            decoded.append(len(batch))
+            yield batch
+
+    monkeypatch.setattr(source, "_batches", counted_batches)
+    for rows in np.arange(600).reshape(-1, 75):
+        inputs, targets = source.read(rows)
+        assert inputs[:, 0].tolist() == targets.tolist() == rows.tolist()
+    assert sum(decoded) == 600
