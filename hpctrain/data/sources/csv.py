@@ -26,9 +26,7 @@ from hpctrain.data.sources.files import (
     place_of,
     reading,
 )
-from hpctrain.data.sources.names import (
-    shown,
-)
+from hpctrain.data.sources.names import shown
 from hpctrain.data.sources.source import Source, SourceOptions, bounds_of, by_piece, import_for, no_targets
 from hpctrain.errors import DataError
 

@@ -12,25 +12,25 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from functools import partial
+from functools import cache, cached_property, partial
+from itertools import chain
 from typing import Any
 
 import numpy as np
 
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices
+from hpctrain.data.rows import chunks_of
 from hpctrain.data.sources.catalog import Catalog
 from hpctrain.data.sources.csv_arrow import parse_plain
-from hpctrain.data.sources.csv_cells import is_missing, is_word
+from hpctrain.data.sources.csv_cells import MISSING, is_missing, is_word
 from hpctrain.data.sources.csv_content import read_content
 from hpctrain.data.sources.csv_head import count_titles, find_delimiter, has_names, is_second_header, usual_width
 from hpctrain.data.sources.csv_index import CsvIndex, without_lines
 from hpctrain.data.sources.csv_numbers import NumberFormat, as_plain, is_ambiguous
 from hpctrain.data.sources.csv_positions import names_by_position
 from hpctrain.data.sources.csv_quotes import NUM_SAMPLED_RECORDS, quoted_columns, stored_cells
-from hpctrain.data.sources.files import (
-    Place,
-)
+from hpctrain.data.sources.files import Place
 from hpctrain.data.sources.marks import Marks, usual_marks_at
 from hpctrain.data.sources.names import (
     Names,
@@ -51,6 +51,8 @@ from hpctrain.errors import DataError
 
 _CELLS_AT_ONCE = 2**18
 _ROWS_AT_ONCE = 8192  # with more lists, Python's garbage collection takes longer than the parsing
+_FEW_ROWS, _FEW_CELLS = 64, 2**13  # Python parses these faster than Arrow starts
+_GAPS = {*MISSING, *map(str.upper, MISSING), "None"}
 _SHOWN_CHARACTERS = 60
 _MARK_CHARACTERS = 16  # no usual mark of a missing value is longer
 _LONG_WORD, _MOST_PADDED_BYTES = 10_000, 2**28
@@ -60,6 +62,7 @@ _RECORDS_FOR_ADVICE = 10_000
 _EXCELS_DELIMITER = re.compile(r'"?sep=(.)"?\s*')
 _TOTAL = re.compile(r"((grand )?totals?|sum|summe|gesamt|totale|totaal|average|mean):?", re.IGNORECASE)
 _SPECIAL = re.compile(r"[^-+.eE0-9]")
+_NAN_OF_C = re.compile(r"\s*[+-]?nan\(\w*\)\s*", re.IGNORECASE)  # predictions accept it
 _TARGET_NAMES = ("label", "labels", "target")
 
 
@@ -77,7 +80,7 @@ class Csv(Source):
     random_access = False
     has_gaps = True
     columns: tuple[tuple[str, ...], str]
-    number_format: NumberFormat
+    number_format: NumberFormat = NumberFormat()
     marks: Marks
 
     def __init__(self, options: SourceOptions, path: Place) -> None:
@@ -99,6 +102,7 @@ class Csv(Source):
             below = f" below line {options.skip_lines:,} (data.skip_lines)" if options.skip_lines else ""
             raise DataError(f"{path} is empty{below}")
         self.names, facts = self._read_head(options)
+        self._chunk_length = min(max(_CELLS_AT_ONCE // self._width, 1), _ROWS_AT_ONCE)
         self._quoted_places: set[int] = set()  # the columns in which a bare NA is missing
         if self.marks.setting == "auto" and options.legacy_files is not True:
             self._quoted_places.update(options.catalog.get("quoted", self._find_quoted_columns))
@@ -112,7 +116,7 @@ class Csv(Source):
         self.column_use = chosen.use_of(known)
         self._features = [known.places[name] for name in chosen.features]
         self._target = known.places.get(chosen.target)
-        self._has_numeric_target = self._target is not None and _share_of_numbers(head, self._target) == 1
+        self._has_numeric_target = self._target is not None and _has_only_numbers(head, self._target)
         self.input_shape = (len(chosen.features),)
         facts += [*[f'the target is "{chosen.target}"'] * bool(chosen.target), *left_out(index, chosen)]
         if spacers:
@@ -136,30 +140,34 @@ class Csv(Source):
 
         Raises DataError with the line for a wrong number of values or a word among numbers.
         """
-        if self._target is None and (inputs := self._numbers_by_arrow(rows)) is not None:
+        if self._options.is_streamed and self._target is None and (inputs := self._numbers_by_arrow(rows)) is not None:
             return self.marks.in_numbers(self.columns[0], inputs), no_targets(rows)
         inputs, targets = np.empty((len(rows), *self.input_shape)), [np.empty(0, np.str_)]
-        for places, records in self._chunks(rows):
-            inputs[places] = self._numbers(rows[places], records)
+        for start in range(0, len(rows), self._chunk_length):
+            chunk = rows[start : start + self._chunk_length]
+            numbers, records = self._numbers_by_arrow(chunk), None
+            if numbers is None:
+                records = self._samples(chunk)
+                numbers = self._numbers(chunk, records)
+            inputs[start : start + len(chunk)] = numbers
             if self._target is not None:
-                targets.append(self._targets(rows[places], [cells[self._target] for cells in records]))
+                targets.append(self._targets(chunk, self._words(chunk, [self._target], records)))
         inputs = self.marks.in_numbers(self.columns[0], inputs)
         return inputs, no_targets(rows) if self._target is None else np.concatenate(targets)
 
     def read_words(self, rows: Indices, names: Sequence[str]) -> np.ndarray:
         """(n, names) cells of these columns at these ascending rows, empty for missing values."""
         places = [self._places[name] for name in names]
-        if columns := self._by_arrow(rows, places, "string"):
+        if self._options.is_streamed and (columns := self._texts_by_arrow(rows, places)):
             table = np.stack([as_words(column, lambda cell: cell.strip()[:_LONG_WORD]) for column in columns], axis=1)
         else:
-            records = (cells for _, chunk in self._chunks(rows) for cells in chunk)
-            words = [cells[place].strip() for cells in records for place in places]
+            words = [word for chunk in chunks_of(rows, self._chunk_length) for word in self._words(chunk, places)]
             table = self._word_array(rows, words).reshape(len(rows), len(names))
         return self._without_marks(rows, names, table)
 
     def are_empty(self, rows: Indices) -> np.ndarray:
         """See `Source`."""
-        return np.array([_is_empty(cells) for _, chunk in self._chunks(rows) for cells in chunk], bool)
+        return np.array([*map(_is_empty, self._each_sample(rows))], bool)
 
     def skipped_rows(self) -> Indices:
         """See `Source`."""
@@ -169,24 +177,20 @@ class Csv(Source):
 
     def read_columns(self, rows: Indices, names: Sequence[str]) -> dict[str, Any]:
         """The cells as text, with null for a bare NA among quoted words."""
-        columns = self._text_columns(rows, names)
+        places = [self._places[name] for name in names]
+        compute = import_for("csv", "pyarrow.compute", "pyarrow")
+        texts = self._texts_by_arrow(rows, places) if self._options.is_streamed else []
+        if not texts or any(compute.starts_with(cells, " ").true_count for cells in texts):  # Python skips such spaces
+            records = [[cells[place] for place in places] for cells in self._each_sample(rows)]
+            array = import_for("csv", "pyarrow", "pyarrow").array
+            texts = [array([cells[column] for cells in records], "string") for column in range(len(names))]
+        columns = dict(zip(names, texts, strict=True))
         if len(rows) and (quoted := [name for name in names if self._places[name] in self._quoted_places]):
             words = [as_words(columns[name], lambda cell: cell.strip()[:_MARK_CHARACTERS]) for name in quoted]
-            if_else = import_for("csv", "pyarrow.compute", "pyarrow").if_else
-            for name, is_mark in zip(
-                quoted, self._are_bare_marks(rows, quoted, np.stack(words, axis=1)).T, strict=True
-            ):
-                columns[name] = if_else(is_mark, None, columns[name])
+            are_marks = self._are_bare_marks(rows, quoted, np.stack(words, axis=1))
+            for name, is_mark in zip(quoted, are_marks.T, strict=True):
+                columns[name] = compute.if_else(is_mark, None, columns[name])
         return columns
-
-    def _text_columns(self, rows: Indices, names: Sequence[str]) -> dict[str, Any]:
-        places = [self._places[name] for name in names]
-        columns = self._by_arrow(rows, places, "string")
-        if not columns:
-            records = [[cells[place] for place in places] for _, chunk in self._chunks(rows) for cells in chunk]
-            array = import_for("csv", "pyarrow", "pyarrow").array
-            columns = [array([cells[column] for cells in records], "string") for column in range(len(names))]
-        return dict(zip(names, columns, strict=True))
 
     def where(self, row: int, position: int | None = None) -> str:
         """The line of the file, and the column."""
@@ -209,17 +213,17 @@ class Csv(Source):
     def _find_spacers(self, options: SourceOptions, head: Sequence[Sequence[str]]) -> list[str]:
         """The columns with neither a name nor any value, which spreadsheets have between or before the others."""
 
-        def empty_in(records: Sequence[Sequence[str]], places: list[int]) -> list[int]:
-            return [place for place in places if not any(cells[place].strip() for cells in records)]
-
         def empty_in_file(places: list[int]) -> list[int]:
-            for _, records in self._chunks(np.arange(len(self))):
-                if not (places := empty_in(records, places)):
+            for chunk in chunks_of(np.arange(len(self)), self._chunk_length):
+                words = self._words(chunk, places)
+                places = [place for column, place in enumerate(places) if not any(words[column :: len(places)])]
+                if not places:
                     break
             return places
 
         nameless = [place for place, name in enumerate(self.names) if name == self._default_name(place)]
-        if options.features or not (places := empty_in(head, nameless)):
+        places = [place for place in nameless if _is_empty([cells[place] for cells in head])]
+        if options.features or not places:
             return []
         spacers = [self.names[place] for place in options.catalog.get("spacers", partial(empty_in_file, places))]
         return not_among(spacers, _requested(options))
@@ -360,48 +364,73 @@ class Csv(Source):
             )
         return found
 
+    @cached_property
+    def _plain_features(self) -> list[int]:
+        """The places of those that begin with numbers that Arrow reads: no TRUE, and no separators of thousands."""
+        head = self._first_samples(_HEAD_RECORDS)
+        columns = {place: [cells[place] for cells in head if cells[place] not in _GAPS] for place in self._features}
+        return [place for place, cells in columns.items() if self.number_format.at_once(cells) is not None]
+
     def _numbers_by_arrow(self, rows: Indices) -> np.ndarray | None:
         """The features, (n, columns); None if Python must parse the rows."""
-        if not self._features or not (columns := self._by_arrow(rows, self._features, "float64")):
+        if not (batch := self._by_arrow(rows, self._plain_features, "float64")):
             return None
-        values = np.stack([column.to_numpy(zero_copy_only=False) for column in columns]).T
-        is_gap = np.isnan(values)
-        if incomplete := np.flatnonzero(is_gap.any(axis=0)).tolist():
-            texts = self._text_columns(rows, [self.columns[0][position] for position in incomplete])
-            for position, (name, cells) in zip(incomplete, texts.items(), strict=True):
-                self.marks.count(name, cells.filter(is_gap[:, position]).to_pylist())
+        values = plain = np.asarray(batch.to_tensor(null_to_nan=True, row_major=not self._options.is_streamed))
+        if plain.shape[1] < len(self._features):
+            values = np.full((len(rows), len(self._features)), np.nan)
+            values[:, np.isin(self._features, self._plain_features)] = plain
+        # Gaps and the other columns are converted from their text, so that they mean the same with both parsers.
+        is_open = np.isnan(values)
+        positions = np.flatnonzero(is_open.any(axis=0)).tolist()
+        texts = self._texts_by_arrow(rows, [self._features[position] for position in positions])
+        try:
+            for position, cells in zip(positions, texts, strict=True):
+                chosen = np.flatnonzero(is_open[:, position])
+                values[chosen, position] = [*map(cache(self._number), cells.take(chosen).to_pylist())]
+        except ValueError:
+            return None
+        for position, cells in zip(positions, texts, strict=True):
+            gaps = cells.take(np.flatnonzero(np.isnan(values[:, position])))
+            self.marks.count(self.columns[0][position], gaps.to_pylist())
         return values
 
-    def _by_arrow(self, rows: Indices, places: Sequence[int], kind: str) -> list[Any]:
-        """These columns of a streamed file as arrays of this type; none if Python must parse the rows.
+    def _words(self, rows: Indices, places: Sequence[int], records: list[list[str]] | None = None) -> list[str]:
+        """The stripped cells of these columns, row by row. `records`: those of the rows, if Python has parsed them."""
+        if records is None and (columns := self._texts_by_arrow(rows, places)):
+            texts = [column.to_pylist() for column in columns]
+            return [*map(str.strip, chain.from_iterable(zip(*texts, strict=True)))]
+        return [cells[place].strip() for cells in records or self._samples(rows) for place in places]
+
+    def _texts_by_arrow(self, rows: Indices, places: Sequence[int]) -> list[Any]:
+        """These columns as arrays of text; none if Python must parse the rows."""
+        self._text_places.update(places)
+        batch = self._by_arrow(rows, places, "string")
+        return batch.columns if batch else []
+
+    def _by_arrow(self, rows: Indices, places: Sequence[int], kind: str) -> Any:
+        """A record batch with these columns in this type; None if Python must parse the rows.
 
         Text columns that were read before are parsed along, because they will be asked for next.
         """
-        if not self._options.is_streamed or not len(rows):
-            return []
-        if rows[-1] - rows[0] >= len(rows):
-            return []
-        if kind == "string":
-            self._text_places.update(places)
-        parsed_rows, types, table = self._latest
-        if not np.array_equal(rows, parsed_rows) or any(types.get(place) != kind for place in places):
+        is_small = len(rows) < _FEW_ROWS or len(rows) * self._width < _FEW_CELLS
+        if not places or (is_small and not self._options.is_streamed):
+            return None
+        parsed_rows, types, batch = self._latest
+        if not batch or not np.array_equal(rows, parsed_rows) or any(types.get(place) != kind for place in places):
             types = dict.fromkeys(self._text_places, "string") | dict.fromkeys(places, kind)
-            text = self._index.text_between(rows[0] + self._first, rows[-1] + self._first)
-            table = parse_plain(text, self._width, types, self._delimiter, self.number_format.decimal, self.encoding)
-            self._latest = rows, types, table
-        if table is None or len(table) != len(rows):
-            return []
-        return [table[str(place)].combine_chunks() for place in places]
+            text = self._index.text(rows + self._first)
+            values = {"decimal_point": self.number_format.decimal, "null_values": [*_GAPS, *self.marks.listed]}
+            batch = parse_plain(text, self._width, types, self._delimiter, self.encoding, **values)
+            self._latest = rows.copy(), types, batch
+        return batch.select([*map(str, places)]) if batch and len(batch) == len(rows) else None
 
     def _whole(self, numbers: np.ndarray) -> list[list[str]]:
         """Those of some records that have the right number of cells."""
         return [cells for cells in self._records(numbers) if len(cells) == self._width]
 
-    def _chunks(self, rows: Indices) -> Iterator[tuple[slice, list[list[str]]]]:
-        """The cells of these samples in pieces of bounded size, each with its place in `rows`."""
-        step = min(max(_CELLS_AT_ONCE // self._width, 1), _ROWS_AT_ONCE)
-        for start in range(0, len(rows), step):
-            yield slice(start, start + step), self._samples(rows[start : start + step])
+    def _each_sample(self, rows: Indices) -> Iterator[list[str]]:
+        """The cells of these samples, which are parsed in chunks."""
+        return (cells for chunk in chunks_of(rows, self._chunk_length) for cells in self._samples(chunk))
 
     def _samples(self, rows: Indices) -> list[list[str]]:
         """The cells of these samples. Raises DataError with the line of one with a different number of cells."""
@@ -411,8 +440,8 @@ class Csv(Source):
                 cells[:] = [""] * self._width
             elif len(cells) != self._width:
                 raise DataError(
-                    f"{self.where(int(row))}: {len(cells)} values, but {self._names_of_columns()} were expected; "
-                    f'correct or remove this line: "{_shown(cells)}"'
+                    f"{self.where(int(row))}: {len(cells)} values, but {self._width} ({_shown(self.names)}) were "
+                    f'expected; correct or remove this line: "{_shown(cells)}"'
                 )
         return records
 
@@ -446,8 +475,14 @@ class Csv(Source):
     def _line(self, record: int) -> str:
         return f"{self.name}, line {self._index.line(int(record)):,}"
 
-    def _names_of_columns(self) -> str:
-        return f"{self._width} ({_shown(self.names)})"
+    def _number(self, cell: str) -> float:
+        """The number in a cell, NaN for a missing one. Raises ValueError for a word."""
+        try:
+            return self.number_format.number(cell)
+        except ValueError:
+            if not (self.marks.is_mark(cell) or (self._options.is_streamed and _NAN_OF_C.fullmatch(cell))):
+                raise
+            return np.nan
 
     def _numbers(self, rows: Indices, records: list[list[str]]) -> np.ndarray:
         """The features, (n, columns). Converts the whole chunk at once if every cell is a number, as in most chunks."""
@@ -457,12 +492,10 @@ class Csv(Source):
             values = np.empty(len(cells))
             for place, cell in enumerate(cells):
                 try:
-                    values[place] = self.number_format.number(cell)
+                    values[place] = self._number(cell)
                 except ValueError:
-                    if not self.marks.is_mark(cell):
-                        row, position = divmod(place, len(self._features))
-                        raise self._bad_cell(int(rows[row]), position, cell) from None
-                    values[place] = np.nan
+                    row, position = divmod(place, len(self._features))
+                    raise self._bad_cell(int(rows[row]), position, cell) from None
         values = values.reshape(len(records), len(self._features))
         is_gap = np.isnan(values)
         for position in np.flatnonzero(is_gap.any(axis=0)).tolist():
@@ -470,13 +503,13 @@ class Csv(Source):
             self.marks.count(self.columns[0][position], gaps)
         return values
 
-    def _targets(self, rows: Indices, cells: list[str]) -> np.ndarray:
+    def _targets(self, rows: Indices, words: list[str]) -> np.ndarray:
         """The targets as words; if they are numbers, as Python writes them."""
-        words = [*map(str.strip, cells)]
         if self._has_numeric_target and (self.number_format.decimal == "," or _SPECIAL.search("".join(words))):
+            plain = cache(self.number_format.plain)
             for place, word in enumerate(words):
                 try:
-                    words[place] = self.number_format.plain(word)
+                    words[place] = plain(word)
                 except ValueError:
                     raise self._bad_cell(int(rows[place]), TARGET, word) from None
         return self._without_marks(rows, [self.columns[1]], self._word_array(rows, words)[:, None])[:, 0]
@@ -556,10 +589,8 @@ def _names(header: list[str], name: str) -> list[str]:
     return names
 
 
-def _share_of_numbers(records: Sequence[Sequence[str]], place: int) -> float:
-    """The fraction of the values in a column that are numbers; 1 if all are missing."""
-    cells = [cells[place] for cells in records if not is_missing(cells[place])]
-    return sum(is_number(as_plain(cell)) for cell in cells) / len(cells) if cells else 1.0
+def _has_only_numbers(records: Sequence[Sequence[str]], place: int) -> bool:
+    return all(is_missing(cells[place]) or is_number(as_plain(cells[place])) for cells in records)
 
 
 def _shown(cells: Sequence[str]) -> str:

@@ -67,20 +67,15 @@ class CsvIndex:
     def text(self, records: Indices) -> bytes:
         """The records with these ascending numbers, joined."""
         starts, stops = self._spans(records)
-        if len(records) and (starts[1:] == stops[:-1]).all():
-            return self._content[starts[0] : stops[-1]].tobytes()
-        return b"".join(self._slices(starts, stops))
+        if (starts[1:] == stops[:-1]).all():
+            starts, stops = starts[:1], stops[-1:]
+        text = b"".join(self._slices(starts, stops))
+        release_pages(self._content[: stops.max(initial=0)])
+        return text
 
     def texts(self, records: Indices) -> Iterator[bytes]:
         """Each of the records with these ascending numbers."""
         return self._slices(*self._spans(records))
-
-    def text_between(self, first: int, last: int) -> bytes:
-        """Two records and all between them, including empty ones. The blocks between them are not searched."""
-        starts, stops = self._spans(np.array([first, last]))
-        text = self._content[starts[0] : stops[1]].tobytes()
-        release_pages(self._content[: stops[1]])
-        return text
 
     def head(self, first: int, most: int) -> np.ndarray:
         """The numbers of up to `most` records from number `first` on; fewer if they are very long."""
@@ -122,9 +117,7 @@ class CsvIndex:
         return line_of(self._content, int(self._spans(np.array([record]))[0][0])) + self._skipped
 
     def _slices(self, starts: Indices, stops: Indices) -> Iterator[bytes]:
-        return (
-            self._content[start:stop].tobytes() for start, stop in zip(starts.tolist(), stops.tolist(), strict=True)
-        )
+        return (self._content[start:stop].tobytes() for start, stop in zip(starts, stops, strict=True))
 
     def _find_blocks(self) -> tuple[Indices, Indices, bool]:
         """The first byte and the first record of each block, with their totals; and whether any line is left out."""
@@ -208,9 +201,10 @@ def _ends_outside_quotes(content: np.ndarray, delimiter: str) -> np.ndarray:
     """The line ends in the first block that follow an even number of quotes; none unless these enclose whole values."""
     line = _LINE.match(content.data, _BLOCK_BYTES)
     block = content[: line.end()] if line else content
-    ends, quotes = np.append(np.flatnonzero(block[:-1] == _NEWLINE) + 1, len(block)), np.flatnonzero(block == _QUOTE)
-    if not len(quotes):
+    ends = np.append(np.flatnonzero(block[:-1] == _NEWLINE) + 1, len(block))
+    if b'"' not in block.tobytes():  # faster than a comparison of arrays
         return ends
+    quotes = np.flatnonzero(block == _QUOTE)
     ends = ends[quotes.searchsorted(ends) % 2 == 0]
     return ends if len(ends) and _are_around_values(block, quotes[quotes < ends[-1]], delimiter) else ends[:0]  # type: ignore[no-any-return]
 
@@ -220,7 +214,7 @@ def _are_blank(content: np.ndarray, starts: np.ndarray, stops: np.ndarray, delim
     head = content[starts]
     is_blank = (head == _NEWLINE) | ((stops - starts <= 2) & (head == _RETURN))
     nothing = f"{delimiter} \t\r\n".encode()
-    is_nothing = np.isin(np.arange(256), [*nothing])
+    is_nothing = np.bincount([*nothing], minlength=256) > 0
     may_be = np.flatnonzero(is_nothing[head] & ~is_blank)
     for place in ((starts + stops) // 2, stops - 1):  # these quick checks avoid nearly all slow ones below
         may_be = may_be[is_nothing[content[place[may_be]]]]
@@ -231,12 +225,8 @@ def _are_blank(content: np.ndarray, starts: np.ndarray, stops: np.ndarray, delim
 
 def _are_around_values(content: np.ndarray, quotes: np.ndarray, delimiter: str) -> bool:
     """Whether pairs of quotes enclose whole values or, doubled, are inside one."""
-    limits = np.frombuffer(f'{delimiter}\n\r"'.encode(), np.uint8)
-    before, after = quotes[::2] - 1, quotes[1::2] + 1
-    return bool(
-        np.isin(content[before[before >= 0]], limits).all()
-        and np.isin(content[after[after < len(content)]], limits).all()
-    )
+    neighbours = np.concatenate([quotes[::2] - 1, quotes[1::2] + 1])
+    return not content.take(neighbours, mode="clip").tobytes().translate(None, f'{delimiter}\n\r"'.encode())
 
 
 def line_of(content: np.ndarray, position: int) -> int:

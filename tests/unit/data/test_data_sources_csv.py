@@ -14,7 +14,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from hpctrain.data.sources import csv_index
+from hpctrain.data.sources import csv_file, csv_index
 from hpctrain.data.sources.catalog import Catalog
 from hpctrain.data.sources.csv import open_source
 from hpctrain.data.sources.csv_index import CsvIndex
@@ -317,3 +317,42 @@ def test_folders_that_are_no_table(tmp_path: Path, files: dict[str, str], messag
         (tmp_path / name).write_text(text)
     with pytest.raises(DataError, match=message):
         open_source(SourceOptions(str(tmp_path)))
+
+
+@pytest.mark.parametrize(
+    ("header", "line", "expected"),
+    [
+        pytest.param('"a","b","label"\n', "1.5,2,7\n", [1.5, 2], id="pyarrow"),
+        pytest.param(",a,b,label\n", "0,1.5,True,7\n", [1.5, 1], id="pandas"),
+        pytest.param('"","a","b","label"\n', '"1",1.5,NA,"7"\n', [1.5, np.nan], id="R"),
+        pytest.param("\ufeffa;b;c;label\r\n", "1,5;1.234,5;#N/A;7\r\n", [1.5, 1234.5, np.nan], id="spreadsheet"),
+        pytest.param("a, b, label\n", "1.5, 2, 7\n", [1.5, 2], id="spaces"),
+    ],
+)
+def test_python_parses_no_sample_of_a_usual_large_file(write, monkeypatch, header, line, expected) -> None:
+    pytest.importorskip("pyarrow")
+    monkeypatch.setattr(csv_file.Csv, "_samples", lambda *_: pytest.fail("Python parses the samples"))
+    inputs, targets = read(write(header + line * 4000))
+    np.testing.assert_array_equal(inputs, [expected] * 4000)
+    assert targets == ["7"] * 4000
+
+
+@pytest.mark.parametrize("line", ["{},2,x\n", "1,2,{}\n"])
+@pytest.mark.parametrize(
+    "cell", ["", "NA", "-nan", "nan(1)", "-0", "1e400", "0x1", ' "1"', '"1\n"', "\r1", "\ufeff1", "1\0", "é", "1,2"]
+)
+def test_arrow_and_python_agree_on_an_odd_cell(write: Open, monkeypatch, line: str, cell: str) -> None:
+    pytest.importorskip("pyarrow")
+    path = write("a,b,label\n" + "1,2,x\n" * 300 + line.format(cell) + "1,2,x\n" * 4000)
+
+    def outcome() -> object:
+        source = open_source(SourceOptions(path))
+        try:
+            inputs, targets = source.read(np.arange(300, len(source)))
+        except DataError as error:
+            return str(error)
+        return inputs.tobytes(), targets.tolist(), source.marks.replaced
+
+    with_arrow = outcome()
+    monkeypatch.setattr(csv_file, "parse_plain", lambda *_, **__: None)
+    assert with_arrow == outcome()
