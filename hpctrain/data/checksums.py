@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
+from functools import cache
 from math import nan
 from zlib import crc32
 
@@ -17,6 +18,7 @@ from hpctrain.data.rows import Rows, hashed
 
 _MODULUS = 2**62
 _WIDEST = 2**16  # values of a sample that are converted at once
+_FIRST_LOOK = 2**12  # so many words show whether they repeat
 
 Checksums = Counter[tuple[str, str]]
 """By the samples that count, "training" or "all", and by "inputs" or "targets"."""
@@ -55,7 +57,7 @@ def _hashes(samples: np.ndarray) -> np.ndarray:
     for start in range(0, samples.shape[1], _WIDEST):
         # Zero and NaN have several spellings in bits.
         values = np.add(samples[:, start : start + _WIDEST], 0, dtype=np.float32, casting="unsafe")
-        if np.isnan(values.min(initial=0)):
+        if samples.dtype.kind not in "bui" and np.isnan(values.min(initial=0)):
             values[np.isnan(values)] = nan
         weights = hashed(start + np.arange(values.shape[1]), 0, _MODULUS) | 1
         hashes += np.einsum("ij,j->i", values.view(np.uint32), weights.view(np.uint64))
@@ -71,8 +73,6 @@ def _as_numbers(words: np.ndarray) -> np.ndarray:
         except ValueError:
             return crc32(word.encode(errors="replace"))
 
-    try:
-        return words.astype(np.float64)
-    except ValueError:
-        distinct, places = np.unique(words, return_inverse=True)
-        return np.array([*map(number, distinct.tolist())], np.float64)[places].reshape(words.shape)
+    texts = words.ravel().tolist()
+    are_labels = 2 * len({*texts[:_FIRST_LOOK]}) < _FIRST_LOOK
+    return np.fromiter(map(cache(number) if are_labels else number, texts), np.float64).reshape(words.shape)

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import math
+import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Literal
 
 import numpy as np
 
+from hpctrain.base.formatting import count
 from hpctrain.data.order import Indices
 
 Missing = Literal["refuse", "drop", "impute"]
@@ -54,14 +57,15 @@ class CleaningReport:
     def found(self) -> str:
         """A description of the bad values."""
         counts = [(self.missing, "missing"), (self.infinite, "infinite")]
-        kinds = " and ".join(f"{count:,} {kind}" for count, kind in counts if count) or "no missing"
-        return f"{kinds} value{_s(self.missing + self.infinite)} in {self.bad_samples:,} of {self.samples:,} samples"
+        kinds = " and ".join(f"{number:,} {kind}" for number, kind in counts if number) or "no missing"
+        noun = "value" if self.missing + self.infinite == 1 else "values"
+        return f"{kinds} {noun} in {self.bad_samples:,} of {self.samples:,} samples"
 
     def done(self) -> str:
         """A description of the bad values and how they were handled."""
-        actions = [f"{self.dropped:,} sample{_s(self.dropped)} dropped"] if self.dropped else []
+        actions = [f"{count(self.dropped, 'sample')} dropped"] if self.dropped else []
         if self.imputed:
-            actions.append(f"{self.imputed:,} value{_s(self.imputed)} replaced by the mean of the training data")
+            actions.append(f"{count(self.imputed, 'value')} replaced by the mean of the training data")
         return ": ".join([self.found(), ", ".join(actions) or "kept"])
 
 
@@ -76,14 +80,15 @@ def clean(
     Arguments: the (n,) rows of the samples in their source, ascending; inputs (n, ...), real numbers; targets (n, ...),
     numbers or words, where an empty word is a missing one. Returns the report and the removed rows.
     """
-    inputs, targets = _flat(inputs), _flat(targets)
-    bad_inputs, bad_targets = _bad(inputs), _bad(targets)
-    if not (bad_inputs.any() or bad_targets.any()):
+    inputs, targets = _as_numbers(inputs), _as_numbers(targets)
+    if np.isfinite(inputs).all() and np.isfinite(targets).all():
         return CleaningReport(len(rows)), rows[:0]
+    bad_inputs, bad_targets = ~np.isfinite(inputs), ~np.isfinite(targets)
     without_target = bad_targets.any(axis=1)
     bad = np.asarray(bad_inputs.any(axis=1) | without_target)
     out = {"refuse": np.zeros_like(bad), "drop": bad, "impute": without_target}[missing]
-    num_missing = _num_missing(inputs) + _num_missing(targets)
+    num_missing = int(np.isnan(inputs).sum() + np.isnan(targets).sum())
+    first = bad.argmax()
     report = CleaningReport(
         samples=len(rows),
         missing=num_missing,
@@ -91,59 +96,38 @@ def clean(
         bad_samples=int(bad.sum()),
         dropped=int(out.sum()),
         imputed=int(bad_inputs[~out].sum()) if missing == "impute" else 0,
-        first=_first(rows, bad, bad_inputs),
+        first=(int(rows[first]), int(bad_inputs[first].argmax()) if bad_inputs[first].any() else TARGET),
     )
     return report, rows[out]
 
 
 def have_values(targets: np.ndarray) -> np.ndarray:
     """Which of (n, ...) targets are neither missing nor infinite."""
-    return np.asarray(~_bad(_flat(targets)).any(axis=1))
+    return np.asarray(np.isfinite(_as_numbers(targets)).all(axis=1))
 
 
 def may_be_words(targets: np.ndarray) -> bool:
     """Whether some of (n,) words are not finite numbers, such as "inf" and "nan"."""
-    return targets.dtype.kind == "U" and any(word and not math.isfinite(_value(word)) for word in {*targets.tolist()})
+    return targets.dtype.kind == "U" and not have_values(targets[targets != ""]).all()
 
 
-def _first(rows: Indices, bad: np.ndarray, bad_inputs: np.ndarray) -> tuple[int, int] | None:
-    if not bad.any():
-        return None
-    sample = int(bad.argmax())
-    row = bad_inputs[sample]
-    return int(rows[sample]), int(row.argmax()) if row.any() else TARGET
+def possible_gaps(words: np.ndarray) -> set[str]:
+    """The distinct words, except those with digits and no letter, which are neither missing nor infinite."""
+    words, length = words.ravel(), words.itemsize // 4
+    if length < sys.float_info.max_10_exp and words.dtype.isnative:
+        highest = words.view(np.uint32).reshape(len(words), length).max(axis=1, initial=0)
+        words = words[(highest < ord("0")) | (highest > ord("9"))]
+    return {*words.tolist()}
 
 
-def _flat(values: np.ndarray) -> np.ndarray:
-    return values.reshape(len(values), int(np.prod(values.shape[1:])))
-
-
-def _bad(values: np.ndarray) -> np.ndarray:
-    """Which of (n, m) values are missing or infinite."""
-    return np.asarray(~np.isfinite(values if values.dtype.kind != "U" else _spelled(values)))
-
-
-def _num_missing(values: np.ndarray) -> int:
-    return int(np.isnan(values if values.dtype.kind != "U" else _spelled(values)).sum())
-
-
-def _spelled(words: np.ndarray) -> np.ndarray:
-    """The meaning of (n, m) words: NaN for a missing value (an empty word, "-nan"), infinity ("inf", "1e400"), else
-    0.
-    """
-    gaps = {word: value for word in set(words.ravel().tolist()) if not math.isfinite(value := _value(word))}
-    values = np.zeros(words.shape)
-    for word, value in gaps.items():
-        values[words == word] = value
-    return values
-
-
-def _value(word: str) -> float:
-    try:
-        return float(word or "nan")
-    except ValueError:
-        return 0.0
-
-
-def _s(count: int) -> str:
-    return "" if count == 1 else "s"
+def _as_numbers(values: np.ndarray) -> np.ndarray:
+    """(n, ...) values as (n, m) numbers. A word is NaN (an empty one, "-nan"), infinite ("inf", "1e400"), or else 0."""
+    values = values.reshape(len(values), math.prod(values.shape[1:]))
+    if values.dtype.kind != "U":
+        return values
+    numbers = np.zeros(values.shape)
+    for word in possible_gaps(values):
+        with suppress(ValueError):
+            if not math.isfinite(number := float(word or "nan")):
+                numbers[values == word] = number
+    return numbers

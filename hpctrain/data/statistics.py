@@ -82,13 +82,8 @@ class Moments:
 
     def merge(self, other: Moments) -> Moments:
         """Moments of the samples of both."""
-        return (
-            Moments(
-                *(np.stack(pair) for pair in zip(self._arrays, other._arrays, strict=True)),
-            )
-            .pooled((0,))
-            .reshaped(self.count.shape)
-        )
+        both = Moments(*(np.stack(pair) for pair in zip(self._arrays, other._arrays, strict=True)))
+        return both.pooled((0,)).reshaped(self.count.shape)
 
     def pooled(self, axes: tuple[int, ...]) -> Moments:
         """Moments of the values of all positions along `axes` together; those axes remain, with length 1."""

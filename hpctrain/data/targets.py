@@ -50,14 +50,14 @@ class TargetSurvey:
         """
         if targets.dtype.kind == "f":
             return cls(has_reals=True)
-        distinct = _distinct(targets)
         if targets.dtype.kind != "U":
+            distinct = _distinct(targets)
             fits = distinct.dtype != np.uint64 or not len(distinct) or distinct[-1] < 2**63
             return cls(False, distinct.astype(np.int64 if fits else np.str_))
-        words = [text for text in distinct.tolist() if text and not is_number(text)]
-        if any(_is_real(text) and ("." in text or not of_classes) for text in distinct.tolist()):
-            return cls(True, np.array(words, dtype=np.str_))
-        return cls(False, distinct[distinct != ""])
+        texts = {*targets.ravel().tolist()} - {""}
+        if any(_is_real(text) and ("." in text or not of_classes) for text in texts):
+            return cls(True, np.array(sorted(text for text in texts if not is_number(text)), np.str_))
+        return cls(False, np.array(sorted(texts), targets.dtype))
 
     @property
     def are_words(self) -> bool:
@@ -146,6 +146,9 @@ class Targets:
             return values.astype(self.dtype)
         if self.classes is None:
             return raw.astype(self.dtype).reshape(len(raw), self.outputs)
+        if raw.dtype.kind == "U" and self.classes.dtype.kind != "U":  # parsing each word would take much longer
+            distinct = np.unique(raw)
+            return np.asarray(self.encode(distinct.astype(self.classes.dtype))[distinct.searchsorted(raw)])
         labels = raw.astype(np.str_ if self.classes.dtype.kind == "U" else self.classes.dtype, copy=False)
         return np.searchsorted(self.classes, labels).astype(np.int64, copy=False)
 

@@ -13,6 +13,7 @@ import numpy as np
 
 from hpctrain.base.formatting import count
 from hpctrain.base.printable import one_line
+from hpctrain.data.clean import possible_gaps
 from hpctrain.data.sources.csv_cells import is_missing, is_word
 from hpctrain.data.targets import is_formatted_number, is_number
 
@@ -87,7 +88,7 @@ def are_gaps(words: Iterable[str]) -> bool:
 
 def usual_marks_at(words: np.ndarray) -> np.ndarray:
     """Which of (n,) words are empty, or look like "NA"."""
-    return np.isin(words, [*filter(is_missing, {*words.tolist()})])
+    return np.isin(words, [*filter(is_missing, possible_gaps(words))])
 
 
 def notes_on_replaced(replaced: Replaced) -> list[str]:
