@@ -43,7 +43,7 @@ class ContiguousRows:
                     if not count:
                         raise ValueError(f"it ends before row {offset // self._row_bytes:,}; it has been truncated")
                     rest, offset = rest[count:], offset + count
-        return content.view(self.dtype).reshape(-1, *self.shape[1:])
+        return np.ndarray((bounds[-1], *self.shape[1:]), self.dtype, content)
 
 
 def contiguous_rows(dataset: Any, path: Place) -> ContiguousRows | None:
