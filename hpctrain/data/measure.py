@@ -113,7 +113,7 @@ def _input_moments(share: Share, rows: Rows, shape: tuple[int, ...]) -> Moments:
     """Of this rank's part of the rows. A second pass is needed if the first has measured other rows."""
     if isinstance(share, ScannedShare) and share.input_moments and share.has_measured(rows):
         return share.input_moments
-    moments = scan(share, ScanPlan(rows, shape)).input_moments
+    moments = scan(share, ScanPlan(rows, shape, has_checksums=False)).input_moments
     assert moments is not None
     return moments
 

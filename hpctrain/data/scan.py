@@ -52,6 +52,7 @@ class ScanPlan:
     measures_targets: bool = False
     missing: Missing | None = None
     kept_rows: Indices = field(default_factory=lambda: np.empty(0, np.int64))
+    has_checksums: bool = True
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -180,7 +181,8 @@ def _scan_span(share: Share, plan: ScanPlan, span: Rows, first_rows: Rows) -> _S
         note_progress()
         if plan.missing:
             part.survey = part.survey.merge(survey_rows(share, rows, (inputs, targets), plan.missing))
-        part.checksums += checksums_at(rows, {"inputs": inputs, "targets": targets}, plan.rows)
+        if plan.has_checksums:
+            part.checksums += checksums_at(rows, {"inputs": inputs, "targets": targets}, plan.rows)
 
         is_measured = _are_among(rows, plan.rows)
         measured = slice(None) if is_measured.all() else is_measured  # a slice copies nothing
