@@ -28,6 +28,7 @@ class ChunkBuffer:
         self._loaded_at = np.zeros(shape[0], np.int64)
         self._place_of_chunk = np.full(num_chunks + 1, _NONE)  # the last is for lanes that have no chunk yet
         self._chunk_of_lane = np.full(len(lanes), num_chunks)
+        self._first_lane, self._last_lane = len(lanes), 0  # of this rank: all lanes are as many as the global batch
 
     def read(self, ids: Indices, lanes: Indices) -> tuple[np.ndarray, ...]:
         """The samples of a batch, which come from these lanes."""
@@ -35,6 +36,7 @@ class ChunkBuffer:
         places, offsets = self._place_of_chunk[chunks], ids - self._bounds[chunks]
         batch = tuple(array[places.clip(0), offsets] for array in self._arrays)
         self._chunk_of_lane[lanes] = chunks  # of several, the last one stays
+        self._first_lane, self._last_lane = lanes.min(initial=self._first_lane), lanes.max(initial=self._last_lane)
         for chunk in dict.fromkeys(chunks[places == _NONE].tolist()):
             place, is_inside = self._load(chunk), chunks == chunk
             for samples, array in zip(batch, self._arrays, strict=True):
@@ -48,7 +50,7 @@ class ChunkBuffer:
         """
         arrays = self._read(np.arange(self._bounds[chunk], self._bounds[chunk + 1]))
         is_needed = np.zeros(len(self._loaded_at) + 1, bool)  # the last is for _NONE
-        is_needed[self._place_of_chunk[self._chunk_of_lane]] = True
+        is_needed[self._place_of_chunk[self._chunk_of_lane[self._first_lane : self._last_lane + 1]]] = True
         place = int(np.where(is_needed[:-1], self._loaded_at, 0).argmin())
         self._loaded_at[place] = self._loaded_at.max() + 1
         if self._chunk_in_place[place] != _NONE:

@@ -55,7 +55,7 @@ class Lanes:
         full_turns = (self._num_full - np.arange(self._turns) + self._turns - 1) // self._turns
         lengths = np.outer(self._widths, full_turns)
         lengths[:, self._num_full % self._turns] += np.bincount(self._last_groups, minlength=len(self._widths))
-        self.edges = np.cumsum([0, *lengths.reshape(-1)])
+        self.edges = np.append(0, lengths.cumsum())
 
     def __len__(self) -> int:
         return len(self.edges) - 1

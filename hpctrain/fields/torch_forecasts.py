@@ -52,8 +52,8 @@ class FieldForecasts:
         plan = part.synchronizer.plan
         replica, num_replicas = plan.part_of_batch(plan.axes["data"])
         for start in range(first, len(samples), self._batch_size * num_replicas):
-            ids = np.arange(start, min(start + self._batch_size * num_replicas, len(samples)))
-            own_ids = ids[block(len(ids), num_replicas, replica)]
+            ids = range(start, min(start + self._batch_size * num_replicas, len(samples)))
+            own_ids = np.array(ids[block(len(ids), num_replicas, replica)], np.int64)
             batch = self._run.world.ranks.each(partial(samples.batch, own_ids, len(ids)))
             takes_part = len(own_ids) or plan.passes_are_collective
             yield start + len(ids), compute_outputs(part.engine, plan, batch) if takes_part else []

@@ -38,7 +38,8 @@ def poisson_sample(key: bytes, length: int, rate: float) -> np.ndarray:
         return np.arange(length, dtype=np.int64)
     stream, last, parts = Keystream(key), -1, []
     while last < length:
-        uniform = ((stream.words(int(length * rate + sqrt(length * rate)) + 2) & (2**53 - 1)) + 1) * 2.0**-53
+        expected = (length - last) * rate  # the result does not depend on how many are drawn at once
+        uniform = ((stream.words(int(expected + sqrt(expected)) + 2) & (2**53 - 1)) + 1) * 2.0**-53
         gaps = np.minimum(np.log(uniform) / log1p(-rate), length).astype(np.int64) + 1
         parts.append(last + np.cumsum(gaps))
         last = int(parts[-1][-1])
