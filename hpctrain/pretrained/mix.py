@@ -24,7 +24,7 @@ class CorpusMix:
         scale = max(len(corpus) / weight for corpus, weight in zip(corpora, weights, strict=True))
         if scale * sum(weights) > _MOST_SAMPLES:
             raise SettingsError(f"data.mix gives epochs of over {_MOST_SAMPLES:,} samples: raise its smallest weight")
-        self._corpora = corpora
+        self.corpora = corpora
         self.counts = [round(scale * weight) for weight in weights]
         self._starts = [0, *accumulate(self.counts)]
 
@@ -32,7 +32,11 @@ class CorpusMix:
         return self._starts[-1]
 
     def __getitem__(self, index: int) -> Any:
+        number, within = self.locate(index)
+        return self.corpora[number][within]
+
+    def locate(self, index: int) -> tuple[int, int]:
+        """Return the number of a sample's corpus, and its index there."""
         number = bisect_right(self._starts, index) - 1
-        corpus = self._corpora[number]
         # The samples that occur once more than the others are spread evenly over their corpus.
-        return corpus[(int(index) - self._starts[number]) * len(corpus) // self.counts[number]]
+        return number, (int(index) - self._starts[number]) * len(self.corpora[number]) // self.counts[number]

@@ -7,6 +7,7 @@ tokens.int32   the tokens of all records; ~token for one that is not predicted
 ends.int64     where each record ends
 labels.int32   the label of each record, or of each token, if they have one
 index.json     format, classes, the parts of records that are not used, counts of tokens, and a checksum of these files
+learned.int32  how many tokens of each record are predicted; it only saves reading, and an entry may lack it
 
 If the data or the run are encrypted, so are these files and all temporary ones, and the name is a keyed hash.
 """
@@ -47,6 +48,7 @@ from hpctrain.security.keyring import Keyring
 
 FORMAT = 1
 _FILES = ("tokens.int32", "ends.int64", "labels.int32")
+_LEARNED = "learned.int32"
 _HASHED_BYTES = 2**25  # at once, by one rank
 _ABANDONED_SECONDS = 86_400
 _SEALED = ("secret of an entry",)
@@ -91,6 +93,8 @@ class Corpus:
         self.unused: dict[str, int] = index.get("unused", {})
         self.counts: dict[str, int] = index.get("counts", {})
         self.checksum: int = index.get("checksum", 0)
+        self.num_learned: int | None = index.get("learned")
+        self._learned_bytes = index.get("learned_bytes")
         try:
             self.is_whole = [(folder / name).stat().st_size for name in _FILES] == index.get("bytes")
         except OSError:
@@ -102,15 +106,18 @@ class Corpus:
     @functools.cached_property
     def arrays(self) -> tuple[Any, ...]:
         """Tokens, ends and labels."""
-        files = [self._folder / name for name in _FILES]
+        return tuple(self._array(self._folder / name) for name in _FILES)
+
+    @functools.cached_property
+    def learned(self) -> Any:
+        """The number of predicted tokens of each record; None if the entry lacks them."""
+        file = self._folder / _LEARNED
+        return self._array(file) if file.exists() and file.stat().st_size == self._learned_bytes else None
+
+    def _array(self, file: Path) -> Any:
         if self._secret:
-            return tuple(
-                EncryptedArray(functools.partial(_open, file, self._secret), file.suffix[1:]) for file in files
-            )
-        return tuple(
-            np.memmap(file, file.suffix[1:], "r") if file.stat().st_size else np.empty(0, file.suffix[1:])
-            for file in files
-        )
+            return EncryptedArray(functools.partial(_open, file, self._secret), file.suffix[1:])
+        return np.memmap(file, file.suffix[1:], "r") if file.stat().st_size else np.empty(0, file.suffix[1:])
 
     def record(self, number: int) -> np.ndarray:
         """Its tokens."""
@@ -284,6 +291,7 @@ def _publish(
         whole.mkdir()
         with ExitStack() as stack:
             outputs = [stack.enter_context(_create(whole / name, secret)) for name in _FILES]
+            learned, num_learned = stack.enter_context(_create(whole / _LEARNED, secret)), 0
             for rank in owners:
                 with _open(partial / f"part-{rank}", secret) as part:
                     part.seek(offsets[rank])
@@ -293,9 +301,13 @@ def _publish(
                 for output, array in zip(outputs, arrays, strict=True):
                     output.write(array.data)
                     checksum = crc32(array.data, checksum)
+                predicted = np.flatnonzero(tokens >= 0)
+                learned.write(np.diff(predicted.searchsorted(lengths.cumsum()), prepend=0).astype(np.int32).data)
+                num_learned += len(predicted)
                 end += len(tokens)
         sizes = [(whole / name).stat().st_size for name in _FILES]
         index = {"format": FORMAT, "classes": classes, "checksum": checksum, "bytes": sizes, **sums}
+        index.update(learned=num_learned, learned_bytes=(whole / _LEARNED).stat().st_size)
         with _create(whole / "index.json", secret) as file:
             file.write(json.dumps(index, sort_keys=True).encode())
         if folder.exists() and not Corpus(folder, secret).is_whole:  # as after a purge of old files

@@ -13,7 +13,7 @@ from torch.nn.functional import pad
 from hpctrain.errors import SettingsError
 from hpctrain.job.levers import chosen_levers, excluded_levers
 from hpctrain.job.settings import Job
-from hpctrain.pretrained.torch_causal_records import CausalRecords
+from hpctrain.pretrained.torch_causal_records import CausalRecords, text_costs
 from hpctrain.pretrained.torch_generate import end_tokens, fixed_positions, generate
 from hpctrain.pretrained.torch_lever_pass import LOSSES, accept_layouts
 from hpctrain.pretrained.torch_lever_trials import attend_by_record, failing_levers
@@ -94,12 +94,9 @@ class CausalLM(CausalRecords):
         """The whole model may have no room for a long text."""
         return self.collate([self.example()] * num_samples)
 
-    def sample_cost(self) -> Callable[[Any], float] | None:
+    def sample_cost(self) -> Callable[[Any, Any], Any] | None:
         """For the lever "balanced"."""
-        return self._cost if "balanced" in self.levers else None
-
-    def _cost(self, sample: Any) -> float:
-        return sum(len(record) + self._label_cost * int((record >= 0).sum()) for record in _records_of(sample))
+        return partial(text_costs, label_cost=self._label_cost) if "balanced" in self.levers else None
 
     def collate(self, samples: list[Any]) -> Any:
         """Padded on the right, which no real token of a causal model sees: so only the router's loss needs a mask."""

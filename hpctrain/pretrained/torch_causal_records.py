@@ -7,7 +7,7 @@ from array import array
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import cached_property
-from itertools import chain, groupby
+from itertools import chain, groupby, islice
 from typing import Any
 
 import numpy as np
@@ -24,6 +24,7 @@ from hpctrain.pretrained.answer_boundary import TextPiece, pieces_of
 from hpctrain.pretrained.chat import Chat, Spans
 from hpctrain.pretrained.layout import RecordLayout
 from hpctrain.pretrained.messages import RESPONSE_HEADING, alpaca_prompt, as_objects, without_nulls
+from hpctrain.pretrained.mix import CorpusMix
 from hpctrain.pretrained.records import CorpusRecord, slices_of
 from hpctrain.pretrained.token_cache import Corpus
 from hpctrain.pretrained.torch_generate import num_positions
@@ -72,6 +73,20 @@ class TokenRows:
         starts, stops = self._spans(self.kept[indices])
         return np.asarray(stops - starts)
 
+    def learned_at(self, indices: Indices) -> Indices:
+        """The number of learned tokens of each of these samples. Only those that the cache has not counted are read."""
+        corpus, rows = self._corpus, self.kept[indices]
+        tokens, ends, _ = corpus.arrays
+        starts, stops = self._spans(rows)
+        if corpus.num_learned == len(tokens):
+            return np.asarray(stops - starts)
+        counts = np.full(len(rows), -1)
+        if not self.is_packed and corpus.learned is not None:
+            counts = np.where(stops == ends[rows], corpus.learned[rows], -1)
+        for place in np.flatnonzero(counts < 0):
+            counts[place] = np.count_nonzero(tokens[starts[place] : stops[place]] >= 0)
+        return counts
+
     def _spans(self, rows: Indices) -> tuple[Indices, Indices]:
         tokens, ends, _ = self._corpus.arrays
         starts = rows * self._max_tokens if self.is_packed else np.where(rows > 0, ends[rows - 1], 0)
@@ -116,7 +131,32 @@ class RecordPacks:
         return len(self._starts) - 1
 
     def __getitem__(self, index: int) -> tuple[torch.Tensor, ...]:
-        return tuple(self.records[number] for number in range(self._starts[index], self._starts[index + 1]))
+        return tuple(self.records[number] for number in self.records_of(index))
+
+    def records_of(self, index: int) -> range:
+        """The numbers of the records of a sample."""
+        return range(self._starts[index], self._starts[index + 1])
+
+
+def text_costs(samples: Any, indices: Indices, label_cost: float) -> np.ndarray:
+    """The work for some training samples: 1 for each token, and `label_cost` more for each learned one."""
+    if isinstance(samples, Subset):
+        rows: Any = samples.indices
+        return text_costs(samples.dataset, rows[indices], label_cost)
+    if isinstance(samples, RecordPacks):
+        packs = [*map(samples.records_of, indices.tolist())]
+        of_records = iter(text_costs(samples.records, np.fromiter(chain(*packs), np.int64), label_cost).tolist())
+        return np.array([sum(islice(of_records, len(pack))) for pack in packs])
+    costs = np.zeros(len(indices))
+    if isinstance(samples, CorpusMix):
+        corpora, within = np.array([*map(samples.locate, indices.tolist())]).reshape(-1, 2).T
+        for number in np.unique(corpora):
+            costs[corpora == number] = text_costs(samples.corpora[number], within[corpora == number], label_cost)
+        return costs
+    costs += samples.lengths_at(indices)
+    if label_cost:
+        costs += label_cost * samples.learned_at(indices)
+    return costs
 
 
 class CausalRecords(GeneratingTask):

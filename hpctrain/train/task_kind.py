@@ -74,8 +74,8 @@ class TaskKind:
         """Return the numbers of the distinct classes of a sample."""
         return []
 
-    def sample_cost(self) -> Callable[[Any], float] | None:
-        """Return a function that estimates the arithmetic for a sample, if replicas should get equal sums of that."""
+    def sample_cost(self) -> Callable[[Any, Any], Any] | None:
+        """Return a function from a data set and an array of indices to their work, if replicas should balance it."""
         return None
 
     def keep_decoded(self, storage: CopyStorage) -> tuple[str, ...]:

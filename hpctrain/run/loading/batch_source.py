@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from itertools import tee
 from typing import TYPE_CHECKING, Any, Protocol
 
+import numpy as np
+
 from hpctrain.data.order import SampleOrder, batch_of, epoch_order, ids_at, num_batches
 from hpctrain.data.rows import RowRange
 from hpctrain.errors import DataError
@@ -122,9 +124,9 @@ class IndexedSource:
         def part(number: int) -> tuple[SampleRequest, int, int, list[int] | None]:
             batch = batch_of(length, self.batch_size, number)
             if self.costs:
-                ids = ids_at(order, batch)
-                places = self.costs.places(ids.tolist(), replica.number, replica.count)
-                return SampleRequest([ids[places or [0]]], epoch), len(places), len(batch), places
+                places = self.costs.places(batch, replica.number, replica.count, order)
+                ids = order[batch.start + np.array(places or [0])]
+                return SampleRequest([ids], epoch), len(places), len(batch), places
             own = replica.part(batch)
             return SampleRequest([ids_at(order, own or batch[:1])], epoch), len(own), len(batch), None
 

@@ -6,26 +6,32 @@ A resumed pass is drawn again from the state in which it began, without reading 
 
 from __future__ import annotations
 
+import struct
 from collections import deque
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 from zlib import crc32
+
+import numpy as np
+import torch
 
 from hpctrain.arrays.global_generators import global_generators, seed_generator
 from hpctrain.collectives.group import Group
 from hpctrain.errors import CheckpointError, DataError, SettingsError
 from hpctrain.run.loading.batch_source import other_batches_error
+from hpctrain.run.loading.repeated_work import RepeatedWork
 from hpctrain.run.loading.torch_checksum import checksum
 from hpctrain.run.loading.torch_sampler_state import SamplerState, same
 from hpctrain.run.loading.torch_stream_source import stated_length
 
-_VERSION = 1
+_VERSION = 2  # 1 has the checksum of the indices as text
 _NUM_TRIAL_BATCHES = 8
+_REMEDY = "pass a batch_sampler that yields NumPy arrays, or no sampler if it only shuffles"
 
 
 @dataclass(frozen=True)
@@ -33,15 +39,23 @@ class DrawnBatch:
     """A global batch before it is read.
 
     Attributes:
-        indices: those of the data set, by the number of the draw in its pass.
+        indices: those of the data set: int64, or objects if they are no integers.
+        first_id: the number of samples that the pass has drawn before.
         checksum: of the pass up to here.
         state: returns what a checkpoint needs to resume after this batch.
     """
 
-    indices: dict[int, Any]
+    indices: np.ndarray
+    first_id: int
     checksum: int
     is_last: bool
     state: Callable[[], dict[str, Any]]
+
+    def at(self, places: Sequence[int]) -> tuple[np.ndarray, dict[int, Any]]:
+        """Return the ids at some places of the batch, and the index for each of these ids."""
+        offsets = np.array(places, np.int64)
+        ids = self.first_id + offsets
+        return ids, dict(zip(ids.tolist(), self.indices[offsets].tolist(), strict=True))
 
 
 class _PassGenerators:
@@ -69,23 +83,29 @@ class _PassGenerators:
 class _Draws:
     """One iteration over a batch sampler. `waiting` has the batches that are drawn and not yet handed on."""
 
-    def __init__(self, sampler: Any, generators: _PassGenerators) -> None:
-        self._batches = _index_lists(sampler)
+    def __init__(self, batches: Iterator[np.ndarray], generators: _PassGenerators) -> None:
+        self._batches = batches
         self._generators = generators
         self._num_samples = 0
-        self.waiting: deque[tuple[dict[int, Any], int]] = deque()
+        self.waiting: deque[tuple[np.ndarray, int, int]] = deque()
         self.num_calls = 0
         self.checksum = 0
+        self.checksum_of_version_1 = 0
         self.is_open = True
 
-    def draw(self, number: int, *, keep: bool = True) -> None:
+    def draw(self, number: int, *, keep: bool = True, version: int = _VERSION) -> None:
         self.num_calls += number
         with self._generators.in_use():
             for indices in islice(self._batches, number):
-                are_numbers = {*map(type, indices)} == {int}
-                self.checksum = checksum(repr(indices) if are_numbers else indices, self.checksum)
+                self.checksum = _checksum_of(indices, self.checksum)
+                if version == 1:
+                    listed = indices.tolist()
+                    are_numbers = {*map(type, listed)} == {int}
+                    self.checksum_of_version_1 = checksum(
+                        repr(listed) if are_numbers else listed, self.checksum_of_version_1
+                    )
                 if keep:
-                    self.waiting.append((dict(enumerate(indices, self._num_samples)), self.checksum))
+                    self.waiting.append((indices, self._num_samples, self.checksum))
                 self._num_samples += len(indices)
 
     def has_more(self) -> bool:
@@ -103,6 +123,8 @@ class SamplerPasses:
         self.batch_sampler = sampler
         self._seed = seed
         self._note = note
+        self._drawing = RepeatedWork(note, f"draws all indices of the {name}", _REMEDY)
+        self._num_ranks = 1
         self._state = SamplerState(sampler, dataset)
         self._is_saved = False
         # An epoch above 0 has been set by the script already.
@@ -118,6 +140,7 @@ class SamplerPasses:
 
     def agree(self, world: Group) -> None:
         """Give the sampler's generators the states of rank 0, and compare batches. All ranks. Raises DataError."""
+        self._num_ranks = world.size
         if world.size == 1:
             return
         generators = self._state.generators()
@@ -131,7 +154,7 @@ class SamplerPasses:
     def _trial_checksum(self) -> int | None:
         shared = {id(value): value for *_, value in self._state.attributes() if self._state.is_data(value)}
         with suppress(Exception):  # it cannot be copied, or is not ready; each step compares the batches too
-            draws = _Draws(deepcopy(self.batch_sampler, shared), _PassGenerators(self._seed, 0))
+            draws = _Draws(_index_arrays(deepcopy(self.batch_sampler, shared)), _PassGenerators(self._seed, 0))
             draws.draw(_NUM_TRIAL_BATCHES, keep=False)
             return draws.checksum
         return None
@@ -163,10 +186,10 @@ class SamplerPasses:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Raises CheckpointError."""
-        if state.get("version") != _VERSION:
+        if state.get("version") not in (1, _VERSION):
             raise CheckpointError(
-                f"the checkpoint has no state of version {_VERSION} for the {self.name}: resume with the script and "
-                "the release that wrote it"
+                f"the checkpoint has no state of version 1 or {_VERSION} for the {self.name}: resume with the script "
+                "and the release that wrote it"
             )
         self._given_epochs = state["given_epochs"]
         self._state.load(state)
@@ -181,8 +204,10 @@ class SamplerPasses:
         begin = self.state_dict()
         length = self._stated_length(key)
         generators = _PassGenerators(self._seed, key, only_torch=_is_of_torch(self.batch_sampler))
-        draws = _Draws(self.batch_sampler, generators)
-        draws.draw(start, keep=False)
+        batches = _index_arrays(self.batch_sampler)
+        # The batches that a resume draws again say nothing about the time of a step.
+        draws = _Draws(chain(islice(batches, start), self._drawing.timed(batches, self._num_ranks)), generators)
+        draws.draw(start, keep=False, version=saved["begin"]["version"] if saved else _VERSION)
         if saved:
             self._catch_up(draws, saved)
         is_nested = self._newest is not None and self._newest.is_open
@@ -191,13 +216,13 @@ class SamplerPasses:
         number = start
         try:
             while draws.has_more():
-                indices, total = draws.waiting.popleft()
+                indices, first_id, total = draws.waiting.popleft()
                 number += 1
                 # Looking ahead would delay what the script changes in the sampler, so a stated length is believed.
                 is_last = number >= (length or 0) and not draws.has_more()
                 if number == start + 1 or is_last:
                     self._note_unsaved_state(begin, is_nested=is_nested)
-                yield DrawnBatch(indices, total, is_last, partial(self._state_of_pass, begin, draws, total))
+                yield DrawnBatch(indices, first_id, total, is_last, partial(self._state_of_pass, begin, draws, total))
         finally:
             self._open_length = None
             draws.is_open = False
@@ -210,7 +235,8 @@ class SamplerPasses:
 
     def _catch_up(self, draws: _Draws, saved: Mapping[str, Any]) -> None:
         """Draw the batches that had been read ahead, and restore what the script had changed during the pass."""
-        if draws.num_calls and draws.checksum != saved["checksum"]:
+        total = draws.checksum_of_version_1 if saved["begin"]["version"] == 1 else draws.checksum
+        if draws.num_calls and total != saved["checksum"]:
             self._note(
                 f"the {self.name} does not repeat the first {draws.num_calls:,} batches of its pass, so the resumed "
                 "run may get other samples than an undisturbed one: seed it, and change it only between passes"
@@ -264,13 +290,34 @@ def _is_of_torch(sampler: Any) -> bool:
     return type(sampler) is list or type(sampler).__module__.startswith("torch.utils.data.")
 
 
-def _index_lists(sampler: Any) -> Iterator[list[Any]]:
-    for batch in sampler:
-        indices = batch.tolist() if hasattr(batch, "tolist") else batch
-        if isinstance(indices, str) or not hasattr(indices, "__iter__"):
-            raise DataError(
-                f"batch_sampler gives a {type(indices).__name__}, not a list of indices: pass it as sampler instead"
-            )
-        indices = [index.item() if getattr(index, "ndim", None) == 0 else index for index in indices]
-        if indices:
-            yield indices
+def _index_arrays(sampler: Any) -> Iterator[np.ndarray]:
+    yield from filter(len, map(_index_array, sampler))
+
+
+def _index_array(batch: Any) -> np.ndarray:
+    """Return a copy of a batch. Integers take no step in Python each, because a global batch may have millions."""
+    if isinstance(batch, torch.Tensor) and not batch.is_floating_point():
+        batch = batch.cpu().numpy()
+    if isinstance(batch, np.ndarray) and batch.ndim == 1 and batch.dtype.kind == "i":
+        return batch.astype("<i8")
+    indices = batch.tolist() if hasattr(batch, "tolist") else batch
+    if isinstance(indices, str) or not hasattr(indices, "__iter__"):
+        raise DataError(
+            f"batch_sampler gives a {type(indices).__name__}, not a list of indices: pass it as sampler instead"
+        )
+    indices = tuple(indices)
+    if indices and type(_plain(indices[0])) is int:
+        with suppress(struct.error, TypeError):  # not all are integers of 64 bits
+            return np.frombuffer(struct.Struct(f"<{len(indices)}q").pack(*indices), "<i8")  # faster than np.array
+    return np.fromiter(map(_plain, indices), object, len(indices))
+
+
+def _plain(index: Any) -> Any:
+    return index.item() if getattr(index, "ndim", None) == 0 else index
+
+
+def _checksum_of(indices: np.ndarray, before: int) -> int:
+    if isinstance(indices[0], str | tuple):
+        with suppress(TypeError, ValueError):  # tuples of different shapes are taken one by one
+            indices = np.array(indices.tolist())
+    return checksum(indices, before)

@@ -8,8 +8,6 @@ from dataclasses import dataclass
 from itertools import tee
 from typing import Any
 
-import numpy as np
-
 from hpctrain.run.loading.batch_source import LoadedBatch, Replica
 from hpctrain.run.loading.sample_costs import SampleCosts
 from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
@@ -53,9 +51,9 @@ class SamplerSource:
         def divide(batch: DrawnBatch) -> tuple[SampleRequest, DrawnBatch, Sequence[int]]:
             places = replica.part(range(len(batch.indices)))
             if self.costs:
-                places = self.costs.places([*batch.indices.values()], replica.number, replica.count)
-            ids = min(batch.indices) + np.array(places or [0])
-            return SampleRequest([ids], epoch, batch.indices), batch, places
+                places = self.costs.places(range(len(batch.indices)), replica.number, replica.count, batch.indices)
+            ids, indices = batch.at(places or [0])
+            return SampleRequest([ids], epoch, indices), batch, places
 
         with closing(self.passes.batches(epoch, epoch % _EPOCHS_IN_KEY, start, state)) as drawn:
             ahead, current = tee(map(divide, drawn))  # workers read ahead

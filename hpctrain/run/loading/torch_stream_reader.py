@@ -21,9 +21,11 @@ from hpctrain.torch_support import internals, patches
 
 Place = Mapping[str, Any]
 """Where a reader is. "batches": those of the pass so far. "next": the checksum of the following one; None at the end.
-"state": the `state_dict()` of the data set, and "start": the one with which the pass began; None without one."""
+"state": the `state_dict()` of the data set, and "start": the one with which the pass began; None without one.
+"stride": the checksum is that of every so many samples; 1 if it is missing."""
 
 _LARGEST_EPOCH = 2**31 - 1  # data sets use it as a seed
+_MOST_COMPARED = 256  # samples of a global batch: a checksum may take longer than reading the sample
 
 
 @dataclass(frozen=True)
@@ -31,7 +33,7 @@ class ReadBatch:
     """The next samples of a reader. The only one of a reader without samples has the `size` 0.
 
     Attributes:
-        size, checksum: of all that it has read for this batch.
+        size, checksum: of what it has read for this batch, not only of what it keeps.
         data, num_kept: the collated samples that this rank keeps, or else a filler, and their number.
         filler: the first sample alone, in the first batch of a divided stream.
         place: after this batch.
@@ -59,6 +61,9 @@ class _Samples:
 
     def __bool__(self) -> bool:
         return bool(self.samples)
+
+    def checksum(self, stride: int) -> int | None:
+        return checksum(self.samples[::stride]) if self.samples else None
 
 
 @dataclass(eq=False)
@@ -116,15 +121,16 @@ class StreamReader(IterableDataset[ReadBatch | Failure]):
             yield ReadBatch(self._worker, place)
             return
         current, rest = self._continue(place) if first else self._begin(place["start"])
-        own = checksum(current.samples) if current else None
-        is_changed = bool(first) and own != place["next"]
+        stride = 1 if self.is_divided else -(-self.size // _MOST_COMPARED)
+        own = current.checksum(stride)
+        is_changed = bool(first) and current.checksum(place.get("stride", 1)) != place["next"]
         if not current:
             ended = {**place, "state": None, "next": None}
             yield ReadBatch(self._worker, ended, is_changed=is_changed)
             return
         for number in count(first):
             following = next(rest)
-            after = checksum(following.samples) if following else None
+            after = following.checksum(stride)
             state = current.state if following else following.state
             kept = self.keeps.part(current.samples)
             what = f"the samples from {number * self.size} on"
@@ -134,7 +140,7 @@ class StreamReader(IterableDataset[ReadBatch | Failure]):
             if isinstance(data, Failure):
                 yield data
                 return
-            reached = {"batches": number + 1, "next": after, "state": state, "start": place["start"]}
+            reached = {"batches": number + 1, "next": after, "stride": stride, "state": state, "start": place["start"]}
             yield ReadBatch(self._worker, reached, len(current.samples), own or 0, data, len(kept), filler, is_changed)
             if not following:
                 return
@@ -168,7 +174,7 @@ class StreamReader(IterableDataset[ReadBatch | Failure]):
             rest = self._read(place["state"], place["batches"])
             current = next(rest)
             start = self.first_state if place["start"] is None else place["start"]
-            if start is None or (current and checksum(current.samples) == place["next"]):
+            if start is None or current.checksum(place.get("stride", 1)) == place["next"]:
                 return current, rest
             if self._leads_to_same(place, current):
                 current, rest = self._begin(start)
@@ -188,13 +194,14 @@ class StreamReader(IterableDataset[ReadBatch | Failure]):
         """From the batch `first` on, which follows on `state`; at the end there are no samples."""
         self._position, stream = first * self.size, None
         for number in count(first):
-            samples = []
+            samples: list[Any] = []
             with self._keyed(number):
                 if stream is None:
                     stream = self._open(state)
-                for sample in islice(stream, self.size):
-                    samples.append(sample)
-                    self._position += 1
+                try:
+                    samples.extend(islice(stream, self.size))
+                finally:  # an error names the sample
+                    self._position += len(samples)
                 if len(samples) < self.size:
                     stream = iter(())  # an iterator that has ended may begin again
                 after = state_of(self.dataset)

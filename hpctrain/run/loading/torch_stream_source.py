@@ -11,6 +11,7 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import closing, suppress
 from copy import deepcopy
 from typing import Any
+from zlib import crc32
 
 import numpy as np
 from torch.utils.data import DataLoader, IterableDataset, default_collate
@@ -20,6 +21,7 @@ from hpctrain.comm.operation import Op
 from hpctrain.data.order import num_batches
 from hpctrain.errors import DataError, SettingsError
 from hpctrain.run.loading.batch_source import LoadedBatch, Replica
+from hpctrain.run.loading.repeated_work import RepeatedWork
 from hpctrain.run.loading.torch_reader import Collate, Failure, data_loader, items_of
 from hpctrain.run.loading.torch_stream_reader import Place, ReadBatch, StreamReader, state_of
 from hpctrain.run.saving.state_tree import encode
@@ -70,6 +72,7 @@ class StreamSource:
         self._dataset, self._name, self._batch_size = dataset, type(dataset).__name__, batch_size
         self._collate, self._world, self._drop_last, self._is_divided = collate, world, drop_last, divided
         self._seed, self._rank, self._note = seed, rank, note
+        self._reading = RepeatedWork(note, f"reads all of the {self._name}", f"{_DIVIDE}, with divided=True")
         data_loader([], options)  # checks them
         self._worker_init_fn, workers = options.pop("worker_init_fn", None), options.get("num_workers", 0)
         if workers > 1 and not divided:
@@ -126,11 +129,12 @@ class StreamSource:
         )
         number, filler = start, None
         with closing(self._in_turns(reader, places)) as own:
+            timed = own if self._is_divided else self._reading.timed(own, replica.count)
             while True:
-                batch, has_more, is_changed = next(own, (None, False, False))
-                global_size, has_more = self._compare(
-                    batch, has_more, is_changed, reads, number, is_first=number == start
-                )
+                batch, has_more, is_changed = next(timed, (None, False, False))
+                if number == start:
+                    num_copies = self._num_copies(batch, reads)
+                global_size, has_more = self._compare(batch, has_more, is_changed, reads, number, num_copies)
                 if not global_size:
                     break
                 if number == start:
@@ -211,33 +215,45 @@ class StreamSource:
         known = [one for one in checksums if one]
         return len(set(known)) < len(known)
 
+    def _num_copies(self, first: ReadBatch | None, reads: Replica) -> int:
+        """How many ranks read the samples of this one; 0 on all but the first of them. All ranks. Raises DataError."""
+        if not self._world:
+            return 1
+        if not self._is_divided:
+            return 0 if self._world.rank else self._world.size
+        checksums = self._world.comm.gather_objects((reads.number, first.checksum if first else 0))
+        if self._are_repeated([*dict(checksums).values()]):
+            raise _everywhere(
+                f"the {self._name} has divided=True, but gives several replicas the same samples: {_DIVIDE}, or omit "
+                "that option"
+            )
+        ranks = [rank for rank, (replica, _) in enumerate(checksums) if replica == reads.number]
+        return len(ranks) if ranks[0] == self._world.rank else 0
+
     def _compare(
-        self, batch: ReadBatch | None, has_more: bool, is_changed: bool, reads: Replica, number: int, *, is_first: bool
+        self, batch: ReadBatch | None, has_more: bool, is_changed: bool, reads: Replica, number: int, num_copies: int
     ) -> tuple[int, bool]:
         """The size of the global batch, and whether another one follows. All ranks."""
-        table = np.full((2, reads.count, 4), -(2**62), np.int64)  # the largest, and the negative of the smallest
-        if reads.number < reads.count:
-            own = np.array([batch.size if batch else 0, batch.checksum if batch else 0, has_more, is_changed])
-            table[:, reads.number] = own, -own
-        most, least = self._world.all_reduce(table, Op.MAX) if self._world else table
-        if (most != -least)[:, :3].any():
+        size, checksum = (batch.size, batch.checksum) if batch else (0, 0)
+        digest = crc32(f"{reads.number} {size} {checksum} {has_more}".encode())
+        # The digests of ranks that read the same samples cancel, so the message needs no entry for each replica.
+        sums = np.array([(num_copies - 1) * digest, size if num_copies else 0, has_more, is_changed], np.int64)
+        if self._world:
+            sums = self._world.all_reduce(sums, Op.SUM)
+        difference, global_size, num_with_more, num_changed = sums.tolist()
+        if difference:
             if not self._is_divided:
                 raise not_the_same(self._name, number)
             raise _everywhere(
                 f"the ranks of one replica read other samples of the {self._name} in batch {number}, but must compute "
                 f"the same ones: {_DIVIDE}, and seed its random generators"
             )
-        if is_first and self._are_repeated(most[:, 1].tolist()):
-            raise _everywhere(
-                f"the {self._name} has divided=True, but gives several replicas the same samples: {_DIVIDE}, or omit "
-                "that option"
-            )
-        if most[:, 3].any():
+        if num_changed:
             self._note(
                 f"the {self._name} has other samples after batch {number} than before the run was stopped, so this "
                 "pass may repeat some and miss others: its data have changed, or a random generator has no seed"
             )
-        return int(most[:, 0].sum()), bool(most[:, 2].any())
+        return global_size, num_with_more > 0
 
     def _filler(self, batch: ReadBatch | None) -> Any:
         """For when the part of this replica has ended: its first sample, or one of another rank. All ranks."""

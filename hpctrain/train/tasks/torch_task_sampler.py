@@ -136,11 +136,12 @@ class SamplerLoader(TaskLoader):
             place.update({"pass": key + 1, "batch": 0, "state": None})
 
     def _place_of(self, drawn: DrawnBatch, key: int, index: int) -> BatchPlace:
-        ids = np.array([*drawn.indices])
-        share: slice | list[int] = self._share(len(ids))
+        batch = range(len(drawn.indices))
         if self._costs:
-            share = self._costs.places([*drawn.indices.values()], self._rank, self._num_parts)
-        return BatchPlace(ids[share], len(ids), key, index, drawn.indices)
+            ids, indices = drawn.at(self._costs.places(batch, self._rank, self._num_parts, drawn.indices))
+        else:
+            ids, indices = drawn.at(batch[self._share(len(batch))])
+        return BatchPlace(ids, len(batch), key, index, indices)
 
     def _compare(self, drawn: DrawnBatch) -> None:
         if self._is_together:

@@ -17,7 +17,7 @@ from hpctrain.data.batch import Batch
 from hpctrain.data.chunks import SampleChunks
 from hpctrain.data.lanes import Lanes
 from hpctrain.data.loader import BatchPlace, Loader
-from hpctrain.data.order import Indices, ids_at
+from hpctrain.data.order import Indices
 from hpctrain.data.prefetch import ahead
 from hpctrain.data.rounds import Rounds
 from hpctrain.data.rows import LazyIndices
@@ -193,8 +193,8 @@ class TaskLoader(Loader):
     def _mine(self, order: Indices | LazyIndices, batch: range, share: slice) -> Indices:
         if not self._costs:
             return super()._mine(order, batch, share)
-        ids = ids_at(order, batch)
-        return ids[self._costs.places(ids.tolist(), self._rank, self._num_parts)]
+        places = self._costs.places(batch, self._rank, self._num_parts, order)
+        return order[batch.start + batch.step * np.array(places, np.int64)]
 
     def _read_all(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
         batches = self._read_in_turn(places)

@@ -16,6 +16,7 @@ import numpy as np
 from hpctrain.data.batch import Batch
 from hpctrain.data.loader import BatchPlace
 from hpctrain.errors import SettingsError
+from hpctrain.layout.blocks import block
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.loading.batch_source import LoadedBatch, Replica, of_all_replicas
 from hpctrain.run.loading.torch_checksum import checksum
@@ -29,6 +30,16 @@ UNKNOWN = 2**40
 
 _NUM_EXAMPLES = 2
 _WHOLE = Replica(0, 1)
+
+
+@dataclass(frozen=True)
+class _BlockReplica(Replica):
+    """Keeps its block of each batch, so that a worker sends no other samples; or all, if blocks may be unequal."""
+
+    keeps_all: bool
+
+    def part(self, samples: Any) -> Any:
+        return samples if self.keeps_all else samples[block(len(samples), self.count, self.number)]
 
 
 @dataclass(frozen=True)
@@ -85,11 +96,15 @@ class TaskStream(TaskSamples):
 class StreamLoader(TaskLoader):
     """Its state is the place after the last batch that the trainer has taken."""
 
-    def __init__(self, dataset: TaskStream, *, run: Run, plan: Plan, max_steps: int, **settings: Any) -> None:
-        """Raises SettingsError."""
+    def __init__(
+        self, dataset: TaskStream, *, run: Run, plan: Plan, max_steps: int, has_equal_parts: bool, **settings: Any
+    ) -> None:
+        """`has_equal_parts`: neither `num_parts` nor `share_by` divides the batches. Raises SettingsError."""
         super().__init__(dataset, **settings)
         self._stream, self._run, self._max_steps = dataset, run, max_steps
-        self._replica = Replica(settings["rank"], settings["size"]) if dataset.is_divided else _WHOLE
+        self._replica = Replica(settings["rank"], settings["size"])
+        if not dataset.is_divided:
+            self._replica = _BlockReplica(settings["rank"], settings["size"], keeps_all=not has_equal_parts)
         mode = plan.execution_mode
         self._is_together = mode.together and mode.evaluators.size == plan.axes["data"].size
         if dataset.is_divided and (settings.get("num_parts") or not self._is_together):
@@ -202,16 +217,24 @@ class StreamLoader(TaskLoader):
     def _part(self, loaded: LoadedBatch, share: slice, epoch: int, index: int) -> Batch:
         """`share`: of a stream that is not divided."""
         samples: Sequence[Any] = loaded.data[: loaded.num_samples] if loaded.num_samples else ()
-        ids = index * self.batch_size + self._replica.number + self._replica.count * np.arange(len(samples))
-        own = ids if self._stream.is_divided else ids[share]
-        held = TaskSamples(self._stream.holding(dict(zip(ids.tolist(), samples, strict=True))), UNKNOWN)
+        if isinstance(self._replica, _BlockReplica):
+            offsets = np.arange(share.start, share.stop)
+            samples = samples[share] if self._replica.keeps_all else samples[: len(offsets)]
+        else:
+            offsets = self._replica.number + self._replica.count * np.arange(len(samples))
+        own = index * self.batch_size + offsets
+        held = TaskSamples(self._stream.holding(dict(zip(own.tolist(), samples, strict=True))), UNKNOWN)
         place = BatchPlace(own, loaded.global_size, epoch, index)
         parts = [held.batch(some, place.global_size, epoch, index) for some in self._parts_of(place)]
         return TaskBatch(None, None, own, place.global_size, epoch, index, samples=held, parts=parts)
 
 
-def task_loader(samples: TaskSamples, *, run: Run, plan: Plan, max_steps: int, **settings: Any) -> TaskLoader:
+def task_loader(
+    samples: TaskSamples, *, run: Run, plan: Plan, max_steps: int, has_equal_parts: bool = False, **settings: Any
+) -> TaskLoader:
     """For either kind of data set."""
     if isinstance(samples, TaskStream):
-        return StreamLoader(samples, run=run, plan=plan, max_steps=max_steps, **settings)
+        return StreamLoader(
+            samples, run=run, plan=plan, max_steps=max_steps, has_equal_parts=has_equal_parts, **settings
+        )
     return TaskLoader(samples, **settings)

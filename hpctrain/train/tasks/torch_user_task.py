@@ -136,13 +136,13 @@ class UserTask:
         batch_size = job.training.batch_per_rank * plan.num_replicas or job.training.batch_size
         steps_per_epoch = num_batches(len(data.train), batch_size)
         passes = costs = None
+        is_divided = job.training.reproducible or job.parallel.balance == "measured"
         if overrides(task, "loader_options") and callable(task.loader_options) and not is_trial:
-            is_divided = job.training.reproducible or job.parallel.balance == "measured"
             passes, costs = ranks.each(
                 lambda: task_sampling(task, data.train, run, batch_size, is_batch_divided=is_divided)
             )
         if (cost := kind.sample_cost()) and plan.num_replicas > 1:
-            costs = SampleCosts(lambda index: cost(data.train.reader.dataset[index]), None)
+            costs = SampleCosts(partial(cost, data.train.reader.dataset), None, takes_arrays=True)
         if passes:
             passes.agree(run.world)
             steps_per_epoch = passes.length or 0
@@ -176,7 +176,7 @@ class UserTask:
             num_micro_batches=plan.accumulation.num_micro_batches,
             tokens=tokens,
         )
-        train_loader: Callable[..., TaskLoader] = partial(loader, costs=costs)
+        train_loader: Callable[..., TaskLoader] = partial(loader, costs=costs, has_equal_parts=not is_divided)
         if passes:
             train_loader = partial(SamplerLoader, passes=passes, costs=costs, **loader.keywords)
         of_settings: Callable[[int, int], float]
@@ -195,7 +195,7 @@ class UserTask:
             engine=TaskEngine(task, model, seed=run.seed, has_own_schedule=has_own_schedule),
             data=data,
             train_loader=_train_loader(train_loader, data.train, plan),
-            test_loader=partial(_test_loader, loader, data.test, plan),
+            test_loader=partial(_test_loader, partial(loader, has_equal_parts=not is_divided), data.test, plan),
             learning_rate=partial(next_rate, optimizer, None if has_own_schedule else of_settings),
             model_name=kind.model_name or f"{type(module).__name__} of {type(task).__name__}",
             numbers="float64" if job.training.dtype == "float64" else "torch",

@@ -15,6 +15,7 @@ from torch import nn
 from torch.utils import data
 
 import hpctrain
+from hpctrain.run.loading import repeated_work
 from hpctrain.run.loading.source_choice import check_sampling, sampler_passes
 from hpctrain.run.loading.torch_same_data import check_same_data
 
@@ -137,15 +138,23 @@ def test_an_endless_sampler_resumes_from_an_older_batch_and_leaves_the_generator
     first = drawn(sampler, notes)
     assert random.getstate() == before
     random.random()
-    assert drawn(sampler, notes, 1, first[0].state())[0].indices == first[1].indices
-    assert drawn(sampler, notes, key=1)[0].indices != first[0].indices
+    assert drawn(sampler, notes, 1, first[0].state())[0].indices.tolist() == first[1].indices.tolist()
+    assert drawn(sampler, notes, key=1)[0].indices.tolist() != first[0].indices.tolist()
     assert not notes
 
 
-def test_a_state_of_version_1_is_loaded():
-    begin = {"version": 1, "given_epochs": {}, "values": {"sampler.sampler": ([4, 3, 2, 1, 0], True)}, "states": {}}
-    notes, state = [], {"begin": begin, "checksum": 1467633772, "calls": 1, "now": None}
-    assert [batch.indices for batch in drawn([0, 1, 2, 3, 4], notes, 1, state)] == [{4: 0}]
+@pytest.mark.parametrize(("version", "checksum"), [(1, 1467633772), (2, 2073346898)])
+def test_a_stored_state_is_loaded(version, checksum):
+    begin = {
+        "version": version,
+        "given_epochs": {},
+        "values": {"sampler.sampler": ([4, 3, 2, 1, 0], True)},
+        "states": {},
+    }
+    notes, state = [], {"begin": begin, "checksum": checksum, "calls": 1, "now": None}
+    (batch,) = drawn([0, 1, 2, 3, 4], notes, 1, state)
+    assert (batch.first_id, batch.indices.tolist()) == (4, [0])
+    assert drawn([0, 1, 2, 3, 4], notes, 2, batch.state()) == []
     assert not notes
 
 
@@ -155,6 +164,16 @@ def test_what_cannot_be_resumed_is_noted():
     drawn(cycle([1, 2]), notes)
     assert "does not repeat" in notes[0]
     assert "keeps an iterator" in notes[1]
+
+
+@pytest.mark.parametrize("seconds", [0.001, 10])
+def test_a_slow_sampler_is_noted_once_on_several_ranks(group, monkeypatch, seconds):
+    notes, draws = [], []
+    monkeypatch.setattr(repeated_work, "perf_counter", lambda: repeated_work._START + seconds * len(draws))
+    passes = sampler_passes(NUMBERS, Drawing(lambda: draws.append(0) or 0), None, 4, seed=0, note=notes.append)
+    passes.agree(group)
+    assert len([*islice(passes.batches(0, 0, 0, None), 40)]) == 40
+    assert sum("batch_sampler" in note for note in notes) == (seconds > 1 and group.size > 1)
 
 
 class Noisy:

@@ -15,6 +15,8 @@ from torch import nn
 from torch.utils.data import IterableDataset, get_worker_info
 
 import hpctrain
+from hpctrain.run.loading.batch_source import Replica
+from hpctrain.run.loading.torch_stream_source import StreamSource
 
 QUIET = ("run.curves=false", "run.progress=none")
 LENGTH = 17
@@ -223,6 +225,17 @@ def test_streams_that_do_not_what_is_assumed_are_refused(group, folder):
         script(folder / "c", ByWorker(), divided=True)
 
 
+@pytest.mark.mpi(min_size=2)
+def test_the_ranks_of_a_replica_count_once_and_must_read_the_same(group):
+    replica = Replica(group.rank // 2, (group.size + 1) // 2)
+    stream = Yielding(lambda: [replica.number, 7, group.rank])
+    source = StreamSource(stream, replica.count, list, group, seed=0, rank=group.rank, note=print, divided=True)
+    batches = source.batches(0, replica, 0, None)
+    assert next(batches).global_size == next(batches).global_size == replica.count
+    with pytest.raises(hpctrain.DataError, match=r"ranks of one replica read other samples .* in batch 2"):
+        next(batches)
+
+
 @pytest.mark.most_ranks(1)
 @pytest.mark.parametrize(
     ("samples", "workers", "message"),
@@ -307,6 +320,7 @@ def fit(folder, task, *settings):
     [
         (CountedPoints, 3, ("training.epochs=3", "training.micro_batches=2", "data.workers=1")),
         (Points, 2, ("training.max_steps=6",)),
+        (Points, 2, ("training.max_steps=6", "parallel.balance=measured")),
         (DividedPoints, 3, ("training.max_steps=6",)),
     ],
 )

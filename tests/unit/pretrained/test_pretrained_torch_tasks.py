@@ -155,7 +155,7 @@ def test_encrypted_data_give_the_same_samples_and_no_plain_cache(models, tmp_pat
     expected = samples("plain", "open")
     torch.testing.assert_close(samples("secret", "cache/data"), expected, rtol=0, atol=0)
     torch.testing.assert_close(samples("plain", "cache/run", "checkpoint.encryption=true"), expected, rtol=0, atol=0)
-    assert [file.read_bytes()[: len(MAGIC)] for file in tmp_path.glob("cache/**/*.*")] == [MAGIC] * (8 if path else 0)
+    assert [file.read_bytes()[: len(MAGIC)] for file in tmp_path.glob("cache/**/*.*")] == [MAGIC] * (10 if path else 0)
 
 
 def test_images_of_any_mode_are_upright_rgb(models, tmp_path):
