@@ -146,7 +146,7 @@ FEATURES = {
     ),
     "gloo": Feature("*gloo*", ("launch/test_gloo.py::test_torchrun_trains_a_job_as_one_process_does",)),
     "hosts": Feature(
-        "*/test_hosts.py */test_growth.py",
+        "*/test_hosts.py */test_growth*.py",
         (
             "launch/test_hosts.py::test_a_stopped_run_continues_on_fewer_hosts[6_then_4]",
             "launch/test_growth.py::test_only_a_planted_fault_grows_too_fast",

@@ -1,0 +1,1 @@
+"""The time that a rank needs for the ids of a step."""
