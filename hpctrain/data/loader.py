@@ -245,7 +245,8 @@ class Loader:
             return ids_at(order, batch[share])
         if not len(held):
             return held
-        ids = ids_at(order, batch)
+        ids = ids_at(order, batch)  # those of `draw`, which ascend
+        ids = ids[slice(*ids.searchsorted([held[0], held[-1] + 1]))]
         return np.asarray(ids[held.take(held.searchsorted(ids), mode="clip") == ids])
 
     def _even_share(self, length: int, parts: range) -> slice:

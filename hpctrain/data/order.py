@@ -33,7 +33,7 @@ Indices = np.ndarray
 """Numbers of samples, rows or columns, from 0: (n,) int64."""
 
 DrawBatch = Callable[[int, int], tuple[Indices, int]]
-"""From the epoch and the index of a global batch to its ids, of any length, and the key of its random numbers.
+"""From the epoch and the index of a global batch to any number of ascending ids, and the key of its random numbers.
 
 They take the place of the epoch and of a piece of an order.
 """

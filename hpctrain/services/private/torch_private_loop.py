@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass
 from functools import partial
+from itertools import tee
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -192,8 +193,9 @@ class PoissonSource:
         budget, reader = self.loop.budget, self.plain.reader
         steps = range(budget.ledger.step, budget.ledger.step + self.length - start)
 
-        def request(step: int) -> SampleRequest:
-            ids = replica.part(budget.sample(step))
+        asked, current = tee(replica.part(budget.sample(step)).copy() for step in steps)  # workers read ahead
+
+        def request(step: int, ids: np.ndarray) -> SampleRequest:
             filler = np.zeros(1, np.int64)
             return SampleRequest([ids if len(ids) else filler], budget.seed(step, "draws"))
 
@@ -203,9 +205,8 @@ class PoissonSource:
             (batches,) = reader.read([SampleRequest([ids[part] for part in rows], key + variant)])
             return batches
 
-        results = reader.read(map(request, steps), (steps.start, replica.number))
-        for step, (data,) in zip(steps, results, strict=True):
-            ids = replica.part(budget.sample(step))
+        results = reader.read(map(request, steps, asked), (steps.start, replica.number))
+        for step, ids, (data,) in zip(steps, current, results, strict=True):
             batch = LoadedBatch(data, len(ids), budget.batch_size, step == steps[-1])
             self.loop.begin_batch(step, batch, partial(read_rows, step, ids))
             yield batch
