@@ -176,7 +176,7 @@ class Dataset:
 
     def part(self, domain: DomainPart) -> Dataset:
         """The same samples, of which `read` returns only that part."""
-        return self if domain.takes_whole else replace(self, reader=self.reader.part(domain))
+        return self if domain.takes_whole or domain == WHOLE else replace(self, reader=self.reader.part(domain))
 
     def read(self, ids: Indices) -> tuple[np.ndarray, np.ndarray]:
         """Inputs (n, *sample_shape) of the training dtype (tokens: int64), and targets; n may be 0.

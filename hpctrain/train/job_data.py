@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from hpctrain.base.formatting import size
 from hpctrain.collectives.group import Group
 from hpctrain.comm.object_tree import reduce_objects
 from hpctrain.data.open import OpenedData, open_data
@@ -23,6 +24,8 @@ from hpctrain.train.node_storage import NodeStorage
 
 if TYPE_CHECKING:
     from hpctrain.services.stage.staged import StagedCopies
+
+_BYTES_FOR_WORKER = 2**30  # of addresses, of which a thread's stack, heap and samples take about a sixth
 
 
 @dataclass(frozen=True)
@@ -63,7 +66,14 @@ class JobData:
         )
         room = Room.here(world.local_size)
         node = NodeSamples(world, has_split_replicas=replica.size > 1)
-        on_nodes = replace(self, storage=NodeStorage(world, self.settings.decoded_copy), load=node.load)
+        settings = self.settings
+        if settings.workers > max(room.process_bytes / _BYTES_FOR_WORKER, 1):
+            settings = settings.model_copy(update={"workers": int(room.process_bytes // _BYTES_FOR_WORKER)})
+            node.notes.append(
+                f"data.workers is lowered to {settings.workers}, "
+                f"since ulimit -v leaves a rank only {size(room.process_bytes)}"
+            )
+        on_nodes = replace(self, settings=settings, storage=NodeStorage(world, settings.decoded_copy), load=node.load)
         try:
             with retries.in_use():
                 share_data_keys((self.settings.path, self.settings.test_path), everybody)

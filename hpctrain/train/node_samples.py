@@ -116,7 +116,7 @@ class NodeSamples:
                 ranks.each(partial(_fill_together, wanted, part))
         data.free_stored_samples()
         give_back_freed_memory()
-        return replace(data, report=(*data.report, *self.notes[:1]))
+        return replace(data, report=(*data.report, *self.notes))
 
     def keep_after_step(self, data: OpenedData, domain: DomainPart, num_weights: int, *, keeps_large: bool) -> None:
         """Keep the other data. The job can then still double its memory, and save a model with `num_weights`."""
@@ -124,7 +124,7 @@ class NodeSamples:
         wanted = [samples for samples in lacking if samples.is_small or keeps_large]
         if not any(self.world.comm.gather_objects(bool(wanted))):
             return
-        name, num_bytes = data.prepared[0].name, sum(samples.num_bytes for samples in wanted)
+        name, num_bytes = data.prepared[0].name, sum(samples.num_bytes for samples in data.prepared)
         key = domain, *map(data.prepared.index, wanted)
         # Without a control group, nothing else counts the part of the decoded copy that is still empty.
         of_node = _SAVED_BYTES * num_weights + (data.decoded_copy.spare_bytes if data.decoded_copy else 0)
@@ -136,7 +136,7 @@ class NodeSamples:
                 f"{size(num_bytes)}: {reason}"
             )
             return
-        if num_bytes >= NOTED_BYTES:
+        if not all(samples.is_small for samples in wanted) and num_bytes >= NOTED_BYTES:
             self.notes.append(
                 f"{name}: prepared once for each node, into {size(num_bytes)} of memory (data.decoded_copy)"
             )
@@ -178,7 +178,9 @@ class NodeSamples:
         self._note_own_copy(share.source.name, reason)
 
     def _note_own_copy(self, name: str, reason: NoRoom) -> None:
-        self.notes.append(f"{name}: each rank keeps its own copy, since a node has no room for a shared one: {reason}")
+        fact = f"{name}: each rank keeps its own copy"
+        if not any(note.startswith(fact) for note in self.notes):
+            self.notes.append(f"{fact}, since a node has no room for a shared one: {reason}")
 
 
 def _fill_together(wanted: list[PreparedSamples], part: _SharedPart) -> None:

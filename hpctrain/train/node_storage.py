@@ -73,9 +73,11 @@ class NodeStorage:
         # Not every site enforces Slurm's limit with a control group.
         left_by_slurm = slurm_memory_bytes() - sum(private) - max(shared)
         free_bytes = min(free_memory(), left_by_slurm) - sum(spared)
+        what = "of memory that are free for the job"
         if spared_bytes:
             free_bytes = min(free_bytes, left_by_ulimit() - spared_bytes)
-        self._agree(_beyond_share(num_bytes, max(free_bytes, 0), "of memory that are free for the job"))
+            what += f", beyond a reserve of {size(sum(spared))} for its steps and saves"
+        self._agree(_beyond_share(num_bytes, max(free_bytes, 0), what))
         return self._shared_file(num_bytes, (anonymous, in_shm), "")
 
     def _on_disk(self, num_bytes: int, is_encrypted: bool) -> Reserved:

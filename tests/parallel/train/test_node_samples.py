@@ -93,6 +93,24 @@ def test_without_shared_memory_each_rank_keeps_a_table_if_that_fits(group, folde
         open_on(group, table(folder, partition="batch"))
 
 
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("source", ["npy", "csv"])
+def test_the_ranks_of_a_job_train_on_one_copy_of_small_data(world, group, folder, source):
+    path = folder / {"npy": "a.npz", "csv": "a.csv"}[source]
+    settings = [f"data.source={source}", f"data.path={path}", "data.partition=batch", "data.missing=drop"]
+    job = load_job(folder / "job.toml", [*settings, "model.kind=mlp", "model.engine=numpy"])
+    samples = trainer_of(job, world, folder / "run").data.train
+    world.ranks.once(lambda: samples.reader._inputs.fill(7))
+    assert (samples.read(np.arange(len(samples)))[0] == 7).all()
+
+
+def test_workers_leave_most_of_a_limited_address_space_to_the_job(group, folder, monkeypatch):
+    monkeypatch.setattr(Room, "here", lambda num_ranks: Room(1e12, num_ranks, 3.5 * 2**30))
+    data = open_on(group, table(folder, workers=32))
+    assert data.train.reader._workers.count == 3
+    assert any("data.workers is lowered to 3" in note for note in data.report)
+
+
 @pytest.fixture
 def train(world, folder, monkeypatch):
     """Returns the hash of the weights, the number of samples that all ranks have prepared, and the notes."""
