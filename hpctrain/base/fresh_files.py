@@ -1,0 +1,26 @@
+"""See what another node has just done to a shared file system.
+
+A client of NFS remembers for up to a minute what each name in a folder stands for, also that it stands for nothing.
+So it misses a new file, reads one that was replaced, and follows a renamed folder to its new place. Opening a folder
+makes it ask the server whether the folder has changed, and if so forget these names: see "close-to-open" and
+"directory entry caching" in nfs(5).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+
+
+def afresh(path: str | os.PathLike[str]) -> Path:
+    """Return ``path``, once this node has forgotten what is out of date about it: ``afresh(path).read_text()``.
+
+    For a folder that includes the names in it. The size and times of a file are fresh only once it has been opened.
+    It costs a call to the server for each folder on the way, so it is not for every rank at every step.
+    """
+    path = Path(path)
+    for folder in (*reversed(path.parents), path):  # from the top, since any of them may be new or replaced
+        with contextlib.suppress(OSError):  # the caller's own use of the path says what is wrong with it
+            os.close(os.open(folder, os.O_RDONLY | os.O_DIRECTORY))
+    return path
