@@ -67,4 +67,6 @@ def train(case: Case, path: Path, folder: Path, *, workers: int, prepare_once: b
             os.fsync(file.fileno())
         summary["samples_per_second"] = case.epochs * len(train_ids) / summary["train_seconds"]
         (folder / "summary.json").write_text(json.dumps(summary))
-    distributed.destroy_process_group()
+    distributed.barrier()
+    del data  # which ends its workers
+    os._exit(0)  # hpctrain skips Python's clean-up too, in which Gloo's process group hangs now and then
