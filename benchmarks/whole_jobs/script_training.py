@@ -69,4 +69,4 @@ def train(case: Case, path: Path, folder: Path, *, workers: int, prepare_once: b
         (folder / "summary.json").write_text(json.dumps(summary))
     distributed.barrier()
     del data  # which ends its workers
-    os._exit(0)  # hpctrain skips Python's clean-up too, in which Gloo's process group hangs now and then
+    os._exit(0)  # hpctrain skips Python's clean-up too, in which a rank of this script hangs now and then
