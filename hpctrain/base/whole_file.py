@@ -27,7 +27,8 @@ def whole_file(path: Path) -> Iterator[BinaryIO]:
     If the block raises, or the file cannot be written (OSError: full disk, read-only directory), an earlier file
     remains unchanged. The `strerror` of such an error is that of `why_not_written`.
     """
-    partial = path.with_name(f".{path.name}.{os.getpid()}.partial")
+    number = int.from_bytes(os.urandom(4))  # writers on two nodes may have the same process id
+    partial = path.with_name(f".{path.name}.{number}.partial")
     try:
         with partial.open("wb") as file:
             yield file

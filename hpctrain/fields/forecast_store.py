@@ -21,6 +21,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import read_json_object, why_not_written, write_json
 from hpctrain.data.sources.catalog import note_progress
 from hpctrain.errors import DataError, HpctrainError, InputError
@@ -47,13 +48,13 @@ class ForecastStore:
 
     def begun_step(self, checkpoint: str | None) -> int | None:
         """Return the step for which this --checkpoint stood when unfinished forecasts began."""
-        progress = read_json_object(self._progress) or {}
+        progress = read_json_object(afresh(self._progress)) or {}
         return progress.get("step") if progress.get("done") and progress.get("checkpoint") == checkpoint else None
 
     def finished_origin(self) -> dict[str, Any] | None:
         """What the existing output is made of; None if there is none. Raises InputError for any other file."""
         require("xarray", "zarr", *(["netCDF4"] if self.path.suffix == ".nc" else []))
-        if not os.path.lexists(self.path):
+        if not os.path.lexists(afresh(self.path)):
             return None
         with suppress(DataError, LookupError, TypeError, ValueError), open_file(self.path) as dataset:
             return dict(json.loads(dataset.attrs[_ORIGIN]))
@@ -70,6 +71,7 @@ class ForecastStore:
         with self._writing():
             access.make_parents(self.folder)
             access.make_folder(self.folder)
+            stack.callback(self._remove_empty_folder)
             stack.enter_context(hold(self.folder, "wait for its end, or name another --out"))
             if self._is_finished():  # by a job that had the lock
                 shutil.rmtree(self.folder, ignore_errors=True)
@@ -82,6 +84,11 @@ class ForecastStore:
             self._create(layout)
         self.record(0)
         return 0
+
+    def _remove_empty_folder(self) -> None:
+        """NFS keeps the lock's file, and so the folder, while that file is open."""
+        with suppress(OSError):
+            self.folder.rmdir()
 
     def _is_finished(self) -> bool:
         finished = self.finished_origin()
@@ -147,10 +154,10 @@ class ForecastStore:
         """Give the output its name, after all starts are recorded."""
         with self._writing():
             complete = self._as_netcdf(layout) if self.path.suffix == ".nc" else self._store
-            if os.path.lexists(self.path):
+            if os.path.lexists(afresh(self.path)):
                 raise InputError(f"{self.path} has appeared meanwhile: remove it, and repeat the command")
             complete.rename(self.path)
-        shutil.rmtree(self.folder, ignore_errors=True)  # NFS keeps the lock's file while it is open
+        shutil.rmtree(self.folder, ignore_errors=True)
 
     def _as_netcdf(self, layout: ForecastLayout) -> Path:
         import netCDF4
@@ -166,6 +173,7 @@ class ForecastStore:
                     variable.plain_name, layout.dtype, (*sizes,), chunksizes=chunk, fill_value=np.nan
                 )
                 stored.setncatts(layout.attributes(variable))
+                afresh(self._store / variable.plain_name)  # a chunk that seems to be missing would be read as NaN
                 for place in map(tuple, layout.places.tolist()):
                     note_progress()
                     stored[place] = self._arrays[variable.plain_name][place]

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.base.formatting import count, duration
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.printable import shell_line
 from hpctrain.errors import InputError, Preempted
 from hpctrain.fields.forecast_layout import ForecastLayout
@@ -59,7 +60,7 @@ def write_forecasts(run: RestoredRun, given: argparse.Namespace, store: Forecast
         stack.enter_context(access.umask())
         num_done = ranks.once(partial(store.open, _origin(run, given, forecasts), layout, access, stack))
         if num_done is not None:
-            stack.enter_context(access.umask(store.folder))
+            stack.enter_context(access.umask(afresh(store.folder)))
             num_done = _write_rounds(run, forecasts, store, layout, num_done, tell)
             if num_done < len(windows):
                 ranks.once(lambda: tell(num_done, "preempted"))

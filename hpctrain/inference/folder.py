@@ -15,6 +15,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import read_json_object, whole_file, why_not_written, write_json, write_whole
 from hpctrain.data.sources.files import reading
 from hpctrain.errors import EnvironmentProblem, HpctrainError, InputError
@@ -38,7 +39,7 @@ class PredictionFolder:
     def read_record(self) -> dict[str, Any]:
         """Return the record of the predictions that are there; empty if there are none. Other content is refused."""
         try:
-            names = [file.name for file in self.path.iterdir()]
+            names = [file.name for file in afresh(self.path).iterdir()]
         except FileNotFoundError:
             return {}
         except OSError as error:

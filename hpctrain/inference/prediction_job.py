@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.base.formatting import count, duration
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.printable import shell_line
 from hpctrain.base.url import without_credentials
 from hpctrain.data.sources.marks import notes_on_replaced
@@ -67,7 +68,7 @@ def write_predictions(
             run.note(f"the predictions are not encrypted; only {access} can read them")
         stack.enter_context(access.umask())
         missing = ranks.once(lambda: folder.open(record, access, stack))
-        stack.enter_context(access.umask(folder.path))
+        stack.enter_context(access.umask(afresh(folder.path)))
         predictor = Predictor(part, inputs, missing, batch_size, kept, tap, makes_dates=not run.job.run.compat)
         if dimensions := inputs.prediction_metadata.get("dimensions"):
             run.note(f"each prediction has the dimensions {dimensions}, with coordinates in the order of training")

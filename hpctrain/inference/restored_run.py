@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpctrain.base.formatting import count, listed
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.printable import one_line, say, shell_line
 from hpctrain.checkpoint.best import read_best
 from hpctrain.checkpoint.manifest import name_of, step_of
@@ -70,7 +71,7 @@ class RestoredRun:
         run_dir, path = ranks.once(lambda: locate_run(given.run))
         if path and given.checkpoint:
             raise InputError(f"{given.run} is one checkpoint: omit --checkpoint, or name its run directory")
-        folder = path.parent if path else run_dir.checkpoints
+        folder = afresh(path.parent if path else run_dir.checkpoints)
         self.run_dir = RunDir(run_dir.path, ranks.once(lambda: checkpoint_key(folder, given.key_file)))
         self.keyring = Keyring(source_for(folder, given.key_file), self.run_dir.key is not None)
         which = given.checkpoint or "last"

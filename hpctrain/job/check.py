@@ -7,6 +7,7 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.url import is_url
 from hpctrain.job.composition import check_composition
 from hpctrain.job.describe import expected, nearest, written
@@ -258,6 +259,6 @@ def _resume(job: Job) -> Iterator[Problem]:
 
 def _exists(path: str) -> bool:
     try:
-        return Path(path).exists()
+        return afresh(path).exists()
     except OSError:  # a name that is too long, or a folder that may not be looked into
         return False

@@ -26,6 +26,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import read_json_object, why_not_written
 from hpctrain.errors import EnvironmentProblem, InputError
 from hpctrain.launch.environment import slurm_job_id, slurm_restarts
@@ -68,7 +69,7 @@ def hold(directory: Path, instead: str) -> Iterator[None]:
     Raises InputError if another job holds it, with the owner and the advice `instead`; and EnvironmentProblem if the
     directory is not writable.
     """
-    path = directory / LOCK
+    path = afresh(directory) / LOCK
     with contextlib.ExitStack() as stack:
         with _writing(path):
             descriptor, is_new = _open(path)
@@ -87,6 +88,7 @@ def hold(directory: Path, instead: str) -> Iterator[None]:
         with _writing(path):
             _write(descriptor, owner)
         stack.enter_context(_heartbeat(descriptor, owner))
+        afresh(directory)  # the owner before may have written while this job waited
         yield
 
 

@@ -20,6 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.printable import say
 from hpctrain.errors import CommunicationError, EnvironmentProblem
 from hpctrain.launch.environment import RENDEZVOUS, Launcher, launch_name, rendezvous_folder
@@ -49,7 +50,7 @@ class PrivateFolder:
 
     def __init__(self, path: Path) -> None:
         """Raises EnvironmentProblem if the folder cannot be created, or is not private."""
-        self._path = path
+        self._path = afresh(path)
         way_out = f"set {RENDEZVOUS} to a folder of yours that all nodes share"
         try:
             path.mkdir(0o700, parents=True, exist_ok=True)
@@ -72,10 +73,9 @@ class PrivateFolder:
             raise EnvironmentProblem(f"ranks cannot meet {self}: {error.strerror}") from error
 
     def get(self, name: str) -> str:
-        """Opening the folder makes NFS forget that the file was missing at the last look."""
+        """See `Entries`."""
         with suppress(OSError):
-            os.close(os.open(self._path, os.O_RDONLY))
-            return (self._path / name).read_text(encoding="utf-8")
+            return afresh(self._path / name, is_polled=True).read_text(encoding="utf-8")
         return ""
 
     def remove(self) -> None:

@@ -25,6 +25,7 @@ from pathlib import Path
 from signal import Signals
 from typing import Any
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import read_json_object, write_json
 from hpctrain.launch.environment import seconds_after_warning, supervision_variables
 
@@ -162,10 +163,10 @@ class Supervision:
 
     def mark(self, marker: Path | None) -> None:
         """Create the file that tells `watch` that a failure is not the end of a run; remove that of an earlier run."""
-        link = self.folder / "marker"
+        link = afresh(self.folder / "marker")
         with suppress(OSError):
             if (earlier := link.readlink()) != marker:
-                earlier.unlink(missing_ok=True)
+                afresh(earlier).unlink(missing_ok=True)
             link.unlink()
         if marker:
             with suppress(OSError):
@@ -181,7 +182,7 @@ class Supervision:
 
     def read_orders(self) -> Orders:
         """The newest."""
-        return Orders(**read_json_object(self.folder / "orders.json") or {})
+        return Orders(**_read_news(self.folder / "orders.json"))
 
     def write_orders(self, orders: Orders) -> None:
         """Only the supervisor."""
@@ -189,7 +190,7 @@ class Supervision:
 
     def read_stop(self) -> StopOrder | None:
         """None before a request."""
-        fields = read_json_object(self.folder / "stop.json")
+        fields = _read_news(self.folder / "stop.json")
         return StopOrder(**fields) if fields else None
 
     def write_stop(self, order: StopOrder) -> None:
@@ -199,12 +200,12 @@ class Supervision:
     def read_origin(self) -> str:
         """Empty if the script has not been seen to read a save."""
         with suppress(OSError):
-            return self.origin_file.read_text(encoding="utf-8")
+            return afresh(self.origin_file).read_text(encoding="utf-8")
         return ""
 
     def read_runs(self) -> list[OpenedRun]:
         """Those of rank 0."""
-        return [OpenedRun(**run) for run in (read_json_object(self.runs_file) or {}).get("runs", ())]
+        return [OpenedRun(**run) for run in _read_news(self.runs_file).get("runs", ())]
 
     def write_runs(self) -> None:
         """Only rank 0."""
@@ -213,17 +214,21 @@ class Supervision:
     def read_progress(self) -> tuple[int, int]:
         """The last step that this launch has made, and the last that is saved; 0: none."""
         try:
-            step, saved = PROGRESS.unpack(self.progress_file.read_bytes())
+            step, saved = PROGRESS.unpack(afresh(self.progress_file, is_polled=True).read_bytes())
         except (OSError, struct.error):
             return 0, 0
         return step, saved
+
+
+def _read_news(path: Path) -> dict[str, Any]:
+    return read_json_object(afresh(path, is_polled=True)) or {}
 
 
 @cache
 def supervision() -> Supervision | None:
     """That of this rank; None without a supervisor."""
     folder, launch, memory = supervision_variables()
-    return Supervision(Path(folder), launch, memory) if folder else None
+    return Supervision(afresh(folder), launch, memory) if folder else None
 
 
 def current_orders() -> Orders | None:
@@ -249,12 +254,3 @@ def tell_failure(cause: str, exit_code: int = 1, *, is_rank_killed: bool = False
 def failure_text(cause: str, exit_code: int = 1, *, is_rank_killed: bool) -> str:
     """The content of `Supervision.failure_file`."""
     return json.dumps({"cause": cause, "exit_code": exit_code, "is_rank_killed": is_rank_killed})
-
-
-def version_of(path: Path) -> str:
-    """A text that changes when the file does; empty if there is none."""
-    try:
-        status = path.stat()
-    except OSError:
-        return ""
-    return f"{status.st_ino} {status.st_mtime_ns} {status.st_size}"

@@ -9,6 +9,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.printable import shell_line
 from hpctrain.base.url import without_credentials
 from hpctrain.base.whole_file import read_json_object
@@ -44,7 +45,7 @@ def model_folder(
 ) -> Path:
     """Rank 0 downloads what its cache lacks; then one rank of each host that does not see that cache. All ranks."""
     folder = ranks.once(lambda: str(_fetch(name, for_images, with_weights, revision or None)))
-    hosts = ranks.gather("" if Path(folder).is_dir() else socket.gethostname())
+    hosts = ranks.gather("" if afresh(folder).is_dir() else socket.gethostname())
     host = hosts[ranks.rank]
     commit = commit_of(name, Path(folder)) or None
     is_first = bool(host) and hosts.index(host) == ranks.rank

@@ -34,6 +34,7 @@ from zlib import crc32
 
 import numpy as np
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import why_not_written
 from hpctrain.data.partition import unit_bounds
 from hpctrain.data.share import UNEVEN
@@ -83,7 +84,7 @@ class Corpus:
     findings = UNRECORDED
 
     def __init__(self, folder: Path, secret: SecretKey | None) -> None:
-        self._folder, self._secret, index = folder, secret, {}
+        self._folder, self._secret, index = afresh(folder), secret, {}
         with (
             suppress(OSError, ValueError, TypeError, AuthenticationError),
             _open(folder / "index.json", secret) as file,
@@ -173,7 +174,7 @@ def tokenised(
     if not is_whole:
         partial = ranks.collect(lambda: cache if ranks.rank else _begin(cache))[0]
         try:
-            ranks.each(lambda: _check_visible(partial.is_dir(), cache))
+            ranks.each(lambda: _check_visible(afresh(partial).is_dir(), cache))
             runs = ranks.once(lambda: _runs_of_files(files, ranks.size))
             if runs:
                 own = blocks_of(files[runs[ranks.rank] : runs[ranks.rank + 1]])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import read_json_object
 from hpctrain.run_dir.run_dir import RunDir
 
@@ -18,7 +19,7 @@ STARTS = "starts_without_progress"
 
 def earlier_summary(run_dir: RunDir) -> dict[str, Any]:
     """The content of summary.json; empty if there is none that can be read."""
-    return read_json_object(run_dir.summary) or {}
+    return read_json_object(afresh(run_dir.summary)) or {}
 
 
 def without_progress(before: dict[str, Any], failure: dict[str, Any]) -> dict[str, Any]:

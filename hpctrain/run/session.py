@@ -7,6 +7,7 @@ import socket
 from contextlib import ExitStack, suppress
 from typing import Any
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import write_json
 from hpctrain.errors import (
     CommunicationError,
@@ -83,6 +84,8 @@ class Session:
 
         run_dir = self.run_dir = self.world.ranks.collect(create)[0]
         assert run_dir
+        for folder in (run_dir.logs, run_dir.checkpoints):  # this node may have looked before rank 0 made them
+            afresh(folder)
         until_the_end.enter_context(access.umask(run_dir.path))
         is_local = group.num_nodes == 1 and all(group.comm.gather_objects(is_on_local_disk(run_dir.path)))
         path = run_dir.rank_log(group.rank)
@@ -146,7 +149,7 @@ class Session:
         if run_dir is None:
             return summary
         is_refused = isinstance(error, InputError) and not self._is_first
-        writes = self.owns_summary or not (is_refused or run_dir.summary.exists())
+        writes = self.owns_summary or not (is_refused or afresh(run_dir.summary).exists())
         if isinstance(error, StoreUnavailableError):  # one rank counts this start
             before = earlier_summary(run_dir)
             summary = without_progress(before, summary)

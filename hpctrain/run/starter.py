@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import read_json_object, write_whole
 from hpctrain.checkpoint import best, manifest
 from hpctrain.errors import HpctrainError
@@ -110,7 +111,7 @@ class Starter:
         elif is_behind or self._is_new_line or self._has_lost_results():
             leave_folder(run_dir, self._kept_step)
         # From here on it would describe another state of the run. But a rank may just have written its failure.
-        if read_json_object(run_dir.summary) == self._found_summary:
+        if read_json_object(afresh(run_dir.summary)) == self._found_summary:
             run_dir.summary.unlink(missing_ok=True)
         if not start.is_first:
             self._forget_other_lines()

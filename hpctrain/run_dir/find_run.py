@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from difflib import get_close_matches
 from pathlib import Path
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.errors import InputError
 from hpctrain.run_dir.run_dir import LATEST, RUNS, RunDir
 from hpctrain.run_dir.run_log import RunLog
@@ -21,13 +22,13 @@ def find_run(named: str = "", *, is_trained: bool = False) -> RunDir:
     Raises InputError with the names of the jobs there.
     """
     if not named:
-        return _newest(runs_in(RUNS, _LEVELS + 1), is_trained) or _refuse("there are no runs")
-    path = Path(named).expanduser()
+        return _newest(runs_in(afresh(RUNS), _LEVELS + 1), is_trained) or _refuse("there are no runs")
+    path = afresh(Path(named).expanduser())
     # A copy may leave the link out, or make a directory of it, which later runs do not update.
     is_lost_link = path.name == LATEST and not (path.is_symlink() and path.exists())
     if is_lost_link and (newest := _newest(filter(_is_dated, runs_in(path.parent)), is_trained)):
         return newest
-    for folder in (path, RUNS / named):
+    for folder in (path, afresh(RUNS / named)):
         if _is_run(folder):
             # The directory that a script names is often runs/NAME, which also gets its Slurm jobs.
             below = runs_in(folder) if folder is not path else ()

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import read_json_object
 from hpctrain.checkpoint import manifest
 from hpctrain.run_dir.run_dir import RunDir
@@ -53,6 +54,7 @@ def read_status(run_dir: RunDir, newest_start: Callable[[int], RunStart] | None 
     def read_log(rank: int) -> RunStart:
         return RunLog(run_dir.rank_log(rank)).newest_start()
 
+    afresh(run_dir.checkpoints)
     # In this order, the summary is never older than the run.json that it is compared with.
     header = read_json_object(run_dir.begin)
     summary = read_json_object(run_dir.summary)

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+from hpctrain.base.fresh_files import afresh
+
 BLOCK_BYTES = 1 << 20
 """Bytes read at once. A longer line is cut into several."""
 
@@ -34,7 +36,7 @@ class Tail:
     def blocks(self, all_of_it: bool = False) -> Iterator[bytes]:
         """The same as `read`, in blocks of whole lines. A file that is new begins with an empty block."""
         try:
-            with self._path.open("rb") as file:
+            with afresh(self._path, is_polled=True).open("rb") as file:
                 state = os.fstat(file.fileno())
                 if state.st_ino != self._inode or not self._continues(file):
                     self._inode, self._position, self._mark, self.begins = state.st_ino, 0, b"", True

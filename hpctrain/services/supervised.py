@@ -10,8 +10,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from hpctrain.base.fresh_files import afresh, version_of
 from hpctrain.checkpoint.storage import Location
-from hpctrain.launch.supervision import PROGRESS, OpenedRun, Supervision, version_of
+from hpctrain.launch.supervision import PROGRESS, OpenedRun, Supervision
 from hpctrain.run.reporters.reporter import Reporter, RunInfo, StepRecord
 from hpctrain.run.run_state import RunState
 from hpctrain.run.service import Service
@@ -55,7 +56,7 @@ class SupervisedRun(Service, Reporter):
         if rank:
             return
         if place:
-            supervision.failure_file.unlink(missing_ok=True)  # the script has caught it
+            afresh(supervision.failure_file).unlink(missing_ok=True)  # the script has caught it
         orders = supervision.read_orders()
         supervision.mark(run_dir.supervised.absolute() if supervision.memory else None)
         first_start = RestartHistory(time.time() if place else orders.began, first_step=self._saved)
@@ -114,6 +115,8 @@ class SupervisedRun(Service, Reporter):
     def on_checkpoint(self, step: int, path: Location) -> None:
         """A restart can continue from this step."""
         self._mark_saved(step)
+        with suppress(OSError):  # NFS sends what was written at each close; the node may be lost before the last one
+            os.close(os.dup(self._descriptor))
 
     def on_snapshot(self, step: int) -> None:
         """A restart can continue from this step too. The failures so far say how soon the next snapshot should come."""

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Protocol, TextIO
 
+from hpctrain.base.fresh_files import version_of
 from hpctrain.base.printable import encodable, printable, say
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.run_dir.tail import Tail
@@ -46,7 +47,7 @@ def follow(
     when files show that the job has started (its log grows) or is ending (the run's `summary` is written). It is
     never shorter than `poll_seconds`.
     """
-    tail, shown, written = Tail(log), "", _written(summary)
+    tail, shown, written = Tail(log), "", summary and version_of(summary)
     state: JobState | None = None
     interval = remaining = remaining_pause = 0.0
     while True:
@@ -68,20 +69,12 @@ def follow(
                 screen.show_step(int(step), int(total or 0))
         if state is None or state.is_over:
             return state
-        before, written = written, _written(summary)
+        before, written = written, summary and version_of(summary)
         if written != before or (text and state.state == "PENDING"):
             remaining = interval = 0.0
         wait()
         remaining -= READ_SECONDS
         remaining_pause -= READ_SECONDS
-
-
-def _written(path: Path | None) -> int:
-    """The time of the last write, to notice another one; 0 without a file."""
-    try:
-        return path.stat().st_mtime_ns if path else 0
-    except OSError:
-        return 0
 
 
 class Lines:

@@ -22,6 +22,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.printable import say
 from hpctrain.launch.environment import poll_seconds, slurm_node
 from hpctrain.launch.slurm_hosts import expand_hosts
@@ -121,7 +122,7 @@ def _watch(name: str, folder: Path, supervisor_node: str, num_nodes: int) -> Non
         is_ending = received is not None and received.si_signo == signal.SIGTERM
         before = heartbeat
         with suppress(OSError):
-            heartbeat = (folder / _HEARTBEAT).read_text()
+            heartbeat = afresh(folder / _HEARTBEAT, is_polled=True).read_text()
         asks = (is_ending or heartbeat == before) and random.random() < _NUM_ASKING / num_nodes
         if asks and requeue_if_lost(supervisor_node):
             shutil.rmtree(folder, ignore_errors=True)

@@ -5,9 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
+from hpctrain.base.fresh_files import afresh, version_of
 from hpctrain.comm.flight_log import read
 from hpctrain.errors import InputError
-from hpctrain.launch.supervision import OpenedRun, version_of
+from hpctrain.launch.supervision import OpenedRun
 from hpctrain.run_dir.run_dir import RunDir
 
 _SILENCE = 6  # times comm.stall_seconds without any call of rank 0, for stalls in which nobody is left to report
@@ -33,7 +34,7 @@ class StallCheck:
         run_dir = RunDir(Path(run.dir))
         calls: object = None
         with suppress(OSError):
-            calls = run_dir.flight(0).read_bytes()
+            calls = afresh(run_dir.flight(0), is_polled=True).read_bytes()
         with suppress(InputError):
             calls = calls or read(run_dir.node_flights(0)).records
         if (activity := (run.dir, progress, calls)) != self._activity:

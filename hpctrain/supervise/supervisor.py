@@ -21,6 +21,7 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.fresh_files import afresh, version_of
 from hpctrain.base.printable import say
 from hpctrain.base.whole_file import read_json_object, write_json
 from hpctrain.comm.available_memory import free_memory
@@ -29,7 +30,7 @@ from hpctrain.errors import HpctrainError, InputError, Preempted
 from hpctrain.launch.environment import slurm_restarts
 from hpctrain.launch.interpreter import Interpreter
 from hpctrain.launch.saved_files import folders_in, saved_since
-from hpctrain.launch.supervision import OpenedRun, Orders, StopOrder, Supervision, version_of
+from hpctrain.launch.supervision import OpenedRun, Orders, StopOrder, Supervision
 from hpctrain.launch.user_script import ADOPT
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run_dir.restarts import Restart, RestartHistory
@@ -105,11 +106,13 @@ class Outcome:
     def so_far(cls, files: Supervision, code: int | None, seconds: float) -> Outcome:
         """By the files of a launch."""
         runs, summary = files.read_runs(), None
-        if runs and version_of(path := RunDir(Path(runs[-1].dir)).summary) != runs[-1].old_summary:
+        if runs and code is not None:  # this look decides, and the directory may have taken the name of another
+            afresh(runs[-1].dir)
+        if runs and version_of(path := RunDir(Path(runs[-1].dir)).summary) not in ("", runs[-1].old_summary):
             summary = read_json_object(path)
         if runs and runs[-1].status:
             summary = {"status": runs[-1].status}
-        failure = read_json_object(files.failure_file)
+        failure = read_json_object(afresh(files.failure_file, is_polled=True))
         with suppress(OSError):
             if code and not failure and shutil.disk_usage(files.folder).free < _FULL_BYTES:  # no rank could tell
                 failure = {"cause": f"{files.folder.parent}: {os.strerror(errno.ENOSPC)}"}
@@ -151,6 +154,8 @@ class Supervisor:
                         outcome = self._attend(launch)
                     finally:
                         self._end(launch)
+                    # The node of rank 0 may hold back its last progress until that rank has ended.
+                    outcome.step, outcome.saved = max((outcome.step, outcome.saved), launch.files.read_progress())
                     self._note_runs(outcome, launch.files.read_origin())
                     code = self._judge(launch, outcome)
                     if code is None:
@@ -404,10 +409,15 @@ class Supervisor:
         return ""
 
     def _write_failure(self, error: str) -> None:
-        """Killed ranks write no summary. That of a completed run stays."""
+        """Killed ranks write no summary. That of a completed run stays, and so does one that cannot be read now."""
         if not (runs := self._orders.runs):
             return
         run_dir = RunDir(Path(runs[-1]["dir"]))
+        try:
+            with suppress(FileNotFoundError):
+                afresh(run_dir.summary).read_bytes()
+        except OSError:
+            return
         status = read_status(run_dir)
         before = status.summary or {}
         history = RestartHistory.read(run_dir) or RestartHistory(self._orders.began)
@@ -421,10 +431,11 @@ class Supervisor:
 
 
 def _wait_a_moment(launch: Launch) -> int | None:
-    """Returns its `exit_code`, early if it tells of a failure."""
-    known = version_of(launch.files.failure_file)
+    """Returns its `exit_code`, early if it tells of a failure. These looks are too many to ask a file server."""
+    failure_file = launch.files.failure_file
+    was_there = os.path.exists(failure_file)
     for _ in range(round(_LOOK_SECONDS / _FAILURE_SECONDS)):
-        if (code := launch.exit_code(_FAILURE_SECONDS)) is not None or version_of(launch.files.failure_file) != known:
+        if (code := launch.exit_code(_FAILURE_SECONDS)) is not None or os.path.exists(failure_file) != was_there:
             break
     return code
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Literal
 
 from pydantic import BaseModel, Field
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import read_json_object, write_json
 from hpctrain.errors import InputError
 from hpctrain.run_dir.run_dir import RunDir
@@ -59,7 +60,7 @@ class SweepRecord:
         """Read the folder, which may be new. Raises InputError if it holds something else."""
         self.folder = folder
         self.runs: list[SweepRun] = []
-        path = folder / SWEEP
+        path = afresh(folder) / SWEEP
         if not path.exists():
             if folder.is_file() or any(folder.glob("[!.]*")):
                 raise InputError(f"{folder} is occupied, and has no {SWEEP}: give the sweep a new folder with --out")
@@ -105,8 +106,8 @@ class SweepRecord:
         return [read_status(run_dir) for run_dir in (first, *first.further_runs())]
 
     def run_dir(self, run: SweepRun) -> RunDir:
-        """The directory of a run."""
-        return RunDir(self.folder / "runs" / run.name)
+        """The directory of a run, which other nodes write."""
+        return RunDir(afresh(self.folder / "runs" / run.name))
 
     def log(self, run: SweepRun) -> Path:
         """The output of all starts of a run."""

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpctrain.arrays.library import OnHost
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.printable import shell_line
 from hpctrain.checkpoint import manifest, reader
 from hpctrain.checkpoint.reader import Checkpoint
@@ -221,7 +222,7 @@ def _open(path: Path, world: Group, ranks: RankGroup) -> tuple[dict[str, _Given]
 
 
 def _kind_of(path: Path) -> str:
-    if not path.exists():
+    if not afresh(path).exists():
         raise CheckpointError(f"there is no file or folder {path} (in {Path.cwd()})")
     if path.is_dir():
         return "checkpoint" if (path / manifest.NAME).exists() else "run"

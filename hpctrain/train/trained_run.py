@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.printable import say, shell_line
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.best import best_name
@@ -32,7 +33,7 @@ _ATTEMPTS = 5  # a run that trains may replace a checkpoint between its choice a
 
 def locate_run(run: str | Path) -> tuple[RunDir, Path | None]:
     """Return the run directory that `load_model` takes this for, and the checkpoint if it names one."""
-    path = Path(run).expanduser()
+    path = afresh(Path(run).expanduser())
     has_files = (path / manifest.NAME).exists() and (path / manifest.STATE).exists()
     if has_files or path.match("checkpoints/step-*"):
         return run_dir_of(path) or RunDir(path), path.resolve()  # a checkpoint that was copied alone stands for its run

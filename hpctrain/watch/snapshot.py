@@ -11,6 +11,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.errors import HpctrainError, Preempted
 from hpctrain.run.reporters.metric_curves import is_step
 from hpctrain.run.reporters.metric_history import MetricHistory
@@ -161,6 +162,7 @@ class Watcher:
 
     def look(self) -> RunSnapshot:
         """Take a snapshot of the run."""
+        afresh(self._run_dir.logs)
         is_supervised = self._run_dir.supervised.exists()  # first: the last summary is written before it goes
         start = self._newest_start(0)  # before the summary, which must not be older than the log
         status = read_status(self._run_dir, lambda rank: self._newest_start(rank) if rank else start)

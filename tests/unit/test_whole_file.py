@@ -26,6 +26,13 @@ def test_a_file_is_there_when_it_is_whole(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == ["table"]
 
 
+def test_two_writers_with_one_process_id_do_not_mix(tmp_path: Path) -> None:
+    with whole_file(tmp_path / "table") as last, whole_file(tmp_path / "table") as first:
+        first.write(b"the first")
+        last.write(b"last")
+    assert (tmp_path / "table").read_bytes() == b"last"
+
+
 def test_it_is_on_the_disk_before_it_has_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path, at_fsync = tmp_path / "table", []
     monkeypatch.setattr(os, "fsync", lambda descriptor: at_fsync.append((os.fstat(descriptor).st_size, path.exists())))

@@ -22,6 +22,7 @@ from typing import TypeAlias
 
 import numpy as np
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.system_calls import FileMapping
 from hpctrain.base.url import is_url
 from hpctrain.data.sources.catalog import PackedList, note_progress
@@ -138,7 +139,7 @@ def existing_here(path: str, expected: str) -> Path:
 
     Raises DataError with the most similar name beside it if there is none.
     """
-    place = Path(path).expanduser()
+    place = afresh(Path(path).expanduser())
     # From Python 3.14, `exists` also says no for a path that must not be read.
     with suppress(FileNotFoundError, NotADirectoryError, ValueError):
         place.stat()

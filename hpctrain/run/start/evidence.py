@@ -11,6 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.text import read_text
 from hpctrain.base.url import has_hidden_credentials
 from hpctrain.base.whole_file import read_json_object
@@ -103,6 +104,7 @@ class SourceEvidence:
 def read_evidence(path: Path) -> RunEvidence:
     """From the directory alone. Raises InputError."""
     run_dir = RunDir(path)
+    afresh(run_dir.checkpoints)
     try:
         identity = RunIdentity.read(run_dir)
         summary = read_json_object(run_dir.summary) or {}
@@ -124,7 +126,7 @@ def read_evidence(path: Path) -> RunEvidence:
 
 def read_source(checkpoint: Path, directory: Path | None) -> SourceEvidence:
     """`directory`: in which the run is to go on; None for a new one. Raises InputError."""
-    path = checkpoint.resolve()
+    path = afresh(checkpoint).resolve()
     home = RunDir(path.parent.parent)
     target = RunDir(directory.resolve()) if directory else None
     is_own = target is not None and path.parent == target.checkpoints.resolve()

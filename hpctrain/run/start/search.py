@@ -18,6 +18,7 @@ from itertools import count
 from pathlib import Path
 
 from hpctrain.base.formatting import listed
+from hpctrain.base.fresh_files import afresh
 from hpctrain.errors import CheckpointError, SettingsError
 from hpctrain.run.start.choose_services import directories_with_backup, evidence_with_backup
 from hpctrain.run.start.decision import Start, decide
@@ -77,7 +78,7 @@ class RunSearch:
         path = Path(settings.dir)
         if path.name == LATEST and settings.resume == "auto":
             # The link may have moved on to another run, and a copy may lack it.
-            run = self._of_earlier_launch() or (None if path.exists() else self.newest_in(path.parent))
+            run = self._of_earlier_launch() or (None if afresh(path).exists() else self.newest_in(path.parent))
             path = run.path if run else path
         if request.is_script and request.has_outer_dir:
             return self._below(path)
@@ -94,7 +95,7 @@ class RunSearch:
 
     def _directories(self, folder: Path, pattern: re.Pattern[str]) -> list[Path]:
         """Those in a folder, and those that have been there and have a backup."""
-        paths = {path for path in folder.glob("*/") if pattern.fullmatch(path.name)}
+        paths = {path for path in afresh(folder).glob("*/") if pattern.fullmatch(path.name)}
         if self._asks_backup and self._request.backup:
             try:
                 names = directories_with_backup(folder, self._request.backup)

@@ -17,6 +17,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, TypeVar
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.url import is_url
 from hpctrain.base.whole_file import write_json
 from hpctrain.checkpoint import manifest
@@ -190,6 +191,7 @@ class RunBackup:
                 raise
             self._note(f"the run is not compared with its backup: {str(error).partition('. Try again')[0]}")
             return False
+        afresh(self._run_dir.checkpoints)
         for note in notes:
             self._note(note)
         return self._ranks.once(lambda: bool(notes))

@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.url import is_url, without_credentials
 from hpctrain.base.whole_file import whole_file
 from hpctrain.data.sources.file_system import StoreClient
@@ -129,6 +130,7 @@ class BackupStore:
             return call(f"{self._root.rstrip('/')}/{relative}".rstrip("/"))
 
         if not is_url(self._place):
+            afresh(Path(self._root, relative))
             return self._retries.run(attempt, self.shown)
         if self._client is None:
             self._client = StoreClient(self._place, self._retries)

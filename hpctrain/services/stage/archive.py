@@ -6,6 +6,7 @@ import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import whole_file
 from hpctrain.services.stage.bundle import Bundle, Entry
 
@@ -25,7 +26,7 @@ def pack(bundle: Bundle, folder: Path) -> Path:
     Older archives of the same kind are removed.
     """
     path = archive_path(bundle, folder)
-    if path.exists():
+    if afresh(path).exists():
         return path
     folder.mkdir(parents=True, exist_ok=True)
     older = list(folder.glob(f"{bundle.kind}-*.tar"))

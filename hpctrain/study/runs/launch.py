@@ -14,6 +14,7 @@ from importlib.util import find_spec
 from itertools import takewhile
 from pathlib import Path
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.printable import shell_line
 from hpctrain.base.system_calls import signal_at_end_of_parent
 from hpctrain.errors import EnvironmentProblem
@@ -175,7 +176,7 @@ def last_words(log: Path) -> str:
 
 def _lines(log: Path) -> list[str]:
     try:
-        return log.read_text(encoding="utf-8", errors="replace").splitlines()
+        return afresh(log).read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:
         return []
 

@@ -11,6 +11,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import write_json, write_whole
 from hpctrain.errors import InputError
 from hpctrain.launch.directory_lock import hold
@@ -89,9 +90,10 @@ def _as_measured(plan: StudyPlan, runs: Iterable[StudyRun]) -> list[StudyRun]:
 def _run(plan: StudyPlan, planned: PlannedRun, out: Path, launch: Launch) -> StudyRun:
     """Run one, and read its result."""
     run_dir = planned.run_dir(out).path
-    if run_dir.exists():
+    if afresh(run_dir).exists():
         with hold(run_dir, "the study that started it was killed, but its ranks still run: end them, or wait for them"):
-            _clear(RunDir(run_dir), out)
+            pass
+        _clear(RunDir(run_dir), out)  # NFS cannot remove a folder while the file of its lock is open
     planned.log(out).unlink(missing_ok=True)
     gpus = StepGpus.of(plan.launcher.split()) if plan.launcher.strip() else StepGpus()
     launch("; ".join([*gpus.shell_lines, command_of(plan, planned, out)]), planned.log(out))

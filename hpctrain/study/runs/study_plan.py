@@ -20,6 +20,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import write_json
 from hpctrain.costs.strategy import AVERAGE_NOW_AND_THEN
 from hpctrain.costs.traffic import Allocation
@@ -285,7 +286,7 @@ def keep_plan(plan: StudyPlan, out: Path) -> None:
 def read_plan(out: Path) -> StudyPlan:
     """The plan of the study in a directory. Raises DataError if there is none or it cannot be read."""
     try:
-        content: dict[str, Any] = json.loads((out / STUDY).read_text(encoding="utf-8"))
+        content: dict[str, Any] = json.loads(afresh(out / STUDY).read_text(encoding="utf-8"))
         if (version := content.pop("format")) not in (1, 2, 3, FORMAT):
             raise DataError(
                 f"{out / STUDY} has format {version!r}, but this version of hpctrain reads formats up to {FORMAT}: "

@@ -1,8 +1,10 @@
 """What the supervisor makes of how ranks end. They, their launcher and Slurm are a few lines of shell."""
 
+import errno
 import os
 import shlex
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -88,6 +90,19 @@ def test_a_job_that_has_saved_for_a_stop_is_not_waited_for(supervise, monkeypatc
     monkeypatch.setattr("hpctrain.supervise.supervisor._SECONDS_AFTER_STOP", 0.0)
     assert supervise("says preempted; sleep 60; touch reported")[0] == 75
     assert not (tmp_path / "reported").exists()
+
+
+def test_a_summary_that_cannot_be_read_is_not_replaced(supervise, monkeypatch, tmp_path):
+    read_bytes = Path.read_bytes
+
+    def fail_for_summary(path):
+        if path.name == "summary.json":
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return read_bytes(path)
+
+    monkeypatch.setattr(Path, "read_bytes", fail_for_summary)
+    assert supervise("says completed", "--restarts", "0")[0] == 1
+    assert (tmp_path / "run/summary.json").read_text() == '{"status": "completed"}\n'
 
 
 def test_it_waits_for_a_full_disk(supervise, monkeypatch, capsys):
