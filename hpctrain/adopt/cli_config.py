@@ -11,6 +11,7 @@ from types import ModuleType
 from typing import Any
 
 from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.base.fresh_files import afresh
 from hpctrain.torch_support import patches
 
 _BEING_WRITTEN = "being written"
@@ -45,7 +46,7 @@ def adapt_cli(open_run: Callable[[], AdoptedRun | None], unwatched: Callable[[],
 def _claim(run: AdoptedRun, record: Path, path: str) -> bool:
     """Return whether an earlier start of the run has written the file, or was killed while it did."""
     digest = _digest(path)
-    lines = record.read_text().splitlines() if record.exists() else []
+    lines = record.read_text().splitlines() if afresh(record).exists() else []
     if not lines and run.checkpoint and run.loaded.start.resumes:  # such as a run that a backup has restored
         return True
     is_own = bool(digest) and (digest in lines or lines[-1:] == [_BEING_WRITTEN])

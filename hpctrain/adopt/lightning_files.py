@@ -17,6 +17,7 @@ from typing import Any
 
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.kept_files import KeptFiles
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.url import is_url
 from hpctrain.run_dir.moved_paths import present_path
 
@@ -47,7 +48,7 @@ class CheckpointFiles:
 
     def _written(self) -> list[str]:
         try:
-            return self._journal.read_text().splitlines()
+            return afresh(self._journal).read_text().splitlines()
         except OSError:
             return []
 
@@ -132,7 +133,9 @@ class CheckpointFiles:
 
     def _moved(self, state: Mapping[str, Any], folder: Any) -> dict[str, Any]:
         paths = [path for path in _paths_in(state) if path not in self._places and not is_url(path)]
-        self._places |= self._once(lambda: {path: self._restore(path, state, Path(folder)) for path in paths})
+        self._places |= self._once(lambda: {path: self._restore(path, state, afresh(folder)) for path in paths})
+        if paths:
+            afresh(folder)  # any rank may load what rank 0 has put back
         # Each launch may get a new folder, such as version_1, and the callback would forget its best score.
         moved = {**state, "dirpath": folder}
         moved |= {key: self._places.get(state[key], state[key]) for key in _PATHS if key in state}

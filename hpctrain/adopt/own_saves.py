@@ -16,6 +16,7 @@ from pathlib import Path
 from hpctrain.adopt.save_files import Save, family, numbers
 from hpctrain.adopt.save_series import SaveSeries
 from hpctrain.adopt.script_processes import files_in_writing, workers
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import read_json_object, write_json
 from hpctrain.errors import HpctrainError, InputError
 
@@ -110,7 +111,7 @@ class OwnSaves:
         self._settled |= {(series.pattern, save.name): save for save in matches}
 
     def _load(self) -> None:
-        content = read_json_object(self.file) if self.file else None
+        content = read_json_object(afresh(self.file)) if self.file else None
         if content is None:
             return
         if content.get("format") != FORMAT:

@@ -27,6 +27,7 @@ from hpctrain.adopt.plain_stop import PlainStop, end_script
 from hpctrain.adopt.save_files import LOG
 from hpctrain.adopt.trainer_gate import LIBRARIES
 from hpctrain.base.formatting import count
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.printable import say
 from hpctrain.base.whole_file import write_whole
 from hpctrain.errors import HpctrainError
@@ -83,6 +84,8 @@ class PlainLoop:
         script = self._script
         if self._patterns:
             matches = self._matches = self._world.ranks.once(self._choose)
+            for match in matches.values():
+                afresh(match)  # this node may remember an earlier save under a name such as last.pt
             is_for_hydra = bool(script.file and b"hydra" in script.file.read_bytes())
             script = replace(script, arguments=tuple(expand(script.arguments, matches, is_for_hydra=is_for_hydra)))
         elif self._is_first:

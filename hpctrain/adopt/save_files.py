@@ -15,6 +15,8 @@ from typing import BinaryIO
 
 import numpy as np
 
+from hpctrain.checkpoint.folder import fresh_status
+
 TEMPORARY = re.compile(r"^\.?tmp|[._-]tmp($|[._-])|\.(temp|partial|part|incomplete)$")
 LOG = re.compile(r"\.(log|out|err|csv|jsonl|lock)$|tfevents|^\.nfs|(^|[._-])logs?\.txt$")
 
@@ -41,13 +43,13 @@ class Save:
     def read(cls, path: Path, name: str) -> Save | None:
         """None if it is gone, or files vanish meanwhile. Logs are left out, because they grow between saves."""
         try:
-            status = path.stat()
+            status = fresh_status(path)
             if not path.is_dir():
                 return cls(name, {"": [status.st_size, status.st_mtime_ns]}, status.st_ino)
             files = {}
             for folder, _, names in os.walk(path):
                 for file in (Path(folder, name) for name in names if not LOG.search(name)):
-                    of_file = file.stat() if file.exists() else file.lstat()
+                    of_file = fresh_status(file) if file.is_file() else file.lstat()
                     files[str(file.relative_to(path))] = [of_file.st_size, of_file.st_mtime_ns]
         except OSError:
             return None

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.adopt.save_files import LOG, TEMPORARY, Save, family, numbers
+from hpctrain.base.fresh_files import afresh
 from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.write_journal import WriteJournal
 
@@ -90,7 +91,7 @@ class SaveSeries:
 
     def matches(self, *, only_recent: bool = False) -> list[Save]:
         """As they are now. `only_recent` bounds the work for a script that keeps thousands."""
-        names = [*filter(self._may_be_save, glob.glob(self.tail, root_dir=self._root, recursive=True))]
+        names = [*filter(self._may_be_save, glob.glob(self.tail, root_dir=afresh(self._root), recursive=True))]
         if orders := rehearsal_orders():  # it must not resume from the saves of the real run
             names = [name for name in names if WriteJournal(orders.journal).has_changed(self._root / name)]
         if only_recent:

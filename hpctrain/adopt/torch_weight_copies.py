@@ -15,6 +15,7 @@ from pathlib import Path
 import torch
 
 from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.base.fresh_files import afresh
 
 Weights = Mapping[str, torch.Tensor]
 
@@ -69,7 +70,9 @@ class WeightCopies:
 
 
 def _mapped(path: Path, positions: Mapping[str, int], weights: Weights) -> dict[str, torch.Tensor]:
-    content = torch.from_file(str(path), shared=False, size=path.stat().st_size, dtype=torch.uint8, device="cpu")
+    content = torch.from_file(
+        str(afresh(path)), shared=False, size=path.stat().st_size, dtype=torch.uint8, device="cpu"
+    )
     return {
         key: content[positions[key] : positions[key] + array.nbytes].view(array.dtype).view(array.shape)
         for key, array in weights.items()

@@ -21,6 +21,7 @@ from hpctrain.adopt.torch_loader_replay import generator_states
 from hpctrain.adopt.torch_prepared_loader import ReplayedLoader
 from hpctrain.adopt.transformers_folders import TrainerFolders
 from hpctrain.adopt.transformers_outside import lasting_copy, outside_state_of, variables_of_call
+from hpctrain.base.fresh_files import afresh
 from hpctrain.run.draws.recurrent_dropout import UNSAVED_DROPOUT, has_cudnn_dropout
 from hpctrain.torch_support import patches
 
@@ -216,6 +217,7 @@ class TrainCall:
 
     def _load_best_model(self, original: Method) -> None:
         self._store_end()
+        afresh(self._trainer.state.best_model_checkpoint or "")  # a node that misses it keeps its last weights
         original()
         if self.folders.is_used:  # a later call may overwrite the script's own folder
             self.folders.write("best")

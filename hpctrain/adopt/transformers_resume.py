@@ -24,6 +24,7 @@ from hpctrain.adopt.torch_loader_replay import set_generator_states
 from hpctrain.adopt.transformers_call import Method, TrainCall
 from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.base.formatting import listed
+from hpctrain.base.fresh_files import afresh
 from hpctrain.errors import SettingsError
 
 
@@ -162,7 +163,7 @@ class ResumedTrainCall(TrainCall):
         if not saved:
             return None
         folders = os.path.join(self._trainer.args.output_dir, Path(saved).name), saved
-        return next(filter(os.path.isdir, folders), None)
+        return next((folder for folder in folders if os.path.isdir(afresh(folder))), None)
 
     def on_train_begin(self, original: Method, args: Any, state: Any, control: Any) -> Any:
         control = super().on_train_begin(original, args, state, control)

@@ -17,6 +17,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import write_json, write_whole
 from hpctrain.checkpoint import manifest
 from hpctrain.errors import CheckpointError, InputError
@@ -65,7 +66,7 @@ def write_best(folder: Path, best: Best | None = None, *others: Best) -> None:
 def read_all_best(folder: Path) -> list[Best]:
     """The best, then the others; empty if there is no such file. Raises CheckpointError if it cannot be read."""
     try:
-        content = json.loads((folder / NAME).read_bytes())
+        content = json.loads(afresh(folder / NAME).read_bytes())
         if content["format"] != FORMAT:
             raise ValueError(f"it has format {content['format']!r}, but this version of hpctrain reads {FORMAT}")
         return [_best_of(entry) for entry in (content, *content.get("others", ()))]

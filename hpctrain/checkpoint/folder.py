@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import room_for, why_not_written
 from hpctrain.checkpoint.storage import NewFile
 from hpctrain.security.cipher import SecretKey
@@ -48,6 +49,8 @@ class Folder:
 
     def names(self) -> list[str]:
         """One that was moved aside counts if no new one is in its place."""
+        if self.heads is None:  # a writer has made all changes itself
+            afresh(self.path)
         complete = [path for path in self.path.glob("step-*") if re.fullmatch(r"step-\d{8,}", path.name)]
         aside = [path for path in self.path.glob(".step-*.replaced") if not _place(path).exists()]
         return [path.name for path in complete + aside]
@@ -59,7 +62,7 @@ class Folder:
 
     def open(self, name: str, file: str) -> BinaryIO:
         """Refuses a pipe or a device: reading it might never end."""
-        path = self.path / name / file
+        path = Path(name, file) if _is_draft(name) else self.path / name / file
         if not stat.S_ISREG(path.stat().st_mode):
             raise OSError(errno.EINVAL, "it is no regular file")
         return open(path, "rb")
@@ -75,6 +78,8 @@ class Folder:
 
     def create(self, draft: str, file: str) -> NewFile:
         """It is synced when it is closed."""
+        if not os.path.isdir(draft):  # its name is new, but this node may remember an earlier folder above it, or none
+            afresh(draft)
         return _GrowingFile(Path(draft, file), self.path)
 
     def publish(self, draft: str, name: str) -> None:
@@ -162,6 +167,13 @@ def sync_path(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def fresh_status(path: Path) -> os.stat_result:
+    """Like `stat`, which on NFS may give an old size and time unless the file is opened. Raises OSError."""
+    with contextlib.suppress(PermissionError):
+        os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
+    return path.stat()
 
 
 def _is_draft(name: str) -> bool:

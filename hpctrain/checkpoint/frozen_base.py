@@ -27,6 +27,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.printable import shell_line
 from hpctrain.base.whole_file import whole_file, why_not_written
 from hpctrain.checkpoint.cuts import StoredArray
@@ -171,7 +172,7 @@ def keep_copy(entry: Mapping[str, Any], run_dir: Path, ranks: RankGroup) -> None
 
     def copy_share() -> None:
         try:
-            target.mkdir(exist_ok=True)
+            afresh(target).mkdir(exist_ok=True)
             for file in needed[ranks.rank :: ranks.size]:
                 with (source / file).open("rb") as original, whole_file(target / file) as copy:
                     shutil.copyfileobj(original, copy)
@@ -196,6 +197,7 @@ def weight_hashes(files: Mapping[str, str]) -> dict[str, str]:
 
 def file_hashes(folder: Path, files: Iterable[str], ranks: RankGroup) -> dict[str, str]:
     """Return the SHA-256 of each file, or "" if it cannot be read. All ranks; one of those that see a file reads it."""
+    afresh(folder)
     versions = {file: _version_of(folder / file) for file in files}
     seen_by = defaultdict(list)
     for rank, of_rank in enumerate(ranks.gather([*versions.values()])):

@@ -38,6 +38,7 @@ import math
 import os
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
@@ -55,6 +56,7 @@ ENCRYPTED_FORMAT = 4
 READ_FORMATS = (1, 2, 3, 4, 5, 6, 7, 8)
 FROZEN_BASE = "frozen_base"  # an entry of the state
 LIBRARY_FOLDERS = "library_folders"  # another: for each folder that a library has written, the sizes of its files
+LIBRARY_CHECKSUMS = "library_checksums"  # another: "format", and "sha256" with the same folders and files
 
 _WITH_BASE = {FORMAT: 5, ENCRYPTED_FORMAT: 6}
 _WITH_COMPLEX128 = {FORMAT: 7, ENCRYPTED_FORMAT: 8}
@@ -188,6 +190,9 @@ def check_sizes(storage: Storage, name: str, manifest: Mapping[str, Any]) -> Non
     for file, entry in manifest["files"].items():
         if file not in sizes:  # nor is a path that leads elsewhere
             raise CheckpointError(f"{location}: {file!r} is missing, or is not a regular file")
+        if sizes[file] != entry["bytes"]:  # NFS may list the size that it had while another node wrote it
+            with suppress(OSError), storage.open(name, file) as opened:
+                sizes[file] = opened.seek(0, os.SEEK_END)
         if sizes[file] != entry["bytes"]:
             raise CheckpointError(f"{location}: {file} is damaged: it has {sizes[file]:,} bytes of {entry['bytes']:,}")
 

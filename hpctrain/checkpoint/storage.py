@@ -51,7 +51,7 @@ class Storage(Protocol):
         """The files of a checkpoint or a draft, each with its number of bytes."""
 
     def open(self, name: str, file: str) -> BinaryIO:
-        """A file of a checkpoint, to be read from any position."""
+        """A file of a checkpoint or a draft, to be read from any position."""
 
     def begin(self, name: str) -> str:
         """Create an empty draft for `name`, and return the draft's name. Drafts of earlier writers are removed."""

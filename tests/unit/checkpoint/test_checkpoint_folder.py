@@ -499,3 +499,10 @@ def test_a_path_under_a_file_is_told(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(CheckpointError, match=r"file/checkpoints/step-00000001: Not a directory"):
         write(tmp_path / "file" / "checkpoints", 1, shards(), STATE)
+
+
+def test_an_old_size_in_a_listing_fails_no_save_and_no_resume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes = Folder.sizes
+    monkeypatch.setattr(Folder, "sizes", lambda self, name: dict.fromkeys(sizes(self, name), 0))
+    monkeypatch.chdir(tmp_path)
+    assert value_of(read(write(Path("checkpoints"), 1, shards(3.0), STATE))) == 3.0
