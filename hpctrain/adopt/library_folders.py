@@ -1,30 +1,33 @@
 """`LibraryFolders`: folders in which a library saves a call by itself, as parts of the run's checkpoints.
 
-    checkpoints/.library-NAME/         while the library writes it; ignored by a resume
+    checkpoints/.library-NAME.1f3a/    while the library writes it; ignored by a resume
     checkpoints/step-00000100/NAME/    moved into the next checkpoint before that is published
 
 Later checkpoints get hard links to its files. So a folder is complete if its checkpoint is, and it is moved, set aside
-and pruned with that. The state of a checkpoint lists the files, and a resume skips one whose files have other sizes.
+and pruned with that. The state of a checkpoint lists the files: see `checkpoint/library_files.py`.
 """
 
 from __future__ import annotations
 
+import operator
 import os
+import secrets
 import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import link_or_copy, why_not_written
-from hpctrain.checkpoint.folder import Folder, sync_path
-from hpctrain.checkpoint.manifest import LIBRARY_FOLDERS
+from hpctrain.checkpoint.folder import Folder, fresh_status, sync_path
+from hpctrain.checkpoint.library_files import CHECKSUMS_FORMAT, check_file, files_of_rank, reported_shards, sha256_of
+from hpctrain.checkpoint.manifest import LIBRARY_CHECKSUMS, LIBRARY_FOLDERS
 from hpctrain.checkpoint.storage import Location
 from hpctrain.errors import CheckpointError, SettingsError
 from hpctrain.run.run_state import RunState
-
-Sizes = dict[str, int]  # of files, by their paths in a folder
 
 _UNPUBLISHED = ".library-"
 
@@ -38,7 +41,8 @@ class LibraryFolders:
     def __init__(self, run: RunState) -> None:
         """The run has found its checkpoint. Raises SettingsError."""
         self._run = run
-        self._sizes: dict[str, Sizes] = {}
+        self._sizes: dict[str, dict[str, int]] = {}  # by folder, and by the path of a file in it
+        self._hashes: dict[str, dict[str, str]] = {}
         self._paths: dict[str, Path] = {}
         self._is_announced = False
         self._report_published = run.saver.on_published
@@ -49,6 +53,7 @@ class LibraryFolders:
                     "it without encryption"
                 )
             self._sizes = dict(run.checkpoint.state[LIBRARY_FOLDERS])
+            self._hashes = dict(run.checkpoint.state.get(LIBRARY_CHECKSUMS, {}).get("sha256", {}))
             self._paths = {name: Path(run.checkpoint.path, name).absolute() for name in self._sizes}
             self._join_saves()
 
@@ -60,7 +65,7 @@ class LibraryFolders:
             self._is_announced = True
             self._run.note(
                 f"{library} writes and loads the checkpoints' weights in its own format, because {reason}. They get no "
-                "snapshots in memory, background writes, checksums, backup, encryption or export"
+                "snapshots in memory, background writes, backup, encryption or export"
             )
 
     def _join_saves(self) -> None:
@@ -77,13 +82,13 @@ class LibraryFolders:
         """
         run, began = self._run, time.monotonic()
         world, ranks = run.world, run.session.world.ranks
-        folder = run.run_dir.checkpoints / f"{_UNPUBLISHED}{name}"
-        ranks.once(lambda: self._create(folder))
-        yield folder
+        folder = ranks.once(lambda: self._create(name))
+        yield afresh(folder)
         world.comm.idle_barrier()
-        # A node flushes only its own cache.
-        ranks.each(lambda: None if world.topology.local_rank(world.rank) else _flush(folder))
-        self._sizes[name] = ranks.once(lambda: self._complete(folder))
+        files = ranks.merged(lambda: self._flush(folder), operator.or_)
+        entries = ranks.merged(lambda: _describe(folder, files_of_rank(files, ranks.rank, ranks.size)), operator.or_)
+        self._sizes[name] = {file: size for file, (size, _) in entries.items()}
+        self._hashes[name] = {file: sha256 for file, (_, sha256) in entries.items()}
         self._paths[name] = folder
         run.saver.add_cost(time.monotonic() - began)
 
@@ -92,38 +97,53 @@ class LibraryFolders:
 
     def path(self, name: str) -> Path:
         """Return where the folder is until the next checkpoint. Its files must not be changed. Any rank."""
-        return self._paths[name]
+        return afresh(self._paths[name])
 
     def forget(self, name: str) -> None:
         """Leave the folder, if there is one, out of later checkpoints."""
         self._sizes.pop(name, None)
+        self._hashes.pop(name, None)
         self._paths.pop(name, None)
 
-    def state(self) -> dict[str, dict[str, Sizes]]:
-        """Return the entry for the state of a checkpoint; none if there are no folders."""
-        return {LIBRARY_FOLDERS: dict(self._sizes)} if self._sizes else {}
+    def state(self) -> dict[str, Any]:
+        """Return the entries for the state of a checkpoint; none if there are no folders."""
+        checksums = {"format": CHECKSUMS_FORMAT, "sha256": dict(self._hashes)}
+        return {LIBRARY_FOLDERS: dict(self._sizes), LIBRARY_CHECKSUMS: checksums} if self._sizes else {}
 
-    def _create(self, folder: Path) -> None:
+    def _create(self, name: str) -> Path:
+        # On NFS, other nodes would follow a name that was used before into the previous checkpoint.
+        folder = self._run.run_dir.checkpoints / f"{_UNPUBLISHED}{name}.{secrets.token_hex(4)}"
         with _explaining(folder):
-            for earlier in folder.parent.glob(f"{_UNPUBLISHED}*"):  # a killed start leaves one
-                if earlier == folder or earlier not in self._paths.values():
-                    shutil.rmtree(earlier)
             folder.mkdir(parents=True)
+            needed = {**self._paths, name: folder}.values()
+            for earlier in folder.parent.glob(f"{_UNPUBLISHED}*"):  # a killed start leaves one
+                if earlier not in needed:
+                    shutil.rmtree(earlier, ignore_errors=True)  # NFS keeps files that are still open
+        return folder
 
-    def _complete(self, folder: Path) -> Sizes:
+    def _flush(self, folder: Path) -> set[str]:
+        """Return the files that this node knows of, on its first rank. A node flushes only its own cache."""
+        world = self._run.world
+        if world.topology.local_rank(world.rank):
+            return set()
         with _explaining(folder):
-            self._run.settings.run.access.restrict_tree(folder)  # a library may choose its own permissions
-            files = sorted(path for path in folder.rglob("*") if path.is_file())
-            return {str(path.relative_to(folder)): path.stat().st_size for path in files}
+            _sync_tree(folder)
+            files = {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
+            if world.rank == 0:
+                self._run.settings.run.access.restrict_tree(folder)  # a library may choose its own permissions
+                files |= reported_shards(folder, files)
+        return files
 
     def _add_to(self, draft: Path) -> None:
-        """Only rank 0 publishes. Raises OSError."""
+        """Only rank 0 publishes, and only if it has the files of all ranks. Raises OSError and CheckpointError."""
         for name, path in self._paths.items():
             if path.name.startswith(_UNPUBLISHED):
                 path.rename(draft / name)
             else:
                 shutil.copytree(path, draft / name, copy_function=_link_and_renew)
                 _sync_tree(draft / name)
+            for file, size in self._sizes[name].items():
+                check_file(draft / name / file, size)
 
     def _on_published(self, step: int, location: Location) -> None:
         self._paths = {name: Path(location, name) for name in self._paths}
@@ -145,9 +165,9 @@ def _link_and_renew(source: str, target: str) -> None:
         os.utime(target)  # scratch file systems purge files by their age
 
 
-def _flush(folder: Path) -> None:
+def _describe(folder: Path, files: Iterator[str]) -> dict[str, tuple[int, str]]:
     with _explaining(folder):
-        _sync_tree(folder)
+        return {file: (fresh_status(afresh(folder / file)).st_size, sha256_of(folder / file)) for file in files}
 
 
 def _sync_tree(folder: Path) -> None:
@@ -160,6 +180,7 @@ def _explaining(folder: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
+        why = why_not_written(error, folder)
         raise CheckpointError(
-            f"cannot write {folder}: {why_not_written(error, folder)}. Earlier checkpoints are not affected"
+            f"cannot write {error.filename or folder}: {why}. Earlier checkpoints are not affected"
         ) from error

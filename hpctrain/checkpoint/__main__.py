@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.printable import encodable, one_line, say
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.folder import Folder
@@ -101,7 +102,7 @@ def _list(given: Namespace) -> int:
     from hpctrain.run_dir.run_dir import RunDir
 
     try:
-        return _print_each(given, lambda checkpoint: None, "complete")
+        return _print_each(given, lambda checkpoint: checkpoint.check_folders(only_sizes=True), "complete")
     finally:
         for aside in RunDir(given.path).set_aside_runs():
             if steps := [manifest.step_of(name) for name in sorted(aside.storage.names())]:
@@ -110,7 +111,7 @@ def _list(given: Namespace) -> int:
 
 def _verify(given: Namespace) -> int:
     bases = []
-    exit_code = _print_each(given, lambda checkpoint: bases.append(checkpoint.verify().base), "whole")
+    exit_code = _print_each(given, lambda checkpoint: bases.append(checkpoint.verify().check_folders().base), "whole")
     for base in {str(base): base for base in bases if base}.values():
         _show_base(base)
     return exit_code
@@ -127,7 +128,7 @@ def _print_each(given: Namespace, check: Callable[[Checkpoint], object], good: s
     rows, problems = [], []
     for storage, name in reversed(_unlocked(given.path, given.key_file)):
         try:
-            checkpoint = Checkpoint(storage, name).check_folders()
+            checkpoint = Checkpoint(storage, name)
             check(checkpoint)
             ranks = f"{checkpoint.state.get('world_size', '?')} ranks"
             by = ", ".join(filter(None, [f"{checkpoint.state.get('strategy', '')}", ranks]))
@@ -145,7 +146,13 @@ def _show(given: Namespace) -> int:
     checkpoint = _newest(given.path, given.key_file)
     say(f"{checkpoint.path}: step {checkpoint.step}, written {checkpoint.written} UTC, {checkpoint.num_bytes:,} bytes")
     for name, value in checkpoint.state.items():
-        if name in ("run", "preparation", "canary", manifest.FROZEN_BASE):  # too long for a line
+        if name in (
+            "run",
+            "preparation",
+            "canary",
+            manifest.FROZEN_BASE,
+            manifest.LIBRARY_CHECKSUMS,
+        ):  # too long for a line
             continue
         if name == manifest.LIBRARY_FOLDERS:
             value = ", ".join(value)
@@ -279,7 +286,7 @@ def _unlocked(path: Path, key_file: str) -> list[tuple[Folder, str]]:
 
 def _found(path: Path) -> list[tuple[Folder, str]]:
     """All checkpoints, newest first. Raises InputError if `path` does not exist, CheckpointError if there is none."""
-    if not path.exists():
+    if not afresh(path).exists():
         raise InputError(f"{path} does not exist")
     if path.name.startswith("step-") or (path / manifest.NAME).exists():
         return [(Folder(path.parent), path.name)]

@@ -19,7 +19,8 @@ from typing import Any, BinaryIO, cast
 
 import numpy as np
 
-from hpctrain.checkpoint import manifest
+from hpctrain.base.fresh_files import afresh
+from hpctrain.checkpoint import library_files, manifest
 from hpctrain.checkpoint.cuts import FilePart, StoredArray, covers, files_by_kind, kind_of, stored_arrays, tensor_name
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.frozen_base import FrozenBase
@@ -283,18 +284,23 @@ class Checkpoint:
         kinds = "tracked", f"tracked-{comm.rank if is_own else 0:04d}"
         self.prefetch((name, None) for kind in kinds for name in self._arrays_of.get(kind, ()))
 
-    def check_folders(self) -> Checkpoint:
-        """Raise CheckpointError if a file in a library's folder is missing or has another size. Returns itself."""
-        for folder, sizes in self.state.get(manifest.LIBRARY_FOLDERS, {}).items():
-            for file, expected in sizes.items():
-                try:
-                    size = Path(self.path, folder, file).stat().st_size
-                except OSError as error:
-                    raise CheckpointError(f"{self.path}: {folder}/{file} cannot be read: {error.strerror}") from None
-                if size != expected:
-                    raise CheckpointError(
-                        f"{self.path}: {folder}/{file} is damaged: it has {size:,} bytes of {expected:,}"
+    def check_folders(self, rank: int = 0, num_ranks: int = 1, *, only_sizes: bool = False) -> Checkpoint:
+        """Check a rank's share of the files that libraries have written. Raises CheckpointError. Returns itself."""
+        checksums = self.state.get(manifest.LIBRARY_CHECKSUMS, {})
+        if checksums and checksums.get("format") != library_files.CHECKSUMS_FORMAT:
+            raise CheckpointError(f"{self.path}: its {manifest.LIBRARY_CHECKSUMS} need a newer version of hpctrain")
+        for name, sizes in self.state.get(manifest.LIBRARY_FOLDERS, {}).items():
+            folder = Path(self.path, name).absolute()
+            hashes = checksums.get("sha256", {}).get(name, {})
+            try:
+                for file in library_files.files_of_rank(sizes, rank, num_ranks):
+                    library_files.check_file(
+                        afresh(folder / file), sizes[file], None if only_sizes else hashes.get(file)
                     )
+                if rank == 0 and not hashes:
+                    library_files.check_without_checksums(folder, sizes, self.written)
+            except OSError as error:
+                raise CheckpointError(f"{error.filename or folder} cannot be read: {error.strerror}") from None
         return self
 
     @property
@@ -366,13 +372,14 @@ def verified(
     Raises CheckpointError, the same on every rank, with the name of the damaged file and the reason.
     """
     ranks = RankGroup(comm.rank, comm.size, comm.gather_objects)
+    afresh(storage.location(name))  # a step that is saved again has the same name
     content = ranks.once(lambda: _checked_manifest(storage, name))
     state = ranks.once(lambda: _state_bytes(storage, name, content))
     checkpoint = ranks.each(lambda: Checkpoint(storage, name, content, state))
     try:
         checkpoint._verify_together(comm, node, only_weights=only_weights)
         if manifest.LIBRARY_FOLDERS in checkpoint.state:
-            ranks.each(lambda: None if comm.rank else checkpoint.check_folders())
+            ranks.each(lambda: checkpoint.check_folders(comm.rank, comm.size))
     except CheckpointError:
         checkpoint.release()
         raise

@@ -1,12 +1,19 @@
 """Folders that a library writes are parts of checkpoints."""
 
+import os
+import pickle
 import shutil
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
 from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.adopt.library_folders import LibraryFolders
+from hpctrain.checkpoint import library_files
 from hpctrain.checkpoint.__main__ import main
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.errors import CheckpointError
 
 
@@ -70,3 +77,121 @@ def test_a_damaged_folder_is_never_loaded(start, tmp_path, capsys):
     shutil.rmtree(tmp_path / "run/checkpoints/step-00000001/call")
     with pytest.raises(CheckpointError, match=r"no readable checkpoint.*call/inner/weights"), start():
         pass
+
+
+def write_shards(run, num_ranks=2, second_node_sees=None):
+    """Write the files of the next step as torch does. Each shard holds the number of the step."""
+    run.library_folders.use("the library", "it is tested")
+    run.begin_training()
+    run.agree_on_step({}, local_samples=1, epoch=0, epochs_done=0.0)
+    names = [f"__{rank}_0.distcp" for rank in range(num_ranks)]
+    with run.library_folders.writing("call") as folder:
+        (folder / names[0]).write_text(str(run.num_steps))
+        for name in names[1:]:
+            Path(second_node_sees or folder, name).write_text(str(run.num_steps))
+        (folder / ".metadata").write_bytes(pickle.dumps(names))
+    return folder
+
+
+def save_shards(run, **options):
+    folder = write_shards(run, **options)
+    run.save_now()
+    return folder
+
+
+def shard(step, run="run"):
+    return Path(f"{run}/checkpoints/step-{step:08d}/call/__1_0.distcp")
+
+
+def verdicts(run="run"):
+    return [main(["verify", str(path)]) for path in sorted(Path(run).glob("checkpoints/step-*"))]
+
+
+def test_no_folder_has_the_name_of_an_earlier_one(start):
+    with start() as run:
+        folders = [save_shards(run), write_shards(run)]
+    with start() as run:
+        folders += [write_shards(run), save_shards(run)]
+    assert len(set(folders)) == 4
+    assert not any(folder.exists() for folder in folders)
+
+
+def test_a_shard_of_another_step_is_found_in_a_copy(start, capsys):
+    with start() as run:
+        save_shards(run)
+        save_shards(run)
+    shutil.copy2(shard(1), shard(2))
+    shutil.copytree("run", "copy", copy_function=shutil.copy)
+    assert verdicts("copy") == [0, 1]
+    assert "__1_0.distcp is damaged or was replaced" in capsys.readouterr().out
+    assert main(["prune", "copy", "--keep", "1"]) == 0
+    with start("run.dir=copy") as run:
+        assert run.num_steps == 1
+
+
+def test_a_finished_call_keeps_its_checksums_after_a_restart(start):
+    with start() as run:
+        save_shards(run)
+    with start() as run:
+        save(run, "later", "text")
+    shard(2).unlink()
+    shard(2).write_text("9")
+    assert verdicts() == [0, 1]
+
+
+def test_no_checkpoint_is_published_without_a_shard(start, tmp_path):
+    with start() as run:
+        save_shards(run)
+        with pytest.raises(CheckpointError, match=r"cannot write .*__1_0\.distcp"):
+            save_shards(run, second_node_sees=tmp_path)
+        (write_shards(run) / "__1_0.distcp").unlink()
+        with pytest.raises(CheckpointError, match=r"cannot write .*__1_0\.distcp"):
+            run.save_now()
+    assert verdicts() == [0]
+
+
+def test_a_rank_reads_only_its_own_shard(start, monkeypatch):
+    with start() as run:
+        save_shards(run, num_ranks=12)
+    hashed, sha256_of = [], library_files.sha256_of
+    monkeypatch.setattr(library_files, "sha256_of", lambda path: hashed.append(path.name) or sha256_of(path))
+    checkpoint = Checkpoint(Folder(Path("run/checkpoints")), "step-00000001")
+    checkpoint.check_folders(11, 12)
+    assert hashed == ["__11_0.distcp"]
+    hashed.clear()
+    for rank in range(5):
+        checkpoint.check_folders(rank, 5)
+    assert sorted(hashed) == sorted(os.listdir(shard(1).parent))
+
+
+@pytest.mark.parametrize("evidence", ["times", "next checkpoint"])
+def test_a_misplaced_shard_is_found_without_checksums(start, monkeypatch, evidence):
+    with monkeypatch.context() as old, start("run.dir=run checkpoint.keep=3") as run:
+        old.setattr(LibraryFolders, "state", lambda self: {"library_folders": self._sizes})
+        old.setattr("hpctrain.adopt.library_folders.reported_shards", lambda *_: set())
+        save_shards(run)
+        save_shards(run)
+        assert verdicts() == [0, 0]
+        save_shards(run, second_node_sees=shard(2).parent)
+    for path in shard(1).parent.iterdir():  # as links from a later checkpoint do
+        path.touch()
+    if evidence == "times":
+        os.utime(shard(2), (0, shard(2).stat().st_mtime + 1))
+        shutil.rmtree(shard(3).parents[1])
+        assert verdicts() == [0, 1]
+    else:
+        os.utime(shard(2), (0, 0))
+        assert verdicts() == [0, 1, 1]
+    with start() as run:
+        assert run.num_steps == 1
+
+
+def test_stored_checksums_are_read_and_newer_ones_refused(tmp_path):
+    shutil.copytree(Path(__file__).with_name("library_checksums_1"), tmp_path / "stored")
+    checkpoint = Checkpoint(Folder(tmp_path), "stored").verify().check_folders()
+    (tmp_path / "stored/call/__1_0.distcp").write_text("9")
+    with pytest.raises(CheckpointError, match="SHA-256"):
+        checkpoint.check_folders()
+    checkpoint.state["library_checksums"]["format"] = 2
+    with pytest.raises(CheckpointError, match="newer version"):
+        checkpoint.check_folders()

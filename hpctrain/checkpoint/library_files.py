@@ -1,0 +1,74 @@
+"""Checks the files that a library has written into a checkpoint against the sizes and checksums in its state."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+
+from hpctrain.checkpoint import manifest
+from hpctrain.checkpoint.folder import fresh_status
+from hpctrain.errors import CheckpointError
+
+CHECKSUMS_FORMAT = 1
+_SHARD = r"__(\d+)_\d+\.distcp"  # of torch.distributed.checkpoint, with the rank that wrote it
+_INDEX = ".metadata"
+
+
+def files_of_rank(files: Collection[str], rank: int, num_ranks: int) -> Iterator[str]:
+    """Yield the files that this rank hashes. A shard goes to its writer, whose node may still have it in memory."""
+    for number, file in enumerate(sorted(files)):
+        shard = re.search(_SHARD, file)
+        owner = int(shard[1]) if shard else number
+        if owner % num_ranks == rank:
+            yield file
+
+
+def reported_shards(folder: Path, files: Collection[str]) -> set[str]:
+    """Return the shards that ranks have reported to torch. Its index is a pickle, so it is searched and not loaded."""
+    shards: set[str] = set()
+    for file in map(Path, files):
+        if file.name == _INDEX:
+            names = {match[0] for match in re.finditer(_SHARD.encode(), (folder / file).read_bytes())}
+            shards.update(str(file.with_name(name.decode())) for name in names)
+    return shards
+
+
+def sha256_of(path: Path) -> str:
+    """Read and hash a file. Raises OSError."""
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def check_file(path: Path, num_bytes: int, sha256: str | None = None) -> None:
+    """Raise CheckpointError if the file differs, and OSError if it is missing."""
+    size = fresh_status(path).st_size
+    if size != num_bytes:
+        raise CheckpointError(f"{path} is damaged: it has {size:,} bytes of {num_bytes:,}")
+    if size and sha256 and sha256_of(path) != sha256:
+        raise CheckpointError(f"{path} is damaged or was replaced: its SHA-256 is not that of the saved file")
+
+
+def check_without_checksums(folder: Path, sizes: Mapping[str, int], written: str) -> None:
+    """Raise like `check_file` if a node wrote its shard into the previous checkpoint, as 0.4.0 could on NFS."""
+    published = folder.with_name(manifest.NAME).stat().st_mtime
+    has_original_times = abs(published - datetime.fromisoformat(f"{written}Z").timestamp()) < 60
+    lost_by_next = _lost_by_next_save(folder)
+    for shard in sorted(reported_shards(folder, sizes)):
+        path = folder / shard
+        # Links from later checkpoints renew the times of all files, also of the index.
+        is_late = path.stat().st_mtime > published >= path.with_name(_INDEX).stat().st_mtime
+        if shard in lost_by_next or (is_late and has_original_times):
+            raise CheckpointError(f"{path} seems to have been replaced by the shard of a later step")
+
+
+def _lost_by_next_save(folder: Path) -> set[str]:
+    with suppress(OSError, ValueError, LookupError, TypeError):  # there is none, or it is damaged in another way
+        following = min(path for path in folder.parents[1].glob("step-*") if path > folder.parent)
+        sizes = json.loads((following / manifest.STATE).read_bytes())[manifest.LIBRARY_FOLDERS][folder.name]
+        return reported_shards(following / folder.name, sizes) - set(sizes)
+    return set()
