@@ -18,6 +18,7 @@ from hpctrain.errors import ModelError, NonFiniteLossError, SettingsError
 from hpctrain.run.gpu import use_gpu
 from hpctrain.run.start.load import load_continued
 from hpctrain.run.tf32 import using_tf32
+from hpctrain.train.engines.torch_batch_buffers import input_tensor
 from hpctrain.train.forecast import block_costs, node_model
 from hpctrain.train.run import run_job, run_of
 from hpctrain.train.trainer import Trainer
@@ -342,3 +343,13 @@ def test_auto_makes_its_trial_on_the_gpu(train, monkeypatch, rival):
     trainer, _ = train("gpu", "parallel.strategy=auto parallel.trial_seconds=10000 digits_mlp.toml", None)
     assert [*trainer.trial_steps.values()] == [200, 100]
     assert (trainer.parallel.pipeline, trainer.parallel.shard) != (1, "none")
+
+
+def test_inputs_are_gathered_into_pinned_memory_which_micro_batches_share(train):
+    trainer, _ = train("pinned", "training.max_steps=1")
+    batch, *_ = trainer.train_loader.epoch(0, 0, 1)
+    whole = input_tensor(batch.inputs, trainer.run.device)
+    part = input_tensor(batch.inputs[1:], trainer.run.device)
+    assert part.is_pinned()
+    assert part.untyped_storage().data_ptr() == whole.data_ptr() == batch.inputs.ctypes.data
+    assert (part.numpy() == batch.inputs[1:]).all()
