@@ -33,7 +33,7 @@ CORE = Feature(
     "unit/arrays/* unit/checkpoint/* unit/collectives/* unit/comm/* unit/job/* unit/launch/* unit/layout/* "
     "unit/parallel/* unit/resilience/* unit/run/* unit/run_dir/* unit/start/* unit/torch_support/* unit/tracing/* "
     "*/test_access.py */test_formatting.py */test_plotting.py */test_printable.py */test_system_calls.py "
-    "*/test_text_encodings.py */test_url.py */test_whole_file.py "
+    "*/test_text_encodings.py */test_url.py */test_whole_file.py */test_fresh_files.py "
     "parallel/checkpoint/* parallel/collectives/* parallel/data/* parallel/distribute/* parallel/run/* "
     "system/checkpoint/* system/launch/* system/parallel/* system/resilience/* system/security/* system/test_lost_*",
     (
@@ -152,6 +152,7 @@ FEATURES = {
             "launch/test_growth.py::test_only_a_planted_fault_grows_too_fast",
         ),
     ),
+    "nfs": Feature("system/nfs/*", ("nfs/test_nfs.py::test_a_supervisor_sees_its_run_complete_on_other_nodes",)),
     "slurm": Feature(
         "*slurm*",
         (

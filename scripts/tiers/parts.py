@@ -57,6 +57,7 @@ SLOW_LAUNCHES = {
     "resilience": "checkpoint data resilience security",
     "launch": "launch",
     "slurm": "slurm",
+    "nfs": "nfs",
     "adopt": "adopt",
     "manual": "commands compat examples package",
     "limits": "parallel/test_model_larger_than_a_rank.py train/test_limits.py train/test_memory.py",

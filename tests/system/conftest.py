@@ -146,6 +146,17 @@ def apptainer() -> Path:
 
 
 @pytest.fixture(scope="session")
+def with_nfs(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """That program, if its kernel can run here: else skipped, or failed where HPCTRAIN_EXPECT_NFS=1."""
+    program = repository / "tests/support/nfs/with-nfs"
+    if os.environ.get("HPCTRAIN_EXPECT_NFS") != "1":
+        done = Launched([str(program), "true"], os.environ, tmp_path_factory.mktemp("nfs")).finish(CLUSTER_SECONDS)
+        if done.returncode:
+            pytest.skip(f"no NFS to test with: {done.stderr.strip()[-500:] or 'User-Mode Linux does not start'}")
+    return program
+
+
+@pytest.fixture(scope="session")
 def emulated_gpus(repository: Path) -> dict[str, str]:
     """The environment in which a command has emulated GPUs. Skipped with a build of torch for real ones."""
     emulator = repository / "tests/without_gpu/cuda_emulator"
