@@ -2,7 +2,7 @@
 
     endings     p lines                           how each rank ended, as the launcher or another rank wrote
     barriers    CONTEXTS x p lines                how often each rank has reached a barrier of each group
-    rings       p x p x (2 lines + RING_BYTES)    the messages of each rank to each rank, itself included
+    rings       p x p x (2 lines + ring bytes)    the messages of each rank to each rank, itself included
 
 A line is a cache line (64 bytes); data written by two ranks never share one. The launcher creates the memory before it
 starts the ranks, which inherit its open descriptor. The memory has no name, so ranks need not agree on one, and nothing
@@ -26,6 +26,7 @@ CONTEXTS = 1024
 """Maximum number of groups of a rank at the same time."""
 
 RING_BYTES = 2**20
+"""The size of a ring with up to 32 ranks."""
 
 _LINE = 64
 _WORD = 8  # numbers are int64, which 64-bit processors read and write atomically
@@ -84,8 +85,9 @@ class MappedMemory:
 
     def ring(self, source: int, dest: int) -> Ring:
         """The ring from rank `source` to rank `dest`."""
-        start = (1 + CONTEXTS) * self.size * _LINE + (source * self.size + dest) * (2 * _LINE + RING_BYTES)
-        data = self._bytes[start + 2 * _LINE : start + 2 * _LINE + RING_BYTES]
+        ring_bytes = _ring_bytes(self.size)
+        start = (1 + CONTEXTS) * self.size * _LINE + (source * self.size + dest) * (2 * _LINE + ring_bytes)
+        data = self._bytes[start + 2 * _LINE : start + 2 * _LINE + ring_bytes]
         return Ring(start // _WORD, (start + _LINE) // _WORD, data)
 
     def barrier(self, context: int, rank: int) -> int:
@@ -150,4 +152,10 @@ def _no_memory(size: int, error: OSError) -> EnvironmentProblem:
 
 
 def _num_bytes(size: int) -> int:
-    return (1 + CONTEXTS) * size * _LINE + size * size * (2 * _LINE + RING_BYTES)
+    return (1 + CONTEXTS) * size * _LINE + size * size * (2 * _LINE + _ring_bytes(size))
+
+
+def _ring_bytes(size: int) -> int:
+    """Even short messages touch a whole ring in time. So all rings share 1 GiB, unless that leaves each too little."""
+    kibibytes = max(2**20 // size**2, 16)
+    return min(kibibytes * 1024, RING_BYTES)

@@ -116,6 +116,17 @@ def test_a_python_without_memfd_create_has_local_ranks(monkeypatch: pytest.Monke
     assert MappedMemory(create(2), 2).ending(1) is None
 
 
+@pytest.mark.parametrize("size", [33, 100, 128, 256])
+def test_the_rings_of_many_ranks_share_a_gibibyte(size: int) -> None:
+    descriptor = create(size)
+    memory = MappedMemory(descriptor, size)
+    os.close(descriptor)
+    first, last = memory.ring(0, 0), memory.ring(size - 1, size - 1)
+    assert 2**29 < size**2 * len(last.data) <= 2**30
+    assert len(first.data) == len(last.data)
+    assert len(last.data) % 64 == 0  # a header must not wrap, and counters must not share a cache line
+
+
 def test_a_limit_on_address_space_is_a_clear_error() -> None:
     program = (
         "import resource; resource.setrlimit(resource.RLIMIT_AS, (2**30, 2**30))\n"
@@ -124,7 +135,7 @@ def test_a_limit_on_address_space_is_a_clear_error() -> None:
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.returncode == 2
-    assert re.fullmatch(r"hpctrain: cannot map 4,[0-9]+ MiB .* 64 local ranks .*: .* ulimit -v\n", done.stderr)
+    assert re.fullmatch(r"hpctrain: cannot map 1,[0-9]+ MiB .* 64 local ranks .*: .* ulimit -v\n", done.stderr)
 
 
 @pytest.mark.parametrize(
