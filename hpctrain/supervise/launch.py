@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import select
 import shlex
 import signal
@@ -11,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from threading import Thread
 
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.command import (
@@ -106,10 +108,16 @@ class Launch:
         }
         self._first_launch = files.launch
         command = self._command(program, variables, is_standby=is_standby)
+        # Open MPI 5 ends its banners with a NUL byte, for which grep takes a log for a binary file.
+        is_filtered = not (self._is_local or is_srun(program.launcher)) and Path("/dev/stderr").is_file()
+        reader, writer = os.pipe()
+        self._copier = Thread(target=_copy_without_nul, args=(reader,), daemon=True)
         try:
             self._process = subprocess.Popen(
                 command,
                 stdin=self._stdin,
+                stdout=writer if is_filtered and os.path.sameopenfile(1, 2) else None,  # keeps the order of lines
+                stderr=writer if is_filtered else None,
                 env=_environment(program, placement) | variables,
                 process_group=0,  # Ctrl-C reaches only the supervisor
                 preexec_fn=lambda: signal.signal(signal.SIGUSR1, signal.SIG_IGN),  # it would kill what is starting
@@ -117,6 +125,9 @@ class Launch:
         except OSError as error:
             options = "--enter and --python" if self._is_local else "--launcher"
             raise EnvironmentProblem(f"{command[0]} cannot be started: {error.strerror}; see {options}") from error
+        finally:
+            os.close(writer)
+            self._copier.start()
 
     def _command(self, program: Program, variables: Mapping[str, str], *, is_standby: bool) -> list[str]:
         interpreter, ranks = program.interpreter, self.placement.ranks
@@ -148,6 +159,7 @@ class Launch:
         self._process.kill()
         sweep(self._name, self._first_launch)
         self._process.wait()
+        self._copier.join(_SECONDS_TO_END)
 
 
 class ForkServer(Launch):
@@ -211,6 +223,13 @@ def lacks_hpctrain(program: Program, placement: RankPlacement) -> bool:
         )
         return done.returncode in _NOT_IMPORTED
     return False
+
+
+def _copy_without_nul(reader: int) -> None:
+    while output := os.read(reader, 2**16):
+        with suppress(OSError):  # a full disk must not block the ranks
+            os.write(2, output.replace(b"\0", b""))
+    os.close(reader)
 
 
 def _environment(program: Program, placement: RankPlacement) -> dict[str, str]:
