@@ -156,6 +156,7 @@ class Supervisor:
                         self._end(launch)
                     # The node of rank 0 may hold back its last progress until that rank has ended.
                     outcome.step, outcome.saved = max((outcome.step, outcome.saved), launch.files.read_progress())
+                    self._undo_false_stop(outcome)
                     self._note_runs(outcome, launch.files.read_origin())
                     code = self._judge(launch, outcome)
                     if code is None:
@@ -307,6 +308,17 @@ class Supervisor:
         if self._standby:
             self._standby.end()
             self._standby = None
+
+    def _undo_false_stop(self, outcome: Outcome) -> None:
+        """After one rank's error, Slurm 26.05 sends SIGTERM to the others, which may then end as if on request."""
+        code = outcome.failure.get("exit_code", STOPPED)
+        may_be_caught = self._program.is_script and not all(run.is_adopted for run in outcome.runs)
+        if self._stop or code == STOPPED or may_be_caught or outcome.failure.get("is_rank_killed"):
+            return
+        if outcome.status == "preempted":
+            outcome.summary["status"] = "failed"
+        if outcome.code == STOPPED:
+            outcome.code = code
 
     def _judge(self, launch: Launch, outcome: Outcome) -> int | None:
         """The exit code; None if the ranks are started again."""

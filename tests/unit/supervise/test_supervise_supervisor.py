@@ -86,6 +86,25 @@ def test_how_a_launch_ends(supervise, rank, words, code, starts):
     assert supervise(rank, *words) == (code, ["6 a,b,c"] * starts)
 
 
+@pytest.mark.parametrize(
+    ("rank", "words", "code"),
+    [
+        ("fails 3; says preempted; exit 75", (), 3),
+        ("fails 3; exit 75", SCRIPT, 3),
+        ("fails 2; says preempted; exit 137", (), 2),
+        ("fails 3; says preempted; exit 75", SCRIPT, 75),  # it has caught the error, and all ranks agree on a stop
+        ("fails 3; kill -USR1 $PPID; says preempted; exit 75", (), 75),
+    ],
+)
+def test_ranks_that_stop_because_another_has_aborted_have_failed(supervise, rank, words, code):
+    assert supervise(rank, "--restarts=0", *words)[0] == code
+
+
+def test_a_log_gets_no_nul_byte_from_mpirun(supervise, capfd):
+    supervise(r"printf 'banner\n\0last' >&2; echo result; exit 2")
+    assert capfd.readouterr() == ("result\n", "banner\nlast")
+
+
 def test_a_job_that_has_saved_for_a_stop_is_not_waited_for(supervise, monkeypatch, tmp_path):
     monkeypatch.setattr("hpctrain.supervise.supervisor._SECONDS_AFTER_STOP", 0.0)
     assert supervise("says preempted; sleep 60; touch reported")[0] == 75
