@@ -1,7 +1,7 @@
-"""`run.compat`, or HPCTRAIN_COMPAT: a program keeps the meanings that it had with version 0.1.0 or 0.2.0.
+"""`run.compat`, or HPCTRAIN_COMPAT: a program keeps the meanings that it had with an earlier release.
 
-docs/compatibility.md lists them. Those of 0.1 include those of 0.2. What is no default of a setting asks the section:
-`Run.compat` for both releases, and `Run.has_old_meanings` for 0.1 alone. Results that were wrong stay corrected.
+docs/compatibility.md lists them. Those of a release include those of later ones. What is no default of a setting asks
+`BEFORE_0_3`, or `Run.has_old_meanings` for 0.1 alone. Results that were wrong stay corrected.
 """
 
 from __future__ import annotations
@@ -19,9 +19,17 @@ _PROTECTING = ("run.compat", "run.private", "run.group", "privacy.", "checkpoint
 
 def old_defaults(value_of: Callable[[str], Any]) -> dict[str, Any]:
     """The defaults that `run.compat` changes. `value_of` gives a setting by its name, before validation."""
-    if value_of("run.compat") == OLD_RELEASE:
-        return _defaults_of_0_2(value_of) | _defaults_of_0_1(value_of)
-    return _defaults_of_0_2(value_of) if value_of("run.compat") == "0.2" else {}
+    defaults: dict[str, Any] = {}
+    for release, defaults_of in (("0.3", _defaults_of_0_3), ("0.2", _defaults_of_0_2), ("0.1", _defaults_of_0_1)):
+        defaults |= defaults_of(value_of)
+        if value_of("run.compat") == release:
+            return defaults
+    return {}
+
+
+def _defaults_of_0_3(value_of: Callable[[str], Any]) -> dict[str, Any]:
+    reads_images = value_of("data.source") == "images" and not value_of("task.kind")
+    return {"data.legacy_files": "listing"} if reads_images else {}
 
 
 def _defaults_of_0_2(value_of: Callable[[str], Any]) -> dict[str, Any]:
@@ -29,8 +37,6 @@ def _defaults_of_0_2(value_of: Callable[[str], Any]) -> dict[str, Any]:
     source = "" if value_of("task.kind") else value_of("data.source")
     if source == "csv":
         defaults["data.missing_marks"] = "everywhere"  # right for the files of R, and notes name what is lost
-    if source == "images":
-        defaults["data.legacy_files"] = "listing"
     if source in ("hdf5", "npy"):
         defaults["data.other_regions"] = "accept"
     return defaults

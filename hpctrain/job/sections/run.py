@@ -10,6 +10,7 @@ from hpctrain.job.sections.section import FilePath, Section, Words
 from hpctrain.security.access import Access
 
 OLD_RELEASE = "0.1"
+BEFORE_0_3 = (OLD_RELEASE, "0.2")
 
 JobName = Annotated[
     str,
@@ -35,9 +36,9 @@ class Run(Section):
     match_by_order: bool = Field(
         False, description="a script never skips a run, so those that state the same are resumed by their order"
     )
-    compat: Literal["", "0.1", "0.2"] = Field(
+    compat: Literal["", "0.1", "0.2", "0.3", "0.4"] = Field(
         "",
-        description="keep the meanings that a program had with version 0.1.0 or 0.2.0; default: the environment "
+        description="keep the meanings that a program had with that release; default: the environment "
         "variable HPCTRAIN_COMPAT",
     )
     private: bool = Field(

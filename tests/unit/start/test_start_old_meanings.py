@@ -16,6 +16,7 @@ from hpctrain.slurm.resources import SlurmResources
 from hpctrain.slurm.script import render
 from hpctrain.slurm.site import Site
 from hpctrain.supervise import launch
+from hpctrain.version import __version__
 
 BATCH = SlurmResources(name="job", job="job.toml", nodes=1, ranks_per_node=2, time="1:00:00")
 
@@ -44,7 +45,14 @@ def test_defaults_are_those_of_the_release_unless_they_are_given(table, monkeypa
     assert load_continued(None, ["run.compat="]).job.training.dropout_masks == "auto"
 
 
-@pytest.mark.parametrize("value", ["0.3", "1", "0.0.2"])
+@pytest.mark.parametrize("release", ["0.3", "0.3.0", __version__.rpartition(".")[0]])
+def test_later_releases_are_accepted_without_the_meanings_of_earlier_ones(release, monkeypatch):
+    monkeypatch.setenv("HPCTRAIN_COMPAT", release)
+    job = load_continued(None, []).job
+    assert (job.run.compat, job.checkpoint.canary) == (release.removesuffix(".0"), True)
+
+
+@pytest.mark.parametrize("value", ["0.99", "1", "0.0.2"])
 def test_an_unknown_release_is_refused(value, monkeypatch):
     with pytest.raises(SettingsError, match=r"run\.compat is"):
         load_continued(None, [f"run.compat={value}"])
