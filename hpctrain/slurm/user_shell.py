@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from pathlib import PurePath
 
+from hpctrain.launch.environment import compat_variable
 from hpctrain.slurm.resources import SlurmResources
 from hpctrain.slurm.site import Site
 from hpctrain.slurm.template import filled, quoted
@@ -40,6 +41,7 @@ def user_shell(batch: SlurmResources, site: Site, before: Sequence[str] = (), af
         end += "_"
     words = {
         "END": end,
+        "COMPAT": batch.compat or "".join(compat_variable().values()),
         "PYTHON": quoted(PurePath(batch.python).name),
         "LOGIN": " -l" if site.modules else "",  # in a batch shell the command `module` may be undefined
     }
@@ -72,5 +74,5 @@ def python_in_path(batch: SlurmResources) -> Iterator[str]:
 
 def _setup(site: Site) -> Iterator[str]:
     if site.modules:
-        yield f"module load {quoted(*site.modules)} || exit"
+        yield f"module load {quoted(*site.modules)}"
     yield from site.setup

@@ -242,6 +242,7 @@ def test_a_job_without_its_modules_fails(account, login, module):
     ("line", "is_named"),
     [
         ("mkdir .", True),
+        ("n=0; ((n++)); let m=0; [[ -e missing ]]", False),
         ("env | grep ^NO_SUCH_NAME", True),
         ("module load cuda; false", True),
         ("source false.sh", True),
@@ -268,6 +269,27 @@ def test_a_job_goes_on_after_a_line_that_may_fail_in_a_right_script(account, lin
     account.run()
     assert account.seen
     assert (f"with exit code 1, in: {line}\n" in account.text("log")) == is_named
+
+
+def test_a_setup_may_read_its_own_script(account):
+    account.submit(setup=['cat "$0" >~/copy', 'cat "${BASH_SOURCE[0]}" -', "export LATER=${BASH_VERSINFO[0]}"])
+    account.run()
+    if int(account.seen["variables"]["LATER"]) >= 5:  # an older bash cannot change $0
+        assert account.text("copy") == account.text("script-1")
+
+
+@pytest.mark.parametrize("way", ["submission", "setting", "job"])
+def test_the_message_names_the_way_back_to_a_setup_that_goes_on(account, monkeypatch, way):
+    profile = {"modules": ["old"], "setup": ["module load old 2>/dev/null", ". ~/.bashrc", "cd nowhere && true"]}
+    account.submit(**profile)
+    assert account.run(HPCTRAIN_COMPAT="0.4") == 1
+    assert "HPCTRAIN_COMPAT=0.3" in account.text("log")
+
+    monkeypatch.setenv("HPCTRAIN_COMPAT", "0.3" if way == "submission" else "")
+    account.submit(*(["run.compat=0.2"] if way == "setting" else []), **profile)
+    account.start(2, HPCTRAIN_COMPAT="0.3" if way == "job" else "").wait(60)
+    assert account.seen
+    assert account.text("log").count("goes on after a failure") == 3
 
 
 def test_conda_activates_where_it_is_only_a_program(account):

@@ -100,7 +100,7 @@ def test_a_script_can_be_read(tmp_path: Path) -> None:
         "#SBATCH --requeue",
         "#SBATCH --open-mode=append",
     ]
-    assert "\nmodule load mpi/5 || exit\nsource venv\n" in text
+    assert "\nmodule load mpi/5\nsource venv\n" in text
     assert text.endswith("\nexec python -m hpctrain.study continue 'out dir' --ranks 8\n")
 
 

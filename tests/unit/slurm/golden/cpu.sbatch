@@ -100,7 +100,8 @@ if [ "${HPCTRAIN_CONDA:-$CONDA_PREFIX}" != "$CONDA_PREFIX" ]; then conda activat
 hpctrain_python_at_login=$(command -v python); unset HPCTRAIN_CONDA
 hpctrain_report() { # EVENT STATUS "$_", which thus keeps its value
     [ "$BASHPID" = $$ ] || return 0
-    printf '%s\0' "$1" "$2" "$PWD" "${BASH_SOURCE[1]#"$0"}" "${BASH_LINENO[0]}" "$BASH_COMMAND" "$3" >&240
+    printf '%s\0' "$1" "$2" "$PWD" "${BASH_SOURCE[1]#"${BASH_SOURCE[0]}"}" "${BASH_LINENO[0]}" "$BASH_COMMAND" "$3" \
+        "${HPCTRAIN_COMPAT:-}" >&240
     if [[ $BASH_COMMAND = 'conda activate'* ]] && ! declare -F conda >/dev/null; then # a module may only set PATH
         eval "$(conda shell.bash hook)"
     fi
@@ -111,7 +112,7 @@ hpctrain_report() { # EVENT STATUS "$_", which thus keeps its value
 trap '{ hpctrain_report failed $? "$_"; } 2>/dev/null || exit 1' ERR
 trap '{ hpctrain_report command $? "$_"; } 2>/dev/null || exit 1' DEBUG
 
-module load python/3.12 mpich/4.2 || exit
+module load python/3.12 mpich/4.2
 source .venv/bin/activate
 
 { trap - DEBUG ERR; set +aeuvx; trap '' TERM USR1; hpctrain_report ready 0 '' || exit 1; } 2>/dev/null
@@ -129,19 +130,21 @@ exit "${hpctrain_answer:-1}"
 END_OF_SETUP
 # Returns 1 if the job must end, with its exit code in $code.
 run_setup() {
-    local event status folder file number command word reports answers
-    local first='' current='' line='the login files' last_command='' command_before='' remedy=''
+    local event status folder file number command word compat reports answers
+    local first='' current='' line='the login files' last_command='' command_before='' remedy='' way_back=''
     exec 242>&1
     coproc user_shell {
         trap : TERM USR1
         export HPCTRAIN_FOLDER=$PWD HPCTRAIN_CONDA=$CONDA_PREFIX
-        "$BASH" -l <(printf '%s\n' "${user_script[@]}") "$@" 240>&1 241<&0 >&242 </dev/null
-        printf '%s\0' ended $? '' '' '' '' ''
+        # As one line, which bash reads before it runs any of it: a set-up that prints its script empties the pipe.
+        printf -v line '%s\n' "${user_script[@]}"
+        "$BASH" -l <(printf 'BASH_ARGV0=%q; eval %q\n' "$0" "$line") "$@" 240>&1 241<&0 >&242 </dev/null
+        printf '%s\0' ended $? '' '' '' '' '' ''
         read -r # bash closes the pipes of a process that has ended
     }
     user_pid=$! reports=${user_shell[0]} answers=${user_shell[1]}
     exec 240<&"$reports" 241>&"$answers" {reports}<&- {answers}>&- 242>&-
-    while read_fields event status folder file number command word; do
+    while read_fields event status folder file number command word compat; do
         case $event in
         command) follow_command || break ;;
         failed) may_go_on || break ;;
@@ -157,7 +160,7 @@ run_setup() {
     done
     [[ -n $event && ($status != 0 || -n $first) ]] && code=$status || code=1
     echo "train.sbatch: the set-up has ended the job, with exit code $code, in: $(without_secrets "$line")" >&2
-    [ -z "$remedy" ] || echo "train.sbatch: $remedy. If that may fail, end the line of the set-up with || true" >&2
+    [ -z "$remedy" ] || echo "train.sbatch: $remedy. If that may fail, end the line of the set-up with || true$way_back" >&2
     return 1
 }
 read_fields() {
@@ -169,7 +172,7 @@ follow_command() {
     # The ERR trap does not see the first part of `source conda.sh && conda activate`.
     if [[ $status != 0 && $number != "$current" && $line = *'&&'* && ! $line =~ \|\||\$\?|(if|while|until)\  ]]; then
         remedy="this has failed: $(without_secrets "$last_command")"
-        loads_environment "$last_command" || misses_path "$last_command" && return 1
+        loads_environment "$last_command" || misses_path "$last_command" && is_strict && return 1
     fi
     current=$number line=${user_script[number - 1]} command_before=$last_command last_command=$command remedy=''
 }
@@ -182,10 +185,16 @@ may_go_on() {
     fi
     last_command='' remedy="this has failed${file:+ in line $number of $file}: $(without_secrets "$failed")"
     [[ $line$failed$next_line = *'$?'* ]] && return 0
-    loads_environment "$failed" && return 1
-    [ -z "$file" ] || return 0
-    misses_path "$failed" && return 1
+    [[ $failed = @('(('|'let '|'[ '|'[[ '|'test ')* && -z $file ]] && return 0 # their status is a result
+    if loads_environment "$failed" || { [ -z "$file" ] && misses_path "$failed"; }; then
+        is_strict && return 1
+    elif [ -n "$file" ]; then
+        return 0
+    fi
     echo "train.sbatch: the set-up goes on after a failure, with exit code $status, in: $(without_secrets "$line")" >&2
+}
+is_strict() {
+    [[ $compat != 0.[123]?(.0) ]] && way_back='. To go on as version 0.3.0 did, submit with HPCTRAIN_COMPAT=0.3'
 }
 misses_path() {
     [[ $1 = @(cd|pushd)' '* ]] && return
