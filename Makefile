@@ -17,6 +17,7 @@ AFTER_CORE ?=
 EXTRAS ?= mpi,torch,report
 GPU_EXTRAS ?= mpi,torch,cupy-cuda13x
 GPU_PYTHON ?= python3
+DEBIAN ?= trixie
 PINNED_PYTHONS := 3.14 3.13 3.12 3.11
 PYTHON ?= python3 $(addprefix python,$(PINNED_PYTHONS))
 
@@ -45,7 +46,7 @@ ALL_READY := $(TEST_READY),test-slow .venv/cupy-wheel/.ready .venv-mpich/.ready
 PACKAGE := setup.py MANIFEST.in pyproject.toml constraints.txt
 
 .PHONY: help train check test test-features test-all test-gpu test-oldest test-newest test-system-mpi check-pins soak fuzz
-.PHONY: format hooks docs pictures bench bench-gpu gpu-report reproduce campaign tune clean
+.PHONY: test-new-slurm format hooks docs pictures bench bench-gpu gpu-report reproduce campaign tune clean
 .NOTPARALLEL:
 
 help:  ## list these commands
@@ -96,6 +97,10 @@ test-oldest test-newest: test-%: .venv-%/.ready
 
 test-system-mpi: .venv-system-mpi/.ready .venv-system-mpi/cupy-wheel/.ready .venv-mpich/.ready  ## make test-features with the Open MPI of this machine
 	$(call IN,$(<D)) python -m scripts.tiers features $(FEATURE)
+
+test-new-slurm: $(ALL_READY)  ## the Slurm tests on Debian 13's Slurm 24.11: ARGS="-k srun"; needs root and debootstrap
+	$(IN_VENV) HPCTRAIN_EXPECT_SLURM=1 slurm/test_cluster/in_debian.sh $(DEBIAN) build/debian-$(DEBIAN) \
+	    python -m pytest -n 3 --dist loadgroup -rfEs tests/system/slurm $(ARGS)
 
 # Unlike pip, uv resolves for another Python without downloading the wheels. Only make fuzz needs atheris. The
 # version of ANTLR that Hydra needs has no wheel, but is pure Python.
