@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 from collections import defaultdict
 from collections.abc import Generator
 from pathlib import Path
@@ -15,6 +16,9 @@ from hypothesis import settings
 settings.register_profile("hpctrain", deadline=None)
 settings.register_profile("few", deadline=None, max_examples=10)  # `make test-all` tries 100
 settings.load_profile("hpctrain")
+
+# Even a dry run asks Slurm for its defaults. With an empty configuration, no test reaches a cluster but its own.
+os.environ["SLURM_CONF"] = os.devnull
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

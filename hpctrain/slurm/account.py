@@ -10,24 +10,10 @@ import re
 from dataclasses import dataclass
 
 from hpctrain.base.formatting import count, round_number
-from hpctrain.launch.environment import sbatch_environment
-from hpctrain.slurm.options import given_options
+from hpctrain.slurm.options import effective_options, has_only_total_gpus, typed_gpus
 from hpctrain.slurm.resources import SlurmResources, seconds
 from hpctrain.slurm.site import Site
 
-_LONG_NAMES = {"-N": "--nodes", "-n": "--ntasks", "-c": "--cpus-per-task", "-G": "--gpus", "-t": "--time"}
-_BY_VARIABLE = {
-    "SBATCH_GRES": "--gres",
-    "SBATCH_GPUS": "--gpus",
-    "SBATCH_GPUS_PER_NODE": "--gpus-per-node",
-    "SBATCH_GPUS_PER_TASK": "--gpus-per-task",
-    "SBATCH_CPUS_PER_GPU": "--cpus-per-gpu",
-    "SBATCH_MEM_PER_NODE": "--mem",
-    "SBATCH_MEM_PER_CPU": "--mem-per-cpu",
-    "SBATCH_MEM_PER_GPU": "--mem-per-gpu",
-    "SBATCH_TIMELIMIT": "--time",
-    "SBATCH_EXCLUSIVE": "--exclusive",
-}
 _MEMORY_UNITS = {"--mem": "on each node", "--mem-per-cpu": "for each CPU", "--mem-per-gpu": "for each GPU"}
 _GPU_RESOURCE = re.compile(r"(?:gres[/:])?gpu(?::[^:=]+)??(?:[:=](\d+))?")  # gpu, gpu:4, gpu:h100:4, gres/gpu=4
 _GPUS_OF_STEP = re.compile(r"(?<!\S)(--gpus|-G|--(gres|tres-per-task)[= ]\S*gpu)")
@@ -42,6 +28,7 @@ class Account:
         gpus: on all nodes; those that it asks for, or that come with its nodes.
         has_gpus: whether there are any, even if nothing says how many.
         gpus_follow_ranks: whether it asks for some for each rank.
+        may_be_uneven: whether Slurm decides how many of them each node has.
         billed_gpus: `gpus`, or all of its nodes if no other job may use them.
         is_exclusive: whether it asks for whole nodes.
         memory: in words.
@@ -54,6 +41,7 @@ class Account:
     gpus: int
     has_gpus: bool
     gpus_follow_ranks: bool
+    may_be_uneven: bool
     billed_gpus: int
     is_exclusive: bool
     cores_per_rank: int
@@ -64,19 +52,21 @@ class Account:
     @classmethod
     def of(cls, batch: SlurmResources, site: Site) -> Account:
         """Raises InputError for options that sbatch would refuse."""
-        options = _effective_options(batch, site)
+        options = effective_options(batch, site)
         nodes = _last_number(options.get("--nodes", "")) or 1  # of a range, the most
         working_nodes = max(nodes - batch.spare_nodes, 1)
-        ranks_per_node = _last_number(options.get("--ntasks-per-node", "")) or 1
-        tasks = _last_number(options.get("--ntasks", "")) or nodes * ranks_per_node
+        per_task = options.get("--tres-per-task", "")
+        gpus_per_task = _typed_gpus(options.get("--gpus-per-task", "")) or _gres_gpus(per_task)
+        total_gpus = _typed_gpus(options.get("--gpus", ""))
+        tasks = _last_number(options.get("--ntasks", ""))
+        if gpus_per_task and not tasks:
+            tasks = total_gpus // gpus_per_task
+        tasks = tasks or nodes * (_last_number(options.get("--ntasks-per-node", "")) or 1)
         ranks_per_node = -(-tasks // nodes)
 
-        gpus_per_task = _typed_gpus(options.get("--gpus-per-task", "")) or _gres_gpus(
-            options.get("--tres-per-task", "")
-        )
         gpus_per_socket = _typed_gpus(options.get("--gpus-per-socket", ""))
         gpus = max(
-            _typed_gpus(options.get("--gpus", "")),
+            total_gpus,
             nodes * _typed_gpus(options.get("--gpus-per-node", "")),
             nodes * _gres_gpus(options.get("--gres", "")),
             nodes * gpus_per_socket * _last_number(options.get("--sockets-per-node", "1")),
@@ -84,9 +74,10 @@ class Account:
         )
         if site.gpu_request == "none":
             gpus = max(gpus, nodes * (site.gpus_per_node or batch.gpus_per_node))
-        is_exclusive = options.get("--exclusive") in ("", "exclusive", "1")  # not =user, which shares with own jobs
+        is_exclusive = options.get("--exclusive") in ("", "exclusive", "topo", "1")  # =user shares with own jobs
 
         cpus = _last_number(options.get("--cpus-per-task", ""))
+        cpus = cpus or sum(map(int, re.findall(r"\bcpu[:=](\d+)", per_task)))
         cpus = cpus or _last_number(options.get("--cpus-per-gpu", "")) * gpus // tasks
         has_all_memory = options.get("--mem") == "0"
         memory = [f"{options[name]} {unit}" for name, unit in _MEMORY_UNITS.items() if name in options]
@@ -98,6 +89,7 @@ class Account:
             gpus=gpus,
             has_gpus=bool(gpus or _GPUS_OF_STEP.search(site.launcher)),
             gpus_follow_ranks=bool(gpus_per_task),
+            may_be_uneven=nodes > 1 and has_only_total_gpus(options, site),
             billed_gpus=max(gpus, nodes * (site.gpus_per_node or 0)) if is_exclusive else gpus,
             is_exclusive=is_exclusive,
             cores_per_rank=max(cpus // (site.threads_per_core or 1), min(cpus, 1)),
@@ -108,7 +100,7 @@ class Account:
 
     @property
     def gpus_per_node(self) -> int:
-        """The most that each node is sure to have."""
+        """The mean, rounded down."""
         return self.gpus // self.nodes
 
     def table(self) -> str:
@@ -121,7 +113,8 @@ class Account:
             "memory": self.memory or "Slurm's default",
         }
         if self.gpus:
-            rows["GPUs"] = f"{self.gpus:,} ({round_number(self.gpus / self.nodes)} on each node)"
+            per_node = "an unknown number" if self.may_be_uneven else round_number(self.gpus / self.nodes)
+            rows["GPUs"] = f"{self.gpus:,} ({per_node} on each node)"
         if self.cores_per_rank and not self.is_exclusive:
             cores = self.tasks * self.cores_per_rank
             rows["cores"] = f"{cores:,} ({self.cores_per_rank} for each rank)"
@@ -134,25 +127,13 @@ class Account:
         return "\n".join(f"  {name:<10} {text}" for name, text in rows.items())
 
 
-def _effective_options(batch: SlurmResources, site: Site) -> dict[str, str]:
-    """The last value of each option, by its long name."""
-    environment = sbatch_environment()
-    options = {name: environment[variable] for variable, name in _BY_VARIABLE.items() if environment.get(variable)}
-    for name, value in given_options(batch, site):
-        if name in _MEMORY_UNITS:  # it replaces a variable of any of them
-            options = {other: text for other, text in options.items() if other not in _MEMORY_UNITS}
-        options[_LONG_NAMES.get(name, name)] = value
-    return options
-
-
 def _last_number(text: str) -> int:
     found = re.search(r"\d+$", text)
     return int(found[0]) if found else 0
 
 
 def _typed_gpus(text: str) -> int:
-    """In a list such as "4" or "a100:2,v100:1"."""
-    return sum(map(_last_number, text.split(",")))
+    return sum(number for _, number in typed_gpus(text))
 
 
 def _gres_gpus(text: str) -> int:

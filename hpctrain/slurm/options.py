@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import PurePath
 
 from hpctrain.errors import InputError
+from hpctrain.launch.environment import sbatch_environment
 from hpctrain.slurm.resources import SlurmResources
 from hpctrain.slurm.site import Site
 
@@ -17,16 +18,32 @@ _SAID_ELSEWHERE = {
     r"--output\b|-o": "scratch in the profile of the site",
     r"--chdir\b|-D": "the directory in which you submit",
 }
-CORE_OPTIONS = ("--cpus-per-task", "-c", "--cpus-per-gpu", "--tres-per-task")
+_BY_VARIABLE = {
+    "SBATCH_GRES": "--gres",
+    "SBATCH_GPUS": "--gpus",
+    "SBATCH_GPUS_PER_NODE": "--gpus-per-node",
+    "SBATCH_GPUS_PER_SOCKET": "--gpus-per-socket",
+    "SBATCH_GPUS_PER_TASK": "--gpus-per-task",
+    "SBATCH_TRES_PER_TASK": "--tres-per-task",
+    "SBATCH_CPUS_PER_GPU": "--cpus-per-gpu",
+    "SBATCH_MEM_PER_NODE": "--mem",
+    "SBATCH_MEM_PER_CPU": "--mem-per-cpu",
+    "SBATCH_MEM_PER_GPU": "--mem-per-gpu",
+    "SBATCH_TIMELIMIT": "--time",
+    "SBATCH_EXCLUSIVE": "--exclusive",
+    "SBATCH_PARTITION": "--partition",
+    "SBATCH_CLUSTERS": "--clusters",
+    "SLURM_CLUSTERS": "--clusters",
+}
+_ALIASES = {
+    "-N": "--nodes", "-n": "--ntasks", "-c": "--cpus-per-task", "-G": "--gpus", "-t": "--time", "-p": "--partition",
+    "-M": "--clusters", "-S": "--core-spec", "--tasks-per-node": "--ntasks-per-node",
+}  # fmt: skip
+_FULL_NAMES = {*_BY_VARIABLE.values(), *_ALIASES.values(), "--sockets-per-node", "--ntasks-per-gpu"}
+CORE_OPTIONS = ("--cpus-per-task", "--cpus-per-gpu", "--tres-per-task")
 _MEMORY_OPTIONS = ("--mem", "--mem-per-cpu", "--mem-per-gpu")
 # sbatch takes only one option of each group.
-_EXCLUSIVE = (
-    _MEMORY_OPTIONS,
-    ("--cpus-per-task", "--cpus-per-gpu"),
-    ("-c", "--cpus-per-gpu"),
-    ("--core-spec", "--thread-spec"),
-    ("-S", "--thread-spec"),
-)
+_EXCLUSIVE = (_MEMORY_OPTIONS, ("--cpus-per-task", "--cpus-per-gpu"), ("--core-spec", "--thread-spec"))
 _HINTS = {1: "nomultithread", 2: "multithread"}  # number of hardware threads per core
 
 
@@ -48,20 +65,44 @@ def sbatch_arguments(batch: SlurmResources, site: Site) -> list[str]:
     return arguments
 
 
-def given_options(batch: SlurmResources, site: Site) -> list[tuple[str, str]]:
-    """The name and the value of each option that sbatch gets, in their order."""
-    return [(name, value) for name, _, value in map(_split, _options(batch, site))]
-
-
-def last_option(batch: SlurmResources, site: Site, *names: str) -> str:
-    """The value that sbatch gets for the option of these names, e.g. "--partition" and "-p"; empty if there is none."""
-    values = [value for name, value in given_options(batch, site) if name in names]
-    return values[-1] if values else ""
+def effective_options(batch: SlurmResources, site: Site) -> dict[str, str]:
+    """The value that sbatch takes for each option, by its full name: the last one given, else that of its variable."""
+    return _last_values(_options(batch, site))
 
 
 def has_option(site: Site, *names: str) -> bool:
     """Whether the site or the user gives sbatch an option of one of these names."""
-    return any(_split(option)[0] in names for option in site.options)
+    return any(_full_name(_split(option)[0]) in names for option in site.options)
+
+
+def typed_gpus(text: str) -> Iterator[tuple[str, int]]:
+    """Prefix and number of each entry in a list such as "4" or "a100:2,v100". A type alone means one GPU."""
+    for entry in filter(None, text.split(",")):
+        found = re.fullmatch(r"(.*[:=]|)(\d+)", entry)
+        yield (found[1], int(found[2])) if found else (f"{entry}:", 1)
+
+
+def has_only_total_gpus(options: dict[str, str], site: Site) -> bool:
+    """Whether these `effective_options` let Slurm place the GPUs as it likes, such as 3 + 1 on two nodes."""
+    resources = options.get("--gres", "") + "," + options.get("--tres-per-task", "")
+    is_placed = re.search(r"\bgpu\b", resources) or any(name.startswith("--gpus-per-") for name in options)
+    return options.get("--gpus", "0") != "0" and not is_placed and site.gpu_request != "none"
+
+
+def _last_values(options: Iterable[str]) -> dict[str, str]:
+    environment = sbatch_environment()
+    values = {name: environment[variable] for variable, name in _BY_VARIABLE.items() if environment.get(variable)}
+    for name, _, value in map(_split, options):
+        if _full_name(name) in _MEMORY_OPTIONS:  # it replaces a variable of any of them
+            values = {other: text for other, text in values.items() if other not in _MEMORY_OPTIONS}
+        values[_full_name(name)] = value
+    return values
+
+
+def _full_name(name: str) -> str:
+    """Like other users of getopt, sbatch accepts any beginning of a name that is not ambiguous."""
+    candidates = [full_name for full_name in _FULL_NAMES if full_name.startswith(name)]
+    return candidates[0] if len(candidates) == 1 else _ALIASES.get(name, name)
 
 
 def _refuse_conflicts(batch: SlurmResources, site: Site) -> None:
@@ -84,7 +125,19 @@ def _refuse_conflicts(batch: SlurmResources, site: Site) -> None:
 
 
 def _options(batch: SlurmResources, site: Site) -> Iterator[str]:
-    """The given options for sbatch."""
+    """The given options for sbatch. Each node has equally many ranks, so it gets an equal share of --gpus."""
+    given = list(_given_options(batch, site))
+    yield from given
+    values = _last_values(given)
+    nodes = int(values["--nodes"]) if values.get("--nodes", "").isdecimal() else 0  # not known for a range
+    if nodes > 1 and has_only_total_gpus(values, site):
+        totals = list(typed_gpus(values["--gpus"]))
+        if len(totals) == 1 and totals[0][1] % nodes == 0:  # several types may lie on different nodes
+            prefix, total = totals[0]
+            yield f"--gpus-per-node={prefix}{total // nodes}"
+
+
+def _given_options(batch: SlurmResources, site: Site) -> Iterator[str]:
     gpus = ""
     other_gres = [value for name, _, value in map(_split, site.options) if name == "--gres"]
     has_gpu_gres = bool(other_gres and re.search(r"\bgpu\b", other_gres[-1]))

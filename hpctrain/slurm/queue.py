@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from hpctrain.base.printable import say
@@ -122,19 +122,48 @@ def needs_log_folder() -> bool:
     return version is not None and int(version[1]) < 23
 
 
-def num_nodes(partition: str, clusters: str = "") -> int:
-    """Number of nodes of the largest of these partitions ("a,b"; "": all), including nodes that are down; 0: unknown.
+def num_nodes(options: Mapping[str, str]) -> int:
+    """Nodes of the largest partition that these options of sbatch allow, including those that are down; 0: unknown."""
+    return _largest_in_partitions("%D", options)
 
-    Without `clusters` it asks those that the environment names for sbatch.
-    """
-    environ = sbatch_environment()
-    clusters = clusters or environ.get("SLURM_CLUSTERS") or environ.get("SBATCH_CLUSTERS", "")
-    only = [*(["-M", clusters] if clusters else []), *([f"--partition={partition}"] if partition else [])]
+
+def threads_per_core(options: Mapping[str, str]) -> int:
+    """Hardware threads of a core in the partitions that these options of sbatch allow; 0: unknown."""
+    return _largest_in_partitions("%Z", options)
+
+
+def _largest_in_partitions(field: str, options: Mapping[str, str]) -> int:
+    only = [f"--partition={options['--partition']}"] if options.get("--partition") else []
+    answer = _ask_cluster(options, "sinfo", *only, "--noheader", "--noconvert", f"--format=%P {field}")
+    return max(map(int, re.findall(r"^(?!CLUSTER:)\S+ +(\d+)\+? *$", answer, re.MULTILINE)), default=0)
+
+
+def job_defaults(options: Mapping[str, str]) -> list[dict[str, int]]:
+    """DefCpuPerGPU and DefMemPerGPU, -CPU or -Node (MiB), as far as set, for each partition that the job may get."""
+    of_cluster = _defaults_in(_ask_cluster(options, "scontrol", "show", "config"))
+    partitions = _ask_cluster(options, "scontrol", "show", "partition", "--all", "--oneliner")
+    marks = {f"PartitionName={name}" for name in options.get("--partition", "").split(",") if name} or {"Default=YES"}
+    defaults = []
+    for partition in re.split(r"(?=PartitionName=)", partitions):
+        if marks.intersection(partition.split()):
+            of_partition = _defaults_in(partition)
+            if "DefMemPerNode" in of_partition:  # it replaces the cluster's value for each CPU
+                of_partition["DefMemPerCPU"] = 0
+            defaults.append(of_cluster | of_partition)
+    return defaults or [of_cluster]
+
+
+def _defaults_in(text: str) -> dict[str, int]:
+    return {name: int(value) for name, value in re.findall(r"\b(Def(?:Cpu|Mem)Per\w+) *= *([1-9]\d*)", text)}
+
+
+def _ask_cluster(options: Mapping[str, str], program: str, *arguments: str) -> str:
+    """Ask the cluster that these options of sbatch name. Empty without Slurm, or if the site forbids the question."""
+    clusters = ["-M", options["--clusters"]] if options.get("--clusters") else []
     try:
-        answer = _ask(["sinfo", *only, "--noheader", "--noconvert", "--format=%P %D"])
-    except EnvironmentProblem:  # some sites do not allow sinfo
-        return 0
-    return max(map(int, re.findall(r"^(?!CLUSTER:)\S+ +(\d+) *$", answer, re.MULTILINE)), default=0)
+        return _ask([program, *clusters, *arguments])
+    except EnvironmentProblem:
+        return ""
 
 
 def release(job: JobId) -> None:

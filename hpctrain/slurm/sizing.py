@@ -11,11 +11,11 @@ from hpctrain.base.formatting import count
 from hpctrain.base.printable import say
 from hpctrain.errors import EnvironmentProblem, MeshError
 from hpctrain.job.settings import Parallel
-from hpctrain.launch.environment import chosen_library, sbatch_environment
+from hpctrain.launch.environment import chosen_library
 from hpctrain.layout.mesh import Mesh
 from hpctrain.slurm import queue
 from hpctrain.slurm.account import Account
-from hpctrain.slurm.options import CORE_OPTIONS, has_option, sbatch_arguments
+from hpctrain.slurm.options import CORE_OPTIONS, effective_options, has_option, sbatch_arguments
 from hpctrain.slurm.ranks_python import has_these_packages
 from hpctrain.slurm.resources import SlurmResources, num_gpus
 from hpctrain.slurm.site import Site
@@ -42,7 +42,7 @@ def with_gpus_and_ranks(
     elif not ranks and asked_gpus is None:
         may_fill = not batch.script and not cpu_setting and _fits(parallel, batch.nodes * raw.gpus_per_node)
         ranks = raw.gpus_per_node if needs_gpus or may_fill else 0
-    if has_option(site, "--ntasks", "-n"):
+    if has_option(site, "--ntasks"):
         ranks = raw.ranks_per_node
     batch = replace(batch, gpus_per_node=gpus, ranks_per_node=ranks or 1)
     account = Account.of(batch, site)  # sbatch takes the last value of an option, which is the user's
@@ -65,8 +65,8 @@ def cores_per_rank(batch: SlurmResources, site: Site, threads: int) -> int:
     cores, ranks = site.cores_per_node, batch.ranks_per_node
     if cores and ranks > cores:
         raise EnvironmentProblem(f"--ranks-per-node {ranks} is more than the {cores} cores of a node of the site")
-    if has_option(site, "--cpus-per-gpu"):  # sbatch forbids it beside a number for each rank
-        return 0
+    if has_option(site, "--cpus-per-gpu") or "cpu" in effective_options(batch, site).get("--tres-per-task", ""):
+        return 0  # sbatch forbids these beside --cpus-per-task
     account = Account.of(batch, site)
     if not (cores and account.gpus and site.gpus_per_node):
         return cores // ranks or threads
@@ -74,9 +74,12 @@ def cores_per_rank(batch: SlurmResources, site: Site, threads: int) -> int:
     return min(max(share // ranks, threads, 1), cores // ranks)
 
 
-def with_gpu_needs(batch: SlurmResources, site: Site, *, asks_slurm: bool) -> SlurmResources:
+def with_gpu_needs(
+    batch: SlurmResources, site: Site, *, asks_slurm: bool, may_add_cores: bool = False
+) -> SlurmResources:
     """A job on GPUs with the cores and the memory that nobody has named: by default it has one CPU, and its memory.
 
+    It never gets less than the site's defaults. `may_add_cores` says that the user has not chosen `cores_per_rank`.
     With `asks_slurm`, a request that Slurm refuses is left out: nodes may be smaller, and some sites forbid it. Raises
     InputError for options that sbatch forbids.
     """
@@ -93,16 +96,35 @@ def with_gpu_needs(batch: SlurmResources, site: Site, *, asks_slurm: bool) -> Sl
             return batch
         return wanted
 
-    has_variable = any(name.startswith("SBATCH_CPUS_") for name in sbatch_environment())
-    if not (batch.cores_per_rank or account.is_exclusive or has_option(site, *CORE_OPTIONS) or has_variable):
-        cores = max(1, _CORES_PER_GPU * gpus // batch.ranks_per_node)
-        batch = choose(replace(batch, cores_per_rank=cores), f"{cores} cores for each rank", "--cores-per-rank")
+    options = effective_options(replace(batch, cores_per_rank=0), site)
+    defaults = queue.job_defaults(options)
+    if (may_add_cores or not batch.cores_per_rank) and not (account.is_exclusive or options.keys() & CORE_OPTIONS):
+        site_cores = gpus * max(partition.get("DefCpuPerGPU", 0) for partition in defaults)
+        if site_cores and site.threads_per_core:  # Slurm's CPUs are hardware threads
+            site_cores //= max(queue.threads_per_core(options), site.threads_per_core)
+        cores = batch.cores_per_rank or _CORES_PER_GPU * gpus // batch.ranks_per_node
+        cores = max(cores, site_cores // batch.ranks_per_node, 1)
+        if cores != batch.cores_per_rank:
+            batch = choose(replace(batch, cores_per_rank=cores), f"{cores} cores for each rank", "--cores-per-rank")
     if account.memory or site.gpu_request == "none":  # then the job has whole nodes
         return batch
     if account.is_exclusive or gpus == site.gpus_per_node:
         return choose(replace(batch, memory="0"), "all memory of its nodes", "--option=--mem=SIZE")
+    site_gib = max(_default_mib(partition, batch, site, gpus) for partition in defaults) / 1024
+    if site_gib > _GIB_PER_GPU * gpus:
+        _note(f"the job keeps this site's default of memory, about {site_gib:.0f}G on each node")
+        return batch
     memory = f"{_GIB_PER_GPU * gpus}G"
     return choose(replace(batch, memory=memory), f"{memory} of memory on each node", "--option=--mem=SIZE")
+
+
+def _default_mib(defaults: dict[str, int], batch: SlurmResources, site: Site, gpus: int) -> int:
+    """The memory on a node with so many GPUs if the job asks for none, by one of `queue.job_defaults`."""
+    if "DefMemPerGPU" in defaults:
+        return gpus * defaults["DefMemPerGPU"]
+    cpus = batch.ranks_per_node * Account.of(batch, site).cores_per_rank * (site.threads_per_core or 1)
+    cpus = cpus or max(gpus * defaults.get("DefCpuPerGPU", 0), batch.ranks_per_node)
+    return cpus * defaults.get("DefMemPerCPU", 0) or defaults.get("DefMemPerNode", 0)
 
 
 def show_account(batch: SlurmResources, site: Site, cpu_setting: str, title: str) -> None:
@@ -117,6 +139,8 @@ def _waste(account: Account, batch: SlurmResources, site: Site, cpu_setting: str
     gpus = account.billed_gpus - batch.spare_nodes * account.billed_gpus // account.nodes
     if gpus and cpu_setting:
         yield f"its {count(gpus, 'GPU')} will stay idle, because {cpu_setting} computes on CPUs"
+    elif account.may_be_uneven:
+        yield "Slurm may place --gpus unevenly, so that some stay idle and ranks share others: use --gpus-per-node"
     elif account.billed_gpus > account.gpus:
         yield (
             f"--exclusive leaves {count(account.billed_gpus - account.gpus, 'GPU')} of its nodes idle: use them with "

@@ -13,7 +13,7 @@ from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.slurm import queue
 from hpctrain.slurm.chain import ChainProgress, submit_rest
 from hpctrain.slurm.follow import follow, screen_for
-from hpctrain.slurm.options import last_option, sbatch_arguments
+from hpctrain.slurm.options import effective_options, sbatch_arguments
 from hpctrain.slurm.resources import SlurmResources
 from hpctrain.slurm.script import chain_file, code_dir, job_dir
 from hpctrain.slurm.site import Site
@@ -24,8 +24,7 @@ def enqueue(batch: SlurmResources, site: Site, script: str) -> tuple[list[queue.
     """Put the job into the queue; returns it with the other jobs of its chain, and its log."""
     options = sbatch_arguments(batch, site)
     if obstacle := queue.why_not_now(script, options):
-        partition = last_option(batch, site, "--partition", "-p")
-        there = queue.num_nodes(partition, last_option(batch, site, "--clusters", "--cluster", "-M"))
+        there = queue.num_nodes(effective_options(batch, site))
         if batch.nodes + batch.spare_nodes > there > 0:
             spares = f" --spare-nodes {batch.spare_nodes}" if batch.spare_nodes else ""
             raise EnvironmentProblem(f"--nodes {batch.nodes}{spares} would wait forever: the partition has {there}")

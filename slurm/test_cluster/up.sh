@@ -13,7 +13,8 @@
 # Debian's packages for it: slurmctld slurmd slurm-client munge libpmix-dev iproute2. (libpmix2 alone lacks libpmix.so,
 # the name by which Slurm looks for it.) All its files are in DIRECTORY, those of its own munged too. It listens on the
 # loopback interface alone, or on the bridge.
-# It declares 8 CPUs, 48 GiB and 2 GPUs a node, whatever the machine has.
+# It declares 8 CPUs, 48 GiB and 2 GPUs a node, whatever the machine has. For another site, set CLUSTER_NODE to
+# "CPUs=64 RealMemory=512000", CLUSTER_GPUS to at most 4, and CLUSTER_LINES to further lines of slurm.conf.
 # DIRECTORY must be new or empty, with a short name: the path of a socket has at most 107 characters.
 # Ordinary users can submit jobs if they may enter DIRECTORY.
 set -euo pipefail
@@ -24,6 +25,7 @@ mkdir -p "$1"
 dir=$(cd "$1" && pwd)
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 num_nodes=${2:-0}
+num_gpus=${CLUSTER_GPUS:-2}
 export SLURM_CONF="$dir/slurm.conf"
 
 if [ -n "$(ls -A "$dir")" ]; then
@@ -79,12 +81,15 @@ sed -e "s|@DIR@|$dir|; s|@CONTROLLER@|$this($controller_address)|; s|@BIND@|$bin
     -e "s|@FIRST_JOB@|$((RANDOM * 1000 + 1))|" \
     -e "s|@CONTROLLER_PORT@|$controller_port|; s|@NODE_PORT@|$node_port|" "$here/slurm.conf.in" >"$dir/slurm.conf"
 while read -r node; do
-    echo "$node CPUs=8 RealMemory=49152 Gres=gpu:2"
+    echo "$node ${CLUSTER_NODE:-CPUs=8 RealMemory=49152} Gres=gpu:$num_gpus"
 done <<<"$nodes" >>"$dir/slurm.conf"
+echo "${CLUSTER_LINES:-}" >>"$dir/slurm.conf"
 # Slurm wants a device for each GPU, and without control groups any will do.
 ln -s /dev/null "$dir/gpu0"
 ln -s /dev/zero "$dir/gpu1"
-echo "Name=gpu File=$dir/gpu[0-1]" >"$dir/gres.conf"
+ln -s /dev/full "$dir/gpu2"
+ln -s /dev/urandom "$dir/gpu3"
+echo "Name=gpu File=$dir/gpu[0-$((num_gpus - 1))]" >"$dir/gres.conf"
 # This version does nothing until it is asked to. Left to choose, slurmd may want systemd or writable control groups.
 echo "CgroupPlugin=cgroup/v1" >"$dir/cgroup.conf"
 # Where the machine has a munged of its own PMIx would use it, and the PMIx in Open MPI's wheel cannot.

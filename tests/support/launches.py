@@ -27,6 +27,7 @@ LAUNCH_ENVIRONMENT = {
     "OMPI_ALLOW_RUN_AS_ROOT": "1",
     "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
     "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
+    "SLURM_CONF": os.devnull,  # only a test's own cluster may be asked
     "OMPI_MCA_rmaps_base_oversubscribe": "1",  # the same for Open MPI 4
 }
 PR_SET_PDEATHSIG = 1  # of linux/prctl.h

@@ -127,11 +127,9 @@ def test_a_job_does_not_inherit_the_job_in_which_it_is_submitted(
     assert submit("") == JobId("3")
 
 
-def test_the_nodes_of_another_cluster(answer: Callable, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_nodes_of_another_cluster(answer: Callable) -> None:
     answer("sinfo", """[ "$1 $2" = '-M 99' ] && printf 'CLUSTER: 99\\nmain* 5\\n\\nhigh 2\\n'""")
-    assert (num_nodes("", "99"), num_nodes("")) == (5, 0)
-    monkeypatch.setenv("SBATCH_CLUSTERS", "99")
-    assert num_nodes("") == 5
+    assert (num_nodes({"--clusters": "99"}), num_nodes({})) == (5, 0)
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from hpctrain import submit
 from hpctrain.errors import InputError
-from hpctrain.slurm.options import last_option, sbatch_arguments
+from hpctrain.slurm.options import effective_options, sbatch_arguments
 from hpctrain.slurm.resources import SlurmResources
 from hpctrain.slurm.script import code_dir, job_dir, launcher, log_pattern, render
 from hpctrain.slurm.site import Site
@@ -261,7 +261,12 @@ def test_a_site_may_forbid_requeuing() -> None:
 
 @pytest.mark.parametrize("option", ["-Mb", "-M b", "--clusters=b", "--clusters b"])
 def test_the_last_value_of_an_option(option: str) -> None:
-    assert last_option(DIGITS, Site(options=["-M a", option, "--cluster-constraint=c"]), "--clusters", "-M") == "b"
+    assert effective_options(DIGITS, Site(options=["-M a", option, "--cluster-constraint=c"]))["--clusters"] == "b"
+
+
+def test_a_variable_may_name_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SBATCH_CLUSTERS", "a")
+    assert effective_options(DIGITS, Site())["--clusters"] == "a"
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """What `submit` asks for, prints and warns of, by whichever way a resource is named."""
 
+import os
 import re
 from pathlib import Path
 
@@ -34,6 +35,11 @@ def dry_run(tmp_path, monkeypatch, capsys):
         "--option=--gres=gpu:2",
         "--option=--gres=nvme:100,gpu:1g.10gb:2",
         "--option=--gpus-per-node=a100:2",
+        "--option=--gpus-per-node=a100,v100",
+        "--option=--gpus-per-n=2",
+        "--option=--gpus-per-socket=h100 --option=--sockets=2",
+        "--option=--gpus-per-task=h100 --option=--tasks-per-node=2",
+        "--option=--gpus-per-task=1 --option=--gpus=6",
         "--option=--gpus=6",
         "--option=-Ga100:6",
         "--option=--gpus-per-task=1 --ranks-per-node=2",
@@ -65,6 +71,57 @@ def test_raw_options_and_variables_count_as_sbatch_reads_them(dry_run, monkeypat
     rows = dry_run("--time=10 --option=-t1-0 --option=-N2 --option=--mem-per-gpu=9G --option=--cpus-per-gpu=3", NODE)[0]
     assert (rows["GPU-hours"], rows["cores"]) == ("at most 48 (2 GPUs for 24:00:00)", "6 (3 for each rank)")
     assert rows["memory"] == "9G for each GPU"
+
+
+@pytest.mark.parametrize(
+    ("words", "share"),
+    [
+        ("--option=--gpus=4", "2"),
+        ("--option=-Gh100:6 --spare-nodes=1", "h100:2"),
+        ("--option=--gpus=4 --option=-N4 --option=--gres=nvme:1", "1"),
+        ("--option=--gpus=5", ""),
+        ("--option=--gpus=a100:2,v100:2", ""),
+        ("--option=--gpus=4 --option=-N2-4", ""),
+    ],
+)
+def test_a_total_of_gpus_is_placed_evenly_or_called_unknown(dry_run, words, share):
+    rows, notes, script = dry_run(f"--nodes=2 {words}")
+    assert "".join(re.findall(r"#SBATCH --gpus-per-node=(.*)", script)) == share
+    assert ("unknown" in rows["GPUs"]) == ("use --gpus-per-node" in notes) == (not share)
+
+
+GENEROUS = "JobDefaults=DefCpuPerGPU=16,DefMemPerGPU=122880"
+
+
+@pytest.mark.parametrize(
+    ("cluster", "partition", "words", "profile", "cpus", "default_memory"),
+    [
+        (GENEROUS, "JobDefaults=(null) DefMemPerNode=UNLIMITED", "", "", 16, "240G"),
+        ("", GENEROUS, "run.threads=2", "", 16, "240G"),
+        ("", GENEROUS, "--ranks-per-node=1", NODE, 32, "240G"),
+        ("", GENEROUS, "--cores-per-rank=2 --option=--mem=64G", "", 2, ""),
+        ("", GENEROUS, "", "threads_per_core = 1", 8, "240G"),
+        ("", GENEROUS, "", "threads_per_core = 2", 16, "240G"),
+        ("", GENEROUS, "--partition=other", "", 4, ""),
+        ("", GENEROUS, "--option=-pother,main", "", 16, "240G"),
+        (GENEROUS, "JobDefaults=DefCpuPerGPU=1,DefMemPerGPU=1024", "", "", 4, ""),
+        ("DefMemPerCPU    = 4096", "JobDefaults=DefCpuPerGPU=16", "", "", 16, "128G"),
+        ("DefMemPerCPU    = 1024", "DefMemPerNode=102400", "", "", 4, "100G"),
+    ],
+)
+def test_a_job_gets_no_less_than_the_defaults_of_its_site(
+    dry_run, monkeypatch, tmp_path, cluster, partition, words, profile, cpus, default_memory
+):
+    Path("config").write_text(cluster)
+    Path("partition").write_text(f"PartitionName=other Default=NO\nPartitionName=main Default=YES {partition}\n")
+    for name, text in {"scontrol": 'cat "$2"', "sinfo": "echo main 2"}.items():
+        Path(name).write_text(f"#!/bin/sh\n{text}\n")
+        Path(name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    _, notes, script = dry_run(f"--gpus-per-node=2 {words}", profile)
+    assert f"#SBATCH --cpus-per-task={cpus}\n" in script
+    assert re.findall(r"#SBATCH --mem=(.*)", script) == ([] if default_memory else ["64G"])
+    assert default_memory in notes
 
 
 def test_spare_nodes_are_paid_for_without_a_warning(dry_run):
