@@ -79,7 +79,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     batch, job = _batch(given, site, user_script)
     if given.doctor:
         batch = with_sizes(batch, site)
-    batch = with_gpu_needs(_with_job_text(batch), site, asks_slurm=not given.dry_run)
+    batch = with_gpu_needs(
+        _with_job_text(batch), site, asks_slurm=not given.dry_run, may_add_cores=not given.cores_per_rank
+    )
     batch = replace(batch, opens_log=not given.dry_run and queue.needs_log_folder())
     script = render(batch, site)
     if given.dry_run or not given.doctor:
@@ -219,6 +221,7 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
         standby=given.standby,
         chain=given.chain,
         access=job.run.access,
+        compat=job.run.compat,
     )
     batch = with_gpus_and_ranks(
         batch, site, given.gpus_per_node, job.parallel, needs_gpus=job.needs_gpus, cpu_setting=job.cpu_setting
