@@ -14,9 +14,9 @@ DefMemPerGPU=40960
 PartitionName=large Nodes=ALL DefCpuPerGPU=16 DefMemPerGPU=122880
 """
 REQUESTS = {  # CPUs, MiB and GPUs of each node
-    "--gpus-per-node=4 --partition=large": ("0-63", "491520", "4"),
-    "--option=--gpus=4": ("0-11", "81920", "2"),
-    "--option=--gpus=4 --option=--gpus-per-task=1": ("0-11", "81920", "2"),
+    "--gpus-per-node=4 --partition=large": (64, 491520, 4),
+    "--option=--gpus=4": (12, 81920, 2),
+    "--option=--gpus=4 --option=--gpus-per-task=1": (12, 81920, 2),
 }
 
 
@@ -27,10 +27,10 @@ def test_each_node_has_its_gpus_and_their_defaults(hosts, start_cluster, launch,
     (tmp_path / "site.toml").write_text("setup = ['scontrol show job --details $SLURM_JOB_ID >allocated', 'exit 0']")
     with start_cluster(2) as folder:
         how = {"env": {"SLURM_CONF": f"{folder}/slurm.conf", "PYTHONPATH": str(repository)}, "cwd": tmp_path}
-        for words, expected in REQUESTS.items():
+        for words, (cpus, mib, gpus) in REQUESTS.items():
             done = launch(sys.executable, "-m", "hpctrain.submit", "--site=site", "--nodes=2", *words.split(), **how)
             assert done.returncode == 0
             wait_for(lambda: not launch("squeue", "--noheader", **how).stdout)
             allocated = (tmp_path / "allocated").read_text()
-            assert set(re.findall(r"CPU_IDs=(\S+) Mem=(\d+) GRES=gpu:(\d)", allocated)) == {expected}, words
-            assert f"NumTasks={2 * int(expected[2])} " in allocated
+            assert set(re.findall(r"Mem=\d+ GRES=gpu:\d", allocated)) == {f"Mem={mib} GRES=gpu:{gpus}"}, words
+            assert f"NumCPUs={2 * cpus} NumTasks={2 * gpus} " in allocated, words
