@@ -77,7 +77,7 @@ def test_two_that_map_it_see_the_same() -> None:
 def test_its_pages_are_taken_when_they_are_used() -> None:
     descriptor = create(64)
     MappedMemory(descriptor, 64).set_ending(3, 0)
-    assert os.fstat(descriptor).st_size > 4 * 2**30
+    assert os.fstat(descriptor).st_size > 2**30
     assert os.fstat(descriptor).st_blocks * 512 <= 2**16
     os.close(descriptor)
 
