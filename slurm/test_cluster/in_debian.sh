@@ -18,11 +18,13 @@ if [ "$(id -u)" != 0 ] || ! command -v debootstrap >/dev/null; then
 fi
 
 if [ ! -e "$root/.ready" ]; then
-    for_tests=slurmctld,slurmd,slurm-client,munge,libpmix-dev,iproute2,procps,git
+    for_tests=slurmctld,slurmd,slurm-client,munge,libpmix2t64,iproute2,procps,git
     for_python=libexpat1,libffi8,libsqlite3-0,libreadline8t64
     mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' 2>/dev/null | sed -n 1p) || true
     mkdir -p "$root"
     unshare --mount debootstrap --variant=minbase --include="$for_tests,$for_python" "$release" "$root" ${mirror:+"$mirror"}
+    # Slurm opens this name. It is in libpmix-dev, whose dependencies debootstrap cannot resolve.
+    (cd "$root"/usr/lib/*/pmix2/lib && ln -sf libpmix.so.2.* libpmix.so)
     touch "$root/.ready"
 fi
 
