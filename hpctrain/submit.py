@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os.path
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -29,8 +30,9 @@ from hpctrain.run.start.search import RunSearch
 from hpctrain.run_dir.run_dir import RUNS, RunDir
 from hpctrain.slurm import queue
 from hpctrain.slurm.account import Account
-from hpctrain.slurm.container import check_image, folders_to_bind, named_paths
+from hpctrain.slurm.container import check_image, folders_to_bind, named_paths, texts_in
 from hpctrain.slurm.job_text import text_for_script
+from hpctrain.slurm.project_files import ProjectFiles
 from hpctrain.slurm.ranks_python import (
     check_key,
     check_script,
@@ -43,7 +45,7 @@ from hpctrain.slurm.ranks_python import (
     warn_of_other_environment,
 )
 from hpctrain.slurm.resources import SlurmResources, check, early_signal_warning, first_element, this_python
-from hpctrain.slurm.script import log_pattern, render
+from hpctrain.slurm.script import code_dir, log_pattern, render
 from hpctrain.slurm.site import Site, add_site_flags, site_of
 from hpctrain.slurm.sizing import cores_per_rank, show_account, with_gpu_needs, with_gpus_and_ranks
 from hpctrain.slurm.submission import enqueue, submit_and_follow
@@ -52,7 +54,7 @@ from hpctrain.sweep.submission import as_sweep, one_run
 
 _DATA_PATHS = ("path", "test_path")
 _DESCRIPTION = """\
-Check a job, show its batch script, and put it into Slurm's queue:
+Check a job, and put it into Slurm's queue:
 
   python -m hpctrain.submit jobs/digits_cnn.toml --nodes 4 --ranks-per-node 8 --time 2:00:00 training.epochs=50
 
@@ -83,8 +85,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _with_job_text(batch), site, asks_slurm=not given.dry_run, may_add_cores=not given.cores_per_rank
     )
     batch = replace(batch, opens_log=not given.dry_run and queue.needs_log_folder())
+    while batch.snapshot and job.run.dir and os.path.lexists(code_dir(Path(job.run.dir), batch.submission)):
+        batch = replace(batch, submission=batch.submission + 1)
     script = render(batch, site)
-    if given.dry_run or not given.doctor:
+    if given.dry_run or not (given.doctor or sys.stdout.isatty()):
         say(script, end="")
     show_account(batch, site, job.cpu_setting, f"each start of {'an element' if batch.array else 'this job'} holds")
     _warn(early_signal_warning(batch))
@@ -100,7 +104,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     with batch.access.umask():  # Slurm creates the log with that of sbatch
         if given.doctor:
             return run_doctor_job(lambda: enqueue(batch, site, script), site.poll_seconds, given.follow)
-        return submit_and_follow(batch, site, script, given.follow)
+        project = ProjectFiles(batch, site.setup, texts_in([job.task.model_dump(), job.model.model_dump()]))
+        return submit_and_follow(batch, site, script, project, given.follow)
 
 
 def _warn(text: str) -> None:
@@ -155,7 +160,7 @@ def _parser() -> Parser:
         help="time for a last checkpoint before the limit (default: 120; less for jobs under 5 minutes)",
     )
     when.add_argument(
-        "--snapshot", action="store_true", help="run a copy of the current code, unaffected by later edits"
+        "--snapshot", action="store_true", help="freeze the current code and settings against later edits"
     )
     when.add_argument("--dry-run", action="store_true", help="print the script, and exit")
     when.add_argument("--follow", action="store_true", help="show the log, and exit with the exit code of the job")

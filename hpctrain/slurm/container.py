@@ -37,16 +37,16 @@ def named_paths(settings: Any, data: Any, script: UserScript | None) -> list[str
 
     So are the links in the folders of `data` and of arguments, since data are often put together from several places.
     """
-    texts = [*_texts(settings), key_variables()[0], tuning_file()]
+    texts = [*texts_in(settings), key_variables()[0], tuning_file()]
     texts += filter(os.path.isdir, map(os.path.expanduser, _DEFAULT_CACHES))
-    inputs = [*_texts(data)]
+    inputs = [*texts_in(data)]
     if script and script.file and script.name != "hpctrain":
         texts.append(str(script.file))
     for argument in script.arguments if script else ():
         inputs += [argument, argument.partition("=")[2]]
         if script and script.name == "hpctrain":  # evaluate and predict read the data and the base model of a run
             with suppress(InputError, OSError):
-                inputs += _texts(read_json_object(find_run(argument).job))
+                inputs += texts_in(read_json_object(find_run(argument).job))
     return [*texts, *inputs, *(link for folder in {*inputs} - {""} for link in _links_in(folder))]
 
 
@@ -101,12 +101,12 @@ def _to_bind(text: str) -> Path | None:
     return path if os.path.isfile(path) and not _SEPARATORS.search(text) else None
 
 
-def _texts(value: Any) -> Iterator[str]:
-    """Keys too: those of data.mix are paths."""
+def texts_in(value: Any) -> Iterator[str]:
+    """The strings of nested settings. Keys too: those of data.mix are paths."""
     if isinstance(value, str):
         yield value
     elif isinstance(value, dict):
-        yield from _texts([*value, *value.values()])
+        yield from texts_in([*value, *value.values()])
     elif isinstance(value, list | tuple):
         for item in value:
-            yield from _texts(item)
+            yield from texts_in(item)

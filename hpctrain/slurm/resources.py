@@ -46,6 +46,7 @@ class SlurmResources:
     log: str = ""  # its name with Slurm's %j, %A and %a
     opens_log: bool = False  # the script does, instead of Slurm
     snapshot: bool = False  # run the code and the job file that lie in the job's own directory
+    submission: int = 1  # counts those with a snapshot in this directory
     script: UserScript | None = None  # in place of a job file
     sweep: tuple[str, ...] = ()  # options of python -m hpctrain.sweep, which then takes the place of the supervisor
     is_supervised: bool = True  # the next fields are for python -m hpctrain.supervise

@@ -19,7 +19,7 @@ from hpctrain.slurm.account import Account
 from hpctrain.slurm.options import directives, has_option
 from hpctrain.slurm.resources import SlurmResources
 from hpctrain.slurm.site import Site
-from hpctrain.slurm.snapshot import place_in_snapshot
+from hpctrain.slurm.snapshot_hook import HOOK_FOLDER
 from hpctrain.slurm.template import filled, quoted
 from hpctrain.slurm.user_shell import OWN_SHELL, has_user_shell, python_in_path, user_shell
 
@@ -100,9 +100,15 @@ def job_dir(batch: SlurmResources, site: Site, job_id: str) -> Path:
     return Path(asked[-1]) if asked else _runs(site) / batch.name / f"slurm-{job_id}"
 
 
-def code_dir(job_dir: Path) -> Path:
-    """Directory of the code snapshot of a job."""
-    return RunDir(job_dir).code
+def code_dir(job_dir: Path, submission: int = 1) -> Path:
+    """Directory of the code snapshot of a job. Each submission has its own: an earlier job may still be running."""
+    first = RunDir(job_dir).code
+    return first if submission == 1 else first / f"submission-{submission}"
+
+
+def record_file(batch: SlurmResources, site: Site, first_job: str) -> Path:
+    """The record of the files that a job reads without a snapshot, as they were at its submission."""
+    return _runs(site) / batch.name / f".submitted-{first_job}"
 
 
 def chain_file(batch: SlurmResources, site: Site, first_job: str) -> Path:
@@ -178,7 +184,7 @@ def environment(batch: SlurmResources, site: Site) -> Iterator[str]:
         yield from _SPREAD
     yield from python_in_path(batch)
     if batch.snapshot:
-        yield "export PYTHONPATH=$code_snapshot${PYTHONPATH:+:$PYTHONPATH}"
+        yield f"export PYTHONPATH=$code_snapshot/{HOOK_FOLDER}${{PYTHONPATH:+:$PYTHONPATH}}"
     yield from _job_gpus(Account.of(batch, site))
     yield from (f"export {variable}={quoted(site.interface)}" for variable in _INTERFACES if site.interface)
     if site.poll_seconds:
@@ -258,7 +264,7 @@ def _job_text(batch: SlurmResources) -> Iterator[str]:
 
 
 def _arguments(batch: SlurmResources) -> Iterator[str]:
-    given = [*([batch.job] if batch.job and not batch.snapshot else []), *batch.overrides]
+    given = [*([_program(batch.job, batch)] if batch.job else []), *batch.overrides]
     if batch.script:
         yield f"export {WARN_SECONDS}={batch.signal_seconds} # as in --signal: a script may use them for its next save"
     if given:
@@ -269,17 +275,17 @@ def _supervisor(batch: SlurmResources, site: Site) -> Iterator[str]:
     """The parts of its command, up to the job."""
     python = PurePath(batch.python).name
     yield quoted(batch.host_python or python)
-    # -P: modules come from the snapshot, not from the working directory. A file needs its own folder.
-    yield from ["-P"] if batch.snapshot else []
     yield "-m hpctrain.sweep" if batch.sweep else "-m hpctrain.supervise"
     yield '--ranks "$ranks" --launcher "$(quote "${launcher[@]}")"'
     if site.enter or batch.container:
         yield '--enter "$(quote "${enter[@]}")"'
-    options = ["-P"] if batch.snapshot and (batch.script is None or batch.script.is_module) else []
+    options = [f'"$code_snapshot/{HOOK_FOLDER}/sitecustomize.py"'] if batch.snapshot else []
     if site.names_python:
         yield " ".join(['--python "$(quote "${python[@]}"', *options]) + ')"'
+    elif batch.snapshot:
+        yield f'--python "$(quote {quoted(python)} {options[0]})"'
     elif not batch.sweep:
-        yield quoted("--python", shlex.join([python, *options]))
+        yield quoted("--python", shlex.quote(python))
     if batch.sweep:
         yield quoted(*batch.sweep)
     yield from [f"--spare-nodes {batch.spare_nodes}"] if batch.spare_nodes else []
@@ -293,19 +299,22 @@ def _script(batch: SlurmResources) -> str:
     script = batch.script
     if script is None:
         return ""
-    if script.is_module or not batch.snapshot:
+    if script.is_module:
         return quoted(*script.words)
-    copy = quoted(str(place_in_snapshot(script.target)), *script.arguments)
-    return " ".join([*script.options, f'"$code_snapshot"/{copy}'])
+    return quoted(*script.options, _program(script.target, batch), *script.arguments)
+
+
+def _program(path: str, batch: SlurmResources) -> str:
+    """The path of a script or job file. A frozen one is meant even after a `cd` in the set-up."""
+    return str(Path(path).absolute()) if batch.snapshot else path
 
 
 def _snapshot(batch: SlurmResources, site: Site) -> Iterator[str]:
     place = job_dir(batch, site, "").absolute()
     if ":" in str(place):
         raise InputError(f"--snapshot cannot use {place}: PYTHONPATH does not support folders with a colon")
-    yield f'code_snapshot=$(realpath -- "{code_dir(Path("$job_dir"))}") # as it was when the job was submitted'
-    if batch.job:
-        yield f'set -- "$code_snapshot"/{quoted(PurePath(batch.job).name)} "$@"'
+    folder = code_dir(Path("$job_dir"), batch.submission)
+    yield f'code_snapshot=$(realpath -e -- "{folder}") || exit 2 # as it was when the job was submitted'
 
 
 def launcher(batch: SlurmResources, site: Site, *, with_ranks: bool = True) -> Iterator[str]:

@@ -1,71 +1,125 @@
-"""Code snapshot: a copy of the code for a job, unaffected by edits while the job waits in the queue."""
+"""Code snapshot: a copy of the code and settings of a job, which reads it through `snapshot_hook.py`."""
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
+import stat
 import subprocess
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
-from hpctrain.errors import InputError
+from hpctrain.base.whole_file import write_json
 from hpctrain.security.access import Access
+from hpctrain.slurm.later_edits import MAX_FILE_BYTES, listed
+from hpctrain.slurm.project_files import PACKAGE, SETTINGS_SUFFIXES, ProjectFiles
+from hpctrain.slurm.snapshot_hook import HOOK_FOLDER, INDEX, WRITTEN
 
-_PACKAGE = Path(__file__).parents[1]
-
-
-def take_snapshot(target: Path, job: str, script: str = "", access: Access | None = None) -> None:
-    """Copy to `target` the Python files below the working directory, hpctrain itself, and a job file or script.
-
-    Python environments are left out, and in a git repository the files that git ignores. Raises OSError.
-    """
-    access = access or Access()
-    access.make_parents(target)
-    target.mkdir(0o700 if access else 0o777)
-    for path in (*_python_files(target), *([place_in_snapshot(script)] if script else [])):
-        copy = target / path
-        copy.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(path, copy)  # with its old time, a purge by age would take it at once
-    without = shutil.ignore_patterns("__pycache__")
-    shutil.copytree(_PACKAGE, target / _PACKAGE.name, ignore=without, copy_function=shutil.copy, dirs_exist_ok=True)
-    if job:
-        shutil.copy(job, target / Path(job).name)
-    access.restrict_tree(target)
+_MAX_SETTINGS_BYTES = 2**26
+_LIMITS = f"{MAX_FILE_BYTES >> 20} MiB each and {_MAX_SETTINGS_BYTES >> 20} MiB in all"
+_SECRET = re.compile(r"(?i)secret|credential|passw|service.account|(?<![a-z])(token|(api)?keys?|auth)(?![a-z])|\.env$")
 
 
-def place_in_snapshot(script: str) -> Path:
-    """The path of a script below the working directory. Raises InputError if it lies elsewhere."""
-    for path in (Path(script).resolve(), Path(os.path.abspath(script))):
-        if path.is_relative_to(Path.cwd()):
-            return path.relative_to(Path.cwd())
-    raise InputError(f"--snapshot copies the code below {Path.cwd()}, but {script} is elsewhere: submit from there")
+class CodeSnapshot:
+    """Chooses which files of a project are `frozen`, and copies them. Raises OSError."""
+
+    def __init__(self, project: ProjectFiles, follows_other_job: bool = False) -> None:
+        self.frozen: list[Path] = []
+        self._left_out = defaultdict(list, {"too many files to search": project.unsearched})
+        ignored = set(_ignored_by_git(project.files))
+        settings_bytes = 0
+        for path in project.files:
+            is_named, is_code = path in project.named, path.suffix == ".py"
+            may_be_output = project.looks_like_output(path) or (follows_other_job and path.suffix == ".json")
+            if path in project.programs:
+                self.frozen.append(path)
+            elif not os.access(path, os.R_OK):
+                self._left_out["unreadable"].append(path)
+            elif path.resolve() in ignored and not is_named:
+                self._left_out["ignored by git"].append(path)
+            elif is_code:
+                self.frozen.append(path)
+            elif _SECRET.search(path.name):
+                self._left_out["may be secret"].append(path)
+            elif path.suffix not in (*SETTINGS_SUFFIXES, ".txt", ".xml"):
+                self._left_out["neither Python nor settings"].append(path)
+            elif may_be_output and not is_named:
+                self._left_out["may be outputs or data"].append(path)
+            elif path.stat().st_size > min(MAX_FILE_BYTES, _MAX_SETTINGS_BYTES - settings_bytes):
+                self._left_out["too large"].append(path)
+            else:
+                settings_bytes += path.stat().st_size
+                self.frozen.append(path)
+
+    def take(self, target: Path, access: Access) -> None:
+        """Copy the frozen files and hpctrain to a new folder."""
+        access.make_parents(target)
+        target.mkdir()
+        folder_mode = target.stat().st_mode
+        target.chmod(folder_mode & ~0o077)  # until each file has its permissions
+        (target / HOOK_FOLDER / WRITTEN).mkdir(parents=True)
+        shutil.copy(PACKAGE / "slurm/snapshot_hook.py", target / HOOK_FOLDER / "sitecustomize.py")
+        files: dict[str, dict[str, object]] = {}
+        for path in self.frozen:
+            original = path.resolve()
+            place = _place_of(original)
+            if str(original) not in files:
+                files[str(original)] = {"id": str(len(files)), "copy": str(place), "time": original.stat().st_mtime}
+                (target / place).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(original, target / place)  # with its old time, a purge by age would take it at once
+            files[str(path)] = files[str(original)]  # a link may lead elsewhere later
+        without = shutil.ignore_patterns("__pycache__")
+        shutil.copytree(PACKAGE, target / PACKAGE.name, ignore=without, copy_function=shutil.copy, dirs_exist_ok=True)
+        write_json(target / HOOK_FOLDER / INDEX, {"format": 1, "project": os.getcwd(), "files": files})
+        for path in target.iterdir():
+            access.restrict_tree(path)
+        for original in map(Path.resolve, self.frozen):
+            if not _is_shared(original, access.gid):
+                (target / _place_of(original)).chmod(0o600)
+        if not access:
+            target.chmod(folder_mode)
+        access.restrict(target)
+
+    def report(self) -> Iterator[str]:
+        """The lines that say what is frozen, and what is not."""
+        code = [path for path in self.frozen if path.suffix == ".py"]
+        settings = [path for path in self.frozen if path.suffix != ".py"]
+        yield f"  frozen        hpctrain, and your Python files: {listed(code)}"
+        yield f"  frozen        settings, up to {_LIMITS}: {listed(settings)}"
+        yield "  not frozen    installed packages, data and hidden folders"
+        for reason, paths in self._left_out.items():
+            if paths:
+                yield f"  not frozen    {reason}: {listed(paths)}"
 
 
-def _python_files(target: Path) -> Iterator[Path]:
-    """Paths relative to the working directory."""
-    listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", "*.py"]
-    try:
-        done = subprocess.run(listing, capture_output=True, check=True)
-        listed = [Path(os.fsdecode(name)) for name in done.stdout.split(b"\0") if name]
-        environments = set(filter(_is_environment, {folder for path in listed for folder in path.parents[:-1]}))
-        found = [path for path in listed if environments.isdisjoint(path.parents) and not _is_snapshot(path)]
-    except (OSError, subprocess.CalledProcessError):  # no git, or no repository
-        found = list(_own_files())
-    yield from (path for path in found if path.is_file() and not path.absolute().is_relative_to(target.absolute()))
+def _place_of(original: Path) -> Path:
+    if original.is_relative_to(Path.cwd()):
+        return original.relative_to(Path.cwd())
+    return ".outside" / original.relative_to("/")
 
 
-def _own_files() -> Iterator[Path]:
-    """The Python files outside of hidden folders, environments and older snapshots, none of which is searched."""
-    for root, folders, names in os.walk("."):
-        visible = [name for name in folders if not name.startswith(".") and name != "runs"]
-        folders[:] = [name for name in visible if not _is_environment(Path(root, name))]
-        yield from (Path(root, name) for name in names if name.endswith(".py"))
+def _is_shared(file: Path, gid: int) -> bool:
+    """Whether all users can read it, or the run's group. Often only a folder above it keeps them out."""
+    for path in (file, *file.parents):
+        status = path.stat()
+        rights = stat.S_IRWXG if status.st_gid == gid else stat.S_IRWXO
+        needed = 0o444 if path == file else 0o111
+        if not status.st_mode & rights & needed:
+            return False
+    return True
 
 
-def _is_snapshot(path: Path) -> bool:
-    return path.parts[0] == "runs" and "code" in path.parts
-
-
-def _is_environment(folder: Path) -> bool:
-    """Whether it is a virtual or conda environment."""
-    return any(os.path.exists(folder / name) for name in ("pyvenv.cfg", "conda-meta"))
+def _ignored_by_git(files: Sequence[Path]) -> Iterator[Path]:
+    """Their real paths. The nearest repository decides, since an outer one often ignores a nested one."""
+    originals = [file.resolve() for file in files]
+    folders = {folder for file in originals for folder in file.parents}
+    for repository in sorted((folder for folder in folders if os.path.exists(folder / ".git")), reverse=True):
+        names = b"\0".join(bytes(file) for file in originals if file.is_relative_to(repository))
+        originals = [file for file in originals if not file.is_relative_to(repository)]
+        with suppress(OSError):  # no git
+            command = ["git", "check-ignore", "-z", "--stdin"]
+            done = subprocess.run(command, input=names, cwd=repository, capture_output=True, check=False)
+            yield from map(Path, os.fsdecode(done.stdout).split("\0")[:-1])

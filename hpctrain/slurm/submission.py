@@ -13,14 +13,18 @@ from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.slurm import queue
 from hpctrain.slurm.chain import ChainProgress, submit_rest
 from hpctrain.slurm.follow import follow, screen_for
+from hpctrain.slurm.later_edits import write_record
 from hpctrain.slurm.options import effective_options, sbatch_arguments
+from hpctrain.slurm.project_files import ProjectFiles
 from hpctrain.slurm.resources import SlurmResources
-from hpctrain.slurm.script import chain_file, code_dir, job_dir
+from hpctrain.slurm.script import chain_file, code_dir, job_dir, record_file
 from hpctrain.slurm.site import Site
-from hpctrain.slurm.snapshot import take_snapshot
+from hpctrain.slurm.snapshot import CodeSnapshot
 
 
-def enqueue(batch: SlurmResources, site: Site, script: str) -> tuple[list[queue.JobId], Path]:
+def enqueue(
+    batch: SlurmResources, site: Site, script: str, project: ProjectFiles | None = None
+) -> tuple[list[queue.JobId], Path]:
     """Put the job into the queue; returns it with the other jobs of its chain, and its log."""
     options = sbatch_arguments(batch, site)
     if obstacle := queue.why_not_now(script, options):
@@ -37,21 +41,28 @@ def enqueue(batch: SlurmResources, site: Site, script: str) -> tuple[list[queue.
             f"the folder of the log, {log.parent}, cannot be created: {error.strerror}; set scratch in the site "
             "profile to a folder that you can write, or submit from one"
         ) from None
+    snapshot = None
+    if project and batch.snapshot:
+        snapshot = CodeSnapshot(project, follows_other_job=bool(batch.dependency))
     is_held = batch.snapshot or batch.chain > 0
     job = queue.submit(script, options, hold=is_held)
     directory = job_dir(batch, site, job.number)
-    jobs = _complete_held_job(job, batch, site) if is_held else [job]
+    if project:
+        _record_unfrozen(record_file(batch, site, job.number), batch, project, snapshot)
+    jobs = _complete_held_job(job, batch, site, snapshot) if is_held else [job]
     log = log.with_name(log.name.replace("%j", job.number).replace("%A", job.number))
     say(f"\nsubmitted as job {job}\n  run directory {directory}\n  log           {log}")
     if jobs[1:]:
         say(f"  continued by  {' '.join(later.number for later in jobs[1:])}")
         say(f"  to wait for   the complete run: --dependency=afterok:{jobs[-1].number}")
+    if snapshot:
+        say("\n".join([f"  snapshot      {code_dir(directory, batch.submission)}", *snapshot.report()]))
     return jobs, log
 
 
-def submit_and_follow(batch: SlurmResources, site: Site, script: str, follows: bool) -> int:
+def submit_and_follow(batch: SlurmResources, site: Site, script: str, project: ProjectFiles, follows: bool) -> int:
     """Returns 0, or with `follows` the exit code of the job."""
-    jobs, log = enqueue(batch, site, script)
+    jobs, log = enqueue(batch, site, script, project)
     job = jobs[0]
     if follows:
         run_dir = RunDir(job_dir(batch, site, job.number))
@@ -65,12 +76,14 @@ def submit_and_follow(batch: SlurmResources, site: Site, script: str, follows: b
     return 0
 
 
-def _complete_held_job(job: queue.JobId, batch: SlurmResources, site: Site) -> list[queue.JobId]:
+def _complete_held_job(
+    job: queue.JobId, batch: SlurmResources, site: Site, snapshot: CodeSnapshot | None
+) -> list[queue.JobId]:
     """Do what needs the number of the job, and release it. Returns it with the other jobs of its chain."""
     jobs = [job]
     try:
-        if batch.snapshot:
-            _take_snapshot(code_dir(job_dir(batch, site, job.number)), batch)
+        if snapshot:
+            _take_snapshot(snapshot, code_dir(job_dir(batch, site, job.number), batch.submission), batch)
         if batch.chain:
             for later in submit_rest(job, batch, site):
                 jobs.append(later)
@@ -88,10 +101,24 @@ def _complete_held_job(job: queue.JobId, batch: SlurmResources, site: Site) -> l
     return jobs
 
 
-def _take_snapshot(target: Path, batch: SlurmResources) -> None:
-    script = batch.script.target if batch.script and not batch.script.is_module else ""
+def _record_unfrozen(record: Path, batch: SlurmResources, project: ProjectFiles, snapshot: CodeSnapshot | None) -> None:
+    unwatched = set(snapshot.frozen if snapshot else ())
+    if batch.job_text is not None:
+        unwatched.update(project.programs)
+    for path in set(project.files).difference(project.named):
+        if path.suffix == ".json" and project.looks_like_output(path):  # other jobs keep writing these
+            unwatched.add(path)
+    files = [path for path in project.files if path not in unwatched]
     try:
-        take_snapshot(target, batch.job, script, batch.access)
+        if files:
+            write_record(record, files, set(filter(project.may_be_written, files)))
+    except OSError as error:
+        _warn(f"the job will not notice later edits, because {record} cannot be written: {error.strerror}")
+
+
+def _take_snapshot(snapshot: CodeSnapshot, target: Path, batch: SlurmResources) -> None:
+    try:
+        snapshot.take(target, batch.access)
     except OSError as error:
         raise EnvironmentProblem(f"cannot copy the code to {target}: {error}") from error
 

@@ -158,6 +158,7 @@ FEATURES = {
         (
             "slurm/test_submit.py::test_a_job_that_is_followed_gives_its_exit_code",
             "slurm/test_submit_script.py::test_a_script_runs_from_a_snapshot",
+            "slurm/test_edited_project.py::test_a_hydra_project_is_edited_requeued_and_submitted_again",
             "slurm/test_submit_sweep.py::test_a_job_is_swept_on_one_node",
             "slurm/test_step_gpus.py::test_each_rank_has_a_gpu_of_its_own[gpus-srun]",
             f"{FIRST_DAY}::test_the_host_has_no_torch_and_nobody_has_mpi",

@@ -107,7 +107,13 @@ NAMING_STRATEGIES = {f"hpctrain.{name}" for name in ("job.strategies", "costs.st
 KINDS = {*get_args(Task.model_fields["kind"].annotation)} - {""}
 TABLE_OF_KINDS = "hpctrain.train.tasks.kinds"
 OTHER_MEANINGS = {"all_reduce", "central", "gossip"}  # that these names have too
-WITHOUT_TEXT_OF_USERS = {"hpctrain.doctor.mpi_probe", "hpctrain.job.composition_table", "hpctrain.compat.horovod.keras"}
+SNAPSHOT_HOOK = "hpctrain.slurm.snapshot_hook"  # runs before hpctrain can be imported
+WITHOUT_TEXT_OF_USERS = {
+    SNAPSHOT_HOOK,
+    "hpctrain.doctor.mpi_probe",
+    "hpctrain.job.composition_table",
+    "hpctrain.compat.horovod.keras",
+}
 ADAPTERS = ("hpctrain.parallel.adapters.", "hpctrain.nn_adapter.")
 WORDS_WITHOUT_MEANING = {"util", "utils", "helper", "helpers", "common", "misc"}
 OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
@@ -219,7 +225,7 @@ def environment_is_read_in_one_file(codebase: Codebase) -> Iterator[str]:
     """Environment variables are read and set in `launch/environment.py` alone."""
     names = {"environ", "environb", "getenv", "putenv", "unsetenv"}
     for module in codebase.modules:
-        if module.name == ENVIRONMENT_FILE:
+        if module.name in (ENVIRONMENT_FILE, SNAPSHOT_HOOK):
             continue
         yield from (
             f"{module.name}:{found.line}: {found.target} belongs in {ENVIRONMENT_FILE}"

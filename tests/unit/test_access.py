@@ -19,7 +19,9 @@ from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.trust import notes_on_access
 from hpctrain.security.access import Access
 from hpctrain.services.stage.stage import Roots, stage
-from hpctrain.slurm.snapshot import take_snapshot
+from hpctrain.slurm.project_files import ProjectFiles
+from hpctrain.slurm.resources import SlurmResources
+from hpctrain.slurm.snapshot import CodeSnapshot
 from hpctrain.supervise.launch import _lines_before_python
 
 STRANGER = 65534
@@ -84,7 +86,7 @@ def test_an_earlier_run_becomes_private_but_not_what_it_links_to():
 
 def test_new_folders_and_snapshots_of_code_are_private():
     run_dir = RunDir.open(Run(private=True))
-    take_snapshot(run_dir.path / "code", "", access=Access(private=True))
+    CodeSnapshot(ProjectFiles(SlurmResources())).take(run_dir.path / "code", Access(private=True))
     assert modes("runs") == {0o700, 0o600}
 
 

@@ -55,7 +55,7 @@ def waits_before(rename):
     return late
 
 
-if BESIDE and MOMENTS and "hpctrain.supervise" not in sys.orig_argv:
+if BESIDE and MOMENTS and {"hpctrain.supervise", "hpctrain.slurm.later_edits"}.isdisjoint(sys.orig_argv):
     if f"{START}:start" in MOMENTS:
         wait_at(f"{START}:start")
     os.rename, os.replace = waits_before(os.rename), waits_before(os.replace)

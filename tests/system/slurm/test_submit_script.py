@@ -37,7 +37,7 @@ def test_a_script_runs_from_a_snapshot(
     assert done.returncode == 0
     (run_dir,) = tmp_path.glob("runs/rain/slurm-*[0-9]")
     assert json.loads((run_dir / "arguments.json").read_text()) == TEXTS
-    assert json.loads((run_dir / "job.json").read_text())["origin"]["script"][0] == f"{run_dir}/code/src/rain.py"
+    assert json.loads((run_dir / "job.json").read_text())["origin"]["script"][0] == f"{tmp_path}/src/rain.py"
     assert summary(run_dir)["final"]["weight"] == pytest.approx(WEIGHT)
     assert "step 14/20" in done.stdout
     assert not (tmp_path / "own").exists()

@@ -21,7 +21,9 @@ cat >script-$number; echo "$@" >options-$number; echo $number""",
     "squeue": "cat dependencies 2>/dev/null",
     "sacct": "cat accounting 2>/dev/null",
     "scancel": 'echo "$@" >>cancelled',
-    "host": 'echo "$SLURM_RESTART_COUNT ${@: -1}" >>starts; eval "$SUPERVISOR"',
+    "host": """[ "$2" = hpctrain.slurm.later_edits ] && exit
+echo "$SLURM_RESTART_COUNT ${@: -1}" >>starts; eval "$SUPERVISOR"
+""",
 }
 FILE = Path("runs/digits_cnn/.chain-11")
 

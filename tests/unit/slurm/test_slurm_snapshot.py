@@ -1,72 +1,225 @@
+"""Jobs whose project is edited while they wait, with a stand-in for Slurm."""
+
 from __future__ import annotations
 
+import os
+import shutil
 import subprocess
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from hpctrain.slurm.snapshot import take_snapshot
+from hpctrain.security.access import Access
+from hpctrain.slurm import project_files, snapshot
+from hpctrain.slurm.later_edits import name_edits
+from hpctrain.slurm.project_files import ProjectFiles
+from hpctrain.slurm.resources import SlurmResources
+from hpctrain.slurm.snapshot import CodeSnapshot
+from hpctrain.submit import main
+
+OLD = "VALUE = 'old'\n"
+CODE = Path("runs/train/slurm-12/code")
+RECORD = Path("runs/train/.submitted-12")
 
 
-@pytest.fixture
-def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    files = {
-        "model.py": "x = 1",
-        "lib/layers.py": "",
-        "data.npz": "",
-        "secret.env": "",
-        "runs/old/slurm-1/code/model.py": "",
-        ".hidden/tool.py": "",
-        "env/pyvenv.cfg": "",
-        "env/lib/site.py": "",
-        "conda/conda-meta/history": "",
-        "conda/lib/os.py": "",
-        "jobs/small.toml": "[run]",
-    }
-    for name, text in files.items():
-        path = tmp_path / "project" / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text)
+@pytest.fixture(autouse=True)
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "project").mkdir()
     monkeypatch.chdir(tmp_path / "project")
-    return tmp_path / "project"
+    for name, text in {"sbatch": "cat >../script; echo 12", "scontrol": "", "sinfo": "", "scancel": ""}.items():
+        write(f"../bin/{name}", text=f"#!/bin/sh\n{text}\n")
+        Path("../bin", name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"), prepend=os.pathsep)
+    monkeypatch.setattr(sys, "path", [folder for folder in sys.path if "/lib" in folder])  # without the tests
+    # Two files stand for the package, which takes long to copy.
+    write("../hpctrain/version.py")
+    write("../hpctrain/slurm/snapshot_hook.py", text=(snapshot.PACKAGE / "slurm/snapshot_hook.py").read_text())
+    monkeypatch.setattr(snapshot, "PACKAGE", tmp_path / "hpctrain")
+    write("train.py")
 
 
-def own_files(code: Path) -> list[str]:
-    """Of the snapshot, without hpctrain's."""
-    found = (path.relative_to(code) for path in code.rglob("*") if path.is_file())
-    return sorted(str(path) for path in found if path.parts[0] != "hpctrain")
+def write(*names: str, text: str = OLD) -> None:
+    for name in names:
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
 
 
-def test_code_hpctrain_and_the_job_file_are_copied(project: Path) -> None:
-    code = project / "runs/new/slurm-2/code"
-    take_snapshot(code, "jobs/small.toml")
-    assert own_files(code) == ["lib/layers.py", "model.py", "small.toml"]
-    assert (code / "hpctrain/slurm/train.sbatch.in").exists()
-    assert (code / "hpctrain/data/digits.npz").exists()
-    assert not list(code.rglob("__pycache__"))
-    (project / "model.py").write_text("x = 2")
-    assert (code / "model.py").read_text() == "x = 1"
+def edit(*names: str) -> None:
+    write(*names, text="VALUE = 'new'\n")
 
 
-def test_what_git_ignores_is_left_out(project: Path) -> None:
-    subprocess.run(["git", "init", "-q"], check=True)
-    (project / ".gitignore").write_text("runs/\nenv/\n.hidden/\nlib/\n")
-    take_snapshot(project / "runs/code", "")
-    assert own_files(project / "runs/code") == ["model.py"]
+def submit(*options: str, arguments: tuple[str, ...] = ()) -> None:
+    assert main([*options, "--", "train.py", *arguments]) == 0
 
 
-def test_environments_and_older_snapshots_are_left_out_although_git_does_not_ignore_them(project: Path) -> None:
-    subprocess.run(["git", "init", "-q"], check=True)
-    take_snapshot(project / "code", "")
-    assert own_files(project / "code") == [".hidden/tool.py", "lib/layers.py", "model.py"]
+def rank(*words: str, code: Path = CODE, path: str = "") -> list[str]:
+    """The words that Python prints when it is started as a rank, with this PYTHONPATH."""
+    command = [sys.executable, code.absolute() / ".python/sitecustomize.py", *words]
+    return subprocess.check_output(command, env={"PYTHONPATH": path}, text=True).split()
 
 
-def test_a_target_inside_of_the_project_is_not_copied_into_itself(project: Path) -> None:
-    take_snapshot(project / "code", "")
-    assert own_files(project / "code") == ["lib/layers.py", "model.py"]
+def copies(code: Path = CODE) -> set[str]:
+    files = (path.relative_to(code) for path in code.rglob("*") if path.is_file())
+    return {str(path) for path in files if path.parts[0] not in ("hpctrain", ".python")}
 
 
-def test_a_snapshot_replaces_none(project: Path) -> None:
-    take_snapshot(project / "code", "")
-    with pytest.raises(FileExistsError):
-        take_snapshot(project / "code", "")
+def test_modules_are_frozen_however_they_are_found(tmp_path, monkeypatch):
+    modules = ["beside.py", "src/package/__init__.py", "../inserted/by_script.py", "../shared/by_link.py"]
+    modules += ["../setup/by_setup.py", "../editable/by_pth.py", "../mapped/by_finder.py"]
+    write(*modules)
+    Path("link").symlink_to("../shared")
+    sys.path.append(str(tmp_path / "editable"))
+    finder = SimpleNamespace(MAPPING={"by_finder": str(tmp_path / "mapped/by_finder")})
+    monkeypatch.setitem(sys.modules, "__editable___mapped_finder", finder)
+    write("site.toml", text='setup = ["export PYTHONPATH=$PWD/../setup:$PYTHONPATH"]')
+    script = """import importlib, sys
+sys.path.insert(0, "../inserted")
+for name in "beside package by_script link.by_link by_setup by_pth by_finder".split():
+    print(importlib.import_module(name).VALUE)
+"""
+    write("train.py", text=script)
+    submit("--snapshot", "--site", "site.toml")
+    edit("train.py", *modules)
+    subprocess.run([sys.executable, "-m", "py_compile", "beside.py"], check=True)
+    path = "src:../setup:../editable:../mapped"
+    assert rank("-u", "train.py", path=path) == ["old"] * 7
+    assert subprocess.check_output([sys.executable, "-c", "import beside; print(beside.VALUE)"]) == b"new\n"
+    shutil.rmtree("src")
+    for name in ("train.py", "beside.py", "link"):
+        os.remove(name)
+    assert rank("-m", "train", path=path) == ["old"] * 7
+
+
+def test_named_settings_are_frozen_outside_the_project():
+    names = ("../a.yaml", "../b c.json", "../d.txt", "../hydra/e.yaml", "conf/logs/f.yaml")
+    write(*names)
+    write("train.py", text="import sys\nfor name in sys.argv[1:]: print(open(name).read()[9:12])")
+    submit("--snapshot", arguments=("--config=../a.yaml", "+key=../b c.json", "@../d.txt", "--config-dir", "../hydra"))
+    edit(*names)
+    assert rank("train.py", *names) == ["old"] * 5
+
+
+def test_paths_children_and_the_users_sitecustomize_are_as_without_a_snapshot():
+    script = """import inspect, multiprocessing, os, pathlib, pickle, shutil, subprocess, sys
+def child(): print("old", flush=True)
+if __name__ == "__main__":
+    here = pathlib.Path(__file__).resolve().parent
+    shutil.copy2(here / "data.csv", here / "output.csv", follow_symlinks=False)
+    print(__file__, sys.argv, sys.orig_argv, sys.path[0], sys.custom, open("a.yaml").name, inspect.getsource(child))
+    print(pickle.loads(pickle.dumps([open, os.stat])) == [open, os.stat], shutil.rmtree.avoids_symlink_attacks)
+    sys.stdout.flush()
+    subprocess.run([sys.executable, "tool.py"])
+    multiprocessing.get_context("spawn").Process(target=child).start()
+"""
+    write("train.py", text=script)
+    write("tool.py", text="print('old')")
+    write("../site/sitecustomize.py", text="import sys; sys.custom = 1")
+    write("a.yaml", "data.csv")
+    expected = subprocess.check_output([sys.executable, "train.py", "x"], env={"PYTHONPATH": "../site"}, text=True)
+    submit("--snapshot")
+    edit("train.py", "tool.py", "data.csv")
+    assert rank("train.py", "x", path="../site") == expected.split()
+    assert "new" in Path("output.csv").read_text()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "Path('a/count.json').write_text('2')",
+        "Path('draft').write_text('2'); os.replace('draft', 'a/count.json')",
+        "shutil.rmtree('a'); assert not os.path.exists('a'); os.mkdir('a'); os.system('echo 2 >a/count.json')",
+    ],
+)
+def test_the_next_start_reads_what_the_job_has_written(change):
+    write("a/count.json", text="1")
+    submit("--snapshot")
+    rank("-c", f"import os, shutil; from pathlib import Path; {change}")
+    assert rank("-c", "print(open('a/count.json').read())") == ["2"]
+    assert (CODE / "a/count.json").read_text() == "1"
+
+
+def test_a_change_by_another_program_is_noted_once(capfd):
+    write("count.json", text="1")
+    submit("--snapshot")
+    rank("-c", "import os; os.utime('count.json', (2**32, 2**32)); open('count.json'); open('count.json')")
+    assert capfd.readouterr().err.count("'count.json' has just changed") == 1
+
+
+@pytest.mark.parametrize("purged", ["train.py", ".python/frozen.json"])
+def test_a_damaged_snapshot_does_not_run_the_original(purged):
+    submit("--snapshot")
+    (CODE / purged).unlink()
+    with pytest.raises(subprocess.CalledProcessError):
+        rank("train.py")
+
+
+def test_submit_says_what_is_not_frozen_and_the_job_names_its_edits(capsys):
+    write("nested/a.py", "local.py", "secrets.yaml", "results.json", "model/config.json", "model/a.safetensors")
+    write("env/pyvenv.cfg", "env/a.py", "conda/conda-meta/history", "conda/a.py", "base.yaml")
+    write("large.yaml", text="#" * (2**20 + 1))
+    write(".gitignore", text="local.py\nnested/\n")
+    for folder in (".", "nested"):
+        subprocess.run(["git", "init", "-q", folder], check=True)
+    submit("--snapshot")
+    assert copies() == {"train.py", "nested/a.py", "base.yaml"}
+    said = capsys.readouterr().out
+    assert "Python files: train.py, nested/a.py\n" in said
+    assert "1 MiB each and 64 MiB in all: base.yaml\n" in said
+    for line in ("git: local.py", "secret: secrets.yaml", "large: large.yaml", "data: results.json, model/config.json"):
+        assert line in said
+    edit("train.py", "local.py", "large.yaml")
+    name_edits(RECORD)
+    assert "since the submission: large.yaml, local.py. " in capsys.readouterr().err
+
+
+def test_each_submission_has_its_own_snapshot_without_the_earlier_ones():
+    write("trial/code/hpctrain/version.py", "trial/code/train.py")  # as 0.4.0 has left it
+    for number in (2, 3):
+        write("train.py", text=f"print({number})")
+        submit("--snapshot", "run.dir=trial")
+        assert f"/code/submission-{number}" in Path("../script").read_text()
+        assert copies(Path(f"trial/code/submission-{number}")) == {"train.py"}
+    assert rank("train.py", code=Path("trial/code/submission-2")) == ["2"]
+
+
+@pytest.mark.parametrize("access", [Access(), Access(group=str(os.getegid()))])
+def test_no_file_becomes_more_readable(access):
+    write("closed/database.yaml", "database.yaml")
+    Path("closed").chmod(0o700)
+    Path("database.yaml").chmod(0o600)
+    CodeSnapshot(ProjectFiles(SlurmResources())).take(CODE, access)
+    assert [path.stat().st_mode & 0o777 for path in CODE.rglob("database.yaml")] == [0o600, 0o600]
+
+
+def test_data_do_not_use_up_the_search(monkeypatch):
+    monkeypatch.setattr(project_files, "_MOST_FOLDERS", 20)
+    write("src/a/b/c/deep.py", *(f"data/{number}/label.json" for number in range(50)))
+    Path("src/loop").symlink_to("..")
+    project = ProjectFiles(SlurmResources())
+    assert Path("src/a/b/c/deep.py").absolute() in project.files
+    assert len(project.files) < 20
+    assert set(project.unsearched) == {Path("data").absolute()}
+
+
+def test_without_a_snapshot_a_job_names_edits_but_not_its_own_files(capsys):
+    write("touched.py", "removed.py", "base.yaml", "../named.json", "count.json", "state.yaml", "hosts.yaml")
+    write("site.toml", text='setup = ["hostname >$PWD/hosts.yaml"]')
+    submit("--site", "site.toml", arguments=("--with", "../named.json"))
+    capsys.readouterr()
+    os.utime("touched.py", (1, 1))
+    edit("hosts.yaml")
+    name_edits(RECORD)
+    assert capsys.readouterr().err == ""
+    edit("base.yaml", "../named.json", "count.json", "state.yaml")
+    os.remove("removed.py")
+    name_edits(RECORD)
+    assert f"submission: {Path('../named.json').resolve()}, base.yaml, removed.py. " in capsys.readouterr().err
+
+
+def test_a_record_of_format_1_is_read(capsys):
+    entry = '{"stamp": [14, 1, 1], "checksum": 7, "may_be_output": false}'
+    write(str(RECORD), text=f'{{"format": 1, "files": {{"train.py": {entry}}}}}')
+    name_edits(RECORD)
+    assert "submission: train.py. " in capsys.readouterr().err

@@ -91,6 +91,14 @@ def test_the_script_that_is_shown_is_submitted(slurm: object, capsys: pytest.Cap
     assert Path("runs/digits_cnn").is_dir()  # Slurm would not make it, and the job would have no log
 
 
+def test_a_terminal_gets_the_script_only_in_a_dry_run(slurm, capsys, monkeypatch) -> None:
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    assert main([]) == 0
+    assert capsys.readouterr().out.startswith("\nsubmitted as job 12")
+    assert main(["--dry-run"]) == 0
+    assert "#SBATCH" in capsys.readouterr().out
+
+
 def test_following_ends_with_the_exit_code_of_the_job(
     slurm: Callable[..., Path], capsys: pytest.CaptureFixture
 ) -> None:

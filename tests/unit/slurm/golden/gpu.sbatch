@@ -40,6 +40,8 @@ else
     run_dir=$job_dir
     job=$SLURM_JOB_ID
 fi
+# Here submit has recorded the job's code and settings, so that each start can name later edits.
+submitted_files=$(realpath -m -- "${own_dir%/*}/.submitted-${own_dir##*-}" 2>/dev/null)
 
 # A cancelled job is over, and Slurm itself requeues a preempted one. At the time limit the job cannot wait for its
 # ranks to save: Slurm may kill this shell together with them.
@@ -102,6 +104,7 @@ start_supervisor() {
     launcher=(srun --mpi=pmix --wait=30 ${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK})
     ranks=${SLURM_NTASKS:-$((SLURM_JOB_NUM_NODES * ${SLURM_NTASKS_PER_NODE:-1}))}
     supervisor=(python -m hpctrain.supervise --ranks "$ranks" --launcher "$(quote "${launcher[@]}")" --python python)
+    [ ! -e "$submitted_files" ] || "${supervisor[0]}" -m hpctrain.slurm.later_edits "$submitted_files"
     exec "${supervisor[@]}" "$@"
 }
 
@@ -116,4 +119,5 @@ code=$?
 
 [ $code -eq 75 ] && requeue_if_due
 [ $code -eq 0 ] && [ -z "$decided" ] && rm -f -- "$requeues"
+[ $code -eq 0 ] && [ -z "$decided$SLURM_ARRAY_TASK_ID" ] && rm -f -- "$submitted_files"{,.started}
 exit $code

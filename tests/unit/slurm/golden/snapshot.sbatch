@@ -17,7 +17,7 @@ set +eup
 unset TMOUT
 
 unset HPCTRAIN_JOB_TEXT # of another job, from which this one may have been submitted
-set -- run.name=a "$@"
+set -- /tmp/wt/snapshot/jobs/digits_cnn.toml run.name=a "$@"
 
 # The directory of this job, the same after each restart. The elements of an array have their own below it, and %a in a
 # setting is the number of the element.
@@ -37,8 +37,9 @@ else
     run_dir=$job_dir
     job=$SLURM_JOB_ID
 fi
-code_snapshot=$(realpath -- "$job_dir/code") # as it was when the job was submitted
-set -- "$code_snapshot"/digits_cnn.toml "$@"
+code_snapshot=$(realpath -e -- "$job_dir/code") || exit 2 # as it was when the job was submitted
+# Here submit has recorded the job's code and settings, so that each start can name later edits.
+submitted_files=$(realpath -m -- "${own_dir%/*}/.submitted-${own_dir##*-}" 2>/dev/null)
 
 # A cancelled job is over, and Slurm itself requeues a preempted one. At the time limit the job cannot wait for its
 # ranks to save: Slurm may kill this shell together with them.
@@ -97,7 +98,7 @@ start_supervisor() {
     # A variable of the submitting shell, for tests with more ranks than cores, would keep all ranks on one node.
     [ "$PRTE_MCA_rmaps_default_mapping_policy" != :oversubscribe ] || unset PRTE_MCA_rmaps_default_mapping_policy
     export PATH=/home/ada/.venv/bin:$PATH # the Python that has checked this job, and its mpirun
-    export PYTHONPATH=$code_snapshot${PYTHONPATH:+:$PYTHONPATH}
+    export PYTHONPATH=$code_snapshot/.python${PYTHONPATH:+:$PYTHONPATH}
     unset HPCTRAIN_JOB_HAS_GPUS # of another job, from which this one may have been submitted
     # Ranks get this environment, also after sbatch --export=NONE. Slurm's commands mean this cluster.
     export SLURM_EXPORT_ENV=ALL
@@ -105,7 +106,8 @@ start_supervisor() {
     launcher=(mpirun --bind-to none)
     command -v mpirun >/dev/null || launcher=(srun --wait=30 ${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK}) # without MPI, torch connects the ranks
     ranks=${SLURM_NTASKS:-$((SLURM_JOB_NUM_NODES * ${SLURM_NTASKS_PER_NODE:-1}))}
-    supervisor=(python -P -m hpctrain.supervise --ranks "$ranks" --launcher "$(quote "${launcher[@]}")" --python 'python -P')
+    supervisor=(python -m hpctrain.supervise --ranks "$ranks" --launcher "$(quote "${launcher[@]}")" --python "$(quote python "$code_snapshot/.python/sitecustomize.py")")
+    [ ! -e "$submitted_files" ] || "${supervisor[0]}" -m hpctrain.slurm.later_edits "$submitted_files"
     exec "${supervisor[@]}" "$@"
 }
 
@@ -120,4 +122,5 @@ code=$?
 
 [ $code -eq 75 ] && requeue_if_due
 [ $code -eq 0 ] && [ -z "$decided" ] && rm -f -- "$requeues"
+[ $code -eq 0 ] && [ -z "$decided$SLURM_ARRAY_TASK_ID" ] && rm -f -- "$submitted_files"{,.started}
 exit $code

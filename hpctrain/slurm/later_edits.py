@@ -1,0 +1,81 @@
+"""`python -m hpctrain.slurm.later_edits RECORD`: a starting job names the files that changed since its submission."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import zlib
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from hpctrain.base.printable import say
+from hpctrain.base.whole_file import read_json_object, whole_file
+
+MAX_FILE_BYTES = 2**20
+_MOST_CHECKSUMS = 500  # further files count as changed if their time has
+_MOST_LISTED = 10
+
+
+def write_record(record: Path, files: Sequence[Path], possible_outputs: Collection[Path]) -> None:
+    """`possible_outputs` are compared only until the job has started. Raises OSError."""
+    entries = {}
+    for place, path in enumerate(files):
+        checksum = _checksum(path) if place < _MOST_CHECKSUMS else None
+        entries[str(path)] = {"stamp": _stamp(path), "checksum": checksum, "may_be_output": path in possible_outputs}
+    with whole_file(record) as file:
+        os.fchmod(file.fileno(), 0o600)  # a checksum would let others test guesses of a password
+        file.write(json.dumps({"format": 1, "files": entries}).encode())
+
+
+def name_edits(record: Path) -> None:
+    """Print a warning if files have changed. It searches no folder."""
+    started = record.with_suffix(".started")
+    try:
+        started.touch(0o600, exist_ok=False)
+        has_run = False
+    except OSError:
+        has_run = True
+    changed = []
+    for name, entry in (read_json_object(record) or {}).get("files", {}).items():
+        path = Path(name)
+        if (has_run and entry["may_be_output"]) or _stamp(path) == entry["stamp"]:
+            continue
+        if entry["checksum"] is None or _checksum(path) != entry["checksum"]:
+            changed.append(path)
+    if changed:
+        say(
+            f"hpctrain: warning: changed or removed since the submission: {listed(changed)}. The job uses these files "
+            "as they are now, because no --snapshot has frozen them",
+            file=sys.stderr,
+        )
+
+
+def listed(paths: Sequence[Path]) -> str:
+    """The first of these paths, and the number of the others."""
+    names = [str(path).removeprefix(f"{Path.cwd()}/") for path in dict.fromkeys(paths)]
+    text = ", ".join(names[:_MOST_LISTED]) or "none"
+    if len(names) > _MOST_LISTED:
+        text += f" and {len(names) - _MOST_LISTED} more"
+    return text
+
+
+def _stamp(path: Path) -> list[int]:
+    with suppress(OSError):
+        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)  # NFS asks its server only when a file is opened
+        status = os.fstat(descriptor)
+        os.close(descriptor)
+        return [status.st_size, status.st_mtime_ns, status.st_ctime_ns]
+    return []
+
+
+def _checksum(path: Path) -> int | None:
+    with suppress(OSError):
+        if path.stat().st_size <= MAX_FILE_BYTES:
+            return zlib.crc32(path.read_bytes())
+    return None
+
+
+if __name__ == "__main__":
+    name_edits(Path(sys.argv[1]))

@@ -1,0 +1,213 @@
+"""The `sitecustomize` of a code snapshot: when Python reads a frozen file, it gets the content of the copy.
+
+All paths stay those of the project, so it does not matter how a module or a file of settings is found. Running the
+copy itself would move every output and data set that a script finds by `__file__`, and miss absolute paths. Mounts need
+rights that many clusters deny, and an audit hook cannot redirect.
+
+Every Python that the job starts loads this file, so it imports only the standard library.
+"""
+
+from __future__ import annotations
+
+import _imp
+import _io
+import builtins
+import io
+import json
+import os
+import posix
+import sys
+import time
+import tokenize
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial, update_wrapper
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import CodeType, ModuleType
+from typing import Any
+
+HOOK_FOLDER, INDEX, WRITTEN = ".python", "frozen.json", "written-files"
+_HERE = os.path.dirname(__file__)
+_SNAPSHOT = os.path.dirname(_HERE)
+_RUN_SCRIPT = ("-c", "import sitecustomize; sitecustomize.run_script()")
+_PLACE_OF_OPENER = 7  # among the arguments of open
+_open, _stat, _listdir, _get_code = os.open, os.stat, os.listdir, SourceFileLoader.get_code
+
+
+class FrozenFiles:
+    """Python's file functions for a snapshot. A file that the job changes is an output, and no longer frozen."""
+
+    def __init__(self, files: dict[str, dict[str, Any]]) -> None:
+        self._files = files
+        self._start_time = time.time()
+        self._files_below: dict[str, list[str]] = {}  # for each frozen file, and each folder above it
+        for file in files:
+            path = file
+            while os.path.basename(path):
+                self._files_below.setdefault(path, []).append(file)
+                path = os.path.dirname(path)
+        self._names = {"", ".", "..", *map(os.path.basename, self._files_below)}
+
+    def _key(self, path: Any) -> str:
+        """The path as the index would have it. Files of data are told by their names, without a system call."""
+        with suppress(TypeError, ValueError, OSError):  # a descriptor, or a path that the original function refuses
+            text = os.fsdecode(path)
+            if text and os.path.basename(text) in self._names:
+                if ".." not in text and os.path.abspath(text) in self._files_below:
+                    return os.path.abspath(text)
+                return os.path.realpath(text)
+        return ""
+
+    def _frozen_below(self, key: str) -> list[str]:
+        if key not in self._files_below:
+            return []
+        written = set(_listdir(f"{_HERE}/{WRITTEN}"))  # unlike a look-up, a listing is fresh on NFS
+        return [file for file in self._files_below[key] if self._files[file]["id"] not in written]
+
+    def copy_of(self, path: Any) -> str:
+        """The path of the copy; empty unless the file is frozen."""
+        key = self._key(path)
+        if key in self._files and self._frozen_below(key):
+            return f"{_SNAPSHOT}/{self._files[key]['copy']}"
+        return ""
+
+    def _release(self, path: Any) -> None:
+        for file in self._frozen_below(self._key(path)):
+            os.close(_open(f"{_HERE}/{WRITTEN}/{self._files[file]['id']}", os.O_CREAT | os.O_WRONLY, 0o660))
+
+    def _open_descriptor(self, original: Callable[..., int], path: Any, flags: int, mode: int = 0o777) -> int:
+        if flags & (os.O_WRONLY | os.O_RDWR):
+            self._release(path)
+        elif copy := self.copy_of(path):
+            # The writer may have been a program of this job that is not Python.
+            with suppress(OSError):
+                if not copy.endswith(".py") and _stat(path).st_mtime > self._start_time:
+                    os.mkdir(f"{_HERE}/noted-{self._files[self._key(path)]['id']}")  # succeeds for one rank
+                    sys.stderr.write(f"hpctrain: note: {path!r} has just changed, but the job reads its frozen copy\n")
+            path = copy
+        return original(path, flags, mode)
+
+    def _open_file(self, original: Callable[..., Any], file: Any, *args: Any, **kwargs: Any) -> Any:
+        if self._key(file) in self._files and len(args) < _PLACE_OF_OPENER and not kwargs.get("opener"):
+            kwargs["opener"] = partial(self._open_descriptor, _open, mode=0o666)  # so the file object keeps its name
+        return original(file, *args, **kwargs)
+
+    def _change(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
+        for path in (*args, *kwargs.values()):
+            self._release(path)
+
+    def _status(self, original: Callable[..., Any], path: Any, **kwargs: Any) -> Any:
+        key = self._key(path)
+        try:
+            status = original(path, **kwargs)
+        except FileNotFoundError:
+            if not self._frozen_below(key):
+                raise
+            return original(self.copy_of(path) or _SNAPSHOT)
+        if key in self._files and kwargs.get("follow_symlinks", True) and status.st_mtime != self._files[key]["time"]:
+            return original(self.copy_of(path) or path)
+        return status
+
+    def _list(self, original: Callable[..., list[Any]], path: Any = ".") -> list[Any]:
+        """With the files that were removed since, as by a switch to another branch."""
+        key = self._key(path)
+        frozen = {file[len(key) + 1 :].partition("/")[0] for file in self._frozen_below(key)}
+        if not frozen or isinstance(path, bytes):
+            return original(path)
+        names = []
+        with suppress(FileNotFoundError):
+            names = original(path)
+        return names + sorted(frozen.difference(names))
+
+    def find_spec(self, name: str, *_: Any) -> ModuleSpec | None:
+        """Only hpctrain is imported from the snapshot itself."""
+        return PathFinder.find_spec(name, [_SNAPSHOT]) if name == "hpctrain" else None
+
+    def install(self) -> None:
+        """Replace the functions for the life of this process."""
+
+        def get_code(loader: SourceFileLoader, name: str) -> CodeType | None:
+            copy = self.copy_of(loader.path)
+            if not copy:
+                return _get_code(loader, name)
+            code = _get_code(SourceFileLoader(name, copy), name)  # the project's bytecode may be that of an edit
+            _imp._fix_co_filename(code, loader.path)  # type: ignore[arg-type]
+            return code
+
+        SourceFileLoader.get_code = get_code  # type: ignore[method-assign,assignment]
+        sys.meta_path.insert(0, self)
+        _Replacement(open, self._open_file).install(builtins, io, _io)
+        vars(tokenize)["_builtin_open"] = open  # for tracebacks, and compilers that read the source
+        _Replacement(os.open, self._open_descriptor).install(os, posix)
+        _Replacement(os.stat, self._status).install(os, posix)
+        _Replacement(os.listdir, self._list).install(os, posix)
+        for function in (os.rename, os.replace, os.remove, os.unlink, os.rmdir):
+            _Replacement(function, self._change).install(os, posix)
+
+
+class _Replacement:
+    """Like the built-in function that it replaces, it is pickled by its name, and becomes no method in a class."""
+
+    def __init__(self, original: Callable[..., Any], function: Callable[..., Any]) -> None:
+        update_wrapper(self, original)
+        self._original, self._function = original, function
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        if any(name.endswith("dir_fd") and value is not None for name, value in kwargs.items()):
+            return self._original(*args, **kwargs)
+        kwargs.pop("dir_fd", None)
+        return self._function(self._original, *args, **kwargs)
+
+    def __reduce__(self) -> str:
+        return self._original.__name__
+
+    def install(self, *modules: ModuleType) -> None:
+        for module in modules:
+            setattr(module, self._original.__name__, self)
+        for functions in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):  # shutil asks these
+            if self._original in functions:
+                functions.add(self)
+
+
+def run_script() -> None:
+    """Continue as `python SCRIPT.py ...`, which would read the script without any function that can be replaced."""
+    del sys.argv[0]
+    sys.orig_argv = [*sys.orig_argv[: -len(sys.argv) - len(_RUN_SCRIPT)], *sys.argv]
+    if sys.path[0] == "":
+        sys.path[0] = os.path.dirname(os.path.realpath(sys.argv[0]))
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    main.__file__ = os.path.join(os.getcwd(), sys.argv[0])
+    loader = main.__loader__ = SourceFileLoader("__main__", main.__file__)
+    exec(loader.source_to_code(loader.get_data(loader.path), loader.path), vars(main))
+
+
+def _start() -> None:
+    try:
+        with open(f"{_HERE}/{INDEX}", "rb") as file:
+            index = json.load(file)
+    except (OSError, ValueError) as error:  # after an exception Python would go on, with the edited code
+        sys.stderr.write(f"hpctrain: the snapshot in {_SNAPSHOT} is damaged, so submit the job again: {error}\n")
+        os._exit(2)
+    files = FrozenFiles(index["files"])
+    if files.copy_of(sys.argv[0]) and hasattr(sys, "orig_argv"):  # a tool may use an older Python
+        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1 : -len(sys.argv)], *_RUN_SCRIPT, *sys.argv])
+    files.install()
+    sys.path_importer_cache.clear()  # it lacks the files that were removed
+    other_folders = [folder for folder in sys.path if os.path.basename(folder) != HOOK_FOLDER]
+    sys.path.append(index["project"])  # also for a script in a subfolder, and after a `cd` in the set-up
+    hidden = PathFinder.find_spec("sitecustomize", other_folders)
+    if hidden and hidden.loader:
+        module = ModuleType(hidden.name)
+        module.__file__ = hidden.origin
+        hidden.loader.exec_module(module)
+
+
+if __name__ == "sitecustomize":
+    _start()
+elif __name__ == "__main__":  # `python THIS_FILE ARGUMENT ...`, since a container may have replaced PYTHONPATH
+    if sys.flags.ignore_environment:
+        sys.stderr.write("hpctrain: --snapshot needs PYTHONPATH: remove -E and -I from the site's python\n")
+        sys.exit(2)
+    os.environ["PYTHONPATH"] = f"{_HERE}:{os.environ.get('PYTHONPATH', '')}".removesuffix(":")
+    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1 : -len(sys.argv)], *sys.argv[1:]])
