@@ -110,8 +110,8 @@ def test_a_killed_run_is_restarted_watched_locked_and_stopped(on_nfs, tmp_path):
     output = on_nfs("""
         mkdir run && look run/{logs,run.json,summary.json}
         on n1 hpctrain watch run >/run/watched & watcher=$!
-        hpctrain supervise --ranks 2 --launcher 'mpirun spread' --standby job.toml run.dir=run \\
-            training.max_steps=1000000 checkpoint.every_steps=50 &
+        nice hpctrain supervise --ranks 2 --launcher 'mpirun spread' --standby job.toml run.dir=run \\
+            training.max_steps=1000000 checkpoint.every_steps=20 &
         await 'run/checkpoints/step-*'
         exits 2 hpctrain train job.toml run.dir=run run.resume=auto
         owner() { grep -oP '"pid": \\K\\d+' run/.lock; }
@@ -127,11 +127,14 @@ def test_a_killed_run_is_restarted_watched_locked_and_stopped(on_nfs, tmp_path):
 
 def test_a_script_without_a_run_hears_of_a_stop(on_nfs, tmp_path):
     script = """
-        import pathlib, signal, sys, time
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit(pathlib.Path("heard").touch()))
+        import pathlib, signal, time
+        heard = []
+        signal.signal(signal.SIGTERM, lambda *_: heard.append(True))
         time.sleep(5)  # meanwhile its rank finds no request
         pathlib.Path("ready").touch()
-        time.sleep(120)
+        for _ in range(120):
+            time.sleep(0 if heard else 1)
+        pathlib.Path("heard" if heard else "missed").touch()
     """
     (tmp_path / "script.py").write_text(textwrap.dedent(script))
     on_nfs("""
