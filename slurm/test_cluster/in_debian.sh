@@ -23,8 +23,6 @@ if [ ! -e "$root/.ready" ]; then
     mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' 2>/dev/null | sed -n 1p) || true
     mkdir -p "$root"
     unshare --mount debootstrap --variant=minbase --include="$for_tests,$for_python" "$release" "$root" ${mirror:+"$mirror"}
-    # Slurm opens this name. It is in libpmix-dev, whose dependencies debootstrap cannot resolve.
-    (cd "$root"/usr/lib/*/pmix2/lib && ln -sf libpmix.so.2.* libpmix.so)
     touch "$root/.ready"
 fi
 
