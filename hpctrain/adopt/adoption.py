@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 import os
+import signal
 import sys
 import threading
 from collections.abc import Callable
@@ -138,6 +139,9 @@ class Adoption:
             end_after_failure(run.caught_error, self._world, run)
         if is_stopped:
             self._connections.shut_down()
+        if is_stopped and run is None:  # the new run would pass a repeated request on to a handler that may exit
+            for number in (signal.SIGTERM, signal.SIGUSR1):
+                signal.signal(number, signal.SIG_IGN)
         run = self.open_run()
         if run is None:
             return Preempted.exit_code if is_stopped else 0

@@ -127,14 +127,11 @@ def test_a_killed_run_is_restarted_watched_locked_and_stopped(on_nfs, tmp_path):
 
 def test_a_script_without_a_run_hears_of_a_stop(on_nfs, tmp_path):
     script = """
-        import pathlib, signal, time
-        heard = []
-        signal.signal(signal.SIGTERM, lambda *_: heard.append(True))
+        import pathlib, signal, sys, time
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(pathlib.Path("heard").touch()))
         time.sleep(5)  # meanwhile its rank finds no request
         pathlib.Path("ready").touch()
-        for _ in range(120):
-            time.sleep(0 if heard else 1)
-        pathlib.Path("heard" if heard else "missed").touch()
+        time.sleep(120)
     """
     (tmp_path / "script.py").write_text(textwrap.dedent(script))
     on_nfs("""
