@@ -20,9 +20,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from hpctrain.base.fresh_files import afresh
+from hpctrain.base.fresh_files import afresh, fresh_status
 from hpctrain.base.whole_file import link_or_copy, why_not_written
-from hpctrain.checkpoint.folder import Folder, fresh_status, sync_path
+from hpctrain.checkpoint.folder import Folder, sync_path
 from hpctrain.checkpoint.library_files import CHECKSUMS_FORMAT, check_file, files_of_rank, reported_shards, sha256_of
 from hpctrain.checkpoint.manifest import LIBRARY_CHECKSUMS, LIBRARY_FOLDERS
 from hpctrain.checkpoint.storage import Location

@@ -15,7 +15,7 @@ from typing import BinaryIO
 
 import numpy as np
 
-from hpctrain.checkpoint.folder import fresh_status
+from hpctrain.base.fresh_files import fresh_status
 
 TEMPORARY = re.compile(r"^\.?tmp|[._-]tmp($|[._-])|\.(temp|partial|part|incomplete)$")
 LOG = re.compile(r"\.(log|out|err|csv|jsonl|lock)$|tfevents|^\.nfs|(^|[._-])logs?\.txt$")

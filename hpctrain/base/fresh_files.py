@@ -9,6 +9,7 @@ makes it ask the server whether the folder has changed, and if so forget these n
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 
@@ -26,11 +27,17 @@ def afresh(path: str | os.PathLike[str], *, is_polled: bool = False) -> Path:
     return path
 
 
+def fresh_status(path: Path) -> os.stat_result:
+    """Like `stat`, which on NFS may give an old size and time unless the file is opened. Raises OSError."""
+    with suppress(PermissionError):
+        os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
+    return path.stat()
+
+
 def version_of(path: Path) -> str:
     """A text that changes when any node changes the file; empty if there is none."""
     try:
-        with afresh(path, is_polled=True).open("rb", buffering=0) as file:
-            status = os.fstat(file.fileno())
+        status = fresh_status(afresh(path, is_polled=True))
     except OSError:
         return ""
     return f"{status.st_ino} {status.st_mtime_ns} {status.st_size}"

@@ -146,13 +146,8 @@ def _show(given: Namespace) -> int:
     checkpoint = _newest(given.path, given.key_file)
     say(f"{checkpoint.path}: step {checkpoint.step}, written {checkpoint.written} UTC, {checkpoint.num_bytes:,} bytes")
     for name, value in checkpoint.state.items():
-        if name in (
-            "run",
-            "preparation",
-            "canary",
-            manifest.FROZEN_BASE,
-            manifest.LIBRARY_CHECKSUMS,
-        ):  # too long for a line
+        too_long = "run", "preparation", "canary", manifest.FROZEN_BASE, manifest.LIBRARY_CHECKSUMS
+        if name in too_long:
             continue
         if name == manifest.LIBRARY_FOLDERS:
             value = ", ".join(value)

@@ -169,13 +169,6 @@ def sync_path(path: Path) -> None:
         os.close(descriptor)
 
 
-def fresh_status(path: Path) -> os.stat_result:
-    """Like `stat`, which on NFS may give an old size and time unless the file is opened. Raises OSError."""
-    with contextlib.suppress(PermissionError):
-        os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
-    return path.stat()
-
-
 def _is_draft(name: str) -> bool:
     return "/" in name
 

@@ -10,13 +10,14 @@ from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
+from hpctrain.base.fresh_files import fresh_status
 from hpctrain.checkpoint import manifest
-from hpctrain.checkpoint.folder import fresh_status
 from hpctrain.errors import CheckpointError
 
 CHECKSUMS_FORMAT = 1
 _SHARD = r"__(\d+)_\d+\.distcp"  # of torch.distributed.checkpoint, with the rank that wrote it
 _INDEX = ".metadata"
+_SKEW_SECONDS = 5  # between the clocks of nodes, which some file systems use for the times of files
 
 
 def files_of_rank(files: Collection[str], rank: int, num_ranks: int) -> Iterator[str]:
@@ -61,7 +62,7 @@ def check_without_checksums(folder: Path, sizes: Mapping[str, int], written: str
     for shard in sorted(reported_shards(folder, sizes)):
         path = folder / shard
         # Links from later checkpoints renew the times of all files, also of the index.
-        is_late = path.stat().st_mtime > published >= path.with_name(_INDEX).stat().st_mtime
+        is_late = path.stat().st_mtime - _SKEW_SECONDS > published > path.with_name(_INDEX).stat().st_mtime
         if shard in lost_by_next or (is_late and has_original_times):
             raise CheckpointError(f"{path} seems to have been replaced by the shard of a later step")
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import write_whole
 from hpctrain.errors import Preempted
 from hpctrain.slurm import queue
@@ -44,7 +45,7 @@ class ChainProgress:
         while self._jobs[1:] and (state is None or _may_be_continued(state)):
             following = _state(self._jobs[1])
             has_started = following is not None and bool(following.nodes)  # it may have ended the chain already
-            if not (has_started or self._file.exists()):
+            if not (has_started or afresh(self._file).exists()):
                 break
             del self._jobs[0]
             state = following

@@ -10,6 +10,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from hpctrain.base.fresh_files import afresh, fresh_status
 from hpctrain.base.printable import say
 from hpctrain.base.whole_file import read_json_object, whole_file
 
@@ -38,7 +39,7 @@ def name_edits(record: Path) -> None:
     except OSError:
         has_run = True
     changed = []
-    for name, entry in (read_json_object(record) or {}).get("files", {}).items():
+    for name, entry in (read_json_object(afresh(record)) or {}).get("files", {}).items():
         path = Path(name)
         if (has_run and entry["may_be_output"]) or _stamp(path) == entry["stamp"]:
             continue
@@ -63,9 +64,7 @@ def listed(paths: Sequence[Path]) -> str:
 
 def _stamp(path: Path) -> list[int]:
     with suppress(OSError):
-        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)  # NFS asks its server only when a file is opened
-        status = os.fstat(descriptor)
-        os.close(descriptor)
+        status = fresh_status(afresh(path, is_polled=True))  # an editor may have replaced it
         return [status.st_size, status.st_mtime_ns, status.st_ctime_ns]
     return []
 

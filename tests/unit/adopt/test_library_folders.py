@@ -176,8 +176,12 @@ def test_a_misplaced_shard_is_found_without_checksums(start, monkeypatch, eviden
     for path in shard(1).parent.iterdir():  # as links from a later checkpoint do
         path.touch()
     if evidence == "times":
-        os.utime(shard(2), (0, shard(2).stat().st_mtime + 1))
         shutil.rmtree(shard(3).parents[1])
+        published = (shard(2).parents[1] / "manifest.json").stat().st_mtime
+        os.utime(shard(2).with_name(".metadata"), (0, published - 1))
+        os.utime(shard(2), (0, published + 1))  # by the clock of another node
+        assert verdicts() == [0, 0]
+        os.utime(shard(2), (0, published + 20))
         assert verdicts() == [0, 1]
     else:
         os.utime(shard(2), (0, 0))

@@ -106,6 +106,7 @@ was_launched() {
 }
 # The file has the numbers of all jobs in its first line, and then a line for each job whose turn has come.
 join_chain() {
+    ls -f -- "${chain%/*}" >/dev/null 2>&1 # else NFS may answer from a minute ago
     if [ ! -e "$chain" ]; then
         [ "$position" -eq 0 ] && return
         echo "train.sbatch: an earlier job has ended the chain, and the run is not complete" >&2
