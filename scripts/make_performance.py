@@ -261,6 +261,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
             "memory/result", "{model}, memory per rank, {ranks}", DDP, {"measured": ["all, between steps"]}, unit="MiB"
         ),
     ),
+    "whole_jobs": partial(commands, "whole_jobs/result"),
     "main_step": partial(compare, MAIN_STEP, Pair("main_step/result", "{ranks}", ["barriers"])),
     "tuning": partial(compare, TUNING, Pair("finetune/result-memory", "memory of both ranks", TRL, unit="MiB")),
     "unchanged": partial(

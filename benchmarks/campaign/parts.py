@@ -58,6 +58,7 @@ PARTS = (
     ),
     Part("input --cases hdf5-contiguous,hdf5-chunks,hdf5-gzip"),
     Part("input --cases jpeg-first,jpeg-later,jpeg-shrunk-first,jpeg-shrunk-later --variant jpeg", ("result-jpeg",)),
+    Part("whole_jobs"),
     Part("fields"),
     Part("startup --ranks 4 --repeats 5"),
     Part("saving --ranks 2"),
