@@ -277,6 +277,7 @@ NOT_IN_CI = {
     "parallel/test_model_larger_than_a_rank.py": "its tests launch up to 7 ranks for minutes",
     "parallel/test_three_axes.py": "launches 8 ranks with torch; CI has pairs of these axes as parallel tests",
     "slurm/test_lost_nodes.py": "runs 13 jobs on 17 hosts; CI loses nodes in test_preemption.py",
+    "slurm/test_slurm_allocations.py": "needs a Slurm with its own defaults; CI checks the requests in unit tests",
     "slurm/test_three_folds.py": "takes minutes; CI requeues a script in test_first_day.py",
     "train/test_lora.py": "CI tunes with LoRA and exports the model in test_readme.py",
     "train/test_tuning_jobs.py": "downloads three models",
