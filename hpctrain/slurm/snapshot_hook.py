@@ -16,11 +16,13 @@ import io
 import json
 import os
 import posix
+import stat
 import sys
 import time
 import tokenize
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial, update_wrapper
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
@@ -32,6 +34,8 @@ _SNAPSHOT = os.path.dirname(_HERE)
 _RUN_SCRIPT = ("-c", "import sitecustomize; sitecustomize.run_script()")
 _PLACE_OF_OPENER = 7  # among the arguments of open
 _open, _stat, _listdir, _get_code = os.open, os.stat, os.listdir, SourceFileLoader.get_code
+_access = os.access
+_IS_RESOLVING = ContextVar("is_resolving", default=False)  # realpath calls lstat, which would call it again
 
 
 class FrozenFiles:
@@ -52,10 +56,14 @@ class FrozenFiles:
         """The path as the index would have it. Files of data are told by their names, without a system call."""
         with suppress(TypeError, ValueError, OSError):  # a descriptor, or a path that the original function refuses
             text = os.fsdecode(path)
-            if text and os.path.basename(text) in self._names:
+            if text and os.path.basename(text) in self._names and not _IS_RESOLVING.get():
                 if ".." not in text and os.path.abspath(text) in self._files_below:
                     return os.path.abspath(text)
-                return os.path.realpath(text)
+                token = _IS_RESOLVING.set(True)
+                try:
+                    return os.path.realpath(text)
+                finally:
+                    _IS_RESOLVING.reset(token)
         return ""
 
     def _frozen_below(self, key: str) -> list[str]:
@@ -105,9 +113,25 @@ class FrozenFiles:
             if not self._frozen_below(key):
                 raise
             return original(self.copy_of(path) or _SNAPSHOT)
-        if key in self._files and kwargs.get("follow_symlinks", True) and status.st_mtime != self._files[key]["time"]:
+        if key in self._files and not stat.S_ISLNK(status.st_mode) and status.st_mtime != self._files[key]["time"]:
             return original(self.copy_of(path) or path)
         return status
+
+    def _ask_about(self, original: Callable[..., Any], path: Any = None, *args: Any, **kwargs: Any) -> Any:
+        copy = self.copy_of(path)
+        if copy and not _access(path, os.F_OK):
+            path = copy
+        return original(path, *args, **kwargs)
+
+    def _scan(self, original: Callable[..., Any], path: Any = None) -> Any:
+        """Python cannot create the entries of removed files, so they get a warning."""
+        key = self._key(path or ".")
+        for name in set(self._list(_listdir, key)) if self._frozen_below(key) else ():
+            if f"{key}/{name}" in self._files_below and not _access(f"{key}/{name}", os.F_OK):
+                with suppress(OSError):
+                    os.mkdir(f"{_HERE}/removed-{name}")  # succeeds for one rank
+                    sys.stderr.write(f"hpctrain: warning: {key}/{name} was removed, so glob and copytree miss it\n")
+        return original(path)
 
     def _list(self, original: Callable[..., list[Any]], path: Any = ".") -> list[Any]:
         """With the files that were removed since, as by a switch to another branch."""
@@ -141,6 +165,11 @@ class FrozenFiles:
         vars(tokenize)["_builtin_open"] = open  # for tracebacks, and compilers that read the source
         _Replacement(os.open, self._open_descriptor).install(os, posix)
         _Replacement(os.stat, self._status).install(os, posix)
+        _Replacement(os.lstat, self._status).install(os, posix)
+        _Replacement(os.access, self._ask_about).install(os, posix)
+        _Replacement(os.listxattr, self._ask_about).install(os, posix)  # for shutil.copy2
+        _Replacement(os.getxattr, self._ask_about).install(os, posix)
+        _Replacement(os.scandir, self._scan).install(os, posix)
         _Replacement(os.listdir, self._list).install(os, posix)
         for function in (os.rename, os.replace, os.remove, os.unlink, os.rmdir):
             _Replacement(function, self._change).install(os, posix)

@@ -223,3 +223,22 @@ def test_a_record_of_format_1_is_read(capsys):
     write(str(RECORD), text=f'{{"format": 1, "files": {{"train.py": {entry}}}}}')
     name_edits(RECORD)
     assert "submission: train.py. " in capsys.readouterr().err
+
+
+def test_edited_and_removed_files_are_archived_and_copied_as_frozen(capfd):
+    script = """import os, pathlib, shutil, tarfile
+with tarfile.open("all.tar", "w") as archive: archive.add("../link/conf", "conf")
+for name in "ab": print(tarfile.open("all.tar").extractfile(f"conf/{name}.yaml").read().decode())
+print(open(shutil.copy2(pathlib.Path("conf/b.yaml").resolve(strict=True), "copy")).read())
+assert os.access("conf/b.yaml", os.R_OK)
+shutil.copytree("conf", "copies")
+shutil.rmtree("copies")
+"""
+    write("train.py", text=script)
+    write("conf/a.yaml", "conf/b.yaml", text="0.125")
+    Path("../link").symlink_to("project")
+    submit("--snapshot")
+    write("conf/a.yaml", text="0.5")
+    os.remove("conf/b.yaml")
+    assert rank("train.py") == ["0.125"] * 3
+    assert capfd.readouterr().err.count("b.yaml was removed") == 1
