@@ -114,6 +114,8 @@ class Harness:
             raise Violation(f"it calls {event}")
         if event in ("open", "os.scandir", "os.listdir") and not isinstance(arguments[0], int):
             path = os.path.abspath(os.fsdecode(arguments[0] or "."))
+            if event == "open" and arguments[2] & os.O_DIRECTORY and self._folder.is_relative_to(path):
+                return  # `afresh` opens the folders on the way, and reads none
             if not f"{path}/".startswith(f"{self._folder}/"):
                 raise Violation(f"it opens {path}, outside its folder")
 
