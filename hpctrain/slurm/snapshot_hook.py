@@ -156,7 +156,7 @@ class FrozenFiles:
             if not copy:
                 return _get_code(loader, name)
             code = _get_code(SourceFileLoader(name, copy), name)  # the project's bytecode may be that of an edit
-            _imp._fix_co_filename(code, loader.path)  # type: ignore[arg-type]
+            vars(_imp)["_fix_co_filename"](code, loader.path)
             return code
 
         SourceFileLoader.get_code = get_code  # type: ignore[method-assign,assignment]
