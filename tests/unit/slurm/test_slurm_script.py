@@ -74,7 +74,8 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_the_script_is_the_golden_one(name: str) -> None:
+def test_the_script_is_the_golden_one(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir("/")  # a snapshot names its job file by an absolute path
     assert render(*CASES[name]) == (GOLDEN / f"{name}.sbatch").read_text()
 
 

@@ -17,7 +17,7 @@ set +eup
 unset TMOUT
 
 unset HPCTRAIN_JOB_TEXT # of another job, from which this one may have been submitted
-set -- /tmp/wt/snapshot/jobs/digits_cnn.toml run.name=a "$@"
+set -- /jobs/digits_cnn.toml run.name=a "$@"
 
 # The directory of this job, the same after each restart. The elements of an array have their own below it, and %a in a
 # setting is the number of the element.
