@@ -54,6 +54,21 @@ def check_file(path: Path, num_bytes: int, sha256: str | None = None) -> None:
         raise CheckpointError(f"{path} is damaged or was replaced: its SHA-256 is not that of the saved file")
 
 
+def has_saved_sizes(checkpoint: Path) -> bool:
+    """Whether no file of a library is missing or cut short. True if the state cannot tell, as when it is encrypted."""
+    try:
+        folders = json.loads((checkpoint / manifest.STATE).read_bytes()).get(manifest.LIBRARY_FOLDERS, {})
+    except (OSError, ValueError):
+        return True
+    try:
+        for name, sizes in folders.items():
+            for file, num_bytes in sizes.items():
+                check_file(checkpoint / name / file, num_bytes)
+    except (OSError, CheckpointError):
+        return False
+    return True
+
+
 def check_without_checksums(folder: Path, sizes: Mapping[str, int], written: str) -> None:
     """Raise like `check_file` if a node wrote its shard into the previous checkpoint, as 0.4.0 could on NFS."""
     published = folder.with_name(manifest.NAME).stat().st_mtime

@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-from hpctrain.checkpoint import manifest
+from hpctrain.checkpoint import library_files, manifest
 from hpctrain.checkpoint.best import kept_names
 from hpctrain.checkpoint.snapshot import Held, take_snapshot
 from hpctrain.checkpoint.storage import Location, Storage
@@ -104,7 +104,10 @@ def prune(storage: Storage, keep: int) -> None:
     if len(storage.names()) <= keep:
         return
     complete = [name for name in manifest.newest_first(storage) if manifest.is_complete(storage, name)]
-    best = kept_names(Path(str(storage.location())))
+    folder = Path(str(storage.location()))
+    if complete and any((folder / complete[0]).glob("*/")):  # only libraries write folders
+        complete = [name for name in complete if library_files.has_saved_sizes(folder / name)]
+    best = kept_names(folder)
     try:
         for name in complete[keep:]:
             if name not in best:

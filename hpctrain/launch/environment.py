@@ -605,6 +605,11 @@ def sbatch_environment(environ: Mapping[str, str] = os.environ) -> dict[str, str
     return {name: value for name, value in environ.items() if name.startswith(of_site) or not name.startswith(of_job)}
 
 
+def submitted_files(environ: Mapping[str, str] = os.environ) -> str:
+    """The file in which `submit` has recorded the code and settings of this job; empty outside of its batch script."""
+    return environ.get("HPCTRAIN_SUBMITTED_FILES", "")
+
+
 def slurm_restarts(environ: Mapping[str, str] = os.environ) -> int:
     """How often Slurm has started this job again, after a preemption or the loss of a node."""
     return _number(environ.get("SLURM_RESTART_COUNT")) or 0

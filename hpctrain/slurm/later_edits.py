@@ -32,6 +32,9 @@ def write_record(record: Path, files: Sequence[Path], possible_outputs: Collecti
 
 def name_edits(record: Path) -> None:
     """Print a warning if files have changed. It searches no folder."""
+    entries = (read_json_object(afresh(record)) or {}).get("files")
+    if not entries:
+        return
     started = record.with_suffix(".started")
     try:
         started.touch(0o600, exist_ok=False)
@@ -39,7 +42,7 @@ def name_edits(record: Path) -> None:
     except OSError:
         has_run = True
     changed = []
-    for name, entry in (read_json_object(afresh(record)) or {}).get("files", {}).items():
+    for name, entry in entries.items():
         path = Path(name)
         if (has_run and entry["may_be_output"]) or _stamp(path) == entry["stamp"]:
             continue
@@ -47,13 +50,13 @@ def name_edits(record: Path) -> None:
             changed.append(path)
     if changed:
         say(
-            f"hpctrain: warning: changed or removed since the submission: {listed(changed)}. The job uses these files "
-            "as they are now, because no --snapshot has frozen them",
+            f"hpctrain: warning: changed or removed since the submission: {first_paths(changed)}. The job uses these "
+            "files as they are now, because no `submit --snapshot` has frozen them",
             file=sys.stderr,
         )
 
 
-def listed(paths: Sequence[Path]) -> str:
+def first_paths(paths: Sequence[Path]) -> str:
     """The first of these paths, and the number of the others."""
     names = [str(path).removeprefix(f"{Path.cwd()}/") for path in dict.fromkeys(paths)]
     text = ", ".join(names[:_MOST_LISTED]) or "none"

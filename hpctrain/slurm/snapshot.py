@@ -14,7 +14,7 @@ from pathlib import Path
 
 from hpctrain.base.whole_file import write_json
 from hpctrain.security.access import Access
-from hpctrain.slurm.later_edits import MAX_FILE_BYTES, listed
+from hpctrain.slurm.later_edits import MAX_FILE_BYTES, first_paths
 from hpctrain.slurm.project_files import PACKAGE, SETTINGS_SUFFIXES, ProjectFiles
 from hpctrain.slurm.snapshot_hook import HOOK_FOLDER, INDEX, WRITTEN
 
@@ -87,12 +87,12 @@ class CodeSnapshot:
         """The lines that say what is frozen, and what is not."""
         code = [path for path in self.frozen if path.suffix == ".py"]
         settings = [path for path in self.frozen if path.suffix != ".py"]
-        yield f"  frozen        hpctrain, and your Python files: {listed(code)}"
-        yield f"  frozen        settings, up to {_LIMITS}: {listed(settings)}"
+        yield f"  frozen        hpctrain, and your Python files: {first_paths(code)}"
+        yield f"  frozen        settings, up to {_LIMITS}: {first_paths(settings)}"
         yield "  not frozen    installed packages, data and hidden folders"
         for reason, paths in self._left_out.items():
             if paths:
-                yield f"  not frozen    {reason}: {listed(paths)}"
+                yield f"  not frozen    {reason}: {first_paths(paths)}"
 
 
 def _place_of(original: Path) -> Path:

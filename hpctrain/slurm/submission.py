@@ -48,7 +48,7 @@ def enqueue(
     job = queue.submit(script, options, hold=is_held)
     directory = job_dir(batch, site, job.number)
     if project:
-        _record_unfrozen(record_file(batch, site, job.number), batch, project, snapshot)
+        record_unfrozen(record_file(batch, site, job.number), batch, project, snapshot)
     jobs = _complete_held_job(job, batch, site, snapshot) if is_held else [job]
     log = log.with_name(log.name.replace("%j", job.number).replace("%A", job.number))
     say(f"\nsubmitted as job {job}\n  run directory {directory}\n  log           {log}")
@@ -101,7 +101,8 @@ def _complete_held_job(
     return jobs
 
 
-def _record_unfrozen(record: Path, batch: SlurmResources, project: ProjectFiles, snapshot: CodeSnapshot | None) -> None:
+def record_unfrozen(record: Path, batch: SlurmResources, project: ProjectFiles, snapshot: CodeSnapshot | None) -> None:
+    """Write the record by which a starting job names later edits."""
     unwatched = set(snapshot.frozen if snapshot else ())
     if batch.job_text is not None:
         unwatched.update(project.programs)

@@ -27,7 +27,7 @@ from hpctrain.base.whole_file import read_json_object, write_json
 from hpctrain.comm.available_memory import free_memory
 from hpctrain.comm.local.exit_status import describe_exit
 from hpctrain.errors import HpctrainError, InputError, Preempted
-from hpctrain.launch.environment import slurm_restarts
+from hpctrain.launch.environment import slurm_restarts, submitted_files
 from hpctrain.launch.interpreter import Interpreter
 from hpctrain.launch.saved_files import folders_in, saved_since
 from hpctrain.launch.supervision import OpenedRun, Orders, StopOrder, Supervision
@@ -37,6 +37,7 @@ from hpctrain.run_dir.restarts import Restart, RestartHistory
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.status import read_status
 from hpctrain.security.access import Access
+from hpctrain.slurm.later_edits import name_edits
 from hpctrain.supervise.guard import Guard
 from hpctrain.supervise.known_runs import KnownRuns
 from hpctrain.supervise.launch import ForkServer, Launch, Program, RankPlacement, lacks_hpctrain
@@ -181,6 +182,8 @@ class Supervisor:
                     _said(f"this output cannot be restricted to {access}: {error.strerror}")
 
     def _start(self) -> Launch:
+        if self._orders.restarts and submitted_files():
+            name_edits(Path(submitted_files()))
         placement, standby = self._placement(), self._standby
         is_last_try = self._idle_starts == STARTS_WITHOUT_PROGRESS - 1  # the early imports may be the cause
         if standby and (is_last_try or standby.placement != placement or standby.exit_code() is not None):

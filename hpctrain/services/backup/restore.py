@@ -177,5 +177,5 @@ def _is_whole(run_dir: RunDir, name: str) -> bool:
     from hpctrain.checkpoint.reader import Checkpoint  # a job's settings are found before NumPy is imported
 
     with suppress(CheckpointError):
-        return bool(Checkpoint(run_dir.storage, name).verify())
+        return bool(Checkpoint(run_dir.storage, name).verify().check_folders())
     return False

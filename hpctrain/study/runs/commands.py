@@ -18,9 +18,12 @@ from hpctrain.launch.directory_lock import LOCK, hold
 from hpctrain.launch.environment import detect_launcher, slurm_job_id
 from hpctrain.run_dir.trust import check_writers
 from hpctrain.security.access import Access
+from hpctrain.slurm.later_edits import name_edits
+from hpctrain.slurm.project_files import ProjectFiles
 from hpctrain.slurm.ranks_python import check_script, warn_of_other_environment
 from hpctrain.slurm.resources import this_python
 from hpctrain.slurm.sizing import show_account, with_gpu_needs
+from hpctrain.slurm.submission import record_unfrozen
 from hpctrain.study.report.answer import ranks_in_words
 from hpctrain.study.results import StudyRun
 from hpctrain.study.runs.adopted_runs import OPENING
@@ -44,6 +47,7 @@ from hpctrain.study.runs.study_plan import STUDY, StudyPlan, keep_plan, make_pla
 from hpctrain.study.runs.texts import forecast_json, forecast_text, forecasts_of, grade_text
 from hpctrain.study.runs.timings import read_timings, runs_of
 
+_SUBMITTED_FILES = ".submitted-files"
 _STOPPING = (signal.SIGTERM, signal.SIGUSR1)  # sent by Slurm some time before the limit
 
 
@@ -81,10 +85,10 @@ def submit_new(new: NewStudy) -> int:
     if new.asked.script:
         check_script(new.asked.script, base, site)
     _check_script(new.asked, has_this_python=False)
-    base = with_gpu_needs(base, site, asks_slurm=not new.dry_run)
+    each_run = (f"run.threads={job.run.threads or base.cores_per_rank}",)  # the same in all worlds, and at all sites
+    base = with_gpu_needs(base, site, asks_slurm=not new.dry_run, may_add_cores=not new.slurm.cores_per_rank)
     show_account(base, site, job.cpu_setting, "the largest job of this study holds")
     asked = replace(new.asked, ranks_per_node=base.ranks_per_node)
-    each_run = (f"run.threads={job.run.threads or base.cores_per_rank}",)  # the same in all worlds
     as_asked = make_plan(asked, launcher_of(base, site), python_of(base, site), each_run)
     _check_writers(job.run, asked.out)
     plan = continued(as_asked, asked.out)
@@ -101,6 +105,8 @@ def submit_new(new: NewStudy) -> int:
         return 0
     _check_writers(job.run, asked.out)  # as each job will, after its wait in the queue
     submit(jobs, asked.out, say)
+    program = replace(base, job=asked.job, script=asked.script)
+    record_unfrozen(asked.out / _SUBMITTED_FILES, program, ProjectFiles(program, site.setup), snapshot=None)
     folder = shell_line([str(asked.out)])
     say(f"each job updates {asked.out}/report.html; `python -m hpctrain.study report {folder}` does so too")
     return 0
@@ -145,6 +151,7 @@ def ask_old(old: ExistingStudy, start: Launch = launch) -> int:
                 for planned in {planned.variant: planned for planned in plan.runs}.values():  # it may be private
                     _check_writers(plan.load_job(planned).run.model_copy(update=trust), out, "--trust-dir")
                 if job_id := slurm_job_id():
+                    name_edits(out / _SUBMITTED_FILES)
                     keep_nodes(out, job_id, say)
                     plan = replace(plan, launcher=launcher_in_job(plan.launcher))
                 with _alone(out, Access()):  # it keeps its permissions

@@ -9,6 +9,7 @@ import pytest
 from support.waiting import wait_for
 
 from hpctrain.comm.local.exit_status import has_ended
+from hpctrain.slurm.later_edits import write_record
 from hpctrain.supervise.sweep import memory_of
 
 LOOP = str(Path(__file__).parents[2] / "support" / "programs" / "failing_loop.py")
@@ -49,6 +50,15 @@ def test_a_script_survives_each_kind_of_failure(launch, tmp_path, launcher):
     assert result["lost_steps"] <= 8
     assert 0 < result["goodput"] < 1
     assert not leftovers(tmp_path)
+
+
+def test_a_restart_names_edits_since_the_submission(launch, tmp_path):
+    (tmp_path / "layers.py").write_text("WIDTH = 8")
+    write_record(tmp_path / "record", [tmp_path / "layers.py"], ())
+    (tmp_path / "layers.py").write_text("WIDTH = 80")
+    done = launch("env", "HPCTRAIN_SUBMITTED_FILES=record", *SUPERVISE, "--", LOOP, "crash@6", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert done.stderr.count("since the submission: layers.py. ") == 1
 
 
 @each_launcher

@@ -79,6 +79,15 @@ def test_a_damaged_folder_is_never_loaded(start, tmp_path, capsys):
         pass
 
 
+def test_a_checkpoint_that_has_lost_a_file_does_not_displace_a_whole_one(start):
+    with start() as run:
+        save(run, "call", "whole")
+        save(run, "call", "lost")
+        Path("run/checkpoints/step-00000002/call/inner/weights").unlink()
+        save(run, "call", "newest")
+    assert verdicts() == [0, 1, 0]
+
+
 def write_shards(run, num_ranks=2, second_node_sees=None):
     """Write the files of the next step as torch does. Each shard holds the number of the step."""
     run.library_folders.use("the library", "it is tested")

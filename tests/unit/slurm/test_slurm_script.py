@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import shutil
@@ -329,6 +330,7 @@ def test_where_things_lie() -> None:
 
 
 if __name__ == "__main__":
+    os.chdir("/")
     for name, case in CASES.items():
         (GOLDEN / f"{name}.sbatch").write_text(render(*case))
     (ROOT / "slurm" / "train.sbatch").write_text(render(SlurmResources(), Site()))

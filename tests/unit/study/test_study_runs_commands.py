@@ -179,6 +179,26 @@ def test_a_study_on_gpus_asks_for_memory(capsys: pytest.CaptureFixture) -> None:
     assert capsys.readouterr().out.count("#SBATCH --mem=64G") == 2
 
 
+@pytest.mark.parametrize(("given", "cores"), [([], 16), (["--cores-per-rank", "2"], 2)])
+def test_a_study_on_gpus_gets_the_default_cores_of_its_site(monkeypatch, capsys, given, cores):
+    monkeypatch.setattr("hpctrain.slurm.queue.job_defaults", lambda options: [{"DefCpuPerGPU": 16}])
+    assert main(["--ranks", "2,8", "--submit", "--gpus-per-node", "2", "--dry-run", *given]) == 0
+    assert capsys.readouterr().out.count(f"#SBATCH --cpus-per-task={cores}\n") == 2
+
+
+def test_the_jobs_of_a_study_name_edits(monkeypatch, capsys):
+    Path("layers.py").write_text("WIDTH = 8")
+    monkeypatch.setattr(commands, "submit", lambda jobs, out, say: None)
+    monkeypatch.setattr(commands, "_run", lambda *arguments: 0)
+    assert main(["--ranks", "1,2", "--submit", "--out", "s"]) == 0
+    monkeypatch.setattr(commands, "slurm_job_id", lambda: "7")
+    assert main(["continue", "s"]) == 0
+    assert "since the submission" not in capsys.readouterr().err
+    Path("layers.py").write_text("WIDTH = 80")
+    assert main(["continue", "s"]) == 0
+    assert "since the submission: layers.py. " in capsys.readouterr().err
+
+
 def test_a_submitted_study_is_kept(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture) -> None:
     chains = []
     monkeypatch.setattr(commands, "submit", lambda jobs, out, say: chains.append(jobs))

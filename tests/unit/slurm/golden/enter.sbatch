@@ -313,6 +313,7 @@ start_supervisor() {
     ranks=${SLURM_NTASKS:-$((SLURM_JOB_NUM_NODES * ${SLURM_NTASKS_PER_NODE:-1}))}
     supervisor=(/home/ada/.venv/bin/python -m hpctrain.supervise --ranks "$ranks" --launcher "$(quote "${launcher[@]}")" --enter "$(quote "${enter[@]}")" --python "$(quote "${python[@]}")")
     [ ! -e "$submitted_files" ] || "${supervisor[0]}" -m hpctrain.slurm.later_edits "$submitted_files"
+    export HPCTRAIN_SUBMITTED_FILES=$submitted_files # for the restarts
     eval "$user_functions" 2>/dev/null
     exec "${supervisor[@]}" "$@"
 }

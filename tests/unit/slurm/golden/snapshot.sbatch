@@ -108,6 +108,7 @@ start_supervisor() {
     ranks=${SLURM_NTASKS:-$((SLURM_JOB_NUM_NODES * ${SLURM_NTASKS_PER_NODE:-1}))}
     supervisor=(python -m hpctrain.supervise --ranks "$ranks" --launcher "$(quote "${launcher[@]}")" --python "$(quote python "$code_snapshot/.python/sitecustomize.py")")
     [ ! -e "$submitted_files" ] || "${supervisor[0]}" -m hpctrain.slurm.later_edits "$submitted_files"
+    export HPCTRAIN_SUBMITTED_FILES=$submitted_files # for the restarts
     exec "${supervisor[@]}" "$@"
 }
 
