@@ -8,7 +8,7 @@ use, and keeps it in its cache.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property, wraps
 from typing import Any, TypeVar, cast
 
@@ -25,7 +25,6 @@ struct Pair {
     __device__ Pair(T first = 0, T second = 0) : first(first), second(second) {}
     __device__ Pair operator+(const Pair& other) const { return Pair(first + other.first, second + other.second); }
 };
-#define NUM_REDUCED T(_in_ind.size() / _out_ind.size())
 """
 
 
@@ -66,22 +65,31 @@ class Elementwise:
     outputs: str
     code: str
     preamble: str = ""
+    _kernels: dict[str, Any] = field(default_factory=dict, init=False)  # by their constants
 
-    @cached_property
-    def kernel(self) -> Any:
-        """For code with `raw` arguments, which chooses the order itself."""
-        import cupy
+    def kernel(self, **sizes: int) -> Any:
+        """For code with `raw` inputs, which finds its index in each axis of the outputs in `_ind.get()`.
 
-        preamble = f"#include <cupy/math_constants.h>\n{self.preamble}"
-        return cupy.ElementwiseKernel(self.inputs, self.outputs, self.code, f"hpctrain_{self.name}", preamble=preamble)
+        `sizes` are constants in the code, because a GPU has no instruction that divides integers. Each combination is
+        compiled, so the number of samples must not be among them.
+        """
+        constants = "".join(f"constexpr auto {name} = {size};\n" for name, size in sizes.items())
+        if constants not in self._kernels:
+            import cupy
+
+            code = self.inputs, self.outputs, self.code, f"hpctrain_{self.name}"
+            preamble = f"#include <cupy/math_constants.h>\n{constants}{self.preamble}"
+            merges_axes = not self.inputs.startswith("raw ")
+            self._kernels[constants] = cupy.ElementwiseKernel(*code, reduce_dims=merges_axes, preamble=preamble)
+        return self._kernels[constants]
 
     def __call__(self, first: Any, *others: Any) -> Any:
         """The output, or a tuple of several. No array has more dimensions than the first."""
         if first.flags.c_contiguous:
-            return self.kernel(first, *others)
+            return self.kernel()(first, *others)
         order = sorted(range(first.ndim), key=lambda axis: -abs(first.strides[axis]))
         back = [order.index(axis) for axis in range(first.ndim)]
-        results = self.kernel(*(_in_order(argument, order) for argument in (first, *others)))
+        results = self.kernel()(*(_in_order(argument, order) for argument in (first, *others)))
         if isinstance(results, tuple):
             return tuple(result.transpose(back) for result in results)
         return results.transpose(back)
@@ -95,9 +103,9 @@ def _in_order(argument: Any, order: Sequence[int]) -> Any:
 
 @dataclass
 class Reduction:
-    """A `cupy.ReductionKernel`, by default a sum. With two outputs it sums a `Pair`.
+    """A `cupy.ReductionKernel` along the last axis, by default a sum. With two outputs it sums a `Pair`.
 
-    `term` is computed for each element. `result` assigns the outputs from the total `a`, of `NUM_REDUCED` terms.
+    `term` is computed for each element. `result` assigns the outputs from the total `a`.
     """
 
     name: str
@@ -116,13 +124,11 @@ class Reduction:
         total = "Pair" if "," in self.outputs else "T"
         return cupy.ReductionKernel(*code, f"hpctrain_{self.name}", reduce_type=total, preamble=_PREAMBLE)
 
-    def __call__(self, first: Any, *others: Any, axes: tuple[int, ...] | None = None) -> Any:
-        """The output, or a tuple of two: without `axes`, or else with a last axis of 1. `first` has the whole shape."""
+    def __call__(self, first: Any, *others: Any) -> Any:
+        """The output, or a tuple of two, with a last axis of 1. `first` has the whole shape."""
         kept = [*first.shape[:-1], 1]
-        if axes is not None:
-            kept = [size for axis, size in enumerate(first.shape) if axis not in axes]
         outputs = [namespace_of(first).empty(kept, first.dtype) for _ in self.outputs.split(",")]  # CuPy returns one
-        self._kernel(first, *others, *outputs, axis=-1 if axes is None else axes, keepdims=axes is None)
+        self._kernel(first, *others, *outputs, axis=-1, keepdims=True)
         return tuple(outputs) if len(outputs) > 1 else outputs[0]
 
 

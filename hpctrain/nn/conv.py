@@ -11,6 +11,7 @@ arrays; element-wise layers and pooling keep the order, on CuPy by their fused k
 
 from __future__ import annotations
 
+from hpctrain.arrays.long_sums import sum_over
 from hpctrain.errors import ModelError
 from hpctrain.nn.module import Array, ArrayModule, Module, Parameter, Saved
 from hpctrain.nn.patches import Canvas, num_windows, patches
@@ -93,7 +94,7 @@ class Conv2d(Module):
         flat, windows = kept
         self.weight.gradient += (flat @ windows.T).reshape(self.weight.gradient.shape)
         if self.bias is not None:
-            self.bias.gradient += flat.sum(axis=1)
+            self.bias.gradient += sum_over(flat, (1,))
 
     def named_parameters(self) -> list[tuple[str, Parameter]]:
         """The weight (out_channels, in_channels, kernel_size, kernel_size) and the bias (out_channels,), if any."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import nan
 
 from hpctrain.arrays.library import gpu_arrays_of
+from hpctrain.arrays.long_sums import sum_over
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part
 from hpctrain.nn.module import Array, ArrayModule, Module, Parameter, Saved
@@ -114,7 +115,7 @@ class Positions(Module):
         return x + self.weight.value[self._first : self._first + x.shape[1]], None
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[Array, Saved]:
-        return gradient, gradient.sum(axis=0)
+        return gradient, sum_over(gradient, (0,))
 
     def _backward_weight(self, kept: Saved) -> None:
         self.weight.gradient[self._first : self._first + len(kept)] += kept

@@ -25,6 +25,7 @@ from math import ceil, prod
 from typing import Any
 
 from hpctrain.arrays.host_transfers import as_scalar
+from hpctrain.arrays.long_sums import sum_over
 from hpctrain.arrays.parts import new_array
 from hpctrain.layout.blocks import block, blocks
 from hpctrain.nn.activation import GELU
@@ -214,9 +215,9 @@ class Experts(Module):
         gradients = (
             by_scores.reshape(-1, num_experts).T @ x.reshape(-1, width),
             by_expansion.swapaxes(1, 2) @ tokens,
-            by_expansion.sum(axis=1),
+            sum_over(by_expansion, (1,)),
             by_answers.swapaxes(1, 2) @ expanded,
-            by_answers.sum(axis=1),
+            sum_over(by_answers, (1,)),
         )
         for parameter, gradient in zip(self._parameters.values(), gradients, strict=True):
             parameter.gradient += gradient

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from hpctrain.arrays.fused import Elementwise, fused, multiply
+from hpctrain.arrays.long_sums import sum_over
 from hpctrain.nn.layer_norm import EPS, LayerNorm, sums_for_weights
 from hpctrain.nn.module import Array, ArrayModule, Saved
 from hpctrain.nn.tensor_axis import Change, keep
@@ -46,7 +47,7 @@ def image_mean(channels: int, height: int, sum_over_ranks: Change = keep) -> Cha
 
     `channels` and `height` are those of whole images; rows have their full width. Works with arrays of any library.
     """
-    return lambda x: sum_over_ranks(x.sum(axis=_IMAGE, keepdims=True)) / (channels * height * x.shape[3])
+    return lambda x: sum_over_ranks(sum_over(x, _IMAGE).reshape(-1, 1, 1, 1)) / (channels * height * x.shape[3])
 
 
 def normalised(mean: Change, x: Any, eps: float = EPS) -> tuple[Any, Any]:

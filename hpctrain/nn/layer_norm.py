@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from hpctrain.arrays.fused import Elementwise, Reduction, fused
+from hpctrain.arrays.long_sums import FOR_TERMS, sums_in_stages
 from hpctrain.nn.module import Array, ArrayModule, Module, Parameter, Saved
 from hpctrain.nn.tensor_axis import TensorAxis
 
@@ -61,7 +62,7 @@ class SequenceNorm(LayerNorm):
 
 
 _SCALE = Reduction(
-    "norm_scale", "T x, T mean", "T scale", "(x - mean) * (x - mean)", f"scale = 1 / sqrt(a / NUM_REDUCED + T({EPS}))"
+    "norm_scale", "T x, T mean, T n", "T scale", "(x - mean) * (x - mean)", f"scale = 1 / sqrt(a / n + T({EPS}))"
 )
 _NORMALISE = Elementwise(
     "normalise",
@@ -73,7 +74,7 @@ _NORMALISE = Elementwise(
 
 def _layer_norm_kernels(x: Array, weight: Array, bias: Array) -> tuple[Array, Array, Array]:
     mean = x.mean(axis=-1, keepdims=True)
-    scale = _SCALE(x, mean)
+    scale = _SCALE(x, mean, float(x.shape[-1]))
     output, normal = _NORMALISE(x, mean, scale, weight, bias)
     return output, normal, scale
 
@@ -88,16 +89,15 @@ def _layer_norm(x: Array, weight: Array, bias: Array, *, xp: ArrayModule) -> tup
     return normal * weight + bias, normal, scale
 
 
-_SUMS = Reduction(
+_SUMS = Elementwise(
     "norm_sums",
-    "T gradient, T normal",
+    "raw T x, raw T normal",
     "T of_weight, T of_bias",
-    "Pair(gradient * normal, gradient)",
-    "of_weight = a.first, of_bias = a.second",
+    f"T a = 0, b = 0; {FOR_TERMS} {{ a += x[at] * normal[at]; b += x[at]; }} of_weight = a; of_bias = b",
 )
 
 
-@fused(lambda gradient, normal, axes: _SUMS(gradient, normal, axes=axes))
+@fused(lambda gradient, normal, axes: tuple(sums_in_stages(_SUMS, [gradient, normal], axes)))
 def sums_for_weights(gradient: Array, normal: Array, axes: tuple[int, ...]) -> tuple[Array, Array]:
     """The gradients of the learned scale and shift."""
     return (gradient * normal).sum(axis=axes), gradient.sum(axis=axes)
@@ -113,10 +113,10 @@ def _accumulate(of_weight: Array, of_bias: Array, weight: Array, bias: Array) ->
 
 _COMPONENTS = Reduction(
     "norm_components",
-    "T gradient, T weight, T normal",
+    "T gradient, T weight, T normal, T n",
     "T shift, T stretch",
     "Pair(gradient * weight, gradient * weight * normal)",
-    "shift = a.first / NUM_REDUCED, stretch = a.second / NUM_REDUCED",
+    "shift = a.first / n, stretch = a.second / n",
 )
 _BEFORE = Elementwise(
     "norm_backward",
@@ -127,7 +127,7 @@ _BEFORE = Elementwise(
 
 
 def _backward_kernels(gradient: Array, weight: Array, normal: Array, scale: Array) -> Array:
-    return _BEFORE(gradient, weight, normal, scale, *_COMPONENTS(gradient, weight, normal))
+    return _BEFORE(gradient, weight, normal, scale, *_COMPONENTS(gradient, weight, normal, float(gradient.shape[-1])))
 
 
 @fused(_backward_kernels)

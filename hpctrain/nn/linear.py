@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from hpctrain.arrays.long_sums import sum_over
 from hpctrain.nn.module import Array, ArrayModule, Module, Parameter, Saved
 
 
@@ -39,7 +40,7 @@ class Linear(Module):
         rows, inputs = kept
         self.weight.gradient += rows.T @ inputs
         if self.bias is not None:
-            self.bias.gradient += rows.sum(axis=0)
+            self.bias.gradient += sum_over(rows, (0,))
 
     def named_parameters(self) -> list[tuple[str, Parameter]]:
         """The weight (out_features, in_features) and the bias (out_features,), if there is one."""

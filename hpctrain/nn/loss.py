@@ -10,6 +10,7 @@ from math import prod
 from typing import Any, ParamSpec
 
 from hpctrain.arrays.host_transfers import as_scalar
+from hpctrain.arrays.long_sums import sum_over
 from hpctrain.errors import DataError, ModelError
 from hpctrain.nn.module import Array, ArrayModule
 from hpctrain.nn.softmax_loss import softmax, softmax_loss
@@ -227,7 +228,7 @@ def reconstruction(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[Sca
     |output - target| / |target| (of |output - target| if the target is 0).
     """
     loss, gradient, _ = unwrap(mean_squared_error)(xp, outputs, targets)
-    distances, lengths = (xp.sqrt(xp.square(its).sum(axis=1)) for its in (outputs - targets, targets))
+    distances, lengths = (xp.sqrt(sum_over(xp.square(its), (1,))) for its in (outputs - targets, targets))
     return loss, gradient, as_scalar((distances / (lengths + (lengths == 0))).sum(dtype="float64"))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from hpctrain.arrays.fused import Elementwise, fused
+from hpctrain.arrays.library import namespace_of
 from hpctrain.nn.module import Array, ArrayModule
 
 
@@ -25,15 +26,15 @@ def num_windows(side: int, size: int, stride: int) -> int:
 
 _PATCHES = Elementwise(
     "patches",
-    "raw T image, int64 rows, int64 columns, int64 top, int64 left, int64 step, int64 size, int64 stride",
+    "raw T image, int32 top, int32 left",
     "T y",
     """
-    const ptrdiff_t samples = image.shape()[3], window = i / samples, tap = window / (rows * columns);
-    const ptrdiff_t down = window / columns % rows * stride + tap / size % size - top;
-    const ptrdiff_t across = window % columns * stride + tap % size - left;
-    const ptrdiff_t channel = tap / (size * size), row = down / step, column = across / step;
-    const ptrdiff_t at[] = {channel, row, column, i % samples};
-    const bool is_pixel = down >= 0 && across >= 0 && down % step == 0 && across % step == 0;
+    const decltype(PLACES) place = _ind.get()[0], tap = place / COLUMNS / ROWS;  // of 32 bits if they suffice
+    const int down = place / COLUMNS % ROWS * STRIDE + tap / SIZE % SIZE - top;
+    const int across = place % COLUMNS * STRIDE + tap % SIZE - left;
+    const int row = down / STEP, column = across / STEP;
+    const ptrdiff_t at[] = {tap / (SIZE * SIZE), row, column, _ind.get()[1]};
+    const bool is_pixel = down >= 0 && across >= 0 && down % STEP == 0 && across % STEP == 0;
     y = is_pixel && row < image.shape()[1] && column < image.shape()[2] ? image[at] : T(0);
     """,
 )
@@ -41,9 +42,10 @@ _PATCHES = Elementwise(
 
 def _kernel(image: Array, canvas: Canvas, size: int, stride: int) -> Array:
     rows, columns = num_windows(canvas.height, size, stride), num_windows(canvas.width, size, stride)
-    shape = len(image) * size**2, rows * columns * image.shape[3]
-    place = canvas.top, canvas.left, canvas.step
-    return _PATCHES.kernel(image, rows, columns, *place, size, stride, size=shape[0] * shape[1]).reshape(shape)
+    taps, samples = len(image) * size**2, image.shape[3]
+    output = namespace_of(image).empty((taps * rows * columns, samples), image.dtype)
+    kernel = _PATCHES.kernel(PLACES=len(output), ROWS=rows, COLUMNS=columns, SIZE=size, STRIDE=stride, STEP=canvas.step)
+    return kernel(image, canvas.top, canvas.left, output).reshape(taps, rows * columns * samples)
 
 
 @fused(_kernel)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from math import prod
-
 from hpctrain.arrays.fused import Elementwise, fused
+from hpctrain.arrays.library import namespace_of
 from hpctrain.errors import ModelError
 from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 
@@ -86,34 +85,35 @@ def _cells(images: Array, size: int) -> list[Array]:
 
 # These kernels see images in the memory order of convolutions: channels, height, width, samples.
 _PLACE = """
-const ptrdiff_t samples = x.shape()[3], sample = i % samples, column = i / samples % width;
-const ptrdiff_t row = i / samples / width % height, channel = i / samples / width / height, side = size;
+const decltype(PLACES) place = _ind.get()[0];  // of 32 bits if they suffice
+const int column = place % WIDTH, row = place / WIDTH % HEIGHT, channel = place / WIDTH / HEIGHT;
+const ptrdiff_t sample = _ind.get()[1];
 """
 _MAX_POOL = Elementwise(
     "max_pool",
-    "raw T x, int64 height, int64 width, int64 size",
+    "raw T x",
     "T y",
     _PLACE
     + """
     y = -CUDART_INF;
-    for (ptrdiff_t tap = 0; tap < side * side; tap++) {
-        const ptrdiff_t at[] = {channel, row * side + tap / side, column * side + tap % side, sample};
+    for (int tap = 0; tap < SIDE * SIDE; tap++) {
+        const ptrdiff_t at[] = {channel, row * SIDE + tap / SIDE, column * SIDE + tap % SIDE, sample};
         if (x[at] > y || isnan(x[at])) y = x[at];
     }
     """,
 )
 _MAX_POOL_BACKWARD = Elementwise(
     "max_pool_backward",
-    "raw T x, raw T y, raw T gradient, int64 height, int64 width, int64 size",
+    "raw T x, raw T y, raw T gradient",
     "T taken",
     _PLACE
     + """
-    const ptrdiff_t cell[] = {channel, row / side, column / side, sample};
+    const ptrdiff_t cell[] = {channel, row / SIDE, column / SIDE, sample};
     taken = 0;
     if (cell[1] < y.shape()[1] && cell[2] < y.shape()[2]) {
         T left = gradient[cell];
-        for (ptrdiff_t tap = 0; tap <= row % side * side + column % side; tap++) {
-            const ptrdiff_t at[] = {channel, cell[1] * side + tap / side, cell[2] * side + tap % side, sample};
+        for (int tap = 0; tap <= row % SIDE * SIDE + column % SIDE; tap++) {
+            const ptrdiff_t at[] = {channel, cell[1] * SIDE + tap / SIDE, cell[2] * SIDE + tap % SIDE, sample};
             taken = left * T(x[at] == y[cell]);
             left -= taken;
         }
@@ -126,7 +126,8 @@ def _on_images(kernel: Elementwise, inputs: list[Array], shape: tuple[int, ...],
     """The output of a kernel, which has `shape`."""
     samples, channels, height, width = shape
     images = [image.transpose(1, 2, 3, 0) for image in inputs]
-    output = kernel.kernel(*images, height, width, size, size=prod(shape))
+    output = namespace_of(images[0]).empty((channels * height * width, samples), images[0].dtype)
+    kernel.kernel(PLACES=len(output), HEIGHT=height, WIDTH=width, SIDE=size)(*images, output)
     return output.reshape(channels, height, width, samples).transpose(3, 0, 1, 2)
 
 

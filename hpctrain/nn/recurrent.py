@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Sequence
 
+from hpctrain.arrays.long_sums import sum_over
 from hpctrain.nn.module import Array, ArrayModule, Module, Parameter, Saved
 
 
@@ -72,7 +73,7 @@ class Recurrent(Module):
         self._of_input.gradient += rows.T @ inputs
         self._of_hidden.gradient += rows.T @ self._xp.stack(before).reshape(len(rows), self._width)
         for bias in self._biases:
-            bias.gradient += rows.sum(axis=0)
+            bias.gradient += sum_over(rows, (0,))
 
     @abstractmethod
     def _step(self, sums: Array, state: Array) -> tuple[Array, Array, Saved]:

@@ -6,11 +6,11 @@ from hpctrain.arrays.fused import Elementwise, Reduction, fused
 from hpctrain.arrays.library import namespace_of
 from hpctrain.nn.module import Array, ArrayModule
 
-_OF_ROW = "T x, T largest, int64 number, int64 target, int64 classes, T smoothing"
+_OF_ROW = "T x, T largest, int64 number, int64 target, int64 classes, T smoothing, T spread"
 # NumPy counts a negative class from the end, and raises an error for one that there is not. A kernel can only give NaN.
 _WANTED = (
     "(target < -classes || target >= classes ? T(CUDART_NAN)"
-    " : T(number == target || number == target + classes) * (1 - smoothing) + smoothing / classes)"
+    " : T(number == target || number == target + classes) * (1 - smoothing) + spread)"
 )
 _TOTALS = Reduction(
     "cross_entropy",
@@ -39,7 +39,8 @@ def softmax(logits: Array, *, xp: ArrayModule) -> tuple[Array, Array, Array]:
 def _kernels(logits: Array, targets: Array, smoothing: float, positions: int) -> tuple[Array, Array]:
     classes = logits.shape[1]
     numbers = namespace_of(logits).arange(classes, dtype="int64")
-    row = logits, logits.max(axis=1, keepdims=True), numbers, targets[:, None], classes, float(smoothing)
+    spread = float(logits.dtype.type(smoothing)) / classes
+    row = logits, logits.max(axis=1, keepdims=True), numbers, targets[:, None], classes, float(smoothing), spread
     totals, losses = _TOTALS(*row)
     return losses[:, 0], _GRADIENT(*row, totals, float(positions))
 

@@ -4,17 +4,20 @@ import gc
 import re
 import sys
 from functools import partial
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 from hpctrain.arrays.fused import Elementwise, Reduction
+from hpctrain.arrays.long_sums import sum_over
 from hpctrain.nn.activation import GELU, ReLU, Sigmoid, Tanh
 from hpctrain.nn.attention import CausalAttention
 from hpctrain.nn.conv import Conv2d
 from hpctrain.nn.dropout import Dropout, MaskingNoise, key_dropout
 from hpctrain.nn.image_norm import ImageNorm, image_mean
-from hpctrain.nn.layer_norm import LayerNorm
+from hpctrain.nn.layer_norm import LayerNorm, sums_for_weights
+from hpctrain.nn.linear import Linear
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.nn.module import Parameter
 from hpctrain.nn.pool import MaxPool2d
@@ -86,6 +89,63 @@ def test_a_layer(cupy_library, name, dtype):
 
     for kind in KINDS:
         check(cupy_library.cupy, compute, dtype, kind)
+
+
+@pytest.mark.parametrize(
+    ("shape", "axes"),
+    [((16411, 3), (0,)), ((3, 521, 2), (1,)), ((5, 3, 19, 11), (1, 2, 3)), ((5, 3, 19, 11), (0, 2, 3)), ((5, 3), ())],
+)
+def test_long_sums_have_every_term_once(cupy_library, shape, axes):
+    def compute(xp):
+        x, other = (numbers(xp, kind, shape, "float32", seed) for seed in range(2))
+        for array in x, other:
+            array[...] = xp.rint(array * 4)  # sums of integers are exact in any order
+        if kind == "empty":
+            x, other = x[:0], other[:0]
+        return sum_over(x, axes), *sums_for_weights(x, other, axes)
+
+    for kind in KINDS:
+        check(cupy_library.cupy, compute, "float32", kind)
+
+
+@pytest.mark.parametrize(
+    ("make", "kind", "shape"),
+    [
+        (LAYERS["ImageNorm"][0], "samples last", (16, 3, 61, 67)),
+        (LAYERS["Conv2d"][0], "samples last", (16, 3, 61, 67)),
+        (LAYERS["LayerNorm"][0], "plain", (1, 8191, 24)),
+        (lambda xp, dtype: Linear(xp, 24, 32, dtype), "plain", (8191, 24)),
+    ],
+)
+def test_a_pass_uses_many_blocks_and_repeats_its_bits(cupy_library, make, kind, shape):
+    def gradients():
+        layer = make(cupy, "float32")
+        output = layer.forward(numbers(cupy, kind, shape, "float32"))
+        layer.backward(numbers(cupy, kind, output.shape, "float32", seed=1))
+        return [parameter.gradient.tolist() for _, parameter in layer.named_parameters()]
+
+    cupy, counts = cupy_library.cupy, sys.modules.get("cupy_on_host.counts")  # a GPU does not count
+    if counts:
+        counts.BLOCK_BYTES.clear()
+    assert gradients() == gradients()
+    if counts:
+        assert 0 < max(counts.BLOCK_BYTES.values()) <= 2**16, counts.BLOCK_BYTES
+
+
+@pytest.mark.parametrize("name", ["strided Conv2d", "MaxPool2d", "ImageNorm"])
+def test_other_numbers_of_samples_compile_nothing(cupy_library, monkeypatch, name):
+    def train(samples):
+        output = layer.forward(numbers(cupy, "samples last", (samples, *IMAGE), "float32"))
+        layer.backward(output)
+
+    cupy = cupy_library.cupy
+    layer = LAYERS[name][0](cupy, "float32")
+    train(5)
+    compile_module = Mock(wraps=cupy.cuda.compiler._compile_module_with_cache)
+    monkeypatch.setattr(cupy.cuda.compiler, "_compile_module_with_cache", compile_module)
+    for samples in range(6, 20):
+        train(samples)
+    assert compile_module.call_count == 0
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
@@ -164,12 +224,17 @@ def test_every_kernel_was_tested_and_compiles_for_gpus(cupy_library, request, ar
     gc.unfreeze()
     kernels = [its for its in gc.get_objects() if type(its) in (Elementwise, Reduction)]
     assert len(kernels) > 30
-    assert not [its.name for its in kernels if not {"kernel", "_kernel"} & vars(its).keys()]
+    assert not [its.name for its in kernels if not (vars(its).get("_kernels") or vars(its).get("_kernel"))]
     if compiler := sys.modules.get("cupy_on_host.compiler"):
-        from cupy_on_host.nvrtc import errors_of
+        from cupy_on_host.nvrtc import assembly_of
 
         by_name = {}  # the sources of a kernel differ in dimensions and dtype
         for source in sorted(compiler.SOURCES):
             if name := re.search(r"void (hpctrain_\w+)", source):
                 by_name[name[1], "typedef double T;" in source] = source
-        assert not [error for source in by_name.values() if (error := errors_of(source, architecture))]
+        for (name, _), source in by_name.items():
+            divisions = re.findall(r"\b(?:div|rem)\.[su]\d+", assembly_of(source, architecture))
+            # Only CuPy's indexers divide by a variable: once for each axis but the first.
+            assert len(divisions) <= sum(max(int(axes) - 1, 0) for axes in re.findall(r"CIndexer<(\d)", source)), name
+            if name in ("hpctrain_patches", "hpctrain_max_pool", "hpctrain_max_pool_backward"):
+                assert divisions == ["div.u32"]  # by the number of samples

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 LAUNCHES = Counter()  # by the name of the kernel, with products, copies and fills
 WAITS = Counter()
 MOVED = (ctypes.c_long * 2)()  # bytes that kernels have read or written; those that lie 32 bytes or more apart
+BLOCK_BYTES = Counter()  # by the name of the kernel: the most bytes for each block of threads in any launch
 
 
 @dataclass

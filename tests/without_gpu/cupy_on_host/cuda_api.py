@@ -10,7 +10,7 @@ import mmap
 import os
 import threading
 
-from cupy_on_host.counts import LAUNCHES, MOVED, WAITS
+from cupy_on_host.counts import BLOCK_BYTES, LAUNCHES, MOVED, WAITS
 
 KERNELS = [None]  # the name and the function of each loaded module, whose handle is its place here
 _TO_GPU, _TO_HOST = 1, 2
@@ -127,4 +127,6 @@ def _launch(function, *arguments):
     name, run = KERNELS[function]
     LAUNCHES[name] += 1
     parameters = arguments[8]  # after the grid, the block, the shared memory and the stream
+    num_blocks, before = arguments[0], MOVED[0]
     run(ctypes.c_void_p(parameters), MOVED)
+    BLOCK_BYTES[name] = max(BLOCK_BYTES[name], (MOVED[0] - before) // num_blocks)

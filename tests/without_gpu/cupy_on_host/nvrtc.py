@@ -15,8 +15,8 @@ def _library():
     return ctypes.CDLL(_CUDA / "lib" / "libnvrtc.so.13")
 
 
-def errors_of(source, architecture):
-    """The log of the compiler if it fails, and else an empty text."""
+def assembly_of(source, architecture):
+    """The kernel in PTX. Fails with the log of the compiler."""
     nvrtc, program, size = _library(), ctypes.c_void_p(), ctypes.c_size_t()
     assert nvrtc.nvrtcCreateProgram(ctypes.byref(program), source.encode(), b"kernel.cu", 0, None, None) == 0
     options = [f"-arch={architecture}", "--std=c++17", *(f"-I{folder}" for folder in _FOLDERS)]
@@ -25,5 +25,9 @@ def errors_of(source, architecture):
     nvrtc.nvrtcGetProgramLogSize(program, ctypes.byref(size))
     log = ctypes.create_string_buffer(size.value)
     nvrtc.nvrtcGetProgramLog(program, log)
+    assert not has_failed, f"error {has_failed}: {log.value.decode()}"
+    nvrtc.nvrtcGetPTXSize(program, ctypes.byref(size))
+    assembly = ctypes.create_string_buffer(size.value)
+    nvrtc.nvrtcGetPTX(program, assembly)
     nvrtc.nvrtcDestroyProgram(ctypes.byref(program))
-    return f"error {has_failed}: {log.value.decode()}" if has_failed else ""
+    return assembly.value.decode()
