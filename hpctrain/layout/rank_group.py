@@ -30,6 +30,13 @@ class ReduceObjects(Protocol):
 
 
 @dataclass(frozen=True)
+class _Raised:
+    """Travels in place of a result, which may itself be an error."""
+
+    error: HpctrainError
+
+
+@dataclass(frozen=True)
 class RankGroup:
     """The place of this rank among those that work together."""
 
@@ -45,24 +52,27 @@ class RankGroup:
         rank waits for others.
         """
         result: list[T] = []
-        error: HpctrainError | None = None
-        try:
-            result.append(work())
-        except HpctrainError as caught:
-            error = caught
-        for first in self.gather(error):
-            if first is not None:
-                raise first
+        self.collect(lambda: result.append(work()))
         return result[0]
 
     def collect(self, work: Callable[[], T]) -> list[T]:
-        """Run a function on every rank and return the results of all, in rank order. All ranks must call."""
-        return self.gather(self.each(work))
+        """Run a function on every rank and return the results of all, in rank order. Errors: see `each`."""
+        outcome: T | _Raised
+        try:
+            outcome = work()
+        except HpctrainError as error:
+            outcome = _Raised(error)
+        outcomes = self.gather(outcome)
+        for of_rank in outcomes:
+            if isinstance(of_rank, _Raised):
+                raise of_rank.error
+        return cast(list[T], outcomes)
 
     def merged(self, work: Callable[[], T], merge: Callable[[T, T], T], fan_in: int = FAN_IN) -> T:
         """Run a function on every rank and return the results, merged in rank order. All ranks must call."""
-        value = self.each(work)
-        return self.reduce(value, merge, fan_in) if self.reduce else functools.reduce(merge, self.gather(value))
+        if self.reduce:
+            return self.reduce(self.each(work), merge, fan_in)
+        return functools.reduce(merge, self.collect(work))
 
     def once(self, work: Callable[[], T]) -> T:
         """Run a function on rank 0, and return its result or raise its error on every rank. All ranks must call."""
