@@ -54,8 +54,8 @@ class StateProbe:
         """Add arrays of which each rank may have a part. All ranks; rank 0 gets the result."""
         local: dict[str, dict[int, float]] = {}
         for snapshot in snapshots:
-            for tensors in snapshot.files.values():
-                for shard, values in tensors.values():
+            for shard, values in snapshot.held:
+                if shard.owners[0] == comm.rank:
                     local.setdefault(shard.name, {}).update(_elements_in(shard, values))
         merged: dict[str, dict[int, float]] = {}
         for of_rank in comm.gather_objects(local, root=0):
