@@ -91,6 +91,10 @@ class CupyArrays:
         """A copy if it is strided, or widened from half precision."""
         return cupy.ascontiguousarray(array.astype(summable(array.dtype), copy=False) if widen else array).reshape(-1)
 
+    def start_copy(self, flat: Any, pinned: np.ndarray) -> None:
+        """Runs on the current stream."""
+        flat.data.copy_to_host_async(pinned.ctypes.data, pinned.nbytes, cupy.cuda.get_current_stream())
+
     def write_back(self, flat: Any, array: Any) -> None:
         """Runs on the current stream."""
         if flat.data.ptr != array.data.ptr:

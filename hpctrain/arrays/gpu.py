@@ -100,6 +100,9 @@ class GpuArrays(Protocol):
     def flat(self, array: Any, *, widen: bool = True) -> Any:
         """A contiguous 1-D array on the same GPU, the memory of `array` or a copy; `widen`: in a dtype for sums."""
 
+    def start_copy(self, flat: Any, pinned: np.ndarray) -> None:
+        """Start to copy `flat` into page-locked memory of the same length and dtype. `ready` waits for that."""
+
     def write_back(self, flat: Any, array: Any) -> None:
         """Copy `flat`, created from `array`, back to it; does nothing if they share memory."""
 

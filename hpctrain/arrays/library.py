@@ -166,7 +166,12 @@ class OnHost:
         if (kind := (type(array), array.dtype)) not in self._dtypes:
             self._dtypes[kind] = on_host(array.reshape(-1)[:0]).dtype
         self.shape, self.dtype = tuple(array.shape), self._dtypes[kind]
+        self.gpu_library = package_of(array) if gpu_arrays_of(array) else ""
         self._array = array
+
+    def part(self, index: Any) -> Any:
+        """Return a part of the array where it is."""
+        return self._array[index]
 
     def __getitem__(self, rows: Any) -> np.ndarray:
         return on_host(self._array[rows])

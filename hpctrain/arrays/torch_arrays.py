@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cache, partial
 from typing import Any
 
@@ -94,6 +94,10 @@ class TorchArrays:
         plain = source.resolve_conj().resolve_neg().contiguous().view(-1)
         return plain.to(_COPIED_AS.get(plain.dtype, plain.dtype)) if widen else plain
 
+    def start_copy(self, flat: torch.Tensor, pinned: np.ndarray) -> None:
+        """Runs on the current stream."""
+        torch.from_numpy(pinned).copy_(flat, non_blocking=True)
+
     def write_back(self, flat: torch.Tensor, array: torch.Tensor) -> None:
         """Runs on the current stream."""
         if not _has_memory(array) or flat.data_ptr() != array.data_ptr():
@@ -125,6 +129,8 @@ class TorchCopies:
         with torch.cuda.device(self._device):
             error = int(cudart.cudaHostRegister(pointer, buffer.nbytes, PORTABLE))
         if error:
+            with suppress(RuntimeError):  # CUDA reports the error once more, at the next launch of a kernel
+                torch.ones(1, device=torch.device("cuda", self._device))
             raise not_pinned(buffer.nbytes, self._device, f"error {error} of cudaHostRegister")
         return partial(cudart.cudaHostUnregister, pointer)
 

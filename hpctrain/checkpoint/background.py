@@ -15,8 +15,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import TypeVar
 
-import numpy as np
-
+from hpctrain.arrays.host_buffer import HostBuffer
 from hpctrain.checkpoint.publish import publish
 from hpctrain.checkpoint.snapshot import CheckpointSnapshot
 from hpctrain.checkpoint.storage import Location
@@ -44,21 +43,22 @@ class CopyBuffers:
 
     def __init__(self, ranks_on_node: int) -> None:
         self._ranks_on_node = ranks_on_node
-        self._buffers: dict[int, np.ndarray] = {}
+        self._buffers: dict[int, HostBuffer] = {}
 
     def copy(self, number: int, snapshot: CheckpointSnapshot) -> CheckpointSnapshot | None:
         """It replaces the earlier copy with this number. None if memory is short."""
         needed = snapshot.buffer_bytes
-        if number not in self._buffers or len(self._buffers[number]) < needed:
+        if number not in self._buffers or len(self._buffers[number].memory) < needed:
             self._buffers.pop(number, None)
             if needed <= min(spare_bytes(self._ranks_on_node), left_by_ulimits() / 2):
-                with suppress(MemoryError):
-                    self._buffers[number] = np.empty(needed, np.uint8)
+                with suppress(MemoryError, OSError):
+                    self._buffers[number] = snapshot.new_buffer()
         return snapshot.detached(self._buffers[number]) if number in self._buffers else None
 
     def give_way(self) -> None:
         """Free the memory if it has become short."""
-        if self._buffers and must_give_way(sum(map(len, self._buffers.values())), self._ranks_on_node):
+        held_bytes = sum(len(buffer.memory) for buffer in self._buffers.values())
+        if held_bytes and must_give_way(held_bytes, self._ranks_on_node):
             self.release()
 
     def release(self) -> None:
@@ -156,11 +156,7 @@ class BackgroundSave:
     def wait(self) -> Location:
         """Where it is published. Raises the errors of `publish`. All ranks."""
         self._writing.result()
-        self._comm.idle_barrier()
-        publishing = self._publishing or self._publish()
-        self.close()
-        self._comm.idle_barrier()
-        return self._location(publishing)
+        return self._location(self._publishing or self._publish())
 
     def _location(self, publishing: Future[Location]) -> Location:
         comm = self._comm

@@ -68,11 +68,13 @@ class NodeCopy:
         self._process = os.getpid()
         self._problem = ""
         own_files = [file for file in sizes if readers[file] in self._node]
-        self._ranks.each(lambda: self._create(node, edges[-1], sum(sizes[file] for file in own_files)))
+        own_bytes = sum(sizes[file] for file in own_files)
+        self._smallest_node = min(self._ranks.collect(lambda: self._create(node, edges[-1], own_bytes)))
         for file in own_files:
             self.reserve(file, [FileSpan(file, 0, sizes[file])])
 
-    def _create(self, node: Communicator, num_blocks: int, num_bytes: int) -> None:
+    def _create(self, node: Communicator, num_blocks: int, num_bytes: int) -> int:
+        """Returns the number of ranks that share it."""
         self._descriptor = common_file(node, "a checkpoint")
         self._close = weakref.finalize(self, os.close, self._descriptor)
         self._check_room(num_bytes)
@@ -83,6 +85,7 @@ class NodeCopy:
         except OSError as error:
             raise SharedMemoryError(f"rank {self._comm.rank} gets no shared memory: {error.strerror}") from None
         self._counts = table[: node.size * num_blocks].reshape(node.size, num_blocks)
+        return node.size
 
     def _check_room(self, num_bytes: int) -> None:
         if self._local_rank == 0 and num_bytes and num_bytes > (spare := _SHARE_OF_MEMORY * free_memory()):
@@ -154,7 +157,7 @@ class NodeCopy:
         self._comm.idle_barrier()  # all have reserved
         self._ranks.each(lambda: self._check_room(self._lacking_bytes(files)))
         # The ranks of a node divide the files, and each talks to the ranks that have its place on the other nodes.
-        num_leaders = min(self._comm.gather_objects(len(self._node)))
+        num_leaders = self._smallest_node
         own_files = files[self._local_rank :: num_leaders] if self._local_rank < num_leaders else []
         with closing(self._comm.split(self._local_rank, self._node[0])) as across:
             needs = {number: ranges for number, ranges in enumerate(map(self._lacking, own_files)) if ranges != ()}

@@ -23,8 +23,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from hashlib import blake2b
-from itertools import chain
+from itertools import chain, groupby
 from math import isnan, prod
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, BinaryIO
 from zlib import crc32
@@ -35,7 +36,8 @@ from hpctrain.base.formatting import size
 from hpctrain.checkpoint.background import must_give_way, spare_bytes
 from hpctrain.checkpoint.cuts import StoredArray
 from hpctrain.checkpoint.reader import Checkpoint
-from hpctrain.checkpoint.snapshot import CheckpointSnapshot, Held, row_pieces
+from hpctrain.checkpoint.snapshot import CheckpointSnapshot, Held
+from hpctrain.checkpoint.staging import Staging
 from hpctrain.checkpoint.tensor_file import PIECE_BYTES, num_bytes, read_box
 from hpctrain.comm.communicator import Communicator
 from hpctrain.errors import AuthenticationError, CheckpointError
@@ -68,6 +70,7 @@ class NodeSnapshots:
         # Two launches may save one step differently.
         self._launch = comm.gather_objects("" if comm.rank else secrets.token_hex(8))[0]
         self._slot = self._count = 0
+        self._staging = Staging()
         self.has_grown = False
 
     def _file(self, slot: int, rank: int) -> Path:
@@ -98,7 +101,7 @@ class NodeSnapshots:
         for is_first in (True, False):
             held = [(shard, values) for shard, values in snapshot.held if (shard.owners[0] in self._node) == is_first]
             share = replace(snapshot, held=held).of_node(self._comm.rank, self._node)
-            slot.append(share, snapshot.weights, snapshot.resume_bytes, is_first=is_first)
+            slot.append(share, snapshot, self._staging, is_first=is_first)
 
     def newest(self, after: int, on_unreadable: Callable[[str], object]) -> tuple[NodeSnapshot | None, str]:
         """The newest of a step beyond `after` that is complete on all nodes; else why there is none, if there was one.
@@ -162,6 +165,7 @@ class NodeSnapshots:
 
     def remove(self) -> None:
         """Free both slots."""
+        self._staging.release()
         if self._comm.rank == self._node[0] and not _why_foreign(self._folder):
             for file in self._folder.glob("slot-*"):
                 file.unlink(missing_ok=True)
@@ -220,28 +224,29 @@ class _SlotWriter:
         except OSError as error:
             self.problem = f"{self._file.parent}: {error.strerror}"
 
-    def append(self, held: Sequence[Held], weights: frozenset[str], resume_bytes: int, *, is_first: bool) -> None:
+    def append(self, held: Sequence[Held], snapshot: CheckpointSnapshot, staging: Staging, *, is_first: bool) -> None:
         if self.problem or not held:
             return
         with self._noting_problem(), self._file.open("r+b") as file:
             added = sum(self._cipher.stored_bytes(num_bytes(values)) for _, values in held)
             needed = self._length + added - file.seek(0, os.SEEK_END)
             if needed > 0:
-                _check_room(self._file.parent, needed, self._ranks_on_node, resume_bytes)
+                _check_room(self._file.parent, needed, self._ranks_on_node, snapshot.resume_bytes)
                 self.has_grown = self.has_grown or needed > PIECE_BYTES
             elif must_give_way(added, self._ranks_on_node):
                 raise OSError(errno.ENOSPC, f"the node is short of memory, so a rank frees its {size(added)}")
             file.seek(self._length)
-            for shard, values in held:
+            rounds = staging.rounds([[values for _, values in held]])
+            for place, of_array in groupby(chain.from_iterable(staged[0] for staged in rounds), itemgetter(0)):
+                shard, values = held[place]
                 part = {"name": shard.name, "dtype": values.dtype.name, "shape": [*map(int, shard.global_shape)]}
                 box = [(int(cut.start), int(cut.stop)) for cut in shard.slices]
                 position, pieces, extremes = file.tell(), [], 0.0
                 with self._cipher.writing(file, shard.name) as write:
-                    for rows in row_pieces(values, PIECE_BYTES):
-                        piece = np.ascontiguousarray(values[rows], values.dtype.name).reshape(-1)
+                    for _, piece in of_array:
                         pieces.append((piece.nbytes, 0 if self._cipher.key else _checksum(piece.view(np.uint8))))
                         write(piece.view(np.uint8).data)
-                        if shard.name in weights and piece.size:
+                        if shard.name in snapshot.weights and piece.size:
                             extremes += float(piece.min().real) + float(piece.max().real)
                 if isnan(extremes):  # as for checkpoints, infinities of one sign may be a mask
                     self.problem = f"the weights {shard.name.partition('model/')[2]} are not finite"

@@ -19,7 +19,7 @@ from hpctrain.checkpoint import library_files, manifest
 from hpctrain.checkpoint.best import kept_names
 from hpctrain.checkpoint.snapshot import Held, take_snapshot
 from hpctrain.checkpoint.storage import Location, Storage
-from hpctrain.checkpoint.write import Draft, WriteFailure, WrittenFiles, write
+from hpctrain.checkpoint.write import Draft, DraftFile, WriteFailure, WrittenFiles, write
 from hpctrain.comm.communicator import Communicator
 from hpctrain.errors import CheckpointError, NonFiniteLossError
 from hpctrain.layout.rank_group import RankGroup
@@ -66,18 +66,20 @@ def publish(comm: Communicator, draft: Draft, written: Sequence[WrittenFiles], k
     write, and NonFiniteLossError if weights are not finite, because such a checkpoint would replace a useful one. The
     draft is then removed, and earlier checkpoints are unchanged.
     """
-    comm.idle_barrier()
     of_all = [files for of_rank in comm.gather_objects(written, root=0) for files in of_rank]
+    RankGroup(comm.rank, comm.size, comm.gather_objects).once(lambda: _publish_or_remove(draft, of_all, keep))
+    return draft.storage.location(manifest.name_of(draft.step))
+
+
+def _publish_or_remove(draft: Draft, of_all: Sequence[WrittenFiles], keep: int | None) -> None:
     not_finite = sorted({name for files in of_all for name in files.not_finite})
     failure = next((files.failure for files in of_all if files.failure), draft.failure)
-    if comm.rank == 0:
-        if not failure and not not_finite:
-            failure = _complete(draft, {name: entry for files in of_all for name, entry in files.entries.items()})
-        if (failure or not_finite) and not draft.failure:
-            with suppress(OSError):  # the next writer tries again
-                draft.storage.remove(draft.name)
+    if not failure and not not_finite:
+        failure = _complete(draft, {name: entry for files in of_all for name, entry in files.entries.items()})
+    if (failure or not_finite) and not draft.failure:
+        with suppress(OSError):  # the next writer tries again
+            draft.storage.remove(draft.name)
     needed = len(draft.state) + sum(files.num_bytes for files in of_all)
-    failure, not_finite, needed = comm.gather_objects((failure, not_finite, 0 if comm.rank else needed))[0]
     location = draft.storage.location(manifest.name_of(draft.step))
     if not_finite:
         raise not_finite_error(draft.step, [name.partition("model/")[2] for name in not_finite])
@@ -87,9 +89,7 @@ def publish(comm: Communicator, draft: Draft, written: Sequence[WrittenFiles], k
             f"{draft.storage.room_for(needed, failure.why)}. Earlier checkpoints are not affected"
         )
     if keep is not None:
-        ranks = RankGroup(comm.rank, comm.size, comm.gather_objects)
-        ranks.each(lambda: None if comm.rank else prune(draft.storage, keep))
-    return location
+        prune(draft.storage, keep)
 
 
 def prune(storage: Storage, keep: int) -> None:
@@ -123,8 +123,9 @@ def _complete(draft: Draft, entries: dict[str, dict[str, Any]]) -> WriteFailure 
     with attempt.noting_failure(draft.rank):
         with closing(storage.create(draft.name, manifest.STATE)) as file:
             # Indenting is slow, so it is not done in `begin`, for which training waits.
-            indented = json.dumps(json.loads(draft.state), indent=1).encode()
-            entries[manifest.STATE] = draft.fill(file, manifest.STATE, [indented])
+            state = DraftFile(draft, file, manifest.STATE)
+            state.write(json.dumps(json.loads(draft.state), indent=1).encode())
+            entries[manifest.STATE] = state.finish()
         sequence = manifest.next_sequence(storage)
         content = manifest.build(draft.step, sequence, entries, storage.key, draft.save, has_base=draft.has_base)
         manifest.check_sizes(storage, draft.name, content)

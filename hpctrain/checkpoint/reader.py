@@ -1,6 +1,6 @@
 """Reads a checkpoint: any part of any array, independent of the parts in which it was written.
 
-Ranks that open one together read each file once: `verified` leaves the content in a `NodeCopy`.
+Ranks that open one together need to read each file only once: `verified` can leave the content in a `NodeCopy`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import json
 import re
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from io import BufferedIOBase, BytesIO
 from math import prod
@@ -20,11 +20,13 @@ from typing import Any, BinaryIO, cast
 import numpy as np
 
 from hpctrain.base.fresh_files import afresh
+from hpctrain.base.worker_threads import WorkerThreads
 from hpctrain.checkpoint import library_files, manifest
 from hpctrain.checkpoint.cuts import FilePart, StoredArray, covers, files_by_kind, kind_of, stored_arrays, tensor_name
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.frozen_base import FrozenBase
 from hpctrain.checkpoint.node_copy import NodeCopy
+from hpctrain.checkpoint.snapshot import file_threads
 from hpctrain.checkpoint.span_routes import FileSpan
 from hpctrain.checkpoint.storage import Location, Storage
 from hpctrain.checkpoint.tensor_file import PIECE_BYTES, find_tensors, read_box
@@ -34,6 +36,7 @@ from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.shards import Slices, moved, overlap, whole
 from hpctrain.security.cipher import Context, SecretKey
 
+_SERIAL_BYTES = 2**24  # of a checkpoint that is verified without threads
 _MOST_OPEN_FILES = 32
 _MOST_HELD_FILES = 256  # well below the usual limit of 1,024 for a process
 _HEADERS = "headers"  # the key of their reservation
@@ -235,11 +238,20 @@ class Checkpoint:
 
     def verify(self, part: int = 0, parts: int = 1) -> Checkpoint:
         """Read every byte, or one part of the files; raises CheckpointError if any has changed. Returns itself."""
-        for file in [*self._files][part::parts]:
-            self._verify_file(file)
+        files = [*self._files][part::parts]
+        self._verify_files(files)
+        self._check_headers(files)
+        return self
+
+    def _verify_files(self, files: Sequence[str], copied: Container[str] = ()) -> dict[str, tuple[int, int]]:
+        threads = WorkerThreads(file_threads() if self.num_bytes > _SERIAL_BYTES else 0)
+        extents = threads.map(lambda file: self._verify_file(file, self._copy if file in copied else None), files)
+        return dict(zip(files, extents, strict=True))
+
+    def _check_headers(self, files: Iterable[str]) -> None:
+        for file in files:
             if file.endswith(".safetensors"):
                 self._tensors(file)
-        return self
 
     def _verify_file(self, file: str, copy: NodeCopy | None = None) -> tuple[int, int]:
         """Returns the number of bytes of its header, and of its content."""
@@ -257,32 +269,31 @@ class Checkpoint:
             raise CheckpointError(f"{self.path}: {file} is damaged: its SHA-256 differs from the manifest")
         return min(8 + int.from_bytes(head, "little"), length), length
 
-    def _verify_together(self, comm: Communicator, node: Communicator | None, *, only_weights: bool) -> None:
+    def _verify_into_copy(self, comm: Communicator, node: Communicator, *, only_weights: bool) -> None:
         """See `verified`."""
-        self._comm = comm if node else None
+        self._comm = comm
         ranks = RankGroup(comm.rank, comm.size, comm.gather_objects)
         readers = _readers(self._files_of, comm.size)
-        copied = [file for file in readers if node and not (only_weights and _ONLY_FOR_TRAINING.search(kind_of(file)))]
+        copied = [file for file in readers if not (only_weights and _ONLY_FOR_TRAINING.search(kind_of(file)))]
         sizes = {file: self._files[file]["bytes"] for file in copied}
         own = [file for file in self._files if readers.get(file, 0) == comm.rank]
         try:
-            self._copy = NodeCopy(comm, node, sizes, readers) if node else None
+            self._copy = NodeCopy(comm, node, sizes, readers)
         except SharedMemoryError as error:
             self._give_up_copy(error)
-        extents = ranks.collect(
-            lambda: {file: self._verify_file(file, self._copy if file in sizes else None) for file in own}
-        )
+        extents = ranks.collect(lambda: self._verify_files(own, sizes))
         self._extents = {file: extents[readers[file]][file] for file in sizes}
         try:
             if self._copy:
                 self._copy.check()
         except SharedMemoryError as error:
             self._give_up_copy(error)
-        ranks.each(lambda: [self._tensors(file) for file in own if file.endswith(".safetensors")])
+        ranks.each(lambda: self._check_headers(own))
         # A script may read tracked objects on some ranks only, so they are sent before it can.
         is_own = not only_weights and self.state.get("tracked", {}).get("world_size") == comm.size
         kinds = "tracked", f"tracked-{comm.rank if is_own else 0:04d}"
-        self.prefetch((name, None) for kind in kinds for name in self._arrays_of.get(kind, ()))
+        if any(kind.startswith("tracked") for kind in self._files_of):
+            self.prefetch((name, None) for kind in kinds for name in self._arrays_of.get(kind, ()))
 
     def check_folders(self, rank: int = 0, num_ranks: int = 1, *, only_sizes: bool = False) -> Checkpoint:
         """Check a rank's share of the files that libraries have written. Raises CheckpointError. Returns itself."""
@@ -373,11 +384,18 @@ def verified(
     """
     ranks = RankGroup(comm.rank, comm.size, comm.gather_objects)
     afresh(storage.location(name))  # a step that is saved again has the same name
-    content = ranks.once(lambda: _checked_manifest(storage, name))
-    state = ranks.once(lambda: _state_bytes(storage, name, content))
+
+    def read_description() -> tuple[dict[str, Any], bytes]:
+        content = _checked_manifest(storage, name)
+        return content, _state_bytes(storage, name, content)
+
+    content, state = ranks.once(read_description)
     checkpoint = ranks.each(lambda: Checkpoint(storage, name, content, state))
     try:
-        checkpoint._verify_together(comm, node, only_weights=only_weights)
+        if node:
+            checkpoint._verify_into_copy(comm, node, only_weights=only_weights)
+        else:
+            ranks.each(lambda: checkpoint.verify(comm.rank, comm.size))
         if manifest.LIBRARY_FOLDERS in checkpoint.state:
             ranks.each(lambda: checkpoint.check_folders(comm.rank, comm.size))
     except CheckpointError:

@@ -2,6 +2,7 @@
 
 If several ranks have the same array, they divide its rows, and it is written once. A rank with nothing to write has no
 file, so a small model is in one file, `model.safetensors`, and a large one in `model-00002-of-00004.safetensors`, ...
+A rank divides a large share among several files, because only one thread can compute the SHA-256 of a file.
 """
 
 from __future__ import annotations
@@ -10,14 +11,17 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
-from types import EllipsisType
-from typing import Any
+from itertools import chain
+from math import prod
+from typing import Any, cast
 
 import numpy as np
 
+from hpctrain.arrays.host_buffer import HostBuffer
 from hpctrain.checkpoint.cuts import tensor_name
-from hpctrain.checkpoint.tensor_file import Values, num_bytes
+from hpctrain.checkpoint.tensor_file import GpuValues, Values, is_on_gpu, num_bytes
 from hpctrain.comm.communicator import Communicator
+from hpctrain.comm.numa import own_cores
 from hpctrain.layout.shards import Shard, share_out
 
 Held = tuple[Shard, Values]
@@ -27,7 +31,10 @@ SHARE_BYTES = 16 * 2**20
 """Minimum size of the parts into which an array on several ranks is divided: an additional small file costs more than
 it saves.
 """
-_COPY_BYTES = 16 * 2**20  # at a time: values of a GPU pass through a temporary array
+FILE_BYTES = 256 * 2**20
+"""Minimum size of the files into which a rank divides its arrays of one kind."""
+_MOST_FILES = 8  # of one rank and kind
+_COPY_BYTES = 16 * 2**20  # at a time: values that are strided or of 16 bits pass through a temporary array
 _ALIGNMENT = 64
 
 
@@ -48,28 +55,40 @@ class CheckpointSnapshot:
     resume_bytes: int = 0
 
     @property
+    def arrays(self) -> list[Values]:
+        """The values in all files."""
+        return [values for tensors in self.files.values() for _, values in tensors.values()]
+
+    @property
     def num_bytes(self) -> int:
         """The size of the arrays."""
-        return sum(num_bytes(values) for tensors in self.files.values() for _, values in tensors.values())
+        return sum(map(num_bytes, self.arrays))
 
     @property
     def buffer_bytes(self) -> int:
         """The size of a buffer for `detached`."""
-        return self.num_bytes + _ALIGNMENT * sum(map(len, self.files.values()))
+        return _ALIGNMENT + sum(aligned(num_bytes(values)) for values in self.arrays)
 
-    def detached(self, buffer: np.ndarray | None = None) -> CheckpointSnapshot:
-        """A copy of its files in these bytes, or in new host memory, which stays the same when training goes on."""
-        buffer = np.empty(self.buffer_bytes, np.uint8) if buffer is None else buffer
-        address, offset = buffer.ctypes.data, 0
+    def new_buffer(self) -> HostBuffer:
+        """Return one for `detached`. Raises MemoryError or OSError."""
+        return HostBuffer(self.buffer_bytes, for_gpu=any(map(is_on_gpu, self.arrays)))
+
+    def detached(self, buffer: HostBuffer | None = None) -> CheckpointSnapshot:
+        """A copy of its files in this buffer, or in a new one, which stays the same when training goes on."""
+        buffer = buffer or self.new_buffer()
+        offset = -buffer.memory.ctypes.data % _ALIGNMENT
         files: dict[str, dict[str, Held]] = {file: {} for file in self.files}
         for file, tensors in self.files.items():
             for key, (shard, values) in tensors.items():
-                offset += -(address + offset) % _ALIGNMENT
-                copy = np.ndarray(values.shape, values.dtype, buffer.data, offset)
+                copy = np.ndarray(values.shape, values.dtype, buffer.memory.data, offset)
                 for rows in row_pieces(values, _COPY_BYTES):
-                    copy[rows] = values[rows]
+                    if is_on_gpu(values):
+                        buffer.fetch(values.part(rows), copy[rows])
+                    else:
+                        copy[rows] = values[rows]
                 files[file][key] = shard, copy
-                offset += copy.nbytes
+                offset += aligned(copy.nbytes)
+        buffer.wait()
         return replace(self, files=files, held=())
 
     def of_node(self, rank: int, node: Sequence[int]) -> list[Held]:
@@ -78,43 +97,76 @@ class CheckpointSnapshot:
         return [*_own_share(((replace(shard, owners=here(shard.owners)), values) for shard, values in self.held), rank)]
 
 
-def take_snapshot(comm: Communicator, held: Iterable[Held], weights: Collection[str] = ()) -> CheckpointSnapshot:
+def take_snapshot(
+    comm: Communicator, held: Iterable[Held], weights: Collection[str] = (), names: Sequence[str] | None = None
+) -> CheckpointSnapshot:
     """The arrays of this rank, except the parts that another owner writes. Copies nothing. All ranks.
 
     The first part of a name is a kind of arrays, each with its own files: "model/0.weight" is stored as "0.weight" in
     those of "model". A checkpoint may consist of several snapshots, but all arrays of a kind must be in one.
+
+    `names`: the files of an earlier snapshot, if all ranks still hold the same parts. Then they do not communicate.
     """
-    kinds: defaultdict[str, dict[str, Held]] = defaultdict(dict)
+    kinds: defaultdict[str, list[Held]] = defaultdict(list)
     held = [*held]
     for shard, values in _own_share(held, comm.rank):
-        kinds[shard.name.partition("/")[0]][tensor_name(shard.name, shard.global_shape, shard.slices)] = shard, values
-    kinds_by_rank = comm.gather_objects([*kinds])
+        kinds[shard.name.partition("/")[0]].append((shard, values))
+    contents = {kind: _in_files(parts) for kind, parts in kinds.items()}
+    if names is None:
+        names = _file_names(comm, {kind: len(files) for kind, files in contents.items()})
     files = {}
-    for kind, tensors in kinds.items():
-        writers = [rank for rank, written in enumerate(kinds_by_rank) if kind in written]
-        number = f"-{writers.index(comm.rank) + 1:05d}-of-{len(writers):05d}" if len(writers) > 1 else ""
-        files[f"{kind}{number}.safetensors"] = tensors
+    for name, parts in zip(names, chain(*contents.values()), strict=True):
+        files[name] = {
+            tensor_name(shard.name, shard.global_shape, shard.slices): (shard, values) for shard, values in parts
+        }
     return CheckpointSnapshot(files, frozenset(weights), held)
 
 
-@dataclass(frozen=True)
+def file_threads() -> int:
+    """How many files a rank hashes at a time. Even on one core, a thread can hash while another waits for the disk."""
+    return max(2, min(len(own_cores()), 2 * _MOST_FILES))
+
+
+def _in_files(held: Sequence[Held]) -> list[list[Held]]:
+    count = _num_shares(held, FILE_BYTES, _MOST_FILES)
+    shares = ([*_share(held, count, index)] for index in range(count))
+    return [share for share in shares if share]
+
+
+def _file_names(comm: Communicator, counts: Mapping[str, int]) -> list[str]:
+    """Name the files of this rank, given their number for each kind. All ranks."""
+    counts_by_rank = comm.gather_objects(counts)
+    names = []
+    for kind, count in counts.items():
+        of_kind = [of_rank.get(kind, 0) for of_rank in counts_by_rank]
+        first, total = 1 + sum(of_kind[: comm.rank]), sum(of_kind)
+        if total == 1:
+            names.append(f"{kind}.safetensors")
+        else:
+            names += [f"{kind}-{number:05d}-of-{total:05d}.safetensors" for number in range(first, first + count)]
+    return names
+
+
 class _Rows:
-    """Implements `Values`: some rows of another `Values`."""
+    """Implements `GpuValues`: some rows of other `Values`."""
 
-    values: Values
-    rows: slice
+    def __init__(self, values: Values, rows: slice) -> None:
+        self._values, self._start = values, rows.start
+        self.shape = (rows.stop - rows.start, *values.shape[1:])
+        self.dtype = values.dtype
+        self.gpu_library = getattr(values, "gpu_library", "")
 
-    @property
-    def shape(self) -> tuple[int, ...]:
-        return self.rows.stop - self.rows.start, *self.values.shape[1:]
+    def __getitem__(self, index: Any) -> np.ndarray:
+        return self._values[self._moved(index)]
 
-    @property
-    def dtype(self) -> np.dtype[Any]:
-        return self.values.dtype
+    def part(self, index: Any) -> Any:
+        return cast(GpuValues, self._values).part(self._moved(index))
 
-    def __getitem__(self, rows: Any) -> np.ndarray:
-        start, stop, _ = rows.indices(self.shape[0])
-        return self.values[self.rows.start + start : self.rows.start + stop]
+    def _moved(self, index: Any) -> Any:
+        if isinstance(index, tuple):
+            return self._moved(index[0]), *index[1:]
+        start, stop, _ = (slice(None) if index is ... else index).indices(self.shape[0])
+        return slice(self._start + start, self._start + stop)
 
 
 def _own_share(held: Iterable[Held], rank: int) -> Iterator[Held]:
@@ -123,26 +175,46 @@ def _own_share(held: Iterable[Held], rank: int) -> Iterator[Held]:
     for shard, values in held:
         sets[shard.name.partition("/")[0], shard.owners].append((shard, values))
     for (_, owners), alike in sets.items():
-        num_writers = min(len(owners), max(1, sum(num_bytes(values) for _, values in alike) // SHARE_BYTES))
-        if (index := owners.index(rank)) >= num_writers:
-            continue
-        if num_writers == 1:
-            yield from alike
-            continue
-        sizes = [(values, num_bytes(values)) for _, values in alike]
-        rows = [(array.shape[0], size // array.shape[0]) if array.shape and size else (1, 1) for array, size in sizes]
-        for (shard, values), (number, _), cut in zip(alike, rows, share_out(rows, num_writers, index), strict=True):
-            if cut == slice(0, number):
-                yield shard, values
-            elif cut.start < cut.stop:
-                first, *others = shard.slices
-                own = slice(first.start + cut.start, first.start + cut.stop)
-                yield replace(shard, slices=(own, *others)), _Rows(values, cut)
+        num_writers = _num_shares(alike, SHARE_BYTES, len(owners))
+        if (index := owners.index(rank)) < num_writers:
+            yield from _share(alike, num_writers, index)
 
 
-def row_pieces(values: Values, most_bytes: int) -> Sequence[slice | EllipsisType]:
-    """Indices that divide an array into pieces of this size, or of one row."""
-    if not values.shape:
-        return [...]
-    rows = max(1, most_bytes * values.shape[0] // max(1, num_bytes(values)))
-    return [slice(start, start + rows) for start in range(0, values.shape[0], rows)]
+def _num_shares(held: Sequence[Held], least_bytes: int, most: int) -> int:
+    return min(most, max(1, sum(num_bytes(values) for _, values in held) // least_bytes))
+
+
+def _share(held: Sequence[Held], count: int, index: int) -> Iterator[Held]:
+    """Yield one of `count` shares of about equal size."""
+    if count == 1:
+        yield from held
+        return
+    sizes = [(values, num_bytes(values)) for _, values in held]
+    rows = [(array.shape[0], size // array.shape[0]) if array.shape and size else (1, 1) for array, size in sizes]
+    for (shard, values), (number, _), cut in zip(held, rows, share_out(rows, count, index), strict=True):
+        if cut == slice(0, number):
+            yield shard, values
+        elif cut.start < cut.stop:
+            first, *others = shard.slices
+            own = slice(first.start + cut.start, first.start + cut.stop)
+            yield replace(shard, slices=(own, *others)), _Rows(values, cut)
+
+
+def row_pieces(values: Values, most_bytes: int) -> Iterator[Any]:
+    """Yield indices that divide an array into consecutive pieces of at most this size. Longer rows are divided too."""
+    if num_bytes(values) <= most_bytes:
+        yield ...
+        return
+    shape, most = values.shape, most_bytes // values.dtype.itemsize
+    dim = next(dim for dim in range(len(shape)) if prod(shape[dim + 1 :]) <= most)
+    length = most // prod(shape[dim + 1 :])
+    for row in np.ndindex(shape[:dim]):
+        outer = [slice(place, place + 1) for place in row]
+        for start in range(0, shape[dim], length):
+            cut = slice(start, start + length)
+            yield (*outer, cut) if outer else cut
+
+
+def aligned(length: int) -> int:
+    """The room for so many bytes in a buffer of several arrays."""
+    return length + -length % _ALIGNMENT

@@ -8,12 +8,12 @@ from __future__ import annotations
 import errno
 import json
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from io import BufferedIOBase
 from math import prod
 from operator import index
 from pathlib import Path
-from typing import Any, BinaryIO, Protocol, cast
+from typing import Any, BinaryIO, Protocol, TypeGuard, cast
 
 import numpy as np
 
@@ -41,18 +41,28 @@ class Values(Protocol):
         """Dtype of the returned values."""
 
     def __getitem__(self, rows: Any, /) -> np.ndarray:
-        """A slice of the first dim; `...` for a single number."""
+        """Slices of the first dims, or `...`."""
 
 
-def encode_tensors(
-    tensors: Mapping[str, Values],
-    on_piece: Callable[[str, np.ndarray], None] = lambda name, piece: None,
-    codes: Mapping[str, str] | None = None,
-) -> Iterator[memoryview]:
-    """The bytes of a file with these arrays, by their names, in pieces.
+class GpuValues(Values, Protocol):
+    """`Values` that may be on a GPU. Their `gpu_library` is then "torch" or "cupy", and otherwise empty."""
 
-    `on_piece` is called with each part of an array before it is yielded. Raises CheckpointError, before the first
-    piece, for a dtype or a name that the format does not support. `codes`: "BF16" for arrays with its bits.
+    gpu_library: str
+
+    def part(self, index: Any, /) -> Any:
+        """Return the same as `self[index]`, but on the GPU, and perhaps still in half precision."""
+
+
+def is_on_gpu(values: Values) -> TypeGuard[GpuValues]:
+    """Whether reading them waits for a GPU."""
+    return bool(getattr(values, "gpu_library", ""))
+
+
+def encode_header(tensors: Mapping[str, Values], codes: Mapping[str, str] | None = None) -> tuple[bytes, list[str]]:
+    """Return the first bytes of a file with these arrays, and their names in the order in which they must follow.
+
+    Raises CheckpointError for a dtype or a name that the format does not support. `codes`: "BF16" for arrays with its
+    bits.
     """
     if _METADATA in tensors:
         raise CheckpointError(f'a tensor cannot be called "{_METADATA}": safetensors reserves this name')
@@ -68,10 +78,15 @@ def encode_tensors(
         offset = end
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
-    yield memoryview(len(text).to_bytes(8, "little") + text)
+    return len(text).to_bytes(8, "little") + text, names
+
+
+def encode_tensors(tensors: Mapping[str, Values], codes: Mapping[str, str] | None = None) -> Iterator[memoryview]:
+    """Yield all bytes of such a file, in pieces."""
+    header, names = encode_header(tensors, codes)
+    yield memoryview(header)
     for name in names:
         for piece in _pieces(tensors[name]):
-            on_piece(name, piece)
             plain = np.ascontiguousarray(piece, piece.dtype.newbyteorder("<"))
             yield plain.reshape(-1).view(np.uint8).data
 

@@ -1,7 +1,9 @@
 """The second step of a save: a rank writes its snapshot into a draft.
 
-It needs neither other ranks nor the model, so any thread can do it. Memory is read once, piece by piece, and only one
-piece is copied at a time.
+It needs neither other ranks nor the model, so any thread can do it. Only that thread touches the arrays:
+
+    calling thread   copy 1 ── copy 2 ─────────── copy 3 ─────────── ...     the rounds of `Staging`
+    for each file           └─ hash and write 1 ─ hash and write 2 ─ ... ─ sync
 """
 
 from __future__ import annotations
@@ -9,7 +11,7 @@ from __future__ import annotations
 import hashlib
 import socket
 from collections.abc import Iterable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import PurePath
@@ -19,9 +21,10 @@ import numpy as np
 
 from hpctrain.checkpoint.cuts import describe_file
 from hpctrain.checkpoint.manifest import file_context
-from hpctrain.checkpoint.snapshot import CheckpointSnapshot, Held
+from hpctrain.checkpoint.snapshot import CheckpointSnapshot, Held, file_threads
+from hpctrain.checkpoint.staging import Pieces, Staging
 from hpctrain.checkpoint.storage import NewFile, Storage
-from hpctrain.checkpoint.tensor_file import encode_tensors
+from hpctrain.checkpoint.tensor_file import encode_header
 from hpctrain.errors import CheckpointError, is_out_of_memory
 from hpctrain.security.cipher import encrypted_size
 
@@ -58,19 +61,30 @@ class Draft:
     save: str
     has_base: bool = False
 
-    def fill(self, file: NewFile, name: str, pieces: Iterable[bytes | memoryview]) -> dict[str, Any]:
-        """Write the content of its file `name`, and encrypt or hash it. Returns the entry for the manifest."""
-        if key := self.storage.key:
-            writer = key.writer(file.write, file_context(self.step, self.save, name))
-            for piece in pieces:
-                writer.write(piece)
-            return {"bytes": encrypted_size(writer.finish())}
-        digest, length = hashlib.sha256(), 0
-        for piece in pieces:
-            file.write(piece)
-            digest.update(piece)
-            length += len(piece)
-        return {"bytes": length, "sha256": digest.hexdigest()}
+
+class DraftFile:
+    """Hashes or encrypts what is written to `file`, which has this name in the draft."""
+
+    def __init__(self, draft: Draft, file: NewFile, name: str) -> None:
+        key = draft.storage.key
+        self._file = file
+        self._encrypting = key.writer(file.write, file_context(draft.step, draft.save, name)) if key else None
+        self._digest, self._length = hashlib.sha256(), 0
+
+    def write(self, content: bytes | memoryview) -> None:
+        """Append these bytes."""
+        if self._encrypting:
+            self._encrypting.write(content)
+            return
+        self._file.write(content)
+        self._digest.update(content)
+        self._length += len(content)
+
+    def finish(self) -> dict[str, Any]:
+        """Return the entry for the manifest."""
+        if self._encrypting:
+            return {"bytes": encrypted_size(self._encrypting.finish())}
+        return {"bytes": self._length, "sha256": self._digest.hexdigest()}
 
 
 @dataclass
@@ -109,37 +123,65 @@ class WrittenFiles:
             self.failure = self.failure or WriteFailure(f"out of memory ({str(error)[:200]}): ask for more", who)
 
 
-def write(draft: Draft, snapshot: CheckpointSnapshot) -> WrittenFiles:
+def write(draft: Draft, snapshot: CheckpointSnapshot, staging: Staging | None = None) -> WrittenFiles:
     """Write, hash and sync the files of a snapshot. If that fails, `publish` raises the error, on all ranks."""
-    written, closings = WrittenFiles(snapshot.num_bytes, failure=draft.failure), []
-    with ThreadPoolExecutor(1, "checkpoint") as thread:  # a file is synced while the next one is written
-        for name, tensors in snapshot.files.items():
-            if written.failure:
-                break
-            with written.noting_failure(draft.rank):
-                file = draft.storage.create(draft.name, name)
-                try:
-                    written.entries[name], not_finite = _write_file(draft, file, name, tensors, snapshot.weights)
-                    written.not_finite |= not_finite
-                finally:
-                    closings.append(thread.submit(file.close))
-    for closing in closings:
+    written = WrittenFiles(snapshot.num_bytes, failure=draft.failure)
+    if written.failure:
+        return written
+    files: list[NewFile] = []
+    try:
         with written.noting_failure(draft.rank):
-            closing.result()
+            writers = {}
+            for name, tensors in snapshot.files.items():
+                files.append(draft.storage.create(draft.name, name))
+                writers[name] = _ArrayWriter(DraftFile(draft, files[-1], name), tensors, snapshot.weights)
+            _write_rounds([*writers.values()], staging or Staging())
+            for name, writer in writers.items():
+                written.entries[name] = writer.finish()
+                written.not_finite |= writer.not_finite()
+    finally:
+        with ThreadPoolExecutor(file_threads(), "checkpoint") as threads:
+            closings = [threads.submit(file.close) for file in files]
+    with written.noting_failure(draft.rank):
+        _wait_for(closings)
     return written
 
 
-def _write_file(
-    draft: Draft, file: NewFile, name: str, tensors: Mapping[str, Held], weights: frozenset[str]
-) -> tuple[dict[str, Any], set[str]]:
-    """Returns its entry for the manifest, and the names of the weights that are not finite."""
-    sums = dict.fromkeys((key for key, (shard, _) in tensors.items() if shard.name in weights), 0.0)
+class _ArrayWriter:
+    """Writes one file from the pieces of its `arrays`."""
 
-    def add_up(key: str, piece: np.ndarray) -> None:
-        if key in sums:  # the sum is NaN if an element is
-            sums[key] += piece.sum()
+    def __init__(self, file: DraftFile, tensors: Mapping[str, Held], weights: frozenset[str]) -> None:
+        header, keys = encode_header({key: values for key, (_, values) in tensors.items()})
+        file.write(header)
+        self._file, self._tensors = file, tensors
+        self.arrays = [tensors[key][1] for key in keys]
+        self._names = [tensors[key][0].name for key in keys]
+        self._sums = {place: 0.0 for place, name in enumerate(self._names) if name in weights}
 
-    with np.errstate(over="ignore", invalid="ignore"):
-        entry = draft.fill(file, name, encode_tensors({key: values for key, (_, values) in tensors.items()}, add_up))
-    entry["parts"] = describe_file((shard, values.dtype.name) for shard, values in tensors.values())
-    return entry, {tensors[key][0].name for key, total in sums.items() if np.isnan(total)}
+    def write(self, pieces: Pieces) -> None:
+        with np.errstate(over="ignore", invalid="ignore"):
+            for place, piece in pieces:
+                if place in self._sums:  # the sum is NaN if an element is
+                    self._sums[place] += piece.sum()
+                self._file.write(piece.view(np.uint8).data)
+
+    def finish(self) -> dict[str, Any]:
+        parts = describe_file((shard, values.dtype.name) for shard, values in self._tensors.values())
+        return {**self._file.finish(), "parts": parts}
+
+    def not_finite(self) -> set[str]:
+        return {self._names[place] for place, total in self._sums.items() if np.isnan(total)}
+
+
+def _write_rounds(writers: list[_ArrayWriter], staging: Staging) -> None:
+    with ThreadPoolExecutor(file_threads(), "checkpoint") as threads:
+        writing: list[Future[None]] = []
+        for staged in staging.rounds([writer.arrays for writer in writers]):
+            _wait_for(writing)
+            writing = [threads.submit(writer.write, pieces) for writer, pieces in zip(writers, staged, strict=True)]
+        _wait_for(writing)
+
+
+def _wait_for(futures: Iterable[Future[None]]) -> None:
+    for future in futures:
+        future.result()

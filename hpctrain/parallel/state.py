@@ -189,28 +189,47 @@ def parameters_in(name: str) -> tuple[str, ...]:
     return its, its.rpartition("/")[0], its.rpartition(".")[0]
 
 
-def shards(comm: Communicator, segments: Iterable[Segment]) -> Iterator[tuple[Shard, OnHost]]:
+Owners = Mapping[tuple[str, int], tuple[int, ...]]
+"""By a kind of arrays and the number of ranks that divide each, the ranks that hold the same elements as this one."""
+
+
+def shards(
+    comm: Communicator, segments: Iterable[Segment], owners: Owners | None = None
+) -> Iterator[tuple[Shard, OnHost]]:
     """The arrays on this rank as boxes, each with values of its shape, and the ranks that hold the same box.
 
-    Nothing is copied. All ranks.
+    Nothing is copied. All ranks, unless the `owners` are known.
+    """
+    segments = [*segments]
+    if owners is None:
+        owners = find_owners(comm, segments)
+    for kind, of_kind in _by_kind(segments).items():
+        for segment in of_kind:
+            for box, values in segment.boxes():
+                yield Shard(segment.name, segment.global_shape, box, owners[kind]), values
+
+
+def find_owners(comm: Communicator, segments: Iterable[Segment]) -> Owners:
+    """Compare which elements the ranks hold. All ranks.
 
     The first part of a name is its kind. Ranks that hold the same elements of all arrays of a kind must have identical
     values. Divided arrays are separate kinds, because several ranks may hold the same part.
     """
-    kinds: defaultdict[tuple[str, int], list[Segment]] = defaultdict(list)
-    for segment in segments:
-        kinds[segment.kind, num_holders(segment.parts)].append(segment)
+    kinds = _by_kind(segments)
     elements = {kind: _digest(sorted(its.place for its in mine)) for kind, mine in kinds.items()}
     holders: defaultdict[tuple[tuple[str, int], str], list[int]] = defaultdict(list)
     for rank, of_rank in enumerate(comm.gather_objects(elements, root=0)):
         for entry in of_rank.items():
             holders[entry].append(rank)
     common = comm.gather_objects({entry: ranges(ranks) for entry, ranks in holders.items() if len(ranks) > 1})[0]
-    for kind, mine in kinds.items():
-        owners = tuple(sorted(ranks_in(common.get((kind, elements[kind]), str(comm.rank)))))
-        for segment in mine:
-            for box, values in segment.boxes():
-                yield Shard(segment.name, segment.global_shape, box, owners), values
+    return {kind: tuple(sorted(ranks_in(common.get((kind, elements[kind]), str(comm.rank))))) for kind in kinds}
+
+
+def _by_kind(segments: Iterable[Segment]) -> dict[tuple[str, int], list[Segment]]:
+    kinds = defaultdict(list)
+    for segment in segments:
+        kinds[segment.kind, num_holders(segment.parts)].append(segment)
+    return kinds
 
 
 Place = tuple[Any, ...]

@@ -10,7 +10,6 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
 from math import nan
 from typing import Any, Protocol
 
@@ -27,7 +26,6 @@ from hpctrain.run.reporters.reporter import EvaluationRecord, StepRecord
 from hpctrain.run.reports import RunReports
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
-from hpctrain.run.saving.host_memory import make_room
 from hpctrain.run.saving.keep_best import BestCheckpoint
 from hpctrain.run.transaction import StartTransaction
 from hpctrain.run.votes import Votes
@@ -285,9 +283,7 @@ class StepEnd:
 
     def _collect(self, state: Mapping[str, Any], more: Sequence[Snapshots]) -> tuple[Mapping[str, Any], Snapshots]:
         run = self._run
-        entry, tracked = run.tracked.collect(
-            with_generators=self._loop.saves_generators, make_room=partial(make_room, run.world, run.saver)
-        )
+        entry, tracked = run.tracked.collect(with_generators=self._loop.saves_generators)
         diverged = run.tracked.find_diverged(run.num_steps)
         self._transaction.commit(run)
         if diverged:

@@ -14,7 +14,6 @@ from functools import cache
 from math import isfinite, nan
 from typing import TYPE_CHECKING, Any
 
-from hpctrain.checkpoint.snapshot import take_snapshot
 from hpctrain.checkpoint.weights import EMA
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
@@ -28,12 +27,12 @@ from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.parallel.moving_average import MovingAverage
 from hpctrain.parallel.optimizers.modes import OptimizerModes
 from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.state import shards
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.reporters.reporter import StepRecord
 from hpctrain.run.run import Run
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.model_state import ModelState
+from hpctrain.run.saving.save_layout import SaveLayout
 from hpctrain.run.votes import AgreedVotes, Interruption, late_sums
 from hpctrain.train.canary.canary import ENTRY, Canary
 from hpctrain.train.data_advice import DataWaits
@@ -134,6 +133,7 @@ class Trainer:
         is_observed = bool(self.callbacks) or run.is_observed
         self.stops = JobStops(run, self.plan, self.retries, may_end=is_observed)
         self.average = MovingAverage(self.synchronizer, self.training.ema, EMA) if self.training.ema else None
+        self._average_layout = SaveLayout()
         self._num_skipped = 0  # number of consecutive skipped steps
         self._keeps_samples = False
         self._note_once = cache(run.note)
@@ -546,8 +546,7 @@ class Trainer:
         if self.model_state:
             yield from self.model_state.snapshots()
         if self.average:
-            comm = self.plan.world.comm
-            yield take_snapshot(comm, shards(comm, self.average.segments()))
+            yield self._average_layout.snapshot(self.plan.world.comm, self.average.segments())
 
     def _record_canary(self, canary: Canary) -> dict[str, Any]:
         num_passes = max(self.plan.accumulation.num_micro_batches, 1)  # an idle rank has none

@@ -34,7 +34,7 @@ MAY_IMPORT = {
     "comm": {"layout", "arrays"},
     "torch_support": {"layout", "arrays"},
     "collectives": {"layout", "arrays", "comm", "costs", "torch_support"},
-    "checkpoint": {"layout", "comm"},
+    "checkpoint": {"layout", "arrays", "comm"},
     "resilience": {"layout", "comm"},
     "run_dir": {"job", "checkpoint"},
     "launch": {*COMMUNICATION, "job", "resilience", "run_dir"},

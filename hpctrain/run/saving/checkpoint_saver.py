@@ -18,6 +18,7 @@ from hpctrain.checkpoint.background import BackgroundSave, CopyBuffers
 from hpctrain.checkpoint.node_memory import NodeSnapshots
 from hpctrain.checkpoint.publish import begin, publish
 from hpctrain.checkpoint.snapshot import CheckpointSnapshot
+from hpctrain.checkpoint.staging import Staging
 from hpctrain.checkpoint.storage import Location, Storage
 from hpctrain.checkpoint.write import Draft, write
 from hpctrain.collectives.group import Group
@@ -116,6 +117,7 @@ class CheckpointSaver:
         self._interval, self._snapshot_interval = SaveInterval(60 * shortest, 60 * longest), SaveInterval()
         self._in_background = is_automatic if background == "auto" else background
         self._buffers = CopyBuffers(self.ranks_on_node)
+        self._staging = Staging()
         self._in_flight: BackgroundSave | None = None
         self._memory: NodeSnapshots | None = None
         self._snapshot_costs: deque[float] = deque(maxlen=3)
@@ -234,7 +236,8 @@ class CheckpointSaver:
         """
         draft = self._begin(step, state)
         with closing(snapshots):
-            written = list(map(partial(write, draft), snapshots))  # a loop's variable would keep the previous one alive
+            # A loop's variable would keep the previous snapshot alive.
+            written = list(map(partial(write, draft, staging=self._staging), snapshots))
         location = publish(self.comm, draft, written, self.settings.keep if prunes else None)
         self._interval.cost = self._interval.elapsed
         self._published(step, location)
@@ -308,7 +311,7 @@ class CheckpointSaver:
     def release_buffers(self) -> None:
         """Complete a save in the background, and free the memory of its copy. Raises its errors: see `save`."""
         self.wait()
-        self._buffers.release()
+        self.close()
 
     def end(self) -> None:
         """Free the memory of copies and snapshots, as after the save for a stop or for the end of training."""
@@ -322,6 +325,7 @@ class CheckpointSaver:
             self._in_flight.close()
         self._in_flight = None
         self._buffers.release()
+        self._staging.release()
 
 
 def find_checkpoint(start: Start, run_dir: RunDir, world: Group, key: SecretKey | None = None) -> Found:
@@ -334,8 +338,10 @@ def find_checkpoint(start: Start, run_dir: RunDir, world: Group, key: SecretKey 
         return reader.read(start.checkpoint, world.comm, key, world.node_comm), ()
     if not start.resumes:
         return None, ()
+    # On one node, the page cache has what was verified. Only a checkpoint of another run could be pruned meanwhile.
+    node = world.node_comm if world.num_nodes > 1 else None
     try:
-        checkpoint, problems = reader.newest(run_dir.storage, world.comm, world.node_comm)
+        checkpoint, problems = reader.newest(run_dir.storage, world.comm, node)
     except AuthenticationError as error:
         raise AuthenticationError(f"{error}. To continue without that checkpoint, move it away") from None
     if checkpoint is None and problems:

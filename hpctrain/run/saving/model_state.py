@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -20,11 +21,18 @@ from hpctrain.checkpoint.node_memory import NodeSnapshot
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.snapshot import CheckpointSnapshot, take_snapshot
 from hpctrain.checkpoint.weights import EMA
+from hpctrain.comm.solo import Solo
 from hpctrain.layout.shards import Slices
 from hpctrain.parallel.state import Segment, shards
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.saving.checkpoint_saver import Snapshots
+from hpctrain.run.saving.save_layout import SaveLayout
+from hpctrain.run.saving.state_tree import Arrays
 from hpctrain.run.saving.tracked_format import digest_of
+
+# What ranks have told each other about a model holds for as long as it is distributed in this way.
+_RANK_LAYOUTS: WeakKeyDictionary[Synchronizer, dict[str, Any]] = WeakKeyDictionary()
+_SAVE_LAYOUTS: WeakKeyDictionary[Synchronizer, SaveLayout] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
@@ -42,6 +50,11 @@ class ModelState:
 
     def layout(self) -> dict[str, Any]:
         """What must be the same for a rank to continue with its own state."""
+        if self.synchronizer not in _RANK_LAYOUTS:
+            _RANK_LAYOUTS[self.synchronizer] = self._find_layout()
+        return dict(_RANK_LAYOUTS[self.synchronizer])
+
+    def _find_layout(self) -> dict[str, Any]:
         plan = self.synchronizer.plan
         return {
             "world_size": plan.world.size,
@@ -66,30 +79,36 @@ class ModelState:
         synchronizer = self.synchronizer
         weights = [f"model/{name}" for name in synchronizer.trained]
         with synchronizer.state.own_state():
-            own = [*self._own_segments()]
-            if any(synchronizer.plan.world.comm.gather_objects(bool(own))):  # most strategies have none
-                yield self._snapshot(own, [f"{self._own_kind}/{name}" for name in weights])
+            own = self._prefixed(self._own_segments())
+            if own:  # most strategies have none
+                yield self._own_snapshot(own, [f"{self.prefix}{self._own_kind}/{name}" for name in weights])
             del own  # it may be a copy
+        layout = _SAVE_LAYOUTS.setdefault(synchronizer, SaveLayout())
         with synchronizer.state.full_state() as segments:
-            yield self._snapshot(self._without_constants(segments), weights)
+            common = self._prefixed(self._without_constants(segments))
+            yield layout.snapshot(synchronizer.plan.world.comm, common, [self.prefix + name for name in weights])
 
     def checksum(self) -> int:
         """Of all arrays that this rank holds, also those that another one would save."""
-        state, digests = self.synchronizer.state, []
+        state = self.synchronizer.state
         with state.own_state():
-            digests += [_digest_of(segment) for segment in self._own_segments()]
+            own = _digest_of(self._own_segments())
         with state.full_state() as segments:
-            digests += [_digest_of(segment) for segment in self._without_constants(segments)]
-        return hash(tuple(digests))
+            return hash((own, _digest_of(self._without_constants(segments))))
 
     def _without_constants(self, segments: Iterable[Segment]) -> Iterator[Segment]:
         return (segment for segment in segments if segment.name not in self.constants)
 
-    def _snapshot(self, segments: Iterable[Segment], weights: Iterable[str]) -> CheckpointSnapshot:
-        comm, prefix = self.synchronizer.plan.world.comm, self.prefix
-        if prefix:
-            segments = (replace(segment, name=prefix + segment.name) for segment in segments)
-        return take_snapshot(comm, shards(comm, segments), [prefix + name for name in weights])
+    def _prefixed(self, segments: Iterable[Segment]) -> list[Segment]:
+        if not self.prefix:
+            return [*segments]
+        return [replace(segment, name=self.prefix + segment.name) for segment in segments]
+
+    def _own_snapshot(self, segments: Iterable[Segment], weights: Collection[str]) -> CheckpointSnapshot:
+        """No other rank has arrays of this kind, so there is nothing to agree on."""
+        snapshot = take_snapshot(Solo(), shards(Solo(), segments), weights)
+        owners = (self.synchronizer.plan.world.rank,)
+        return replace(snapshot, held=[(replace(shard, owners=owners), values) for shard, values in snapshot.held])
 
     @property
     def _own_kind(self) -> str:
@@ -161,8 +180,9 @@ class ModelState:
         self.synchronizer.state.load_full_state(source, prefetch)
 
 
-def _digest_of(segment: Segment) -> tuple[str, bytes]:
-    return segment.name, digest_of({segment.name: OnHost(segment.values)})
+def _digest_of(segments: Iterable[Segment]) -> tuple[tuple[str, ...], bytes]:
+    arrays: Arrays = {str(segment.place): OnHost(segment.values) for segment in segments}
+    return tuple(arrays), digest_of(arrays)
 
 
 class ArraysBelow:

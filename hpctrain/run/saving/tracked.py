@@ -32,7 +32,6 @@ from hpctrain.run.saving.tracked_format import (
     GENERATOR,
     LOOP,
     METRICS,
-    bytes_for_pieces,
     digest_of,
     owner_prefix,
 )
@@ -72,6 +71,7 @@ class TrackedState:
         self.metrics: TrackedMetrics | None = None
         self._not_finite: dict[str, set[str]] = {}  # of each object that is not distributed, when it was tracked
         self._diverged: list[str] = []  # on this rank, at the last `collect`
+        self._diverged_by_rank: list[tuple[list[str], list[str]]] = []  # each with the first weight that is NaN
         self._as_tracked: dict[str, NestedObjects] = {}
         self._loading_themselves: set[str] = set()
         self._loader: TrackedLoader | None = None  # until training goes on
@@ -181,8 +181,7 @@ class TrackedState:
 
         Raises NonFiniteLossError if they are certainly weights, as a save does for those of a distributed model.
         """
-        weights = [f"{name}.{weight}" for name in self._diverged for weight in nan_parameters(self.objects[name])]
-        of_all = self._ranks.gather((self._diverged, weights[:1]))
+        of_all, self._diverged_by_rank = self._diverged_by_rank, []
         for _, names in of_all:
             if names:
                 raise not_finite_error(step, names)
@@ -227,13 +226,8 @@ class TrackedState:
             self._loader.note_missing(name for name in self._models if not self._is_part_of_model(name))
         self._loader = None
 
-    def collect(
-        self, *, with_generators: bool, make_room: Callable[[int, str], None] = lambda num_bytes, what: None
-    ) -> tuple[dict[str, Any], Snapshots]:
-        """The entry for the state of a checkpoint, and its arrays. Raises CheckpointError.
-
-        `make_room`: see `host_memory.py`.
-        """
+    def collect(self, *, with_generators: bool) -> tuple[dict[str, Any], Snapshots]:
+        """The entry for the state of a checkpoint, and its arrays. Raises CheckpointError."""
         entries: dict[str, dict[str, Any]] = {}
         in_parallel: list[ModelState] = []
         sources = {}
@@ -254,26 +248,30 @@ class TrackedState:
         if with_generators and self.generators:
             entry["draws"], states = self.generators.collect()
             further |= {GENERATOR + name: state for name, state in states.items()}
+        trees: dict[str, Arrays] = {}
+        if not (self.objects or "draws" in entry):
+            return entry, self._snapshots(in_parallel, trees, entries)
 
-        def encode_all() -> dict[str, Arrays]:
-            encoded = {name: self._encode(source, name) for name, source in sources.items()}
-            return encoded | {name: encode(state, name) for name, state in further.items()}
+        def encode_all() -> tuple[dict[str, bytes], dict[str, Any], tuple[list[str], list[str]]]:
+            trees.update({name: self._encode(source, name) for name, source in sources.items()})
+            trees.update({name: encode(state, name) for name, state in further.items()})
+            is_alone = self._world.size == 1  # then there is nothing to compare
+            digests = {name: b"" if is_alone else digest_of(arrays) for name, arrays in trees.items()}
+            unreplaced = {name: nested.unreplaced() for name, nested in self._as_tracked.items() if name in entries}
+            weights = [f"{name}.{weight}" for name in self._diverged for weight in nan_parameters(self.objects[name])]
+            return digests, {} if self._world.rank else unreplaced, (self._diverged, weights[:1])
 
         try:
-            trees = self._ranks.each(encode_all)
+            gathered = self._ranks.collect(encode_all)
         except ModelError as error:
             raise CheckpointError(f"no checkpoint is written: {error}") from None
-        make_room(max(map(bytes_for_pieces, trees.values()), default=0), "the longest rows of the tracked tensors")
-        is_alone = self._world.size == 1  # then there is nothing to compare
-        digests = {name: b"" if is_alone else digest_of(arrays) for name, arrays in trees.items()}
-        unreplaced = {name: nested.unreplaced() for name, nested in self._as_tracked.items() if name in entries}
-        gathered = self._ranks.gather((digests, {} if self._world.rank else unreplaced))
-        of_all = [of_rank for of_rank, _ in gathered]
+        self._diverged_by_rank = [diverged for _, _, diverged in gathered]
+        of_all = [digests for digests, _, _ in gathered]
         for name in [*trees]:
             if any(name not in of_rank for of_rank in of_all):
                 del trees[name]
             else:
-                entries.setdefault(name, {})["is_own"] = any(of_rank[name] != digests[name] for of_rank in of_all)
+                entries.setdefault(name, {})["is_own"] = any(of_rank[name] != of_all[0][name] for of_rank in of_all)
         for name, paths in gathered[0][1].items():
             if paths:
                 entries[name]["unreplaced"] = paths

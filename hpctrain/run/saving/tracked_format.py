@@ -13,7 +13,7 @@ from zlib import crc32
 import numpy as np
 
 from hpctrain.checkpoint.snapshot import row_pieces
-from hpctrain.checkpoint.tensor_file import PIECE_BYTES, num_bytes
+from hpctrain.checkpoint.tensor_file import PIECE_BYTES, GpuValues, is_on_gpu, num_bytes
 from hpctrain.run.saving.state_tree import Arrays
 
 FORMAT = 1
@@ -32,14 +32,32 @@ def owner_prefix(rank: int, *, is_own: bool) -> str:
 
 
 def digest_of(arrays: Arrays) -> bytes:
-    """A short hash, by which states are compared between ranks and over time."""
+    """A short hash, by which states are compared between ranks and over time. Tensors stay on their GPU."""
     digest = blake2b(digest_size=16)
+    on_gpu = []
     for array in arrays.values():
+        if is_on_gpu(array) and array.gpu_library == "torch" and num_bytes(array):
+            on_gpu.append(array)
+            continue
         is_large = num_bytes(array) > _LARGE_BYTES
         for rows in row_pieces(array, PIECE_BYTES):
             content = np.ascontiguousarray(array[rows]).reshape(-1).view(np.uint8)
             digest.update(_checksum(content).to_bytes(4) if is_large else content.data)
+    if on_gpu:
+        digest.update(repr(_checksums_on_gpu(on_gpu)).encode())
     return digest.digest()
+
+
+def _checksums_on_gpu(arrays: list[GpuValues]) -> list[int]:
+    """The host waits once."""
+    import torch
+
+    from hpctrain.torch_support.torch_checksums import device_checksum
+
+    part_bytes = PIECE_BYTES + sum(map(num_bytes, arrays)) // 4096  # the sum takes up to 16 times that of the GPU
+    parts = (array.part(rows) for array in arrays for rows in row_pieces(array, part_bytes))
+    sums = [device_checksum(part.resolve_conj(), part.device) for part in parts]
+    return torch.stack([total.to(sums[0].device) for total in sums]).tolist()
 
 
 def _checksum(content: np.ndarray) -> int:
@@ -49,10 +67,3 @@ def _checksum(content: np.ndarray) -> int:
     for axis in (0, 1):
         checksum = crc32(words.sum(axis, np.uint32).data, checksum)
     return checksum
-
-
-def bytes_for_pieces(arrays: Arrays) -> int:
-    """The host memory in which these arrays are hashed or written, if rows that must be copied exceed a piece."""
-    copied = [array for array in arrays.values() if not (isinstance(array, np.ndarray) and array.flags.c_contiguous)]
-    row_bytes = max((num_bytes(array) // array.shape[0] for array in copied if any(array.shape[:1])), default=0)
-    return 2 * row_bytes if row_bytes > PIECE_BYTES else 0  # a row is alive until the next one is there

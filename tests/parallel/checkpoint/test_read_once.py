@@ -1,4 +1,4 @@
-"""All ranks together read a checkpoint once, on any mesh, and still verify it first."""
+"""Nodes together read a checkpoint once, on any mesh, and still verify it first. One node has its page cache."""
 
 from __future__ import annotations
 
@@ -70,6 +70,14 @@ def assert_read_once(reads):
     assert found == dict.fromkeys(found, (1, 1.0))
 
 
+def assert_resumed_with_one_read(nodes, reads):
+    if nodes.num_nodes > 1:
+        assert_read_once(reads)
+    else:  # once for the checksum, and at most once by each rank; headers are read again
+        of_model = [times for file, (_, times) in reads().items() if not file.startswith("tracked")]
+        assert max(of_model, default=0) < nodes.size + 2
+
+
 def own_rows(group):
     return block(len(ROWS), group.size, group.rank), slice(0, 1024)
 
@@ -127,7 +135,7 @@ def test_a_job(world, nodes, folder, reads, saved, resumed):
     job(world, nodes, folder, "training.max_steps=2", *saved.split())
     run = job(world, nodes, folder, "training.max_steps=3", *saved.split(), *resumed.split())
     assert run.info.first_step == 2
-    assert_read_once(reads)
+    assert_resumed_with_one_read(nodes, reads)
 
 
 @pytest.mark.slow
@@ -177,10 +185,10 @@ def placed(world, nodes, monkeypatch):
 
 
 @pytest.mark.parametrize("layer", [nn.Linear, *slow([WithExtraState])])
-def test_a_script(placed, folder, reads, layer):
+def test_a_script(placed, nodes, folder, reads, layer):
     script(folder / "run", 1, layer)
     resumed = script(folder / "run", 2, layer)
-    assert_read_once(reads)
+    assert_resumed_with_one_read(nodes, reads)
     assert torch.equal(resumed, script(folder / "undisturbed", 2, layer))
 
 
@@ -241,16 +249,17 @@ def test_without_memory_ranks_read_the_files(apart, folder, monkeypatch, shortag
         assert checkpoint.bytes_on_node == 0
 
 
-def test_the_checkpoint_gives_way_to_data_that_need_its_memory(world, nodes, folder, monkeypatch):
+@pytest.mark.mpi(min_size=2)
+def test_the_checkpoint_gives_way_to_data_that_need_its_memory(world, apart, folder, monkeypatch):
     def check_memory(*_):
         if not refused:
             refused.append(True)
             raise MemoryShortage("the data do not fit")
 
     refused = []
-    job(world, nodes, folder, "training.max_steps=1")
+    job(world, apart, folder, "training.max_steps=1")
     monkeypatch.setattr("hpctrain.data.open.check_memory", check_memory)
-    run = job(world, nodes, folder, "training.max_steps=2")
+    run = job(world, apart, folder, "training.max_steps=2")
     assert (run.info.first_step, run.checkpoint.bytes_on_node) == (1, 0)
     assert run.checkpoint.notes[0].endswith("a second time: the data need the memory")
 

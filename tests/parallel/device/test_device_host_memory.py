@@ -85,17 +85,21 @@ def test_tracking_brings_nothing_to_the_host(emulator, device, folder):
     assert counts.bytes_to_host < 1000
 
 
-def test_a_save_whose_rows_cannot_fit_says_so(group, device, folder, monkeypatch):
-    def train(steps):
-        with hpctrain.Run("script", *QUIET, dir=folder) as run:
-            run.track(wide=torch.zeros(10**6, 2, device=device).T)
-            for _ in run.steps(steps):
-                run.step()
+def test_long_rows_are_copied_in_pieces_too(device, folder):
+    wide = torch.arange(4e6).reshape(-1, 2).to(device).T
+    with hpctrain.Run("script", *QUIET, dir=folder) as run, HostPeak() as saving:
+        run.track(wide=wide)
+        for _ in run.steps(1):
+            run.step()
+    assert saving.peak <= 3 * PIECE_BYTES
+    with hpctrain.Run("script", *QUIET, dir=folder) as run:
+        run.track(wide=(loaded := torch.zeros_like(wide)))
+    assert torch.equal(loaded, wide)
 
-    train(1)
+
+def test_a_copy_that_a_limit_forbids_says_so(group, folder, monkeypatch):
     if group.rank == group.size - 1:
         monkeypatch.setattr(host_memory, "left_by_ulimits", lambda: 10**6)
-    message = f"rank {group.size - 1} needs 24.8 MB of host memory for the longest rows .* leaves it 1 MB"
-    with pytest.raises(MemoryShortage, match=message):
-        train(2)
-    assert [path.name for path in (folder / "checkpoints").iterdir()] == ["step-00000001"]
+    message = f"rank {group.size - 1} needs 24.8 MB of host memory for a copy, .* leaves it 1 MB"
+    with hpctrain.Run("script", *QUIET, dir=folder) as run, pytest.raises(MemoryShortage, match=message):
+        host_memory.make_room(run.world, run.saver, 8 * 10**6, "a copy")

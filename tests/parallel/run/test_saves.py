@@ -22,7 +22,7 @@ from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.node_memory import NodeSnapshots, UnreadableSnapshotError
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.snapshot import take_snapshot
-from hpctrain.checkpoint.write import Draft
+from hpctrain.checkpoint.write import DraftFile
 from hpctrain.errors import CheckpointError, MemoryShortage, NonFiniteLossError
 from hpctrain.launch.supervision import Supervision
 from hpctrain.layout.shards import Shard
@@ -463,7 +463,7 @@ def test_a_failed_allocation_on_one_rank_ends_the_save_on_all(group, folder, mon
 
     def each(run):
         if run.num_steps == 2 and group.rank == group.size - 1:
-            monkeypatch.setattr(*((Draft, "fill") if place == "write" else (tracked, "encode")), fail)
+            monkeypatch.setattr(*((DraftFile, "write") if place == "write" else (tracked, "encode")), fail)
 
     with pytest.raises(CheckpointError, match=r"memory.*Unable to allocate 8 GiB.*ask for more.*Earlier checkpoints"):
         count(folder, "checkpoint.every_steps=2", each=each)

@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from support.threads_world import run
 
-from hpctrain.checkpoint import snapshot, tensor_file
+from hpctrain.checkpoint import snapshot
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.publish import begin, publish, save
 from hpctrain.checkpoint.reader import Checkpoint, newest, read
@@ -210,14 +210,14 @@ def test_of_arrays_on_a_gpu_no_more_than_a_piece_is_copied(tmp_path: Path, monke
 
     from hpctrain.arrays.cupy_arrays import CupyArrays
 
-    copied, to_host = [], CupyArrays.to_host
+    copied, start_copy = [], CupyArrays.start_copy
 
-    def noting(self: CupyArrays, array: Any) -> np.ndarray:
-        copied.append(array.size)
-        return to_host(self, array)
+    def noting(self: CupyArrays, flat: Any, pinned: np.ndarray) -> None:
+        copied.append(flat.size)
+        start_copy(self, flat, pinned)
 
-    monkeypatch.setattr(CupyArrays, "to_host", noting)
-    monkeypatch.setattr(tensor_file, "PIECE_BYTES", 4 * 50)
+    monkeypatch.setattr(CupyArrays, "start_copy", noting)
+    monkeypatch.setattr("hpctrain.checkpoint.staging.ROUND_BYTES", 4 * 4 * 50)
     whole = np.arange(1000, dtype=np.float32).reshape(100, 10)
     path = save(
         Solo(), Folder(tmp_path), 1, {}, shards(Solo(), [Segment("model/a", (100, 10), 0, cupy.asarray(whole))])
