@@ -1,6 +1,6 @@
 """How long does a checkpoint take that ranks write together, beside one that a single rank writes?
 
-The state of 25.2 M float32 weights that Adam trains (302 MB), which ranks hold in equal parts, as with
+By default the state of 25.2 M float32 weights that Adam trains (302 MB), which ranks hold in equal parts, as with
 `parallel.shard=parameters`: each writes its own (together). Or one rank holds and writes all of it, while the others
 wait (alone). Into a directory on the disk, and into one in memory, where no disk keeps processors waiting, as with a
 parallel file system that is faster than one rank. With a key, ranks encrypt their parts instead of hashing them
@@ -12,49 +12,60 @@ ratios are taken inside a turn.
 
 from __future__ import annotations
 
+import os
 import tempfile
+from argparse import Namespace
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.harness.arguments import parser, positive_numbers
 from benchmarks.harness.launch import finish, start, tuned
+from benchmarks.harness.machine import ROOT
 from benchmarks.harness.result import Report, publish
 from benchmarks.harness.samples import Sample, read_samples
 
 PLACES: Mapping[str, str | None] = {"disk": None, "memory": "/dev/shm"}
-LONGEST_SECONDS = 600.0  # of one world: what takes longer hangs
+LONGEST_SECONDS = 1800.0  # of one world: what takes longer hangs
 PAUSE = """How long does a save in the background hold up training, beside a plain copy and torch's async_save?
 
-A script with `Run` saves a torch model of 25.2 M float32 weights and its Adam (302 MB) to the disk: all time in
-`run.step` until the checkpoint is published (background). For the others, each rank has an equal part of as many bytes.
-It copies them into arrays that it has used before (copy), or calls `torch.distributed.checkpoint.async_save`, with its
-defaults or with `cache_staged_state_dict`.
+A loop over `run.epochs` and `run.loader` saves a torch model and its Adam ({size}) to the disk: all time in `run.step`
+and in the loader until the checkpoint is published (background). For the others, each rank has an equal part of as many
+bytes. It copies them into arrays that it has used before (copy), or calls `torch.distributed.checkpoint.async_save`,
+with its defaults or with `cache_staged_state_dict`.
 
-Milliseconds on the slowest rank, after two turns that are not counted. No step is computed meanwhile, so the cores that
-the writing takes are not in these times."""
+Milliseconds on the slowest rank, after a turn that is not counted. No step is computed while files are written, so the
+cores that the writing takes are not in these times."""
 LOAD = """How long does a resume take, beside torch.distributed.checkpoint?
 
-A script with `Run` opens its run and loads a torch model of 12.6 M float32 weights and its Adam (151 MB) from the page
-cache: each rank all of it (replicas), or one copy for the node (node_shared). That includes the check of SHA-256 and
-new memory for the optimizer's state. `torch.distributed.checkpoint.load` fills existing tensors on each rank, and
-checks nothing (dcp). The last contender only hashes as many bytes in memory, each rank an equal part (sha256).
+A loop over `run.epochs` and `run.loader` opens its run, distributes a torch model, loads it and its fused Adam ({size})
+from the page cache, and makes a step: each rank with all of the state (replicas), or with one copy for the node
+(node_shared). That includes the check of SHA-256. The peer allocates the optimizer's state, fills it and the model with
+`torch.distributed.checkpoint.load`, which checks nothing, and makes the same step with MPI's all-reduce (dcp). The last
+contender only hashes as many bytes in memory, each rank an equal part (sha256).
 
-Milliseconds on the slowest rank, after two turns that are not counted."""
+Milliseconds on the slowest rank, to the end of that step."""
+LAYER_BYTES = 3 * 4 * 1024**2
 
 
 def main() -> None:
     """Start a world of each size, and publish what its ranks measured."""
     made = parser(__doc__, repeats=7)
-    made.add_argument("--ranks", type=positive_numbers, help="world sizes, comma-separated; default: 2,4, or 2 (pause)")
+    made.add_argument(
+        "--ranks", type=positive_numbers, help="world sizes, comma-separated; default: 2,4, or 2 (pause, load)"
+    )
     made.add_argument("--pause", action="store_true", help="measure the pause of a save in the background instead")
-    made.add_argument("--load", action="store_true", help="measure a resume instead, by default on 4 ranks")
+    made.add_argument("--load", action="store_true", help="measure a resume instead")
+    made.add_argument("--layers", type=int, help="each with 12.6 MB of state; default: 24, or 160 (pause, load)")
+    made.add_argument("--checkout", type=Path, default=ROOT, help="measure the hpctrain of this folder")
     asked = made.parse_args()
+    asked.layers = asked.layers or (160 if asked.pause or asked.load else 24)
+    size = f"{asked.layers * LAYER_BYTES / 1e9:.2f} GB"
     if asked.load:
         ours = "replicas", "node_shared"
         to_dcp = {"times dcp": {name: ["dcp"] for name in (*ours, "sha256")}}
-        report = Report("saving", LOAD, "ms", to_dcp, (*ours, "dcp"), variant="load")
-        publish(measure("load.py", {"disk": None}, asked.ranks or [4], asked.repeats), report, asked)
+        report = Report("saving", LOAD.format(size=size), "ms", to_dcp, (*ours, "dcp"), variant="load")
+        publish(measure("load.py", {"disk": None}, asked.ranks or [2], asked), report, asked)
         return
     if asked.pause:
         peers = ["async_save", "async_save_cached"]
@@ -62,21 +73,27 @@ def main() -> None:
             "times copy": {name: ["copy"] for name in ("background", *peers)},
             "times best peer": {"background": peers},
         }
-        report = Report("saving", PAUSE, "ms", ratios, ("background", *peers), variant="pause")
-        publish(measure("pause.py", {"disk": None}, asked.ranks or [2], asked.repeats), report, asked)
+        report = Report("saving", PAUSE.format(size=size), "ms", ratios, ("background", *peers), variant="pause")
+        publish(measure("pause.py", {"disk": None}, asked.ranks or [2], asked), report, asked)
         return
     comparisons = {"times alone": {"together": ["alone"]}, "times plain": {"encrypted": ["together"]}}
     report = Report("saving", (__doc__ or "").strip(), "s", comparisons, ("alone", "together", "encrypted"))
-    publish(measure("rank.py", PLACES, asked.ranks or [2, 4], asked.repeats), report, asked)
+    publish(measure("rank.py", PLACES, asked.ranks or [2, 4], asked), report, asked)
 
 
-def measure(program: str, places: Mapping[str, str | None], worlds: Sequence[int], repeats: int) -> Iterator[Sample]:
+def measure(
+    program: str, places: Mapping[str, str | None], worlds: Sequence[int], asked: Namespace
+) -> Iterator[Sample]:
     """All samples."""
     for place, parent in places.items():
         for ranks in worlds:
             with tempfile.TemporaryDirectory(dir=parent) as folder:
                 script, out = str(Path(__file__).with_name(program)), Path(folder) / "samples.jsonl"
-                finish(start([script, folder, str(repeats)], ranks, tuned(ranks)), LONGEST_SECONDS)
+                Path(folder, "hpctrain").symlink_to(asked.checkout.resolve() / "hpctrain")
+                environment = {**tuned(ranks), "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}"}
+                finish(
+                    start([script, folder, str(asked.repeats), str(asked.layers)], ranks, environment), LONGEST_SECONDS
+                )
                 for sample in read_samples(out):
                     yield replace(sample, case={"place": place, **sample.case})
 

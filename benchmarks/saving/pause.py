@@ -1,4 +1,4 @@
-"""One rank of `saving --pause`, which starts it through mpirun: `pause.py FOLDER REPEATS`."""
+"""One rank of `saving --pause`, which starts it through mpirun: `pause.py FOLDER REPEATS LAYERS`."""
 
 from __future__ import annotations
 
@@ -15,38 +15,71 @@ from torch.distributed import checkpoint
 
 import hpctrain
 from benchmarks.harness.contenders import gloo
-from benchmarks.harness.measure import in_turns, slowest_rank_seconds
+from benchmarks.harness.measure import slowest_rank_seconds
 from benchmarks.harness.samples import Sample, append_samples
-from benchmarks.saving.rank import KINDS, LAYERS, WIDTH
+from benchmarks.saving.rank import KINDS, WIDTH
 
-SETTINGS = "checkpoint.background=true", "checkpoint.automatic=false", "checkpoint.keep=1", "run.progress=none"
-WARM_UP = 2  # turns: the first takes new memory, and the second is the first to remove a checkpoint
+SETTINGS = (
+    "checkpoint.background=true",
+    "checkpoint.automatic=false",
+    "checkpoint.keep=1",
+    "run.progress=none",
+    "run.curves=false",
+)
+WARM_UP = 1  # turn, which takes new memory
 
 
 def main() -> None:
-    """Measure, and append the samples to a file in FOLDER on rank 0."""
-    folder, repeats, comm = Path(sys.argv[1]), int(sys.argv[2]), MPI.COMM_WORLD
-    with hpctrain.Run("pause", *SETTINGS, "run.curves=false", dir=folder / "run") as run, gloo():
-        model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS)))
-        model, optimizer = hpctrain.distribute(model, torch.optim.Adam(model.parameters()))
+    """Measure, and append the samples to a file in FOLDER on rank 0. Each epoch is a turn."""
+    folder, repeats, layers, comm = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), MPI.COMM_WORLD
+    samples = []
+    with hpctrain.Run("pause", *SETTINGS, dir=folder / "run") as run, gloo():
+        model, optimizer = hpctrain.distribute(*built(layers))
+        loader = run.loader(torch.ones(4 * comm.size, WIDTH), batch_size=comm.size)
         run.track(model=model, optimizer=optimizer)
-        model(torch.randn(2, WIDTH)).sum().backward()
-        optimizer.step()
-        names = [f"{kind}{layer}.{comm.rank}" for kind in KINDS for layer in range(LAYERS)]
-        share = {name: torch.rand(WIDTH // comm.size, WIDTH) for name in names}
-        pairs = [(np.empty_like(tensor.numpy()), tensor.numpy()) for tensor in share.values()]
-        cached = checkpoint.FileSystemWriter(folder / "cached", cache_staged_state_dict=True)
-        cached.state_dict_cache = {name: x.clone() for name, x in share.items()}  # its own is pinned, by CUDA
-        contenders = {
-            "copy": lambda: seconds(lambda: [np.copyto(*pair) for pair in pairs]),
-            "background": lambda: background(run),
-            "async_save": lambda: async_save(share, checkpoint.FileSystemWriter(folder / "torch")),
-            "async_save_cached": lambda: async_save(share, cached),
-        }
-        turns = in_turns(contenders, WARM_UP + repeats)
-        samples = [Sample({"ranks": comm.size}, name, turn - WARM_UP, contenders[name]()) for turn, name in turns]
+        others = peers(folder, layers)
+        for epoch in run.epochs(WARM_UP + repeats):
+            # The first step copies, the second begins to publish, and the third learns that this is done.
+            run.save()
+            saved_step, pause, began = run.num_steps + 1, 0.0, time.perf_counter()
+            for inputs in loader:
+                pause += max(comm.allgather(time.perf_counter() - began))
+                if run.saver.saved_step < saved_step <= run.num_steps:
+                    wait_for_threads(run)
+                optimizer.zero_grad()
+                run.mean(model(inputs)).backward()
+                optimizer.step()
+                comm.Barrier()
+                began = time.perf_counter()
+                run.step()
+            assert run.saver.saved_step == saved_step
+            turn = {"background": pause} | {name: measure() for name, measure in others.items()}
+            samples += [Sample({"ranks": comm.size}, name, epoch - WARM_UP, value) for name, value in turn.items()]
     if comm.rank == 0:
         append_samples(folder / "samples.jsonl", [sample for sample in samples if sample.repeat >= 0])
+
+
+def built(layers: int) -> tuple[torch.nn.Module, torch.optim.Optimizer]:
+    """A new model, whose values neither vanish nor grow with its depth, and its optimizer."""
+    model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH, bias=False, device="meta") for _ in range(layers)))
+    for weight in model.to_empty(device="cpu").parameters():
+        torch.nn.init.constant_(weight, 1 / WIDTH)
+    return model, torch.optim.Adam(model.parameters(), lr=1e-8, fused=True)
+
+
+def peers(folder: Path, layers: int) -> dict[str, Callable[[], float]]:
+    """The other contenders. As in hpctrain, each rank copies only its share, into memory that it has used before."""
+    comm = MPI.COMM_WORLD
+    names = [f"{kind}{layer}.{comm.rank}" for kind in KINDS for layer in range(layers)]
+    share = {name: torch.ones(WIDTH // comm.size, WIDTH) for name in names}
+    copies = {name: tensor.clone() for name, tensor in share.items()}
+    cached = checkpoint.FileSystemWriter(folder / "cached", cache_staged_state_dict=True)
+    cached.state_dict_cache = copies  # its own is pinned, by CUDA
+    return {
+        "copy": lambda: seconds(lambda: [np.copyto(copies[name].numpy(), share[name].numpy()) for name in names]),
+        "async_save": lambda: async_save(share, checkpoint.FileSystemWriter(folder / "torch")),
+        "async_save_cached": lambda: async_save(share, cached),
+    }
 
 
 def seconds(call: Callable[[], object]) -> float:
@@ -54,15 +87,12 @@ def seconds(call: Callable[[], object]) -> float:
     return slowest_rank_seconds(MPI.COMM_WORLD, call, calls=1, warm_up=0)
 
 
-def background(run: hpctrain.Run) -> float:
-    """The time in all calls of `run.step` that work on one checkpoint."""
-    run.save()
-    pause, step = seconds(run.step), run.num_steps
-    while run.saver.saved_step != step:
+def wait_for_threads(run: hpctrain.Run) -> None:
+    """Return when no rank writes or publishes."""
+    save = run.saver._in_flight
+    assert save, "there is no memory for a save in the background"
+    while MPI.COMM_WORLD.allreduce(save.progress[0]):
         time.sleep(0.05)
-        if MPI.COMM_WORLD.allreduce(run.saver.votes(is_wanted=False)):
-            pause += seconds(run.step)
-    return pause
 
 
 def async_save(state: dict[str, Any], writer: checkpoint.FileSystemWriter) -> float:

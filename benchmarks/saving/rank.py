@@ -1,4 +1,4 @@
-"""One rank of `saving`, which starts it through mpirun: `rank.py FOLDER REPEATS`."""
+"""One rank of `saving`, which starts it through mpirun: `rank.py FOLDER REPEATS LAYERS`."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from hpctrain.layout.blocks import block
 from hpctrain.layout.shards import Shard
 from hpctrain.security.cipher import SecretKey
 
-LAYERS, WIDTH = 24, 1024
+WIDTH = 1024
 KINDS = "model/", "optimizer/first.", "optimizer/second."
 
 
 def main() -> None:
     """Measure, and append the samples to a file in FOLDER on rank 0."""
-    folder, repeats = Path(sys.argv[1]), int(sys.argv[2])
+    folder, repeats, layers = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
     group, comm = hpctrain.init(), MPI.COMM_WORLD
     holders = {"together": tuple(range(group.size)), "alone": (0,)}
-    states = {name: [*state(ranks, group.rank)] for name, ranks in holders.items()}
+    states = {name: [*state(ranks, group.rank, layers)] for name, ranks in holders.items()}
     states["encrypted"] = states["together"]
     keys = {"encrypted": group.comm.gather_objects(SecretKey.new())[0]}
     samples = []
@@ -43,12 +43,12 @@ def main() -> None:
         append_samples(folder / "samples.jsonl", samples)
 
 
-def state(holders: tuple[int, ...], rank: int) -> Iterator[Held]:
+def state(holders: tuple[int, ...], rank: int, layers: int) -> Iterator[Held]:
     """What `rank` has of all layers, of which each of the holders has some rows."""
     if rank in holders:
         rows = block(WIDTH, len(holders), holders.index(rank))
         for kind in KINDS:
-            for layer in range(LAYERS):
+            for layer in range(layers):
                 shard = Shard(f"{kind}{layer}", (WIDTH, WIDTH), (rows, slice(0, WIDTH)), (rank,))
                 yield shard, np.full((rows.stop - rows.start, WIDTH), layer, np.float32)
 
