@@ -5,12 +5,13 @@ Ranks may have different numbers of samples, or none. So losses and metrics are 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import chain, islice
 from math import nan
 from typing import Any
 
-from hpctrain.arrays.host_transfers import read_scalars
+from hpctrain.arrays.host_transfers import as_scalar, read_scalars
+from hpctrain.arrays.library import gpu_arrays_of
 from hpctrain.assembly.executor import Chunks, Executor
 from hpctrain.data.batch import Batch
 from hpctrain.layout.schedules.instructions import Instruction
@@ -35,7 +36,7 @@ class StepPasses:
         if batch.is_cut_by_tokens and num_micro_batches is None:
             plan = plan.with_micro_batches(batch.num_parts)
         self._batch = batch
-        self._plan, self._model, self._names = plan, model, model.metrics
+        self._plan, self._model, self.names = plan, model, model.metrics
         if num_micro_batches is None:
             num_micro_batches = plan.accumulation.num_micro_batches
         self.micro_batches = batch.split(num_micro_batches)
@@ -51,7 +52,7 @@ class StepPasses:
         """Compute the metrics, and add the gradients of the mean loss of the global batch to those of the model."""
         if synchronizer.privacy:
             loss = synchronizer.privacy.backward(self.micro_batches, self._summed_loss)
-            self._executor.metrics[0] = [loss, *[nan] * (len(self._names) - 1)]
+            self._executor.metrics[0] = [loss, *[nan] * (len(self.names) - 1)]
             return
         if self._batch.is_cut_by_tokens:
             synchronizer.expect_schedule(self._plan)
@@ -90,16 +91,27 @@ class StepPasses:
         self.read()
         return {number: [*sums] for number, sums in self._executor.metrics.items()}
 
-    def sums(self) -> MetricSums:
-        """This rank's share of the sums of the global batch: in a sum over all ranks each sample counts once."""
+    def unread_metrics(self) -> Collection[Sequence[Any]]:
+        """The values of `metrics` without a wait, so some may be arrays on a GPU."""
+        return self._executor.metrics.values()
+
+    def sums(self, *, reads_gpu: bool = True) -> MetricSums:
+        """This rank's share of the sums of the global batch: in a sum over all ranks each sample counts once.
+
+        Unless it `reads_gpu`, values that are still there count as 0.
+        """
         axes = self._plan.axes
-        totals, num_samples = [0.0] * len(self._names), 0
+        totals, num_samples = [0.0] * len(self.names), 0
         if not axes["tensor"].rank:  # the other ranks have computed the same samples
-            for number, sums in self.metrics().items():
-                totals = [total + more for total, more in zip(totals, sums, strict=True)]
+            if reads_gpu:
+                self.read()
+            for number, sums in self._executor.metrics.items():
+                for place, value in enumerate(sums):
+                    if reads_gpu or not gpu_arrays_of(value):
+                        totals[place] += as_scalar(value)
                 num_samples += len(self.micro_batches[number])
         # Ranks that divide samples each have a part of their metrics, and the first one counts them.
         if axes["domain"].rank:
             num_samples = 0
         num_tokens = self._batch.num_tokens if num_samples else 0
-        return MetricSums(dict(zip(self._names, totals, strict=True)), num_samples, num_tokens)
+        return MetricSums(dict(zip(self.names, totals, strict=True)), num_samples, num_tokens)

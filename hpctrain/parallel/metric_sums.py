@@ -2,11 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import nan
 
 import numpy as np
+
+
+@dataclass
+class CarriedSums:
+    """Numbers that travel with the notes of an average; see `Synchronizer.carrying`.
+
+    Attributes:
+        local: returns those of this rank, 1-D float64.
+        total: their sum over all ranks in the last average; None if the plan cannot carry them.
+    """
+
+    local: Callable[[], np.ndarray]
+    total: np.ndarray | None = None
 
 
 @dataclass(frozen=True)

@@ -89,6 +89,7 @@ class Plan:
         device_array: an empty array on this rank's device, if every stage has its weights on one; otherwise None.
         loop_parts: the argument `parts` of `distribute`, "whole" or "local"; None in a job.
         schedule_for: returns the schedule of all stages for a number of micro-batches.
+        is_plain: whether each rank is a whole replica, and each node gets the exact mean of all gradients.
     """
 
     world: Group
@@ -116,6 +117,7 @@ class Plan:
     hybrid: ShardGroups | None = None
     loop_parts: str | None = None
     schedule_for: Callable[[int], Schedule] = accumulate
+    is_plain: bool = False
 
     group = RenamedAttribute("world")
     pace = RenamedAttribute("execution_mode")
@@ -209,6 +211,11 @@ class Plan:
         """Whether every rank must make every pass, even without samples, because others wait for it during the pass."""
         in_layers = self.parts_axis == "experts" or (self.has_sync_batch_norm and self.execution_mode.together)
         return self.weight_sync.passes_are_collective or in_layers
+
+    @property
+    def carries_sums(self) -> bool:
+        """Whether each average makes a short all-reduce of all ranks. Those of one node may share memory instead."""
+        return self.is_plain and (self.world.num_nodes > 1 or not isinstance(self.partition, NodeSlices))
 
     @cached_property
     def num_passes(self) -> int:
@@ -334,6 +341,7 @@ class Plan:
             is_on_device=is_on_device,
             device_array=device_array,
             schedule_for=lru_cache(partial(schedule_of, settings, stages)),
+            is_plain=components.is_plain and axes["data"] is world and axes["domain"].size == 1,
         )
 
     def with_micro_batches(self, number: int) -> Plan:

@@ -88,6 +88,17 @@ class StepHooks:
         """Whether the optimizer is making a step."""
         return self._depth > 0
 
+    def has_user_code(self, *, also_after: bool) -> bool:
+        """Whether a hook or a wrapper of the user runs before a step."""
+        begin, end, *_ = self._hooks
+        functions = [*begin.hooks_dict_ref().values()]
+        if also_after:
+            functions += end.hooks_dict_ref().values()
+        for wrapper in (self._own, self._optimizer.step):
+            if wrapper not in (None, self._step) and not hasattr(wrapper, "_wrapped_by_lr_sched"):
+                return True
+        return not all(str(getattr(function, "__module__", "")).startswith("hpctrain.") for function in functions)
+
     def _step_with_closure(self, step: Callable[..., Any], closure: Closure, *args: Any, **kwargs: Any) -> Any:
         import torch
 

@@ -32,6 +32,7 @@ from hpctrain.parallel.gradient_norm import (
     sum_of_norms,
 )
 from hpctrain.parallel.memory import why_not_standard
+from hpctrain.parallel.metric_sums import CarriedSums
 from hpctrain.parallel.optimizers.modes import ModeHooks, has_modes
 from hpctrain.parallel.optimizers.replicas_only import (
     closure_error,
@@ -45,6 +46,7 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.step_hooks import Closure, EvenSteps, JoinHooks, StepHooks, record_phase
 from hpctrain.parallel.step_norm import StepNorm
 from hpctrain.parallel.trainable import (
+    STEP,
     BackwardHooks,
     Bucket,
     FrozenParameters,
@@ -135,6 +137,7 @@ class Synchronizer:
         self._started = False  # whether some gradient buffer is being averaged
         self._has_raised = False  # whether a backward pass has raised, and its gradients are not discarded yet
         self._notes: Notes | None = None  # notes received with averages that the model does not have yet
+        self._carried: CarriedSums | None = None
         self._to_step: set[int] = set()  # optimizers that have not used the current averages yet
         self._gradients: Sequence[Any] = ()  # this rank's part of the averages, ready for the optimizers
         self._is_rescaled = False  # whether they are divided by the loss scale, and clipped
@@ -163,6 +166,7 @@ class Synchronizer:
             in_step = [group for axis, group in plan.axes.items() if axis != "data"]
             queue.open(len(trainable.buckets), self._is_in_sending_pass, in_step, learns_first=trainable.learns_parts)
         self._handles: list[Any] = []  # hooks
+        self._step_hooks: list[StepHooks] = []
         for number in range(len(self.optimizers)):
             self._hook_optimizer(number)
 
@@ -186,6 +190,7 @@ class Synchronizer:
             optimizer, before, partial(self._begin_update, number), after, self._stepping, closure, wrapped
         )
         self._handles.append(steps)
+        self._step_hooks.append(steps)
         if has_modes(optimizer) and not self.plan.updates_whole_parameters:
             self._handles.append(ModeHooks(optimizer, steps.is_in_step, partial(self.state.updating, number)))
 
@@ -262,15 +267,18 @@ class Synchronizer:
     # 1. Backward passes
 
     def before_batch(self) -> None:
-        """Called before `forward_backward` compares its arguments. All ranks."""
+        """Called before `forward_backward` compares its arguments, and before the passes of a task. All ranks."""
         self._trainable.end_failed_pass()
         self.division.before_batch()
         if self._loop_gradients:
             self._loop_gradients.before_batch()
 
     @contextmanager
-    def batch(self) -> Iterator[None]:
-        """Context in which `forward_backward` makes the passes of the schedule, and learns that all ranks have."""
+    def batch(self, *, steps_next: bool = False) -> Iterator[None]:
+        """Context in which `forward_backward` makes the passes of the schedule, and learns that all ranks have.
+
+        `steps_next`: whether the caller then makes the step, without running code of the user in between.
+        """
         loop_gradients = self._loop_gradients
         with self.division.batch():
             if loop_gradients:
@@ -289,7 +297,11 @@ class Synchronizer:
                 self._is_in_batch = False
                 self._trainable.expect_passes(1)
             if loop_gradients:
-                loop_gradients.end_batch()
+                loop_gradients.end_batch(steps_next=steps_next and not self._has_user_hooks())
+
+    def _has_user_hooks(self) -> bool:
+        """Whether code of the user may run between the average and the step of the last optimizer."""
+        return any(hooks.has_user_code(also_after=hooks is not self._step_hooks[-1]) for hooks in self._step_hooks)
 
     def restart(self, *, is_used: bool) -> None:
         """Begin another average. `is_used`: whether the loop has kept the last one, to which it will be added."""
@@ -426,6 +438,17 @@ class Synchronizer:
 
     # 2. The average
 
+    @contextmanager
+    def carrying(self, local: Callable[[], np.ndarray]) -> Iterator[CarriedSums]:
+        """Context in which averages also sum these numbers over all ranks, if that takes no further collective."""
+        carried = CarriedSums(local)
+        if self.plan.carries_sums:
+            self._carried = carried
+        try:
+            yield carried
+        finally:
+            self._carried = None
+
     def _average(self, adds_to_means: bool = False, *, adds_stages: bool = True) -> None:
         """Give the model the mean gradients, which all optimizers then have to use. All ranks."""
         self._check_turns()
@@ -450,6 +473,9 @@ class Synchronizer:
             self.plan.gradient_sync.wait_for_started()
         of_model = self._trainable.collect(adds_to_means=adds_to_means)
         notes = np.concatenate([of_model, self._options.notes(self.join_hooks.has_batch)])
+        num_notes = len(notes)
+        if self._carried:
+            notes = np.concatenate([notes, self._carried.local()])
         if self._read_gradients:
             self.plan.gradient_sync.finish_everywhere(notes)
         elif not self._passes and not self._has_raised and self.plan.weight_sync.passes_are_collective:
@@ -459,7 +485,9 @@ class Synchronizer:
             )
         else:
             self._finish(notes)
-        return notes
+        if self._carried:
+            self._carried.total = notes[num_notes:]
+        return notes[:num_notes]
 
     def _finish(self, notes: Notes) -> None:
         """Also makes up for passes that a rank without samples has not made."""
@@ -486,8 +514,8 @@ class Synchronizer:
 
         Returns a number that is finite if this rank's part of the mean is finite. All ranks that step together.
         """
-        if self._loop_gradients:
-            self._loop_gradients.means("calls optimizer.step()", lambda: bool(self._to_step))
+        if self._loop_gradients and not self._loop_gradients.steps_next:
+            self._loop_gradients.means(STEP, lambda: bool(self._to_step))
         elif not self._to_step:
             self._notes, self._passes = self._exchange(), 0
         return sum_of_norms(self.plan, self._trainable.owned_buffers())
@@ -536,6 +564,8 @@ class Synchronizer:
             self._finish(np.append(self._trainable.collect(), self._options.notes()))
         self.plan.gradient_sync.skip_step()
         self.plan.weight_sync.skip_step()
+        if self._loop_gradients:
+            self._loop_gradients.steps_next = False
         if self._to_step and not self.serves_loop:
             self._trainable.forget_gradients()
         self._to_step.clear()
@@ -553,7 +583,7 @@ class Synchronizer:
         self._clear_up()
         loop_gradients = self._loop_gradients
         if loop_gradients:
-            loop_gradients.means("calls optimizer.step()", lambda: number in self._to_step)
+            loop_gradients.means(STEP, lambda: number in self._to_step)
         elif number not in self._to_step:
             self._average()
         self._passes = 0

@@ -55,11 +55,18 @@ class PrivatePasses(Protocol):
     def end_batch(self) -> None: ...
 
 
+STEP = "calls optimizer.step()"
+"""An action of `LoopGradients`."""
+
+
 class LoopGradients(Protocol):
     """The gradients that a user's loop sees if no rank has the whole mean. All ranks call each method."""
 
     meetings: Meetings | None
     """In stages, where these ranks meet."""
+
+    steps_next: bool
+    """Whether no code of the user runs between the present average and the step. Afterwards: on any rank."""
 
     def end_pass(self) -> None:
         """A backward pass has ended on this rank."""
@@ -73,8 +80,8 @@ class LoopGradients(Protocol):
     def begin_batch(self) -> None:
         """These passes begin."""
 
-    def end_batch(self) -> None:
-        """They have ended on all ranks: average their gradients, and show them."""
+    def end_batch(self, *, steps_next: bool) -> None:
+        """They have ended on all ranks: average their gradients, and show them. See `Synchronizer.batch`."""
 
     def forget(self) -> None:
         """Remove all gradients on this rank, because a pass has raised an exception."""

@@ -40,8 +40,19 @@ class Votes:
     save: bool = False
     end: bool = False
 
+    LENGTH = 3
+
     def __bool__(self) -> bool:
         return self.stop or self.save or self.end
+
+    def array(self) -> np.ndarray:
+        """`LENGTH` numbers for a sum over ranks."""
+        return np.array([self.stop, self.save, self.end], np.float64)
+
+    @classmethod
+    def of(cls, sums: np.ndarray) -> Votes:
+        """The votes of all ranks, from the sum of their arrays."""
+        return cls(*(sums > 0).tolist())
 
 
 @dataclass(frozen=True)
@@ -72,9 +83,9 @@ def agree(mode: ExecutionMode, sums: MetricSums, votes: Votes, gradient: float =
 
     All ranks that step together.
     """
-    metrics, numbers = np.concatenate([sums.array(), [gradient]]), _array(votes)
+    metrics, numbers = np.concatenate([sums.array(), [gradient]]), votes.array()
     mode.agree(metrics, numbers)
-    return AgreedVotes(sums.with_totals(metrics[:-1]), _votes(numbers), float(metrics[-1]))
+    return AgreedVotes(sums.with_totals(metrics[:-1]), Votes.of(numbers), float(metrics[-1]))
 
 
 class AgreedStep(NamedTuple):
@@ -123,8 +134,8 @@ def meet(mode: ExecutionMode, step: int, votes: Votes) -> tuple[int, Votes]:
 
     All ranks; see `ExecutionMode.meet`.
     """
-    numbers = _array(votes)
-    return mode.meet(step, numbers), _votes(numbers)
+    numbers = votes.array()
+    return mode.meet(step, numbers), Votes.of(numbers)
 
 
 def late_sums(mode: ExecutionMode, names: Sequence[str]) -> MetricSums:
@@ -163,14 +174,6 @@ class Interruption:
         seconds, asked = self._group.all_reduce(vote, Op.MAX).tolist()
         self._next_vote = self._num_done + max(1, int(self._num_done * _SECONDS_BETWEEN_VOTES / seconds))
         return bool(asked) and seconds >= _SECONDS_BETWEEN_VOTES
-
-
-def _array(votes: Votes) -> np.ndarray:
-    return np.array([votes.stop, votes.save, votes.end], np.float64)
-
-
-def _votes(numbers: np.ndarray) -> Votes:
-    return Votes(*(numbers > 0).tolist())
 
 
 def are_losses_finite(sums: Mapping[str, float]) -> bool:

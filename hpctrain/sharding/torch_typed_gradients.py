@@ -31,6 +31,7 @@ from hpctrain.parallel.adapters.torch_buckets import TorchBuckets
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace
 from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.trainable import STEP
 from hpctrain.sharding.torch_gradient_part import (
     CHANGED_LOCALLY,
     GradientLayout,
@@ -52,6 +53,7 @@ _OF_SERVERS = (
     "to it: omit read_gradients=False. Or make accumulate_batches passes in each step, call zero_grad() after it, and "
     "clip with distribute(..., clip_norm=...)"
 )
+_BATCH = "calls forward_backward()"
 _MOST_CHARACTERS = 120  # of an action in a message
 
 
@@ -133,6 +135,8 @@ class TypedGradients:
         self._is_closed = False
         self.is_shown = True
         self.is_beginning = False
+        self.steps_next = False
+        self._average_is_meeting = self._ranks is plan.axes["data"] is plan.world and plan.axes["domain"].size == 1
         plan.world.calls.recorder.divides_model = True  # ranks that wait for each other end the job
         watch_constructors()
         patches.add_type(patches.CLIPPING_TYPES, internals.types_of_clipping, GradientPart)
@@ -347,6 +351,7 @@ class TypedGradients:
     def _begin_pass(self) -> None:
         """Called before the first gradient of a backward pass of the loop."""
         synchronizer = self._synchronizer
+        self.steps_next = False
         if not synchronizer.has_passes:
             self._set_aside()
         elif synchronizer.is_sending or any(entry.is_changed(gradient) for entry, gradient in self._seen()):
@@ -376,7 +381,8 @@ class TypedGradients:
         """See `LoopGradients`."""
         if self._synchronizer.has_passes:
             self._complete_early()
-        self.meet("calls forward_backward()")
+        if not self._plan.is_plain:  # else a rank that uses p.grad alone meets the others in their next all-reduce
+            self.meet(_BATCH)
 
     def begin_batch(self) -> None:
         """See `LoopGradients`."""
@@ -384,11 +390,14 @@ class TypedGradients:
         self._swap()
         self._is_in_batch = True
 
-    def end_batch(self) -> None:
+    def end_batch(self, *, steps_next: bool) -> None:
         """See `LoopGradients`."""
         self._is_in_batch = False
+        self.steps_next = steps_next and self._average_is_meeting
         try:
             self._take_means()
+        except DifferentCallsError:
+            raise ModelError(_not_all_ranks(_BATCH) + self._advice) from None
         finally:
             self._swap()
         self._drop_unused()
@@ -413,11 +422,8 @@ class TypedGradients:
                 f"the loop {action} during backward(), by a hook. Gradients are complete at the end of the pass, so "
                 "call step() after backward()"
             )
-        if self._synchronizer.has_passes:
-            self._complete()
-        if not self._in_stages and not are_new():
-            self._average()
-        self.meet(action)
+        if not self.steps_next:
+            self._average_and_meet(action, are_new)
         if not are_new():
             self._average()
         means, seen = self._means, self._seen()
@@ -436,6 +442,20 @@ class TypedGradients:
                 entry.has_gradient = gradient is not None
         return means
 
+    def _average_and_meet(self, action: str, are_new: Callable[[], bool]) -> None:
+        """Ranks need no meeting if their average has shown that all are in the step."""
+        is_pending = self._synchronizer.has_passes or not are_new()
+        self.steps_next = is_pending and action == STEP and self._average_is_meeting
+        try:
+            if self._synchronizer.has_passes:
+                self._complete()
+            if not self._in_stages and not are_new():
+                self._average()
+            if not self.steps_next:
+                self.meet(action)
+        finally:
+            self.steps_next = False
+
     def begin_step(self) -> None:
         """See `LoopGradients`."""
         self._swap()
@@ -451,7 +471,7 @@ class TypedGradients:
             self._gradients.forget()
         self._swap()
         if is_last:
-            self._means = None
+            self._means, self.steps_next = None, False
 
     def close(self) -> None:
         """See `LoopGradients`."""

@@ -18,9 +18,10 @@ from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer
-from hpctrain.run.votes import AgreedVotes, Votes, agree, are_losses_finite
+from hpctrain.run.votes import AgreedVotes, Votes, are_losses_finite
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.outputs import Observer, SampleOutputs
+from hpctrain.train.step_sums import StepSums
 
 ADVICE = "Try a smaller optimizer.lr or training.clip_norm"
 """Advice for a loss or a gradient that is not finite."""
@@ -33,28 +34,31 @@ def train_step(
     learning_rate: float,
     timer: StepTimer,
     votes: Votes,
+    wants_end: Callable[[], bool] = lambda: False,
 ) -> AgreedVotes:
     """Compute a global batch and update the weights. All ranks that step together.
 
     A batch whose loss or gradient is not finite leaves model and optimizer unchanged. `votes` are this rank's own.
+    `wants_end` says whether the passes have called `run.stop()`.
     """
-    plan = synchronizer.plan
-    with timer.section("compute"):
-        put_buffers_back = engine.keep_buffers()
-        engine.zero_grad()
-        if synchronizer.privacy:
-            synchronizer.privacy.begin_batch(len(batch))
-        step = StepPasses(engine, plan, batch)
-        with engine.computing(step.micro_batches, trains=True):
-            step.compute_gradients(synchronizer, timer.passes.timed)
-        if synchronizer.privacy:
-            synchronizer.privacy.end_batch()
-    with timer.section("optimizer"):
-        gradient, norm = synchronizer.average(), synchronizer.norm_for_step()
-        # The only wait for a GPU. It comes before the update, which cannot be undone, and which then hides the reports.
-        gradient, *norms = step.read(gradient, *([] if norm is None else [norm]))
-    sums = MetricSums.zero(engine.metrics) if synchronizer.privacy else step.sums()  # they would reveal samples
-    agreed = agree(plan.execution_mode, sums, votes, gradient)
+    with timer.section("compute"):  # a task may collate its micro-batches here
+        step = StepPasses(engine, synchronizer.plan, batch)
+    sums = StepSums(step, synchronizer, lambda: Votes(votes.stop, votes.save, votes.end or wants_end()))
+    with synchronizer.carrying(sums.local) as carried:
+        with timer.section("compute"):
+            put_buffers_back = engine.keep_buffers()
+            engine.zero_grad()
+            if synchronizer.privacy:
+                synchronizer.privacy.begin_batch(len(batch))
+            with engine.computing(step.micro_batches, trains=True):
+                step.compute_gradients(synchronizer, timer.passes.timed)
+            if synchronizer.privacy:
+                synchronizer.privacy.end_batch()
+        with timer.section("optimizer"):
+            gradient, norm = synchronizer.average(), synchronizer.norm_for_step()
+            # The only wait for a GPU. It precedes the update, which cannot be undone, and which then hides the reports.
+            gradient, *norms = sums.read(gradient, *([] if norm is None else [norm]))
+    agreed = sums.agree(carried.total, gradient)
     timer.passes.end_step()
     if agreed.is_finite:
         with timer.section("optimizer"):

@@ -70,13 +70,16 @@ class JobStops:
             self._meeting, self._votes = meet(mode, step, votes)
         return self._meeting == step
 
-    def after_step(self, has_met: bool) -> bool:
-        """Whether this step is the last: by a vote, for a failed read, or since a callback has just ended the run."""
+    def after_step(self, has_met: bool, *, is_observed: bool) -> bool:
+        """Whether this step is the last: by a vote, for a failed read, or since a callback has just ended the run.
+
+        `is_observed`: whether any code has run since the votes that could have called `run.stop()`.
+        """
         together = self._plan.execution_mode.together
         stops = has_met and (self._votes.stop or self._votes.end)
         if has_met and not together:
             stops = self.agree_on_read_error() or stops
-        if together or stops:
+        if (together and is_observed) or stops:
             stops = self.agree_on_end() or stops
         if has_met and not stops:
             self._run.step_end.accept(self._votes)

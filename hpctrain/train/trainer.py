@@ -132,6 +132,9 @@ class Trainer:
         # For steps.
         is_observed = bool(self.callbacks) or run.is_observed
         self.stops = JobStops(run, self.plan, self.retries, may_end=is_observed)
+        self._observes_steps = is_observed and any(
+            self.plan.world.comm.gather_objects(run.is_observed or any(map(_has_own_step, self.callbacks)))
+        )
         self.average = MovingAverage(self.synchronizer, self.training.ema, EMA) if self.training.ema else None
         self._average_layout = SaveLayout()
         self._num_skipped = 0  # number of consecutive skipped steps
@@ -318,7 +321,7 @@ class Trainer:
             with self.timer.section("compute"):
                 class_weights.begin_step(batch.targets, self.plan.world if mode.together else None)
         self._modes.switch(trains=True)
-        agreed = train_step(self.engine, self.synchronizer, batch, rate, self.timer, votes)
+        agreed = train_step(self.engine, self.synchronizer, batch, rate, self.timer, votes, lambda: run.wants_end)
         if run.privacy:  # its epoch was a secret key
             batch = replace(batch, epoch=self.epoch)
         if agreed.is_finite:
@@ -344,7 +347,7 @@ class Trainer:
             callback.on_step(run, self.engine.module, record.metrics)
 
         # Save what is due, or stop.
-        stops = self.stops.after_step(has_met)
+        stops = self.stops.after_step(has_met, is_observed=self._observes_steps)
         is_preempted = stops and not self.stops.is_ended
         self._step_end.finish_step(
             record,
@@ -563,6 +566,10 @@ class Trainer:
             finding = self.canary.check(checkpoint.state, has_ema=bool(self.average and checkpoint.names(EMA)))
         if finding:
             self.run.note(finding.text)
+
+
+def _has_own_step(callback: Callback) -> bool:
+    return not str(getattr(callback.on_step, "__module__", "")).startswith("hpctrain.")
 
 
 def _named(part: str, means: Mapping[str, float]) -> dict[str, float]:

@@ -134,9 +134,21 @@ def _compute(
     step = StepPasses(chunks, plan, batch, None if is_loss or in_stages else 1, divisor=divisor)
     if in_stages:
         plan.stage_messages.begin(kind)
+
+    def local_sums() -> np.ndarray:
+        has_borrowed = bool(stage and stage.has_borrowed)
+        # Each pass may be averaged, but only the last one needs to wait for a GPU.
+        is_last = len(step.unread_metrics()) == sum(len(part) > 0 for part in step.micro_batches)
+        loss = step.sums(reads_gpu=is_last).metrics["loss"]
+        return np.array([loss, bool(user_loss.refusal), chunks.has_drawn(), has_borrowed])
+
     failure: Exception | None = None
     try:
-        with user_loss.calling(loss_fn, checks=is_loss), stage.batch(model, plan, loss_fn) if stage else nullcontext():
+        with (
+            synchronizer.carrying(local_sums) as carried,
+            user_loss.calling(loss_fn, checks=is_loss),
+            stage.batch(model, plan, loss_fn) if stage else nullcontext(),
+        ):
             if trains:
                 step.compute_gradients(synchronizer)
             else:
@@ -148,9 +160,12 @@ def _compute(
             raise
         step.cancel()
         failure = stage.explained(error) if stage else error
-    has_borrowed = bool(stage and stage.has_borrowed)
-    mine = np.array([step.sums().metrics["loss"], bool(user_loss.refusal), chunks.has_drawn(), has_borrowed])
-    total = _sum_of_stages(synchronizer, mine, failure) if in_stages else plan.world.all_reduce(mine, Op.SUM)
+    if in_stages:
+        total = _sum_of_stages(synchronizer, local_sums(), failure)
+    elif carried.total is None:
+        total = plan.world.all_reduce(local_sums(), Op.SUM)
+    else:
+        total = carried.total
     loss, num_refusals, num_drawn, num_borrowers = total.tolist()
     if num_drawn:
         use_up_key()

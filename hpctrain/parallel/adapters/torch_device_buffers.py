@@ -15,6 +15,8 @@ import torch
 
 from hpctrain.arrays.late_read import LateRead
 from hpctrain.arrays.library import library_of
+from hpctrain.collectives.device import operations
+from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.parallel.adapters.torch_buffers import Buffers, Statistics, named_buffers
@@ -101,16 +103,21 @@ class DeviceBuffers(Buffers):
     def _write_mean(self, tensors: Sequence[torch.Tensor]) -> None:
         own = _joined(tensors).double()
         total = own.clone() if self._group.rank < self._num_readers else torch.zeros_like(own)
-        mean = self._group.all_reduce(total, Op.SUM) / self._num_readers
+        mean = _all_reduce(self._group, total, Op.SUM) / self._num_readers
         if tensors[0].dtype == torch.float64:  # their mean would round constants
-            largest, negated_smallest = self._group.all_reduce(torch.stack([own, -own]), Op.MAX)
+            largest, negated_smallest = _all_reduce(self._group, torch.stack([own, -own]), Op.MAX)
             mean = torch.where(largest == -negated_smallest, own, mean)
         _fill(tensors, mean)
 
     def _write_first(self, tensors: Sequence[torch.Tensor]) -> None:
         widest_first = sorted(tensors, key=lambda tensor: -tensor.itemsize)  # so that each is aligned
         own = [tensor.detach().resolve_conj().contiguous().view(-1).view(torch.uint8) for tensor in widest_first]
-        first = self._group.broadcast(torch.cat(own)).split([*map(len, own)])
+        flat = torch.cat(own)
+        if transport := _transport(self._group, flat):
+            operations.broadcast(transport, flat, 0).run()
+        else:
+            self._group.broadcast(flat)
+        first = flat.split([*map(len, own)])
         for tensor, values in zip(widest_first, first, strict=True):
             tensor.data.copy_(values.view(tensor.dtype).view(tensor.shape))
 
@@ -142,9 +149,22 @@ class DeviceStatistics(Statistics):
             own = _joined(self.buffers)
             has_samples = (own != self._before).any() & self._has_gradients
             counted = torch.cat([own, own.new_ones(1)]).double()
-            sums = self._group.all_reduce(counted.masked_fill_(~has_samples, 0), Op.SUM)
+            sums = _all_reduce(self._group, counted.masked_fill_(~has_samples, 0), Op.SUM)
             _fill(self.buffers, torch.where(sums[-1] > 0, sums[:-1] / sums[-1], own))
             self.note_agreement()
+
+
+def _transport(group: Group, tensor: torch.Tensor) -> DeviceTransport | None:
+    """The hosts have just met for the average, so they need not compare these calls, as the group's methods would."""
+    return group.transport(tensor) if group.may_transport(tensor) else None
+
+
+def _all_reduce(group: Group, tensor: torch.Tensor, op: Op) -> torch.Tensor:
+    if transport := _transport(group, tensor):
+        operations.all_reduce(transport, tensor, op).run()
+    else:
+        group.all_reduce(tensor, op)
+    return tensor
 
 
 def _kinds_of(tensors: dict[str, torch.Tensor]) -> Kinds:

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 LoopGradientsFactory = Callable[[torch.nn.Module, TorchBuckets, "GradientAverage"], TorchLoopGradients]
 
-_NUM_FLAGS = 5  # among the notes of `collect`, before those of the optimizers
+_NUM_FLAGS = 6  # among the notes of `collect`, before those of the optimizers
 
 
 class TorchTrainable:
@@ -232,7 +232,8 @@ class TorchTrainable:
 
         The notes are: for each parameter whether it has a gradient here, whether all should, 1 for this rank, whether a
         backward pass raised, whether gradients of the last step are left, whether buffers have changed, whether the
-        state of each optimizer was changed from outside, and the notes of `Statistics`.
+        loop may use gradients before the step, whether the state of each optimizer was changed from outside, and the
+        notes of `Statistics`.
         """
         typed = self._passes.typed
         are_left = typed.has_earlier if typed else not adds_to_means and self._gradients.are_old()
@@ -240,7 +241,8 @@ class TorchTrainable:
         self.complete_buffers()
         marks, self._are_complete = self._marks, False
         is_whole, has_changed = any(marks) and not is_partial, self._shares_buffers and self._buffers.has_news()
-        flags = is_whole, 1, self._passes.has_raised, are_left, has_changed, *[s.is_foreign() for s in self._steps]
+        flags = [is_whole, 1, self._passes.has_raised, are_left, has_changed, not (typed and typed.steps_next)]
+        flags += [step.is_foreign() for step in self._steps]
         return np.concatenate([np.array([*marks, *flags], np.float64), self._statistics.notes(any(marks))])
 
     @on_plain_tensors
@@ -252,7 +254,9 @@ class TorchTrainable:
         num_marks = len(self._parameters)
         statistics_start = num_marks + _NUM_FLAGS + len(self._steps)
         marks, flags = notes[:num_marks].tolist(), notes[num_marks:statistics_start].tolist()
-        active, ranks, raised, left, changed_buffers, *foreign = flags
+        active, ranks, raised, left, changed_buffers, may_use, *foreign = flags
+        if may_use and self._passes.typed:
+            self._passes.typed.steps_next = False
         mine, self._passes.has_raised = self._passes.has_raised, False
         if 0 < raised < ranks:
             raise CommunicationError(

@@ -122,3 +122,4 @@ class Components:
     num_readers: int = 0
     accumulation: Accumulation | None = None
     notes: tuple[str, ...] = ()
+    is_plain: bool = False

@@ -7,6 +7,7 @@ imported inside the function that builds them, so a job loads only what it uses.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any
 
 from hpctrain.collectives.group import Group
@@ -35,7 +36,7 @@ def _all_reduce(inputs: StrategyInputs) -> Components:
         from hpctrain.sharding.build import build_sharded
 
         return build_sharded(inputs)
-    return _plain_all_reduce(inputs)
+    return replace(_plain_all_reduce(inputs), is_plain=True)
 
 
 def _plain_all_reduce(inputs: StrategyInputs) -> Components:

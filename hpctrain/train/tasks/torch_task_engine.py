@@ -151,7 +151,7 @@ class TaskEngine(LoopChunks):
             plan.stage_messages.begin(None if len(kinds) > 1 or self.joins_samples else max(kinds, default=0))
         with (
             attention_backends(self._task),
-            synchronizer.batch() if trains else nullcontext(),
+            synchronizer.batch(steps_next=True) if trains else nullcontext(),
             stage.batch(self.module, plan, self._task.loss) if stage else nullcontext(),
         ):
             yield

@@ -59,7 +59,7 @@ def steady_step(group, device, depth, settings):
     return counts
 
 
-@pytest.mark.parametrize(("settings", "calls_per_layer", "meetings"), [({}, 65, 1), ({"read_gradients": False}, 92, 2)])
+@pytest.mark.parametrize(("settings", "calls_per_layer", "meetings"), [({}, 65, 1), ({"read_gradients": False}, 92, 1)])
 def test_host_work_is_linear_in_the_depth(group, device, settings, calls_per_layer, meetings):
     gc.collect()  # hooks look at the models of earlier tests, which must not vanish between the counts
     depths = 2, 6, 10

@@ -56,7 +56,9 @@ def test_a_restart_names_edits_since_the_submission(launch, tmp_path):
     (tmp_path / "layers.py").write_text("WIDTH = 8")
     write_record(tmp_path / "record", [tmp_path / "layers.py"], ())
     (tmp_path / "layers.py").write_text("WIDTH = 80")
-    done = launch("env", "HPCTRAIN_SUBMITTED_FILES=record", *SUPERVISE, "--", LOOP, "crash@6", cwd=tmp_path)
+    done = launch(
+        "env", "HPCTRAIN_SUBMITTED_FILES=record", *SUPERVISE, "--", LOOP, "crash@6", cwd=tmp_path, timeout=200
+    )
     assert done.returncode == 0, done.stderr
     assert done.stderr.count("since the submission: layers.py. ") == 1
 

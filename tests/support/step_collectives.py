@@ -1,0 +1,34 @@
+"""Counts the collectives in which all hosts wait for each other, besides those of gradients."""
+
+import traceback
+from contextlib import contextmanager
+from unittest.mock import patch
+
+from hpctrain.collectives.calls import RecordedCommunicator
+from hpctrain.collectives.group import Group
+from hpctrain.comm.operation import Op
+
+
+@contextmanager
+def small_collectives(group):
+    """Yields a list that gets the calling function of each."""
+    callers = []
+
+    def recorded(owner, name):
+        original = getattr(owner, name)
+
+        def call(self, *args, **kwargs):
+            is_gradient = any(argument is Op.MEAN for argument in args)
+            if self in (group, group.comm) and not is_gradient:
+                callers.append(traceback.extract_stack(limit=2)[0].name)
+            return original(self, *args, **kwargs)
+
+        return call
+
+    of_group = ("all_reduce", "all_reduce_async", "all_gather", "broadcast", "barrier")
+    of_comm = ("gather_objects", "idle_barrier")
+    with (
+        patch.multiple(Group, **{name: recorded(Group, name) for name in of_group}),
+        patch.multiple(RecordedCommunicator, **{name: recorded(RecordedCommunicator, name) for name in of_comm}),
+    ):
+        yield callers
