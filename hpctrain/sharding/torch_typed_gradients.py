@@ -422,8 +422,9 @@ class TypedGradients:
                 f"the loop {action} during backward(), by a hook. Gradients are complete at the end of the pass, so "
                 "call step() after backward()"
             )
-        if not self.steps_next:
-            self._average_and_meet(action, are_new)
+        if self.steps_next and self._means is not None and are_new():  # no code of the user has seen them
+            return self._means
+        self._average_and_meet(action, are_new)
         if not are_new():
             self._average()
         means, seen = self._means, self._seen()

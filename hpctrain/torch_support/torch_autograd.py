@@ -90,3 +90,14 @@ def _skipped(function: Function, *, with_callees: bool) -> Function:
     skip_frames(function, with_callees=with_callees)
     function._torchdynamo_disable = True  # type: ignore[attr-defined]
     return function
+
+
+def clear_gradients(optimizer: torch.optim.Optimizer) -> None:
+    """`zero_grad()` without torch's wrappers for the profiler and the compiler, which take most of its time."""
+    if getattr(optimizer.zero_grad, "__func__", None) is not torch.optim.Optimizer.zero_grad:
+        optimizer.zero_grad()
+        return
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            if parameter.grad is not None:
+                parameter.grad = None

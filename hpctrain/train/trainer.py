@@ -337,12 +337,17 @@ class Trainer:
         # Ranks that do not step together meet now and then, and exchange the sums of their steps since.
         needs_all = self.step == self.total_steps or (self._all_evaluate and self._evaluation_is_due())
         has_met = self.stops.meet(agreed.votes, is_needed=needs_all)
-        late = late_sums(mode, self.engine.metrics) if has_met else MetricSums.zero(self.engine.metrics)
+        sums = agreed.sums
+        if agreed.is_finite:
+            self._step_end.add_to_epoch(sums)
+        if has_met:
+            late = late_sums(mode, self.engine.metrics)
+            self._step_end.add_to_epoch(late)
+            sums += late
 
         # Record the step.
-        self._step_end.add_to_epoch(agreed.sums + late if agreed.is_finite else late)
         norm = {"gradient_norm": self.synchronizer.gradient_norm} if is_logged and agreed.is_finite else {}
-        record = self._record(batch, agreed.sums + late, rate, seconds, norm)
+        record = self._record(batch, sums, rate, seconds, norm)
         for callback in self.callbacks:
             callback.on_step(run, self.engine.module, record.metrics)
 

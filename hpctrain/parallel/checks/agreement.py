@@ -107,7 +107,8 @@ class OptionAgreement:
         self._num_steps = num_steps
         self._seen_weights = trainable.seen_weights
         has_one_model = plan.execution_mode.together and not plan.weight_sync.has_replicas
-        are_read = has_one_model and not plan.weight_sync.on_demand
+        has_one_copy = plan.is_plain and not plan.carries_sums  # whose changes `NodeWeights` compares in full
+        are_read = has_one_model and not (plan.weight_sync.on_demand or has_one_copy)
         self._names = [name for bucket in trainable.buckets for name in bucket.names if are_read]
         self._num_late_sums = 0  # they take turns by their own number, because steps may pass in between
         self._late_sum: LateRead | None = None

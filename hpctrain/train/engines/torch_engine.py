@@ -20,6 +20,7 @@ from hpctrain.nn.loss import Loss
 from hpctrain.nn.torch_experts import Experts
 from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.run.device import describe_device
+from hpctrain.torch_support.torch_autograd import clear_gradients
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot
 from hpctrain.train.engines.build_loss import reported
@@ -147,7 +148,7 @@ class TorchEngine(TorchChunks):
 
     def zero_grad(self) -> None:
         """Delete the gradients."""
-        self.optimizer.zero_grad()
+        clear_gradients(self.optimizer)
 
     def step(self, learning_rate: float) -> None:
         """Update the weights."""

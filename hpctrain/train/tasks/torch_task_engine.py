@@ -33,6 +33,7 @@ from hpctrain.run.device import describe_device
 from hpctrain.run.metric_objects import MetricByRank
 from hpctrain.run.torch_mean import sums_over_ranks
 from hpctrain.torch_support.torch_attention_backends import without_attention_plans
+from hpctrain.torch_support.torch_autograd import clear_gradients
 from hpctrain.torch_support.torch_dtypes import dtype_for
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
@@ -84,6 +85,7 @@ class TaskEngine(LoopChunks):
         module, synchronizer, terms = model.module, model.synchronizer, model.terms
         layers, stage = split_samples(synchronizer.division), loop_stage(synchronizer.division)
         self._has_step = overrides(task, "step")
+        self._inputs_may_draw = overrides(task, "inputs") or terms.has_weights
         whole = partial(task.step if self._has_step else call_with, module)
         loss = Loss(lambda *_: (), terms.names)
         if layers is not None:
@@ -175,7 +177,8 @@ class TaskEngine(LoopChunks):
         return cast(CollatedBatch, batch)
 
     def _with_inputs(self, batch: CollatedBatch) -> CollatedBatch:
-        self._seed_generators(batch, 0)
+        if self._inputs_may_draw or self._stage:
+            self._seed_generators(batch, 0)
         data = self.prepare(batch.collated)
         return replace(batch, inputs=data if self._has_step else self._task.inputs(data), collated=data)
 
@@ -304,7 +307,7 @@ class TaskEngine(LoopChunks):
     def zero_grad(self) -> None:
         """Delete the gradients."""
         for optimizer in self.optimizer:
-            optimizer.zero_grad()
+            clear_gradients(optimizer)
 
     def step(self, learning_rate: float) -> None:
         """Of all optimizers."""
