@@ -74,12 +74,17 @@ def check_without_checksums(folder: Path, sizes: Mapping[str, int], written: str
     published = folder.with_name(manifest.NAME).stat().st_mtime
     has_original_times = abs(published - datetime.fromisoformat(f"{written}Z").timestamp()) < 60
     lost_by_next = _lost_by_next_save(folder)
-    for shard in sorted(reported_shards(folder, sizes)):
-        path = folder / shard
-        # Links from later checkpoints renew the times of all files, also of the index.
-        is_late = path.stat().st_mtime - _SKEW_SECONDS > published > path.with_name(_INDEX).stat().st_mtime
-        if shard in lost_by_next or (is_late and has_original_times):
-            raise CheckpointError(f"{path} seems to have been replaced by the shard of a later step")
+    shards = sorted(reported_shards(folder, sizes))
+    late = [shard for shard in shards if (folder / shard).stat().st_mtime - _SKEW_SECONDS > published]
+    if late == shards or not has_original_times:  # a copy: the node of rank 0 never misplaced its shards
+        late = []
+    for shard in shards:
+        path, index = folder / shard, (folder / shard).with_name(_INDEX)
+        problem = f"{path} seems to have been replaced by the shard of a later step"
+        if shard in lost_by_next:
+            raise CheckpointError(problem)
+        if shard in late and published > index.stat().st_mtime:  # links from later checkpoints renew all times
+            raise CheckpointError(f"{problem}, since it is newer than its checkpoint. If you copied it: touch {index}")
 
 
 def _lost_by_next_save(folder: Path) -> set[str]:

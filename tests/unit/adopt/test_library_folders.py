@@ -191,6 +191,10 @@ def test_a_misplaced_shard_is_found_without_checksums(start, monkeypatch, eviden
         os.utime(shard(2), (0, published + 1))  # by the clock of another node
         assert verdicts() == [0, 0]
         os.utime(shard(2), (0, published + 20))
+        of_rank_0 = shard(2).with_name("__0_0.distcp")
+        os.utime(of_rank_0, (0, published + 20))  # as after a slow copy
+        assert verdicts() == [0, 0]
+        os.utime(of_rank_0, (0, published - 1))
         assert verdicts() == [0, 1]
     else:
         os.utime(shard(2), (0, 0))
