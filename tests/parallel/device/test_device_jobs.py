@@ -10,6 +10,7 @@ import pytest
 import torch
 from support.runs_on_ranks import on_ranks  # noqa: F401
 from support.scripted_trial import ScriptedTrial
+from support.step_collectives import small_collectives
 from support.tiny_pretrained import save_model, texts, write_jsonl
 
 import hpctrain
@@ -136,6 +137,30 @@ def test_a_built_in_job(train, steps, group, device, emulator, settings):
     assert "peak_gpu_bytes" not in on_cpu.run.summary
     assert emulator.contexts() == {device.index}
     check_budget(steps[0])
+
+
+@pytest.mark.mpi(min_size=2)
+def test_hosts_meet_once_in_a_step_with_buffers(train, group, monkeypatch):
+    class WithBuffers(Weighted):
+        weights = hpctrain.Task.weights
+
+        def model(self):
+            model = torch.nn.Sequential(torch.nn.BatchNorm1d(6), torch.nn.Linear(6, 3))
+            model.register_buffer("frequencies", torch.ones(4))
+            model.register_buffer("positions", torch.arange(4))
+            return model
+
+    starts, run_step = [], Trainer._run_step
+
+    def step(trainer, batch):
+        starts.append(len(callers))
+        return run_step(trainer, batch)
+
+    monkeypatch.setattr(Trainer, "_run_step", step)
+    with small_collectives(group) as callers:
+        _, found = train("gpu", EXACT, WithBuffers())
+    assert callers[starts[STEADY] : starts[STEADY + 1]] == ["finish"]
+    assert found == pytest.approx(train("cpu", f"{EXACT} run.device=cpu", WithBuffers())[1], rel=1e-9)
 
 
 @cases("training.precision=fp16_mixed", "training.precision=bf16_mixed training.ema=0.5")

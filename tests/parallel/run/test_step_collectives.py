@@ -92,7 +92,7 @@ def test_a_job_has_one_collective(nodes, folder, monkeypatch, memory, settings, 
     assert callers[steps[STEADY] : steps[STEADY + 1]] == ["finish"]
 
 
-@pytest.mark.parametrize("kind", ["backward", "read_gradients=False", "forward_backward"])
+@pytest.mark.parametrize("kind", ["backward", "read_gradients=False", "forward_backward", "run.mean"])
 def test_a_loop_has_two_collectives_and_one_for_an_exact_divisor(nodes, folder, kind):
     with hpctrain.Run("loop", dir=folder) as run:
         model = network()
@@ -107,12 +107,13 @@ def test_a_loop_has_two_collectives_and_one_for_an_exact_divisor(nodes, folder, 
                 if kind == "forward_backward":
                     loss = hpctrain.forward_backward(model, each_loss, inputs, targets)
                 else:
-                    loss = each_loss(model(inputs), targets).mean()
+                    mean = run.mean if kind == "run.mean" else torch.mean
+                    loss = mean(each_loss(model(inputs), targets))
                     loss.backward()
                 optimizer.step()
                 run.step(loss=loss)
     hpctrain.close(model)
-    divisor = ["global_sums"] if kind == "forward_backward" else []
+    divisor = {"forward_backward": ["global_sums"], "run.mean": ["sums_over_ranks"]}.get(kind, [])
     assert callers[steps[STEADY] : steps[STEADY + 1]] == [*divisor, "finish", "agree"]
 
 
