@@ -140,7 +140,7 @@ def test_a_built_in_job(train, steps, group, device, emulator, settings):
 
 
 @pytest.mark.mpi(min_size=2)
-def test_hosts_meet_once_in_a_step_with_buffers(train, group, monkeypatch):
+def test_hosts_meet_once_in_a_step_with_buffers(train, world, monkeypatch):
     class WithBuffers(Weighted):
         weights = hpctrain.Task.weights
 
@@ -157,7 +157,7 @@ def test_hosts_meet_once_in_a_step_with_buffers(train, group, monkeypatch):
         return run_step(trainer, batch)
 
     monkeypatch.setattr(Trainer, "_run_step", step)
-    with small_collectives(group) as callers:
+    with small_collectives(world.group) as callers:
         _, found = train("gpu", EXACT, WithBuffers())
     assert callers[starts[STEADY] : starts[STEADY + 1]] == ["finish"]
     assert found == pytest.approx(train("cpu", f"{EXACT} run.device=cpu", WithBuffers())[1], rel=1e-9)
