@@ -6,7 +6,7 @@ stored, so more ranks would save little. Here a rank keeps 1/N of their bytes, a
 Nothing says which inputs of a user's block are the same on all ranks. So the forward pass also gathers each input, and
 keeps it whole unless every rank gets its own bytes back. A checksum would send less, but might miss a difference.
 
-Hooks for saved tensors would miss inputs that are passed by name, and turn off torch's check for changes in place.
+Hooks for saved tensors would turn off torch's check for changes in place.
 
 Rajbhandari, Rasley, Ruwase and He, "ZeRO: memory optimizations toward training trillion parameter models", 2020,
 arXiv:1910.02054, section 6.1.
@@ -20,11 +20,11 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch.utils.checkpoint import checkpoint
 from torch.utils.weak import WeakIdKeyDictionary
 
 from hpctrain.collectives.group import Group
 from hpctrain.layout.blocks import block
+from hpctrain.parallel.torch_activation_checkpointing import keep_whole
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import is_transformed
 
@@ -58,33 +58,28 @@ class SplitBlockInputs:
         self._parts: Any = WeakIdKeyDictionary()  # blocks may share an input
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return partial, (_keep_whole,)
+        return partial, (keep_whole,)
 
     def remove(self) -> None:
         """Keep whole inputs from now on."""
         self.is_alone = lambda: True
 
-    def __call__(self, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Return `forward(*args, **kwargs)`, whose activations the backward pass computes again."""
-        if not torch.is_grad_enabled() or is_transformed() or self.is_alone():
-            return _keep_whole(forward, *args, **kwargs)
-        inputs: dict[int | str, Any] = {**dict(enumerate(args)), **kwargs}  # type: ignore[dict-item]
+    def __call__(self, forward: Callable[..., Any], /, *args: Any) -> Any:
+        """Return `forward(*args)`, whose activations the backward pass computes again."""
+        if is_transformed() or self.is_alone():
+            return keep_whole(forward, *args)
         with internals.DisableTorchFunction():
-            parts = {key: part for key, x in inputs.items() if self._may_split(x) and (part := self._part_of(x))}
-        wholes = {part: inputs[key] for key, part in parts.items()}
-        inputs |= {key: part.own_bytes for key, part in parts.items()}
+            parts = {key: part for key, x in enumerate(args) if self._may_split(x) and (part := self._part_of(x))}
+        wholes = {part: args[key] for key, part in parts.items()}
 
-        def compute(*positional: Any, **named: Any) -> Any:
+        def compute(*kept: Any) -> Any:
             """The first call takes the inputs out of `wholes`, so that they can be freed."""
             with internals.DisableTorchFunction():
                 given = dict(wholes) or {part: self._restore(part) for part in dict.fromkeys(parts.values())}
             wholes.clear()
-            return forward(
-                *(given[parts[key]] if key in parts else x for key, x in enumerate(positional)),
-                **{key: given[parts[key]] if key in parts else x for key, x in named.items()},
-            )
+            return forward(*(given[parts[key]] if key in parts else x for key, x in enumerate(kept)))
 
-        return _keep_whole(compute, *map(inputs.get, range(len(args))), **{key: inputs[key] for key in kwargs})
+        return keep_whole(compute, *(parts[key].own_bytes if key in parts else x for key, x in enumerate(args)))
 
     def _may_split(self, x: Any) -> bool:
         """Whether it is a plain activation. Weights, masks and the inputs of a stage are kept elsewhere anyway."""
@@ -118,10 +113,6 @@ class SplitBlockInputs:
     def _is_restored_everywhere(self, memory: torch.Tensor, own: torch.Tensor) -> bool:
         is_restored = torch.equal(self._group.all_gather(own), memory) and len(memory) > 0
         return self._group.all_equal(is_restored)[0] and is_restored
-
-
-def _keep_whole(forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    return checkpoint(forward, *args, use_reentrant=False, **kwargs)
 
 
 def _bytes_of(x: torch.Tensor) -> torch.Tensor:

@@ -3,8 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from weakref import WeakKeyDictionary
 
 import torch
+
+_USES: WeakKeyDictionary[torch.nn.Module, dict[str, BlockUse]] = WeakKeyDictionary()
+
+
+class BlockUse:
+    """Whether any of the blocks that a setting has wrapped in these modules has run."""
+
+    def __init__(self, setting: str, modules: Iterable[torch.nn.Module]) -> None:
+        self.has_run = False
+        for module in modules:
+            for layer in module.modules():  # a chunk may be no part of the model, but its layers are
+                _USES.setdefault(layer, {})[setting] = self
+
+
+def have_blocks_run(setting: str, model: torch.nn.Module) -> bool:
+    """See `BlockUse`."""
+    return any(_USES[layer][setting].has_run for layer in model.modules() if setting in _USES.get(layer, ()))
 
 
 def outermost_chains(module: torch.nn.Module) -> Iterator[torch.nn.Module]:

@@ -44,6 +44,7 @@ from hpctrain.train.step import ADVICE, name_non_finite, non_finite_gradient, tr
 from hpctrain.train.stops import JobStops
 from hpctrain.train.task import Callback
 from hpctrain.train.unsaved_state import UnsavedState
+from hpctrain.train.unused_blocks import note_unused_blocks
 
 if TYPE_CHECKING:  # jobs with a fixed strategy do not need this slow import
     from hpctrain.costs.mesh_step import MeshStep
@@ -364,6 +365,7 @@ class Trainer:
             self.stops.note_stop()
         if (mode.together or has_met) and not (stops or self._keeps_samples):
             self._keeps_samples = True
+            note_unused_blocks(self.training, self.engine.module, self.plan, run.note)
             self.keep_samples((self.total_steps - self.step) / self.train_loader.batches_per_epoch)
             self.timer.restart()
         return stops

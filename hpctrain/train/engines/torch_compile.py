@@ -27,7 +27,7 @@ import torch
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.environment import cxx_compiler
 from hpctrain.torch_support import internals
-from hpctrain.torch_support.torch_model_blocks import blocks_of, called_modules
+from hpctrain.torch_support.torch_model_blocks import BlockUse, blocks_of, called_modules
 
 _GRAPHS_PER_BLOCK = 8  # torch's limit for a whole model, after which it stops compiling
 _FEWEST_GRAPHS = 64  # for training and evaluation, the first block and others, fixed and varying shapes
@@ -49,15 +49,16 @@ def compile_in_place(modules: Sequence[torch.nn.Module], *, is_sharded: bool = F
     cache = Path(internals.default_cache_dir())  # it has compiled headers even with TORCHINDUCTOR_CACHE_DIR
     make_cache_private(cache)
     backend = partial(_compile_once, cache)
+    use = BlockUse("compile", modules)
     all_blocks = []
     for module in modules:
         blocks = blocks_of(module)
         if is_sharded and not blocks:
             blocks = _children(module)
         if not blocks:
-            module._compiled_call_impl = torch.compile(partial(_call, module), backend=backend)
+            module._compiled_call_impl = torch.compile(partial(_call, module, use), backend=backend)
         all_blocks += blocks
-    _compile_blocks([*dict.fromkeys(all_blocks)], backend)
+    _compile_blocks([*dict.fromkeys(all_blocks)], backend, use)
 
 
 def _children(module: torch.nn.Module) -> list[torch.nn.Module]:
@@ -72,7 +73,7 @@ def _children(module: torch.nn.Module) -> list[torch.nn.Module]:
     return children
 
 
-def _compile_blocks(blocks: Sequence[torch.nn.Module], backend: Callable[..., Any]) -> None:
+def _compile_blocks(blocks: Sequence[torch.nn.Module], backend: Callable[..., Any], use: BlockUse) -> None:
     limit = max(_GRAPHS_PER_BLOCK * len(blocks), _FEWEST_GRAPHS)
     options = {
         "recompile_limit": limit,
@@ -92,19 +93,20 @@ def _compile_blocks(blocks: Sequence[torch.nn.Module], backend: Callable[..., An
             with_options = internals.dynamo_config.patch(options)
             compiled[kind] = with_options(torch.compile(FunctionType(code, globals()), backend=backend))
         vars(block)["_has_compiled_forward"] = True  # divided layers then get plain weights
-        block.forward = _CompiledForward(compiled[kind], block.forward)
+        block.forward = _CompiledForward(compiled[kind], block.forward, use)
 
 
 class _CompiledForward:
     """The `forward` of a block, with its signature. As with `Module.compile`, a copy of the block is not compiled."""
 
-    def __init__(self, compiled: Callable[..., Any], forward: Callable[..., Any]) -> None:
-        self._compiled = compiled
+    def __init__(self, compiled: Callable[..., Any], forward: Callable[..., Any], use: BlockUse) -> None:
+        self._compiled, self._use = compiled, use
         self.__wrapped__ = forward
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         if torch.compiler.is_compiling():  # the block is also a part of another one
             return self.__wrapped__(*args, **kwargs)
+        self._use.has_run = True
         return self._compiled(self.__wrapped__, *args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -115,8 +117,9 @@ def _call_forward(forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> 
     return forward(*args, **kwargs)
 
 
-def _call(module: Any, /, *args: Any, **kwargs: Any) -> Any:
+def _call(module: Any, use: BlockUse, /, *args: Any, **kwargs: Any) -> Any:
     """The compiler begins only in code from outside torch: `Module.compile` would skip a Sequential."""
+    use.has_run = True
     return module._call_impl(*args, **kwargs)
 
 

@@ -34,14 +34,14 @@ def test_only_inputs_that_all_ranks_can_restore_are_freed(group, device, name):
     weights = torch.linspace(-1, 2, 35).view(5, 7).to(device).requires_grad_()
     layouts = []
 
-    def forward(x, count, *, same):
+    def forward(x, count, same):
         assert same is x
         layouts.append((x.shape, x.stride(), x.dtype))
         return (x.sin() * same * count).sum()
 
     def derivatives(call):
         x = make(weights * 3, group.rank)
-        loss = sum(call(forward, x, torch.tensor(count).to(device), same=x) for count in (2, 3))
+        loss = sum(call(forward, x, torch.tensor(count).to(device), x) for count in (2, 3))
         kept = weakref.ref(x)
         del x
         is_freed = kept() is None

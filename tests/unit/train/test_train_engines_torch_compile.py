@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pickle
+import random
 from copy import deepcopy
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import torch
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.nn.torch_dropout import KeyedDropout, replace_dropout
 from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
+from hpctrain.torch_support.torch_model_blocks import have_blocks_run
 from hpctrain.train.engines.torch_compile import compile_in_place, make_cache_private
 from hpctrain.train.tasks.torch_task_draws import SeededDraws
 
@@ -69,6 +71,7 @@ def test_a_model_without_blocks_is_one_graph_unless_it_is_sharded(counters, is_s
     for node in nodes:
         nodes.extend(earlier for earlier, _ in node.next_functions if earlier)
     assert sum("Compiled" in node.name() for node in nodes) == num_passes
+    assert have_blocks_run("compile", model)
 
 
 @pytest.mark.slow
@@ -105,6 +108,28 @@ def test_dropout_keeps_the_mask_of_each_call_in_one_graph(counters, backend, rec
             assert (gradient(compiled, epoch) - expected).norm() < 1e-5 * expected.norm()
     assert counters["stats"]["unique_graphs"] == 1
     assert not counters["graph_break"]
+    assert have_blocks_run("checkpoint_activations", compiled) == recomputes
+
+
+@pytest.mark.slow
+def test_a_recomputed_block_with_a_graph_break_draws_the_same_again(counters) -> None:
+    class Noisy(Block):
+        def forward(self, x: torch.Tensor) -> torch.Tensor:
+            torch._dynamo.graph_break()
+            return (self.layer(x) + random.random()).sin()
+
+    def gradient() -> torch.Tensor:
+        random.seed(0)
+        return torch.autograd.grad(model(x).sum(), x)[0]
+
+    model, x = torch.nn.Sequential(Noisy(), Noisy()), torch.ones(2, 4, requires_grad=True)
+    expected = gradient()
+    recompute_activations(model)
+    compile_in_place([model])
+    with torch.compiler.set_stance(force_backend="aot_eager"):
+        assert torch.equal(gradient(), expected)
+    assert have_blocks_run("compile", model)
+    assert have_blocks_run("checkpoint_activations", model)
 
 
 @pytest.mark.slow
