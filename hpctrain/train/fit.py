@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 import sys
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from traceback import walk_stack
 from typing import Any
+from weakref import WeakSet
 
 from hpctrain.errors import HpctrainError, ModelError, Preempted, SettingsError
 from hpctrain.job.command_line import parse
@@ -19,6 +21,7 @@ from hpctrain.launch.world import init, joined, joined_world
 from hpctrain.models.factory import find_function
 from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.resilience.stop_request import SIGNALS
+from hpctrain.run.run import Run
 from hpctrain.run.start.choose_services import check_installed
 from hpctrain.run.start.load import load_command
 from hpctrain.run.start.loaded_job import LoadedJob
@@ -26,6 +29,8 @@ from hpctrain.run.start.request import Command
 from hpctrain.train.deferred_backup import DeferredBackup
 from hpctrain.train.run import run_job, run_of
 from hpctrain.train.task import Task, arguments_of
+
+_RUNS: WeakSet[Run] = WeakSet()  # of earlier calls
 
 
 @dataclass(frozen=True)
@@ -58,7 +63,9 @@ def fit(task: Task | str | Path, *settings: str) -> FitResult:
         raise ModelError(
             'the module of the task calls hpctrain.fit() on import: put that under `if __name__ == "__main__":`'
         )
-    run_dir = None
+    if _RUNS:  # each is in a cycle with its model, and a full GPU starts no collection
+        gc.collect()
+    run_dir, num_frozen = None, gc.get_freeze_count()
     handlers = {number: signal.getsignal(number) for number in SIGNALS}
     try:
         loaded = _load(_command(task, settings))
@@ -70,10 +77,13 @@ def fit(task: Task | str | Path, *settings: str) -> FitResult:
             note = f"fit() returns the averaged weights. For those of the last step, set {WAY_BACK}"
             loaded = replace(loaded, notes=(*loaded.notes, note))
         run = run_of(job, world)
+        _RUNS.add(run)
         try:
             trainer = run_job(run, loaded, task=task if isinstance(task, Task) else None)
         finally:
             run_dir = run.session.run_dir
+            if gc.get_freeze_count() > num_frozen:  # `importing` torch has frozen the run, which refers to the model
+                gc.unfreeze()
             if _is_interactive() and run.stop_request:  # which leaves signals ignored, for a process that ends
                 for number, handler in handlers.items():
                     signal.signal(number, handler or signal.SIG_DFL)

@@ -327,7 +327,9 @@ class TorchTrainable:
             and self._group.size == plan.world.size
             and not plan.gradient_sync.temporary_buffers
         ):
-            terms.warn = self._warn if plan.world.rank == 0 else lambda _: None
+            # The collector cannot see through autograd's hooks, so they must not lead back to the run and its model.
+            trainable = weakref.proxy(self)
+            terms.warn = (lambda text: trainable._warn(text)) if plan.world.rank == 0 else lambda _: None
         self._passes.user_hooks = GradientHooks(self._names, self._parameters, terms)
         self.handles.append(self._passes.user_hooks)
         if plan.precision.sixteen_bits:
