@@ -28,6 +28,11 @@ def is_transformed() -> bool:
     return internals.are_transforms_active() or internals.forward_ad._current_level >= 0  # type: ignore[no-any-return]
 
 
+def refuses_saving_hooks(error: Exception | None) -> bool:
+    """Whether it comes from a transform of `torch.func` that cannot run inside `saved_tensors_hooks`."""
+    return "saved tensor hooks" in str(error)
+
+
 def is_ordinary_backward(gradient: torch.Tensor) -> bool:
     """Whether a backward pass only needs numbers: it has no `create_graph`, no `is_grads_batched` and no transform."""
     return not (torch.is_grad_enabled() or is_transformed() or internals.is_legacy_batchedtensor(gradient))

@@ -86,7 +86,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
     scorer = Scorer(part, job, run.note)
     canary = None
     if job.checkpoint.canary:
-        canary = canary_of(part, part.data, job.task, job.model, is_private=job.privacy.is_on)
+        canary = canary_of(part, part.data, job.task, job.model, is_private=job.privacy.is_on, batch_size=batch_size)
     run.reports.find_device_path(part.synchronizer)
     run.startup.end("model")
     balance = None

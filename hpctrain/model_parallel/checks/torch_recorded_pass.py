@@ -1,9 +1,12 @@
-"""Records a pass of a torch module, layer by layer, to compare the results of one process and several ranks."""
+"""Records a pass of a torch module, layer by layer, to compare the results of one process and several ranks.
+
+Activations are kept on the host: a GPU may only have room for its part of them, or for those of one block.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from math import floor, log2, sqrt
@@ -14,6 +17,8 @@ import torch
 from hpctrain.errors import ModelError, is_out_of_memory
 from hpctrain.model_parallel.checks.torch_trial_precision import FLOAT64, keeping_precision
 from hpctrain.torch_support import internals
+from hpctrain.torch_support.torch_autograd import refuses_saving_hooks
+from hpctrain.torch_support.torch_lost_hooks import MAY_LOSE_HOOKS
 from hpctrain.torch_support.tracing.torch_deferred_init import is_stand_in
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged
@@ -72,6 +77,8 @@ def record_pass(
     leaves: Sequence[torch.Tensor] = (),
     rounding: float = FLOAT64.typical,
     unrecorded: Collection[str] = (),
+    *,
+    saves_on_host: bool = not MAY_LOSE_HOOKS,
 ) -> RecordedPass:
     """Make a pass in training mode, always with the same random numbers. Changes nothing.
 
@@ -100,6 +107,7 @@ def record_pass(
 
     device = next(model.parameters()).device
     random_states = torch.random.fork_rng([device] if device.type == "cuda" else [])
+    saves_on_host = saves_on_host and device.type == "cuda"
     try:
         with unchanged(model), random_states, keeping_precision(rounding):
             for name, layer in model.named_modules():
@@ -109,7 +117,8 @@ def record_pass(
                 layer.register_forward_hook(end)
             torch.manual_seed(0)
             model.train()
-            outputs = list(tensors_in(forward()))
+            with torch.autograd.graph.saved_tensors_hooks(_to_host, _from_host) if saves_on_host else nullcontext():
+                outputs = list(tensors_in(forward()))
             seen.outputs = [its.detach() for its in outputs]
             torch.manual_seed(0)
             named = {name: its for name, its in model.named_parameters() if its.requires_grad}
@@ -143,7 +152,27 @@ def record_pass(
     finally:
         for handle in handles:
             handle.remove()
+    if saves_on_host and refuses_saving_hooks(seen.error):
+        return record_pass(model, forward, directions, keep, leaves, rounding, unrecorded, saves_on_host=False)
     return seen
+
+
+def _to_host(x: torch.Tensor) -> Any:
+    """Weights and expanded tensors stay, since a copy would free nothing."""
+    with internals.DisableTorchFunction():
+        is_plain = type(x) is torch.Tensor and x.layout == torch.strided and not x.is_nested and x.is_cuda
+        if not is_plain or isinstance(x._base, torch.nn.Parameter) or 0 in x.stride():
+            return x.detach() if x.grad_fn else x  # an output would keep its own node alive
+        return x.detach().cpu(), x.stride(), x.device
+
+
+def _from_host(saved: Any) -> Any:
+    """Kernels of attention need the former strides."""
+    if torch.is_tensor(saved):
+        return saved
+    values, strides, device = saved
+    with internals.DisableTorchFunction():
+        return torch.empty_strided(values.shape, strides, dtype=values.dtype, device=device).copy_(values)
 
 
 @contextmanager
@@ -207,7 +236,7 @@ def is_same(
 ) -> bool:
     """Whether two tensors agree up to `rounding`, relative to a typical element, or to `smallest`."""
     own = _at_least_32_bits(own)
-    expected = _at_least_32_bits(expected)
+    expected = _at_least_32_bits(expected).to(own.device)
     if own.shape != expected.shape or own.dtype != expected.dtype:
         return False
     if not expected.is_floating_point() and not expected.is_complex():
@@ -230,4 +259,10 @@ def typical(tensor: torch.Tensor) -> float:
 def first_tensor(value: Any) -> torch.Tensor | None:
     """The current value of the first of them. Under `vmap`, all samples: its wrapper is useless after the pass."""
     found = next(tensors_in(value), None)
-    return None if found is None else torch.func.debug_unwrap(found.detach().clone())
+    if found is None:
+        return None
+    values = torch.func.debug_unwrap(found.detach().clone())
+    with internals.DisableTorchFunction(), internals.DisableFuncTorch():
+        on_host = values.cpu() if values.is_cuda else values
+    vars(on_host).update(vars(values))  # such as the rows of the domain axis
+    return on_host

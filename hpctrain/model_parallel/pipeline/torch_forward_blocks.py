@@ -185,7 +185,7 @@ class _WholePass:
         outermost.sort(key=lambda path: -sum(its.numel() for its in lists[path].parameters()))
         self.results = {path: results[path] for path in outermost}
         around = each_tensor(inputs, select), each_tensor(outputs, select)
-        self.given = {path: [around[0], *(x for _, x in calls[path][1:]), around[1]] for path in outermost}
+        self.given = {path: [around[0], *(fetch() for _, fetch in calls[path][1:]), around[1]] for path in outermost}
 
     def parameters_of(self, layers: Sequence[torch.nn.Module]) -> list[set[torch.Tensor]]:
         """Those of each of these layers, and of others that the module calls before the next one."""
@@ -209,7 +209,12 @@ def _note_activations(
     calls: list[tuple[int, Any]], number: int, select: _Select, _: Any, args: Any, kwargs: Any
 ) -> None:
     x = next(tensors_in([args, kwargs]), None)
-    calls.append((number, each_tensor(x, lambda its: select(its).clone())))  # the layer may change it in place
+    if x is None:
+        calls.append((number, lambda: None))
+        return
+    # The layer may change it in place, and a GPU has no room for the inputs of all inner lists.
+    values = select(x).cpu() if x.is_cuda else select(x).clone()
+    calls.append((number, partial(values.to, x.device)))
 
 
 def _note_result(results: list[Any], _: Any, __: Any, result: Any) -> None:

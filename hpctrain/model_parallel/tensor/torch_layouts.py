@@ -85,7 +85,7 @@ class Activations:
             return
         with plain():
             for path, tensor in by_path(nest):
-                seen = _Activation(tensor.detach().clone())
+                seen = _Activation(tensor.detach().to("cpu", copy=True))
                 self.seen[name, path].append(seen)
                 if tensor.grad_fn is not None:
                     tensor.register_hook(seen.take_gradient)  # type: ignore[no-untyped-call]

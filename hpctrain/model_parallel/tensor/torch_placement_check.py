@@ -250,7 +250,7 @@ def _record(
 def _undo_rounding(expected: Iterator[torch.Tensor], rounding: float, _: Any, __: Any, output: torch.Tensor) -> None:
     """A forward hook that gives an output the values of one process, if it only differs by rounding."""
     values = next(expected)
-    if not is_transformed() and is_same(output.detach(), values, rounding=rounding):
+    if not is_transformed() and is_same(output.detach().cpu(), values, rounding=rounding):
         output.data.copy_(values)
 
 

@@ -12,24 +12,27 @@ The entry "canary" of a checkpoint's state has:
     omitted            why it has no outputs, and perhaps no samples
 
 Format 1 lacks "annealed", "patterns" and "inputs". It has other samples for a user's code: see `UserProbe.read`.
+Format 3 is only written if a user's model has got one sample instead of two: "ids" is then [0].
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from copy import copy
 from dataclasses import dataclass
 from typing import Any
 
 from hpctrain.data.batch import Batch
 from hpctrain.launch.environment import is_cupy_tf32_on
-from hpctrain.train.canary.probe import NotComputedError, Probe, SkippedError, agreed
+from hpctrain.layout.rank_group import ALONE, RankGroup
+from hpctrain.train.canary.probe import FIRST, NotComputedError, Probe, SkippedError, agreed
 from hpctrain.train.canary.sketch import Sketches, is_real, named_arrays, relative_errors, sketch_arrays, summed
 from hpctrain.train.canary.verdicts import CanaryVerdict, CanaryVerdicts
 from hpctrain.train.outputs import SampleOutputs
 
 ENTRY = "canary"
-FORMAT = 2
+FORMAT, _SINGLE_FORMAT = 2, 3
 
 _OUTPUT_SUMS = 8
 _GIVEN_TOLERANCE = 1e-3  # libraries decode and resize images with slightly other results
@@ -42,7 +45,7 @@ _NUM_SHAKES = 3
 
 @dataclass(frozen=True)
 class Canary:
-    """All ranks of the `probe` call each method, and get the same result.
+    """All ranks of the `probe` call each method, and get the same result, except from `record`.
 
     Attributes:
         compute: the outputs of a batch. Of several replicas only one returns any.
@@ -57,22 +60,29 @@ class Canary:
     is_divided: bool = False
 
     def record(self, most_samples: int, note: Callable[[str], None], *, has_ema: bool) -> dict[str, Any]:
-        """Return the entry for a checkpoint. A failure must not prevent a save, so it is only a `note`."""
-        probe = self.probe
+        """Return the entry for a checkpoint. A failure must not prevent a save, so it is only a `note`.
+
+        Only rank 0 gets the whole entry, since it alone writes the state. Other replicas make the pass too, because
+        a user's model may communicate.
+        """
+        probe = copy(self.probe)
+        probe.ranks = ALONE
         entry = {"format": FORMAT, "facts": probe.facts, "arguments": probe.arguments, "origins": probe.origins}
         entry |= {"attributes": probe.attributes(), "annealed": probe.annealed()}
         try:
             kind, ids = probe.choose(most_samples)
+            if (kind, ids) == (FIRST, [0]):
+                entry["format"] = _SINGLE_FORMAT
             samples = probe.read(kind, ids)
             entry |= {"kind": kind, "ids": ids, **samples.sketches}
-            with self._passes() as outputs_of:
+            with self._passes(self.probe.ranks if self.is_divided else ALONE) as outputs_of:
                 outputs, rounding = outputs_of(samples.batch)
             entry |= {"outputs": outputs, "rounding": rounding, "ema": has_ema}
         except NotComputedError as reason:
             entry["omitted"] = str(reason)
             if not isinstance(reason, SkippedError):
                 note(f"later commands cannot check the model, because its canary has failed: {reason}")
-        return probe.ranks.once(lambda: entry)
+        return entry
 
     def check(self, state: Mapping[str, Any], *, has_ema: bool) -> CanaryVerdict | None:
         """Compare with the canary in the state of the loaded checkpoint; None if no difference is known."""
@@ -124,7 +134,7 @@ class Canary:
         before = entry["outputs"]
         has_real_inputs = any(is_real(array) for _, array in named_arrays(vars(batch).get("collated", batch.inputs)))
         least_norm = 0.0 if has_real_inputs else 1.0  # tokens cannot be shaken, and small logits have errors too
-        with self._passes() as outputs_of:
+        with self._passes(self.probe.ranks) as outputs_of:
             outputs, rounding = outputs_of(batch)
             if before and not before.keys() & outputs.keys():
                 return verdicts.unchecked("it returns its outputs in another form")
@@ -143,9 +153,9 @@ class Canary:
         return verdicts.other_outputs(differing[0], errors[differing[0]]) if differing else None
 
     @contextmanager
-    def _passes(self) -> Iterator[Callable[[Batch], tuple[Sketches, float]]]:
+    def _passes(self, ranks: RankGroup) -> Iterator[Callable[[Batch], tuple[Sketches, float]]]:
         """Context that leaves no trace, with a function that returns the outputs of a batch, and their rounding."""
-        ranks, formats = self.probe.ranks, set[str]()
+        formats = set[str]()
 
         def sketch_outputs(batch: Batch) -> list[Sketches]:
             ids, pieces = batch.ids.tolist(), []
@@ -176,6 +186,6 @@ def why_unusable(state: Mapping[str, Any]) -> str:
     entry = state.get(ENTRY)
     if entry is None:
         return "it was saved without a canary"
-    if entry.get("format") not in (1, FORMAT):
-        return f"its canary has format {entry.get('format')!r}, but this version reads 1 and {FORMAT}"
+    if entry.get("format") not in (1, FORMAT, _SINGLE_FORMAT):
+        return f"its canary has format {entry.get('format')!r}, but this version reads 1 to {_SINGLE_FORMAT}"
     return ""

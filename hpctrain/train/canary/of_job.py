@@ -16,11 +16,17 @@ from hpctrain.train.step import evaluation_outputs
 
 
 def canary_of(
-    part: TaskOnRank, data: Any, task: settings.Task, model: settings.Model, *, is_private: bool = False
+    part: TaskOnRank,
+    data: Any,
+    task: settings.Task,
+    model: settings.Model,
+    *,
+    is_private: bool = False,
+    batch_size: int = 0,
 ) -> Canary:
     """All ranks. `data`: the `TrainingData`. For a user's code they must be those of the training, or None.
 
-    Every replica computes the same batch, so that does not depend on their number.
+    Every replica computes the same batch, so that does not depend on their number. `batch_size`: that of training.
     """
     plan, module = part.synchronizer.plan, part.engine.module
     ranks = plan.world.rank_group
@@ -37,8 +43,19 @@ def canary_of(
             data = engine.task.with_data(data)
         # Synchronised batch norm also makes passes collective, but lets a rank evaluate alone.
         has_parts = plan.weight_sync.passes_are_collective or plan.parts_axis == "experts" or is_split
+        # A GPU that trains on single samples may have no room for two.
+        num_passes = plan.num_replicas * plan.accumulation.num_micro_batches
+        is_single = engine.device != "cpu" and ranks.once(lambda: 0 < batch_size <= num_passes)
         probe = probe_of(
-            engine.task, module, data, engine.prepare, model.factory, ranks, is_private=is_private, is_divided=has_parts
+            engine.task,
+            module,
+            data,
+            engine.prepare,
+            model.factory,
+            ranks,
+            is_private=is_private,
+            is_divided=has_parts,
+            is_single=is_single,
         )
         if isinstance(probe, UserProbe):
             outputs_of, is_divided = probe.compute, False

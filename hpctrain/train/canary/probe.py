@@ -25,7 +25,7 @@ from hpctrain.train.tasks.user_code import is_library
 
 T = TypeVar("T")
 
-MADE_UP = "made-up"
+MADE_UP, FIRST = "made-up", "first training"
 MOST_SAMPLES = 4
 _OUTLIERS = 3  # some samples are this much wider, because an edit may only clip large values
 _NUM_BYTES = 256  # the tokens of a built-in model of text

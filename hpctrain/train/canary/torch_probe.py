@@ -18,6 +18,7 @@ from hpctrain.data.batch import Batch
 from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.train.canary.probe import (
+    FIRST,
     MOST_SAMPLES,
     NotComputedError,
     Probe,
@@ -34,6 +35,7 @@ from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.task import Task, arguments_of, class_names_of, overrides, saved_state
 from hpctrain.train.task_kind import IncludedTask
 from hpctrain.train.tasks.torch_factory_task import FactoryTask
+from hpctrain.train.tasks.torch_step_graph import StepGraph
 from hpctrain.train.tasks.torch_task_data import TaskData, task_samples
 from hpctrain.train.tasks.torch_task_engine import upcast
 from hpctrain.train.tasks.torch_task_model import seeded
@@ -43,7 +45,6 @@ from hpctrain.train.tasks.user_code import is_library
 
 T = TypeVar("T")
 
-_FIRST = "first training"
 _NUM_COMPUTED = 2
 _GIVEN_SUMS = 2  # too few to recover the samples from
 _PATTERN_TOLERANCE = 1e-4
@@ -118,28 +119,33 @@ class UserProbe(_TorchProbe):
         ranks: RankGroup,
         *,
         is_divided: bool,
+        is_single: bool,
     ) -> None:
-        """All ranks. `prepare` gives a batch the device and the dtype of the model."""
+        """All ranks. `prepare` gives a batch the device and the dtype of the model. `is_single`: it gets one sample."""
         super().__init__(origins, ranks, _why_not_called(module, is_divided))
         self.task, self._module, self._data = task, module, data
         self._has_step, self._layer = overrides(task, "step"), module
-        self._prepare = prepare
+        self._prepare, self._graph = prepare, StepGraph()
         self._initial = self.attributes()
         self.arguments = arguments_of(task)
         if isinstance(data, TaskData) and (names := class_names_of(data.task)) is not None:
             self.facts["the task's class_names"] = names
         self._first: ProbeSamples | None = None
         self._failure: NotComputedError | None = None
+        self._ids = [0] if is_single else [*range(MOST_SAMPLES)]
         try:
-            given, batch = self._read_first(MOST_SAMPLES, _NUM_COMPUTED)
-            patterns, self._distinctive = self._of_rank_0(lambda: sketch_patterns(given.collated, len(given)))
-            self._first = ProbeSamples(
-                batch, {"given": self._of_rank_0(lambda: _sketch_given(given)), "patterns": patterns}
-            )
-            if self._has_step:
-                self._first = self._as_in_step(self._first)
+            self._first = self._first_samples(self._ids)
         except NotComputedError as reason:
             self._failure = type(reason)(str(reason))  # its traceback would keep the batches
+
+    def _first_samples(self, ids: list[int]) -> ProbeSamples:
+        given, batch = self._read_first(MOST_SAMPLES, min(len(ids), _NUM_COMPUTED))
+        sketches, (patterns, self._distinctive) = self._of_rank_0(
+            lambda: (_sketch_given(given), sketch_patterns(given.collated, len(given)))
+        )
+        samples = ProbeSamples(batch, {"given": sketches, "patterns": patterns})
+        self._first = self._first or samples  # the data can be compared even if `step` cannot be called
+        return self._as_in_step(samples) if self._has_step and not self._failure else samples
 
     def _read_first(self, *sizes: int) -> list[CollatedBatch]:
         if isinstance(self._data, FactoryTask):
@@ -149,7 +155,7 @@ class UserProbe(_TorchProbe):
 
     def _as_in_step(self, samples: ProbeSamples) -> ProbeSamples:
         """Replace the batch by the arguments with which `step` first calls the model, or a part of it."""
-        with self.kept(self.task):
+        with self.kept(self.task, vars(samples.batch)):
             step = partial(self.task.step, self._module, agreed(self.ranks, lambda: self._prepared(samples.batch)))
             layers = {
                 name: layer for name, layer in self._module.named_modules() if not isinstance(layer, ScriptModule)
@@ -163,14 +169,14 @@ class UserProbe(_TorchProbe):
 
     def choose(self, most: int) -> tuple[str, list[int]]:
         """See `Probe`."""
-        return _FIRST, [*range(MOST_SAMPLES)]
+        return FIRST, self._ids
 
     def read(self, kind: str, ids: list[int]) -> ProbeSamples:
         """Format 1 has other kinds of samples, which are noise for a factory. Of a `step` it has the losses."""
-        if kind == _FIRST:
+        if kind == FIRST:
             if self._first is None:
                 raise copy(cast(NotComputedError, self._failure))
-            return self._first
+            return self._first if ids == self._ids else self._first_samples(ids)
         if self._has_step or isinstance(self._data, FactoryTask):
             raise SkippedError("its canary is of an earlier version")
         samples = self._data.test if kind == "validation" else self._data.train
@@ -200,7 +206,8 @@ class UserProbe(_TorchProbe):
             for layer in self._module.modules():
                 modes.callback(setattr, layer, "training", layer.training)
                 layer.training = False
-            outputs = seeded(batch.epoch, partial(self._forward, self._prepared(batch)))
+            forward = partial(seeded, batch.epoch, lambda: self._forward(self._prepared(batch)))
+            outputs = self._graph.call(forward) if self._has_step else forward()
         return [SampleOutputs(batch.ids, upcast(outputs), None)]
 
     def _forward(self, collated: Any) -> Any:
@@ -235,10 +242,14 @@ class UserProbe(_TorchProbe):
     @contextmanager
     def _kept(self, *objects: Any) -> Iterator[None]:
         used = [value for value in objects if getattr(value, "__func__", None) not in (Task.inputs, Task.collate)]
-        self.ranks.gather(None)  # ranks of a node share their weights, so none may still be updating them
-        with unnoticed(), state_kept(used, seeds=True) as obstacle:
-            for first in filter(None, self.ranks.gather(obstacle)):
-                raise SkippedError(f"its code can reach {first}, whose state could not be restored")
+
+        def agree(obstacle: str) -> str:
+            """It is also a barrier: ranks of a node share their weights, so none may still be updating them."""
+            return next(filter(None, self.ranks.gather(obstacle)), "")
+
+        with unnoticed(), state_kept(used, seeds=True, agree=agree) as obstacle:
+            if obstacle:
+                raise SkippedError(f"its code can reach {obstacle}, whose state could not be restored")
             yield
 
 
@@ -252,6 +263,7 @@ def probe_of(
     *,
     is_private: bool = False,
     is_divided: bool = False,
+    is_single: bool = False,
 ) -> Probe:
     """All ranks. `data`: those with which the user's code was trained, if at hand. `factory`: `model.factory`."""
     origins = origins_of(module, factory, task)
@@ -261,7 +273,7 @@ def probe_of(
         return Probe(origins, ranks, "the training data are private")
     if data is None or isinstance(task, IncludedTask):
         return Probe(origins, ranks, "that needs the samples with which model.factory was trained")
-    return UserProbe(task, module, data, prepare, origins, ranks, is_divided=is_divided)
+    return UserProbe(task, module, data, prepare, origins, ranks, is_divided=is_divided, is_single=is_single)
 
 
 def _why_not_called(module: Any, is_divided: bool) -> str:

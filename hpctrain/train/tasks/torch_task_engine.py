@@ -87,6 +87,8 @@ class TaskEngine(LoopChunks):
         self._has_step = overrides(task, "step")
         self._inputs_may_draw = overrides(task, "inputs") or terms.has_weights
         whole = partial(task.step if self._has_step else call_with, module)
+        if terms.graph:
+            whole = partial(terms.graph.step, whole)
         loss = Loss(lambda *_: (), terms.names)
         if layers is not None:
             super().__init__(stage.model if stage else module, layers.chunks, loss, layers.part, stage)
@@ -296,7 +298,8 @@ class TaskEngine(LoopChunks):
     @contextmanager
     def evaluating(self) -> Iterator[None]:
         """Afterwards each layer has its own mode again."""
-        with evaluation_mode(self.module), torch.no_grad():
+        graph = self._terms.graph
+        with evaluation_mode(self.module), torch.no_grad(), graph.evaluating() if graph else nullcontext():
             yield
 
     def keep_buffers(self) -> Callable[[], None]:

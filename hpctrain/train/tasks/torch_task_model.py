@@ -11,9 +11,9 @@ from typing import Any
 import torch
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
-from hpctrain.arrays.global_generators import seed_generator
+from hpctrain.arrays.global_generators import global_generators, seed_generator
 from hpctrain.errors import HpctrainError, ModelError
-from hpctrain.job.settings import Job, Optimizer
+from hpctrain.job.settings import Job, Optimizer, Training
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.models.torch_weight_count import checked_model
 from hpctrain.nn.torch_dropout import replace_dropout
@@ -22,6 +22,7 @@ from hpctrain.optim.build import build_torch_optimizer, set_lr_factors
 from hpctrain.parallel.adapters.torch_precision import in_precision
 from hpctrain.parallel.checks.counted_samples import CountedSamples
 from hpctrain.parallel.optimizers.modes import OptimizerModes
+from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.torch_support.torch_dtypes import cast_module
 from hpctrain.torch_support.tracing.torch_deferred_init import (
@@ -38,10 +39,12 @@ from hpctrain.train.engines.build_engine import check_rates
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.task_kind import kind_of
 from hpctrain.train.tasks.torch_factory_task import FactoryTask
+from hpctrain.train.tasks.torch_step_graph import StepGraph
 from hpctrain.train.tasks.torch_task_engine import evaluation_mode, upcast
 from hpctrain.train.tasks.torch_task_rates import groups_with_rate
 from hpctrain.train.tasks.torch_task_samples import FirstSamples
 from hpctrain.train.tasks.torch_terms import LossTerms
+from hpctrain.train.tasks.torch_user_state import state_kept
 
 
 def seeded(seed: int, make: Callable[[], Any]) -> Any:
@@ -122,24 +125,48 @@ def try_out_job(
     training = job.training
     num_in_pass = ceil((training.batch_per_rank or training.batch_size / num_replicas) / training.accumulate)
     if (short := kind_of(task).short_batch(2)) is not None:
-        return try_out(task, module, prepare(short), training.precision)
+        return try_out(task, module, prepare(short), training)
     if num_in_pass > 1:
         try:
-            return try_out(task, module, prepare(samples.example.collated), training.precision)
+            return try_out(task, module, prepare(samples.example.collated), training)
         except Exception as error:  # it may need more samples, for example to find the nearest five
             if num_in_pass == 2 or isinstance(error, HpctrainError):
                 raise
-    return try_out(task, module, prepare(samples.first(num_in_pass).collated), training.precision, num_in_pass)
+    return try_out(task, module, prepare(samples.first(num_in_pass).collated), training, num_in_pass)
 
 
-def try_out(task: Task, module: torch.nn.Module, example: Any, precision: str, num_samples: int = 2) -> LossTerms:
+def try_out(task: Task, module: torch.nn.Module, example: Any, training: Training, num_samples: int = 2) -> LossTerms:
     """Compute a batch with the whole model: every rank then knows the terms, or raises the same ModelError."""
     if isinstance(task, FactoryTask):
         return task.terms  # they are known, and a pass might change the model
-    has_step = overrides(task, "step")
-    with trial_pass(module, precision), torch.set_grad_enabled(has_step):
-        outputs = task.step(module, example) if has_step else call_with(module, task.inputs(example))
-        return LossTerms(task, upcast(outputs), example, num_samples)
+    with trial_pass(module, training.precision):
+        if not overrides(task, "step"):
+            return LossTerms(task, upcast(call_with(module, task.inputs(example))), example, num_samples)
+        graph = StepGraph()
+
+        def find_terms() -> LossTerms:
+            recomputes = graph.is_needed and training.checkpoint_activations
+            with recompute_activations(module) if recomputes else nullcontext(), torch.enable_grad():
+                return LossTerms(task, upcast(task.step(module, example)), example, num_samples)
+
+        terms = graph.call(find_terms, _undone_on_error([task, module, example], graph))
+    terms.graph = graph
+    return terms
+
+
+@contextmanager
+def _undone_on_error(objects: list[Any], graph: StepGraph) -> Iterator[None]:
+    """Training must not depend on how often the trial has begun, so it begins only once if that cannot be undone."""
+    generators = [(generator, generator.get()) for generator in global_generators().values()]
+    try:
+        with state_kept(objects, only_on_error=True) as obstacle:
+            if obstacle:
+                graph.refuse()
+            yield
+    except Exception:
+        for generator, state in generators:
+            generator.set(state)
+        raise
 
 
 @contextmanager

@@ -12,6 +12,7 @@ from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.run.torch_mean import scaled, sum_of_weights, summed
 from hpctrain.train.scores.torch_task_scores import example_format
 from hpctrain.train.task import Task, overrides
+from hpctrain.train.tasks.torch_step_graph import StepGraph
 
 _RESERVED = (
     "step",
@@ -38,6 +39,7 @@ class LossTerms:
     """
 
     constant_terms: Sequence[str] = ()  # of `step`, without a gradient: they may be meant as results
+    graph: StepGraph | None = None  # of `step`, with what its trial has shown
 
     def __init__(self, task: Task, outputs: Any, batch: Any, num_samples: int) -> None:
         """Finds the names from one batch; with `Task.step`, `outputs` are its result. Raises ModelError."""

@@ -34,10 +34,13 @@ _SMALL_BYTES, _MOST_BYTES = 2**20, 2**25
 
 
 @contextmanager
-def state_kept(objects: Iterable[Any], *, seeds: bool = False) -> Iterator[str]:
+def state_kept(
+    objects: Iterable[Any], *, seeds: bool = False, agree: Callable[[str], str] = str, only_on_error: bool = False
+) -> Iterator[str]:
     """Context that gives the name of something that it will not restore; empty if it has found nothing.
 
-    `seeds`: in it, generators draw the same numbers, however far they have got.
+    `seeds`: in it, generators draw the same numbers, however far they have got. `agree`: gets that name before
+    any array is read, and returns the one to give. `only_on_error`: changes stay unless an exception ends it.
     """
     snapshot = _Snapshot(seeds)
     waiting = deque(objects)
@@ -50,7 +53,10 @@ def state_kept(objects: Iterable[Any], *, seeds: bool = False) -> Iterator[str]:
             except Exception:  # a proxy or a lazy object may raise anything
                 snapshot.obstacle = f"a {type(value).__name__}"
     try:
-        yield f"over {_MOST_OBJECTS:,} objects" if waiting else snapshot.obstacle
+        obstacle = agree(f"over {_MOST_OBJECTS:,} objects" if waiting else snapshot.obstacle)
+        yield snapshot.copy_arrays() or obstacle
+        if only_on_error:
+            snapshot.undo.clear()
     finally:
         for undo in snapshot.undo:
             with suppress(Exception):
@@ -60,6 +66,7 @@ def state_kept(objects: Iterable[Any], *, seeds: bool = False) -> Iterator[str]:
 class _Snapshot:
     def __init__(self, seeds: bool) -> None:
         self.undo: list[Callable[[], object]] = []
+        self._arrays: list[Any] = []
         self.obstacle = ""
         self._seeds = seeds
         self._num_bytes = 0
@@ -94,12 +101,21 @@ class _Snapshot:
         return ()
 
     def _add_array(self, array: Any) -> None:
-        is_tensor = torch.is_tensor(array)
-        if is_tensor and (array.layout != torch.strided or array.is_meta or array.is_nested):
+        if torch.is_tensor(array) and (array.layout != torch.strided or array.is_meta or array.is_nested):
             return
         if array.nbytes < min(_SMALL_BYTES, _MOST_BYTES - self._num_bytes):
             self._num_bytes += array.nbytes
-            self.undo.append(partial(_restore_array, array, array.data.clone() if is_tensor else array.copy()))
+            self._arrays.append(array)
+
+    def copy_arrays(self) -> str:
+        """Note the values of the arrays that `add` has found. Returns the obstacle, if one cannot be copied."""
+        for array in self._arrays:
+            try:
+                values = array.data.clone() if torch.is_tensor(array) else array.copy()
+            except Exception:  # a full GPU must not prevent a save
+                return f"a {type(array).__name__}"
+            self.undo.append(partial(_restore_array, array, values))
+        return ""
 
     def _add_function(self, function: FunctionType) -> Iterable[Any]:
         if self._is_library(function.__globals__.get("__name__")):

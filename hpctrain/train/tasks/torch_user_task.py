@@ -215,7 +215,7 @@ class UserTask:
         if choose_memory_format(module, lambda: task.inputs(example), job.training, job.parallel, mesh):
             try:
                 with generators_kept():
-                    try_out(copy(task), module, example, job.training.precision)
+                    try_out(copy(task), module, example, job.training)
             except Exception:  # its loss or metrics need the usual format
                 set_memory_format(module, torch.contiguous_format)
 

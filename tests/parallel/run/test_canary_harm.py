@@ -3,6 +3,7 @@
 import itertools
 import random
 from collections import OrderedDict, deque
+from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
@@ -12,6 +13,7 @@ from support.canaries import entry_of, train, verdicts
 from support.result_tasks import Centred, command
 
 import hpctrain
+from hpctrain.train.canary.canary import Canary
 
 GLOBAL_CALLS = {}
 NUM_CALLS = 0
@@ -189,6 +191,26 @@ def test_it_restores_no_weights_that_a_strategy_has_changed(world, folder, monke
         hashes.add(hpctrain.fit(Centred(), *common, *own).summary["weights_sha256"])
     assert len(hashes) == 1
     assert entry_of(folder / "true")["outputs"]
+
+
+@pytest.mark.most_ranks(2)
+def test_a_save_of_replicas_has_at_most_one_collective_for_it(world, folder, monkeypatch):
+    gathered, record = [], Canary.record
+
+    def gather(value):
+        gathered.append(value)
+        return world.ranks.gather(value)
+
+    def counted(canary, *arguments, **options):
+        canary.probe.ranks = replace(canary.probe.ranks, gather=gather)
+        return record(canary, *arguments, **options)
+
+    monkeypatch.setattr(Canary, "record", counted)
+    assert entry_of(train(world, folder / "built-in", "training.max_steps=1").dir)["outputs"]
+    assert not gathered
+    result = hpctrain.fit(Centred(), f"run.dir={folder / 'task'}", "run.curves=false", "training.max_steps=1")
+    assert entry_of(result.dir)["outputs"]
+    assert len(gathered) == 1
 
 
 class Month(torch.nn.Linear):

@@ -1,0 +1,58 @@
+"""`StepGraph`: trials, canaries and evaluations of `Task.step` keep no activations, unless it takes derivatives.
+
+They run with gradients on, because a step may differentiate its model. But no backward pass follows, and a model's
+own activation checkpointing is usually off in evaluation mode, so the graph would need more memory than training.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass
+from typing import Any, NoReturn, TypeVar
+
+import torch
+
+from hpctrain.torch_support.torch_autograd import refuses_saving_hooks
+
+T = TypeVar("T")
+
+
+@dataclass
+class StepGraph:
+    """`is_needed`: whether a call has taken a derivative."""
+
+    is_needed: bool = False
+    _is_evaluating: bool = False
+
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        """Context in which no backward pass follows a `step`."""
+        self._is_evaluating = True
+        try:
+            yield
+        finally:
+            self._is_evaluating = False
+
+    def step(self, step: Callable[[Any], T], batch: Any) -> T:
+        """Return `step(batch)`."""
+        return self.call(lambda: step(batch)) if self._is_evaluating else step(batch)
+
+    def call(self, compute: Callable[[], T], attempt: AbstractContextManager[Any] | None = None) -> T:
+        """The first call that takes a derivative ends there, with an exception in `attempt`, and begins again."""
+        if not self.is_needed:
+            try:
+                with attempt or nullcontext(), torch.autograd.graph.saved_tensors_hooks(lambda _: None, self.refuse):
+                    result = compute()
+                if not self.is_needed:  # else the user's code has caught the error
+                    return result
+            except Exception as error:
+                if not (self.is_needed or refuses_saving_hooks(error)):
+                    raise
+            self.is_needed = True
+        return compute()
+
+    def refuse(self, _: None = None) -> NoReturn:
+        """End the attempt without activations."""
+        self.is_needed = True
+        raise RuntimeError("this evaluation has kept no activations, because no earlier one took a derivative")
