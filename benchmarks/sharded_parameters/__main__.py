@@ -3,7 +3,7 @@
 The models of `step_time` in float32, trained by fused SGD with momentum on one thread a rank: with shard="parameters"
 (hpctrain), and with torch's `fully_shard` on hpctrain's backend for torch.distributed, applied to each block and to the
 model (fully_shard). For hpctrain each rank counts as a node of its own, as with GPUs; else ranks would share one copy
-of the weights and gather nothing. `fully_shard` keeps freed memory; hpctrain does so only for models of up to 64 MiB.
+of the weights and gather nothing. `fully_shard` keeps freed memory; above 64 MiB, hpctrain keeps only a few buckets.
 
 Milliseconds of one step after two that are not counted: by the clock on the slowest rank (wall), and processor time of
 all threads, mean over ranks (cpu), which depends less on other load. Contenders take turns, launch by launch, and

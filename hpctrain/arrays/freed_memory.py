@@ -22,11 +22,10 @@ def keep_freed_memory() -> None:
     Every step frees its large arrays and allocates the same sizes again. Returning, allocating and clearing all these
     pages takes a tenth of a step and more.
     """
-    if _owners:
-        return
     with suppress(OSError, AttributeError):
         mallopt = ctypes.CDLL(None).mallopt
-        mallopt(_M_MMAP_MAX, 0)
+        if not _owners:
+            mallopt(_M_MMAP_MAX, 0)
         mallopt(_M_TRIM_THRESHOLD, 2**31 - 1)
 
 
@@ -51,6 +50,21 @@ def returning_freed_memory() -> Iterator[None]:
 def return_freed_memory_for(owner: object) -> None:
     """Like `returning_freed_memory`, for as long as this object lives."""
     _owners.add(owner)
+    _map_large_arrays()
+
+
+def make_room_in_heap(num_bytes: int) -> None:
+    """Let `keep_freed_memory` keep this much for large arrays, despite `return_freed_memory_for`.
+
+    Only arrays that find no gap in the heap get new pages from the system.
+    """
+    if not _owners:
+        return
+    with suppress(OSError, AttributeError):
+        libc = ctypes.CDLL(None)
+        libc.mallopt(_M_MMAP_MAX, 0)
+        libc.malloc.restype = ctypes.c_void_p
+        libc.free(ctypes.c_void_p(libc.malloc(ctypes.c_size_t(num_bytes))))
     _map_large_arrays()
 
 

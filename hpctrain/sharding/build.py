@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hpctrain.arrays.freed_memory import return_freed_memory_for
 from hpctrain.collectives.device.transport import DeviceTransport
-from hpctrain.comm.available_memory import left_by_ulimit
+from hpctrain.comm.available_memory import free_memory, left_by_ulimit, left_by_ulimits
 from hpctrain.parallel.data.components import Components, StrategyInputs
 from hpctrain.parallel.data.gradient_sync.gradient_sync import GradientSync
 from hpctrain.parallel.data.gradient_sync.node_shared import NodeSharedGradients
@@ -29,8 +29,9 @@ from hpctrain.sharding.reduce_scatter import (
     StepReduceScatter,
 )
 
-# Small arrays cut up the memory of freed buckets, so a heap that keeps it may grow to the size of the whole model.
+# Small arrays cut up the memory of freed gradients, so a heap that keeps it may grow to the size of the whole model.
 _MOST_FRAGMENTED_BYTES = 64 * 2**20
+_MOST_KEPT_SHARE = 0.05  # of the free memory of a rank, for buckets: forecasts leave a fifth for such things
 
 
 def build_sharded(inputs: StrategyInputs) -> Components:
@@ -116,6 +117,7 @@ def _sharded_gradients(inputs: StrategyInputs, shards: DisjointPartition) -> Gra
 
 
 def _gathered_in_passes(inputs: StrategyInputs, shards: DisjointPartition) -> Components:
+    from hpctrain.sharding.torch_bucket_memory import BucketMemory
     from hpctrain.sharding.torch_fully_sharded import TorchWeightsOnDemand
 
     group, hybrid = inputs.group, _hybrid(inputs)
@@ -125,8 +127,12 @@ def _gathered_in_passes(inputs: StrategyInputs, shards: DisjointPartition) -> Co
         if transport
         else ReduceScatterBetweenGathers(group, shards)
     )
+    model_bytes = sum(parameter.nbytes for parameter in inputs.model.parameters())
+    free_bytes = min(free_memory() / group.local_size, left_by_ulimits())
+    # At worst, it holds all weights, all gradients, and gaps between them.
+    gradients.memory = BucketMemory(int(min(3 * model_bytes, _MOST_KEPT_SHARE * free_bytes)))
     weights = TorchWeightsOnDemand(group, shards, transport, gradients)
-    if sum(parameter.nbytes for parameter in inputs.model.parameters()) > _MOST_FRAGMENTED_BYTES:
+    if model_bytes > _MOST_FRAGMENTED_BYTES:
         return_freed_memory_for(weights)
     return Components(shards, gradients, weights)
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import threading
 from contextlib import nullcontext
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
@@ -39,6 +39,9 @@ from hpctrain.parallel.trainable import Notes, Places
 from hpctrain.sharding.gathered_weights import gather_buckets
 from hpctrain.sharding.partitions import NodeShards
 from hpctrain.sharding.shard_exchange import reduce_steps
+
+if TYPE_CHECKING:
+    from hpctrain.sharding.torch_bucket_memory import BucketMemory
 
 T = TypeVar("T")
 _MOST_BUFFERS = 4  # maximum number in memory: one being sent, one or two full, and one being filled
@@ -100,6 +103,7 @@ class ShardedGradients(StatelessGradientSync):
     fewest_buckets = BUCKETS_IN_BACKWARD
     last_for_step = False
     sharded = "gradients and optimizer state"
+    memory: BucketMemory | None = None  # for the buffers, if they take turns with gathered weights
 
     def __init__(self, group: Group, shards: DisjointPartition) -> None:
         super().__init__(group)
@@ -130,8 +134,14 @@ class ShardedGradients(StatelessGradientSync):
     def open(self, number: int, like: Any, *, zeros: bool = True) -> Any:
         """The gradient buffer for the whole bucket; a new one may contain `zeros`, and has the dtype of `like`."""
         if number not in self._gradient_buffers:
-            allocate = private if zeros else library_of(like).empty
-            self._gradient_buffers[number] = allocate(like, self._lengths[number])
+            length = self._lengths[number]
+            if zeros:
+                buffer = private(like, length)
+            elif self.memory:
+                buffer = self.memory.empty(length, dtype=like.dtype, device=like.device)
+            else:
+                buffer = library_of(like).empty(like, length)
+            self._gradient_buffers[number] = buffer
         return self._gradient_buffers[number]
 
     def end_round(self) -> None:

@@ -1,4 +1,4 @@
-"""All-gather of a bucket of sharded weights into new memory, while the model computes."""
+"""All-gather of a bucket of sharded weights, while the model computes."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.parallel.data.weight_partition import DisjointPartition
 from hpctrain.sharding.shard_exchange import gather_steps
+from hpctrain.sharding.torch_bucket_memory import BucketMemory
 
 
 class GatheredBucket:
@@ -42,11 +43,12 @@ class BucketGather:
         self._group, self._shards, self._transport = group, shards, transport
         self._channel = group.nodes.channel()
 
-    def start(self, like: torch.Tensor, own: torch.Tensor) -> Gathering:
+    def start(self, like: torch.Tensor, own: torch.Tensor, memory: BucketMemory | None) -> Gathering:
         """`own` is copied, and rounded to the dtype of the bucket `like`: it may change at once. All ranks."""
         owned = self._shards.owned(len(like), like.itemsize)
+        device = like.device if self._transport else torch.device("cpu")
         with torch.inference_mode(False):  # it may be used and changed outside of this mode
-            whole = torch.empty(len(like), dtype=like.dtype, device=like.device if self._transport else "cpu")
+            whole = (memory or torch).empty(len(like), dtype=like.dtype, device=device)
             part = whole[owned].copy_(own)
         stream = torch.cuda.current_stream(whole.device) if whole.is_cuda else None
         if self._transport:

@@ -33,6 +33,7 @@ from zlib import crc32
 import numpy as np
 import torch
 
+from hpctrain.arrays.freed_memory import make_room_in_heap
 from hpctrain.collectives.agreement import DifferentCallsError
 from hpctrain.collectives.call_watchers import WATCHERS
 from hpctrain.collectives.device.transport import DeviceTransport
@@ -72,6 +73,8 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         """`gradients` are sent between gathers, and so take part in the meetings of the ranks."""
         super().__init__(group, shards, transport)
         self._gatherer = BucketGather(group, shards, transport)
+        self._memory = gradients.memory if gradients else None
+        self._has_stepped = False
         self._largest = gradients.largest if gradients else partial(group.all_reduce, op=Op.MAX)
         self._reductions: DeviceReduceScatterBetweenGathers | None = None  # those that share the transport
         if isinstance(gradients, DeviceReduceScatterBetweenGathers):
@@ -210,6 +213,13 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         self.release()
         self._lasting.clear()
 
+    def after_step(self) -> None:
+        """Makes room for the gradients that autograd allocates. Any earlier, the optimizer's state would take it."""
+        if self._memory and not self._has_stepped:
+            largest = max((bucket.nbytes for bucket in self._weights if bucket.is_cpu), default=0)
+            make_room_in_heap(min(2 * largest, self._memory.capacity_bytes))
+        self._has_stepped = True
+
     def _fetch(self, number: int, index: int) -> None:
         """Gather a bucket for the parameter `index`, and start to gather the one that has followed it the last time."""
         kept = {*self._kept[index], *self._newest.values()}
@@ -317,16 +327,17 @@ class TorchWeightsOnDemand(FullyShardedWeights):
             (_, gathering), self._coming = self._coming, None
             gathering()
 
-    def _gather(self, number: int) -> Gathering:
+    def _gather(self, number: int, *, reuses_memory: bool = True) -> Gathering:
         own = self._own[number].weights
         self._versions[number] = own._version
-        return self._gatherer.start(self._weights[number], own)
+        return self._gatherer.start(self._weights[number], own, self._memory if reuses_memory else None)
 
     def _gather_all(self) -> dict[int, GatheredBucket]:
         self.release()
         if self._transport and self._weights:  # a frozen stage has none
             require_same_gather(self._group, self._weights)
-        return {number: self._gather(number)() for number in range(len(self._weights))}
+        # Reused memory would keep the size of the whole model.
+        return {number: self._gather(number, reuses_memory=False)() for number in range(len(self._weights))}
 
     @contextmanager
     def materialized(self) -> Iterator[None]:

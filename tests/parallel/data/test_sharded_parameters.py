@@ -268,6 +268,24 @@ def test_few_buckets_have_memory_at_a_time(apart: Group, monkeypatch: pytest.Mon
     assert 3 <= most <= 4  # the one in use, the one before, the next; the worker may not have let go of another
 
 
+def test_steps_reuse_the_memory_of_their_buckets(apart: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+    model, optimizer = made(apart, lambda: nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(16))))
+    from_buffer, addresses = torch.frombuffer, []
+
+    def recorded(memory: Any, dtype: torch.dtype) -> torch.Tensor:
+        addresses.append(memory.ctypes.data)
+        return from_buffer(memory, dtype=dtype)
+
+    monkeypatch.setattr(torch, "frombuffer", recorded)
+    for _ in range(3):
+        optimizer.zero_grad()
+        squares(model, torch.ones(2, 8).double()).backward()
+        optimizer.step()
+    with hpctrain.consensus(model):
+        assert len(addresses) >= 3 * (16 + 13 + 16)  # gathers in forward and in backward, and gradient buffers
+        assert len(set(addresses)) <= 10  # four of each kind, and those that the worker has not let go of
+
+
 def at_address(address: int) -> list[float]:
     return [*(ctypes.c_double * WIDTH).from_address(address)]
 
