@@ -99,6 +99,7 @@ test-system-mpi: .venv-system-mpi/.ready .venv-system-mpi/cupy-wheel/.ready .ven
 	$(call IN,$(<D)) python -m scripts.tiers features $(FEATURE)
 
 test-new-slurm: $(ALL_READY)  ## the Slurm tests on Debian 13's Slurm 24.11: ARGS="-k srun"; needs root and debootstrap
+	$(IN_VENV) python tests/without_gpu/cuda_emulator/build.py
 	$(IN_VENV) HPCTRAIN_EXPECT_SLURM=1 slurm/test_cluster/in_debian.sh $(DEBIAN) build/debian-$(DEBIAN) \
 	    python -m pytest -n 3 --dist loadgroup -rfEs tests/system/slurm $(ARGS)
 

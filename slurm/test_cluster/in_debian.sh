@@ -31,7 +31,9 @@ shared_paths=$(python -c '
 import sys, sysconfig
 base = [sys._base_executable, sysconfig.get_path("stdlib")] if sys.base_prefix == "/usr" else [sys.base_prefix]
 print(*base, sys.prefix, sep="\n")')
-shared_paths+=$(printf '\n%s' "$PWD" /etc/hosts "${HPCTRAIN_MPICH_VENV:-}")
+emulator=${CUDA_EMULATOR_CACHE:-$HOME/.cache/hpctrain-cuda-emulator} # that Debian has no compiler
+mkdir -p "$emulator"
+shared_paths+=$(printf '\n%s' "$PWD" "$emulator" /etc/hosts "${HPCTRAIN_MPICH_VENV:-}")
 
 enter() {
     local root=$1 shared_paths=$2 path

@@ -85,8 +85,13 @@ class Job:
 
     @property
     def num_restarts(self) -> int:
-        """How often it has queued up again."""
-        return int(self.now["Restarts"])
+        """How often it has queued up again, except after it had succeeded.
+
+        Slurm 24.11 does that to a job that was once preempted with a GraceTime (SchedMD's ticket 25682).
+        """
+        controller = _printable(self.cluster.folder / "slurmctld.log")
+        after_success = rf"JobId={self.number} WEXITSTATUS 0\n.*_job_complete: requeue JobId={self.number} "
+        return int(self.now["Restarts"]) - len(re.findall(after_success, controller))
 
     @property
     def is_over(self) -> bool:
@@ -151,7 +156,11 @@ class Job:
     @property
     def continued_after(self) -> list[int]:
         """The steps after which it went on, one for each start that found a checkpoint."""
-        return [int(step) for step in re.findall(r"continues +after step (\d+)", self.log)]
+        log = self.log
+        if int(self.now["Restarts"]) > self.num_restarts:  # the last start has found its runs completed
+            last_resume = log.rindex("resume: ")
+            log = log[: log.index("already finished", last_resume)]
+        return [int(step) for step in re.findall(r"continues +after step (\d+)", log)]
 
 
 def tell(cluster: Cluster, stories: dict[Story, list[Job]], jobs: list[Job], seconds: float) -> None:

@@ -65,9 +65,9 @@ def test_three_folds_end_with_the_models_of_an_undisturbed_run(start_cluster, en
         job = submit(cluster, home)
         tell(cluster, {has_bad_luck(job, home): [job]}, [job], SECONDS)
         assert (job.failure, job.now["JobState"], job.num_restarts) == ("", "COMPLETED", 2), job.story
+        assert job.continued_after[-1] == 10
     expected = [(calm / f"model-{fold}.npy").read_bytes() for fold in range(3)]
     assert len(set(expected)) == 3
     assert [(home / f"model-{fold}.npy").read_bytes() for fold in range(3)] == expected
     # Training all over again would give the same models.
     assert (home / "steps.txt").read_text().split() == [f"2:{step}" for step in range(10, 20)]
-    assert job.continued_after[-1] == 10
