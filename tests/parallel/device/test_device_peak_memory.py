@@ -10,6 +10,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import hpctrain
+from hpctrain.model_parallel.checks.torch_recorded_pass import record_pass
 from hpctrain.train import trainer
 
 pytestmark = [pytest.mark.emulated, pytest.mark.most_ranks(2)]
@@ -178,3 +179,10 @@ def test_a_dropped_result_is_freed_before_the_next_fit(device, fit, settings):
     with pytest.raises(InterruptedError):
         fit(Next(), name="next")
     assert left == [False, 0]
+
+
+def test_the_checks_of_meshes_take_a_model_whose_activations_cannot_leave_the_gpu(device):
+    model, x = Net("block", depth=1).to(device), torch.ones(2, 8, device=device)
+    recorded = record_pass(model, lambda: torch.func.grad(lambda x: model(x).sum())(x), rounding=1e-3)
+    assert recorded.error is None
+    assert [call.outputs.device.type for call in recorded.calls] == ["cpu"] * 5
