@@ -241,8 +241,8 @@ def headlines() -> str:
         line(HOSTS, "step of a GPT on 4 hosts, 1 Gbit/s", "between-nodes", link="1gbit"),
         line(RING, "ring all-reduce of 16 MiB on 4 hosts, 1 Gbit/s", "between-nodes"),
         line(PIPELINE, "step of a pipeline between 2 hosts, 100 Mbit/s", "large-models", link="100mbit"),
-        line(PAUSE, "pause for a checkpoint of 302 MB", "saves-and-failures"),
-        line(RESUME, "resume of 4 replicas from 151 MB", "saves-and-failures"),
+        line(PAUSE, "pause for a checkpoint of 2 GB", "saves-and-failures"),
+        line(RESUME, "resume of 2 replicas from 2 GB", "saves-and-failures"),
     ]
     return markdown([HEADER, *lines])
 

@@ -95,6 +95,7 @@ class Loader:
         num_parts: int = 0,
         defer_errors: bool = False,
         order: SampleOrder = "auto",
+        reads_in_turn: Callable[[], bool] = lambda: False,
     ) -> None:
         """Batches of `batch_size` samples over all ranks; `prefetch` of them are prepared in advance (0: none).
 
@@ -102,7 +103,9 @@ class Loader:
         rank. More blocks need data that every rank can read.
 
         `defer_errors`: a batch that cannot be read raises nothing; it and all later ones are an `UnreadBatch`.
+        `reads_in_turn`: says before each pass whether a thread would only take time from the steps.
         """
+        self._reads_in_turn = reads_in_turn
         self.error: HpctrainError | None = None
         self.draw: DrawBatch | None = None
         self._order: SampleOrder = order
@@ -255,7 +258,7 @@ class Loader:
         return slice(cuts[0].start, cuts[-1].stop) if cuts else slice(0, 0)
 
     def _read_all(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
-        return ahead(map(self._read, places), self._prefetch)
+        return ahead(map(self._read, places), 0 if self._reads_in_turn() else self._prefetch)
 
     def _read(self, place: BatchPlace) -> Batch:
         dataset, ids, where = cast(Dataset, self._dataset), place.ids, (place.global_size, place.epoch, place.index)

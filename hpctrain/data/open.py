@@ -103,6 +103,11 @@ class OpenedData:
                 samples.fill(RowRange(0, len(samples.ids)))
         self.free_stored_samples()
 
+    @property
+    def is_in_memory(self) -> bool:
+        """Whether each batch is only a gather, as `free_stored_samples` has last found."""
+        return bool(self.prepared) and all(samples.reader is None for samples in self.prepared)
+
     def free_stored_samples(self) -> None:
         """Free what the prepared samples have replaced. No thread of this rank may be reading."""
         are_complete = [samples.close_source_if_complete() for samples in self.prepared]

@@ -56,7 +56,9 @@ def gradient_norm(plan: Plan, gradients: Sequence[Any]) -> Number:
     if not isinstance(plan.partition, ReplicatedPartition):
         squares = np.array([plan.gradient_sync.add_owners(float(squares.sum()))])
     # Sorted by size, so that the bits of the sum do not depend on where the model is cut.
-    square = np.sort(plan.axes["pipeline"].all_gather(squares)).sum(keepdims=True)
+    if plan.placement.num_stages > 1:
+        squares = plan.axes["pipeline"].all_gather(squares)
+    square = np.sort(squares).sum(keepdims=True)
     return math.sqrt(plan.axes[plan.parts_axis].all_reduce(square, Op.SUM)[0])
 
 

@@ -136,7 +136,9 @@ class TypedGradients:
         self.is_shown = True
         self.is_beginning = False
         self.steps_next = False
-        self._average_is_meeting = self._ranks is plan.axes["data"] is plan.world and plan.axes["domain"].size == 1
+        self._average_is_meeting = (
+            self._ranks is plan.axes["data"] is plan.world and plan.num_replicas == plan.world.size
+        )
         plan.world.calls.recorder.divides_model = True  # ranks that wait for each other end the job
         watch_constructors()
         patches.add_type(patches.CLIPPING_TYPES, internals.types_of_clipping, GradientPart)

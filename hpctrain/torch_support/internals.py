@@ -286,6 +286,7 @@ NOT_RISKY = {
         *("_call_impl", "_compiled_call_impl", "_global_forward_hooks", "_global_forward_pre_hooks"),
         *("_global_backward_hooks", "_global_backward_pre_hooks"),
     ),
+    "The mark of a step that a scheduler has wrapped. Without it, ranks meet once more.": ("_wrapped_by_lr_sched",),
     "Basic members of tensors and storages, on which torch's own parameters, hooks, checkpoints and files rest.": (
         *("_version", "_base", "_cdata", "_make_subclass", "_post_accumulate_grad_hooks"),
     ),

@@ -28,6 +28,7 @@ from hpctrain.data.saved_preparation import SavedPreparation, misfit_error
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import MemoryShortage, SettingsError
 from hpctrain.job.settings import Data, Job, Parallel
+from hpctrain.launch.cores import cores_of_node, usable_cores
 from hpctrain.launch.environment import slurm_memory_bytes
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.slabs import WHOLE, DomainPart
@@ -182,6 +183,8 @@ class BuiltInTask:
             train, test = replace(train, allocate=allocate), test and replace(test, allocate=allocate)
         is_remote = is_url(job.data.path) or is_url(job.data.test_path)
         batch_size = job.training.batch_per_rank * plan.num_replicas or job.training.batch_size
+        num_cores = min(len(usable_cores()), cores_of_node() // plan.world.local_size)
+        is_host_busy = not plan.is_on_device and num_cores <= 1
         loader = partial(
             Loader,
             batch_size=batch_size,
@@ -191,6 +194,7 @@ class BuiltInTask:
             prefetch=job.data.prefetch,
             num_parts=job.training.micro_batches if job.training.reproducible else 0,
             defer_errors=is_remote,
+            reads_in_turn=lambda: is_host_busy and data.is_in_memory,
         )
         model_state = ModelState(synchronizer)
         return TaskOnRank(

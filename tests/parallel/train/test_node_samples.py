@@ -6,6 +6,7 @@ from support.trainers import trainer_of
 
 from hpctrain.data import prepared_samples
 from hpctrain.data.dataset import OnDemandReader
+from hpctrain.data.prefetch import ahead
 from hpctrain.data.sources.csv_file import Csv
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import DataError, MemoryShortage
@@ -157,3 +158,13 @@ def test_unequal_parts_of_a_table_get_a_note_if_it_fits(train, group, folder, mo
     assert advice not in train("equal", *settings, "data.partition=batch")[2]
     monkeypatch.setattr("hpctrain.train.tasks.built_in_task.free_memory", lambda: X.nbytes)
     assert advice not in train("large", *settings)[2]
+
+
+@pytest.mark.parametrize(("num_cores", "depth"), [(1, 0), (2, 2)])
+def test_a_rank_without_a_spare_core_gathers_its_batches_itself(world, folder, monkeypatch, num_cores, depth):
+    depths = []
+    monkeypatch.setattr("hpctrain.train.tasks.built_in_task.usable_cores", lambda: range(num_cores))
+    monkeypatch.setattr("hpctrain.train.tasks.built_in_task.cores_of_node", lambda: 64)
+    monkeypatch.setattr("hpctrain.data.loader.ahead", lambda items, depth: depths.append(depth) or ahead(items, depth))
+    trainer_of(load_job(None, ["model.engine=numpy", "training.max_steps=2", f"run.dir={folder}"]), world).fit()
+    assert set(depths) == {depth}
