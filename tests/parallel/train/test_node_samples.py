@@ -166,5 +166,5 @@ def test_a_rank_without_a_spare_core_gathers_its_batches_itself(world, folder, m
     monkeypatch.setattr("hpctrain.train.tasks.built_in_task.usable_cores", lambda: range(num_cores))
     monkeypatch.setattr("hpctrain.train.tasks.built_in_task.cores_of_node", lambda: 64)
     monkeypatch.setattr("hpctrain.data.loader.ahead", lambda items, depth: depths.append(depth) or ahead(items, depth))
-    trainer_of(load_job(None, ["model.engine=numpy", "training.max_steps=2", f"run.dir={folder}"]), world).fit()
+    trainer_of(load_job(None, ["model.engine=numpy", "training.max_steps=2"]), world, folder).fit()
     assert set(depths) == {depth}
