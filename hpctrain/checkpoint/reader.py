@@ -20,6 +20,7 @@ from typing import Any, BinaryIO, cast
 import numpy as np
 
 from hpctrain.base.fresh_files import afresh
+from hpctrain.base.notes import warning
 from hpctrain.base.worker_threads import WorkerThreads
 from hpctrain.checkpoint import library_files, manifest
 from hpctrain.checkpoint.cuts import FilePart, StoredArray, covers, files_by_kind, kind_of, stored_arrays, tensor_name
@@ -433,7 +434,9 @@ def newest(
         try:
             return verified(storage, name, comm, node, only_weights=only_weights), skipped
         except CheckpointError as error:
-            skipped.append(f"checkpoint of step {manifest.step_of(name)} skipped: {error}")
+            skipped.append(
+                warning("checkpoint-skipped", f"checkpoint of step {manifest.step_of(name)} skipped: {error}")
+            )
     return None, skipped
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import warnings
 from collections.abc import Sequence
 from operator import index
 from typing import Any
@@ -11,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.library import ArrayLibrary, library_of
+from hpctrain.base.notes import warn_caller, warning
 from hpctrain.collectives.calls import PayloadInfo
 from hpctrain.comm.call_site import is_in_package
 from hpctrain.errors import CommunicationError
@@ -53,9 +53,12 @@ def warn_of_lost_gradient(call: str, *arrays: Any) -> None:
             "world.all_gather(x.detach()); whole[start : start + len(x)] = x`, and multiply a loss that every rank "
             "computes from `whole` by world.size, because gradients are averaged"
         )
-    warnings.warn(
-        f"{call}() got a tensor x that requires a gradient, but no gradient flows back from its result. If you need "
-        f"none, pass x.detach(). Otherwise {remedy}",
+    warn_caller(
+        warning(
+            "gradient-lost",
+            f"{call}() got a tensor x that requires a gradient, but no gradient flows back from its result. If you "
+            f"need none, pass x.detach(). Otherwise {remedy}",
+        ),
         stacklevel=3,
     )
 

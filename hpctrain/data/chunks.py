@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hpctrain.base.formatting import count, size
+from hpctrain.base.notes import warning
 from hpctrain.data.order import Indices
 from hpctrain.data.rows import Rows
 from hpctrain.data.sources.source import Source, bounds_of
@@ -117,10 +118,13 @@ class SampleChunks:
         if self.crowding and self.crowding > _NOTED_CROWDING:
             enough = min(ceil(2 * self.crowding * num_chunks / self.num_rounds), num_chunks)
             notes.append(
-                f"the samples are sorted by class, and mixed poorly: data.shuffle_bytes holds {self.most_kept:,} of "
-                f"{num_chunks:,} chunks, so training sees about {1 / self.crowding:.0%} of the classes at a time, and "
-                "forgets the others. Store the samples in a random order, or set at least "
-                f"data.shuffle_bytes={ceil(enough / self.most_kept) * self.capacity * self.sample_bytes}"
+                warning(
+                    "samples-poorly-mixed",
+                    f"the samples are sorted by class, and mixed poorly: data.shuffle_bytes holds {self.most_kept:,} "
+                    f"of {num_chunks:,} chunks, so training sees about {1 / self.crowding:.0%} of the classes at a "
+                    "time, and forgets the others. Store the samples in a random order, or set at least "
+                    f"data.shuffle_bytes={ceil(enough / self.most_kept) * self.capacity * self.sample_bytes}",
+                )
             )
         reads = self.num_pieces * -(-num_readers // min(self.most_kept, num_chunks))
         problems = []

@@ -11,6 +11,7 @@ from operator import add
 
 import numpy as np
 
+from hpctrain.base.notes import warning
 from hpctrain.data.order import Indices
 from hpctrain.data.share import Share
 from hpctrain.data.sources.names import shown
@@ -43,7 +44,9 @@ class ClassCounts:
         for side, counts in (("training", self.train), ("test", self.test)):
             if split != "random" and not counts.all():
                 absent = [f'"{self.names[number]}"' for number in np.flatnonzero(counts == 0).tolist()]
-                notes.append(f"data.split={split} leaves no {side} sample of {shown(absent)}")
+                notes.append(
+                    warning("class-missing-in-split", f"data.split={split} leaves no {side} sample of {shown(absent)}")
+                )
         return notes
 
     def notes_on_unlearned(self, split: str) -> list[str]:

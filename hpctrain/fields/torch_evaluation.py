@@ -9,6 +9,7 @@ from functools import partial
 import numpy as np
 
 from hpctrain.base.formatting import count
+from hpctrain.base.notes import warning
 from hpctrain.comm.operation import Op
 from hpctrain.errors import SettingsError
 from hpctrain.fields.pictures import draw_curves, draw_maps
@@ -56,7 +57,12 @@ def evaluate_fields(run: RestoredRun, given: argparse.Namespace, data_name: str)
         with suppress(SettingsError):  # other data need not have these series
             is_seen &= ~chosen_rows(axis, test_select, data_name)[windows.start_rows]
     if (num_seen := np.count_nonzero(is_seen)) and (given.data or trained.trains_on_test_times):
-        notes.append(f"{num_seen:,} of the starts lie in the period of training, so the model may have seen them")
+        notes.append(
+            warning(
+                "evaluated-on-training-data",
+                f"{num_seen:,} of the starts lie in the period of training, so the model may have seen them",
+            )
+        )
     heading = f"{count(len(windows), 'start')} of {data_name}, with times from {windows.period.in_words()}"
     if given.starts:
         heading = f"{count(len(windows), 'start')} of {data_name}, {axis.times.at(windows.start_rows).span_in_words()}"

@@ -101,6 +101,7 @@ SETTINGS: Mapping[str, float] = {
 
 LENGTHS: Mapping[str, int] = {
     "run.metrics_to": 1000,
+    "run.silence": 1000,
     "data.mix": 10_000,
     "data.dimensions": 100,
     "data.select": 100,

@@ -5,7 +5,6 @@ This is where the core chooses `model_parallel/`: only for a mesh that has more 
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
@@ -13,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from hpctrain.arrays.freed_memory import freeing_everything, keep_freed_memory
+from hpctrain.base.notes import warn_caller
 from hpctrain.collectives.group import Group
 from hpctrain.deprecated import warn
 from hpctrain.job.loop_settings import check_arguments, load_loop_settings
@@ -171,7 +171,7 @@ def distribute(
     plan = synchronizer.plan
     plan.precision.leave_scale_to_loop()
     for note in plan.notes if group.rank == 0 else ():
-        warnings.warn(note, stacklevel=2)
+        warn_caller(note, stacklevel=2)
     if synchronizer.division.has_stage and loop_parts == "local":
         from hpctrain.model_parallel.pipeline.torch_local_stage import local_stage
 
@@ -200,7 +200,7 @@ def distribute_with(
     placements: Mapping[str, LayerPlacement] | None = None,
     example_inputs: Any = (),
     read_gradients: bool = False,
-    warn: Callable[[str], None] = warnings.warn,
+    warn: Callable[[str], None] = warn_caller,
     loop_parts: str | None = None,
 ) -> Synchronizer:
     """`distribute`, with sections of the settings and a seed that are checked already. All ranks."""
@@ -273,7 +273,7 @@ def _apply_own_plan(plan: Plan, model: Any, optimizer: Any, *, read_gradients: b
     if is_torch(model):
         _allocate_weights(model, optimizer, is_sharded=False)
     synchronize = partial(
-        Synchronizer, plan, model, optimizer, read_gradients=read_gradients, clip_norm=clip_norm, warn=warnings.warn
+        Synchronizer, plan, model, optimizer, read_gradients=read_gradients, clip_norm=clip_norm, warn=warn_caller
     )
     if divides_model({axis: group.size for axis, group in plan.axes.items()}):
         from hpctrain.model_parallel.divide import parameter_groups, show_whole_state

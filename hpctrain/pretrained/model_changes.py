@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 from zlib import crc32
 
+from hpctrain.base.notes import warning
 from hpctrain.base.whole_file import read_json_object
 from hpctrain.errors import SettingsError
 from hpctrain.job.sections.model import Model
@@ -57,13 +58,26 @@ def changes_since(saved: Mapping[str, Any], present: Mapping[str, Any]) -> list[
     notes = []
     if before["lora_alpha"] and present["lora_alpha"] not in (None, before["lora_alpha"]):
         notes.append(
-            f"the loaded adapter was trained with model.lora.alpha={before['lora_alpha']}, so its effect changes with "
-            f"{present['lora_alpha']}"
+            warning(
+                "pretrained-changed",
+                f"the loaded adapter was trained with model.lora.alpha={before['lora_alpha']}, so its effect changes "
+                f"with {present['lora_alpha']}",
+            )
         )
     if before["config_checksum"] != present["config_checksum"]:
-        notes.append("config.json of model.pretrained differs from the one with which the loaded weights were trained")
+        notes.append(
+            warning(
+                "pretrained-changed",
+                "config.json of model.pretrained differs from the one with which the loaded weights were trained",
+            )
+        )
     if before[FILES]["chat template"] != present[FILES]["chat template"]:
-        notes.append("model.pretrained has another chat template than that with which the loaded weights were trained")
+        notes.append(
+            warning(
+                "pretrained-changed",
+                "model.pretrained has another chat template than that with which the loaded weights were trained",
+            )
+        )
     if present["end_tokens"] not in (None, before["end_tokens"]):  # a kept base may lack the file
         notes.append(
             f"answers end at other tokens: eos_token_id in generation_config.json of model.pretrained has changed from "

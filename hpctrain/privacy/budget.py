@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.base.notes import warning
 from hpctrain.errors import EnvironmentProblem, SettingsError
 from hpctrain.job.settings import Privacy
 from hpctrain.layout.rank_group import RankGroup
@@ -58,16 +59,27 @@ class PrivacyBudget:
         self._most = inf  # the epsilon at the end of the plan
         if saved and self.ledger.is_new:
             note(
-                f"privacy: {files.key.parent} has no ledger of this checkpoint, so epsilon counts only its steps: "
-                "do not release anything that the earlier run has computed after it"
+                warning(
+                    "privacy-uncounted",
+                    f"privacy: {files.key.parent} has no ledger of this checkpoint, so epsilon counts only its steps: "
+                    "do not release anything that the earlier run has computed after it",
+                )
             )
         if not continues and self._of_rank_0(files.key.exists):
             note(
-                f"privacy: this is a new run, whose epsilon does not count the earlier one in {files.key.parent}: "
-                "if you have released anything of that, add its epsilon and delta"
+                warning(
+                    "privacy-uncounted",
+                    f"privacy: this is a new run, whose epsilon does not count the earlier one in {files.key.parent}: "
+                    "if you have released anything of that, add its epsilon and delta",
+                )
             )
         if self._is_test:
-            note("privacy: THIS RUN IS NOT PRIVATE, because anybody can compute the noise of privacy.test_key")
+            note(
+                warning(
+                    "privacy-test-key",
+                    "privacy: THIS RUN IS NOT PRIVATE, because anybody can compute the noise of privacy.test_key",
+                )
+            )
 
     def _of_rank_0(self, work: Callable[[], Any]) -> Any:
         return self._ranks.collect(lambda: None if self._ranks.rank else work())[0]
@@ -105,7 +117,12 @@ class PrivacyBudget:
             f"{self._accountant.rate:.4g}{end}"
         )
         if settings.delta * self._num_samples >= 1:
-            self._note(f"privacy.delta={settings.delta:g} lets whole samples leak: keep it below 1/{self._num_samples}")
+            self._note(
+                warning(
+                    "privacy-delta",
+                    f"privacy.delta={settings.delta:g} lets whole samples leak: keep it below 1/{self._num_samples}",
+                )
+            )
 
     def _planned(self) -> tuple[float, float]:
         budget, accountant, noise = self.settings.epsilon, self._accountant, self.noise

@@ -12,6 +12,7 @@ from os import geteuid
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
+from hpctrain.base.notes import OPEN_RUNS
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.node_memory import NodeSnapshots
 from hpctrain.checkpoint.reader import Checkpoint
@@ -99,6 +100,8 @@ class RunLifecycle(RunState):
         self._until_the_end.enter_context(self.stop_request)
         if self._is_script:
             self._join_as_script()
+        OPEN_RUNS.append(self.record_note)
+        self.at_end(partial(OPEN_RUNS.remove, self.record_note))
         self.startup.begin_run()
         self.startup.end("import")
         self.reports.usage.open(self.startup.total)
@@ -263,6 +266,8 @@ class RunLifecycle(RunState):
         """Show a message of rank 0 in the terminal and in the log."""
         if self.info is None and not self.reporters:
             self.reports.notes.append(message)
+        else:
+            self.session.notes.add([message])
         self.reports.report(lambda reporter: reporter.on_note(message))
 
     def at_end(self, clean_up: Callable[[], None]) -> None:

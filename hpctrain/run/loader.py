@@ -8,6 +8,7 @@ from dataclasses import replace
 from itertools import cycle, islice
 from typing import TYPE_CHECKING, Any
 
+from hpctrain.base.notes import warning
 from hpctrain.run.loading.batch_source import BatchSource, IndexedSource, LoadedBatch
 
 if TYPE_CHECKING:
@@ -74,7 +75,7 @@ class RunLoader:
                     is_evaluation = is_alone and not (current.has_steps or current.feed.window.has_queue)
                     if is_evaluation and not batch.num_samples and not getattr(self.source, "is_poisson", False):
                         if call.innermost.callee in ("list", "tuple"):
-                            loop.run.warn(_SHORTER_LIST.format(size=batch.global_size))
+                            loop.run.warn(warning("filler-counted", _SHORTER_LIST.format(size=batch.global_size)))
                         continue  # such a loop adds up its own sums, in which a filler would count
                     self.index, self.is_last = current.num_batches - 1, batch.is_last
                     self.global_size, self.feed = batch.global_size, current.feed
@@ -105,7 +106,10 @@ class RunLoader:
             return
         if is_cycled:
             self._loop.note_once(
-                "the run cannot be resumed exactly, because itertools.cycle would repeat only the rest of a stream: "
-                "use `while True: yield from loader`"
+                warning(
+                    "resume-not-exact",
+                    "the run cannot be resumed exactly, because itertools.cycle would repeat only the rest of a "
+                    "stream: use `while True: yield from loader`",
+                )
             )
         yield from self.source.batches(current.key, replica, start, current.state)

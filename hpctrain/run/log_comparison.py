@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import isclose, isnan
 
+from hpctrain.base.notes import warning
 from hpctrain.run.run_state import RunState
 
 _MOST_STEPS = 8  # that are kept for each name: the first ones, and the last
@@ -60,4 +61,4 @@ class LogComparison:
             for name in sorted(of_rank.keys() - self._warned):
                 self._warned.add(name)
                 if world.rank == 0:
-                    self._run.warn(self._warning.format(name=name, values=of_rank[name]))
+                    self._run.warn(warning("value-of-one-rank", self._warning.format(name=name, values=of_rank[name])))

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.library import gpu_arrays_of
+from hpctrain.base.notes import as_note, warning
 from hpctrain.base.printable import say
 from hpctrain.base.whole_file import json_bytes, write_json, write_whole
 from hpctrain.comm.clocks import clock_offsets
@@ -93,6 +94,7 @@ class RunReports:
         notes = (*run.session.world.notes, *info.notes, *self.notes)
         if self.gpu is None:
             notes += (*notes_on_idle_gpus(run.settings.run.device, is_adopted=run.is_adopted),)
+        run.session.notes.add(notes)
         info = run.info = replace(
             info,
             device=info.device + self._device_path,
@@ -113,7 +115,8 @@ class RunReports:
 
     def _write_info(self, info: RunInfo) -> None:
         if self._run.world.rank == 0:
-            write_json(self._run.run_dir.begin, {**asdict(info), "run_dir": str(info.run_dir)})
+            notes = [as_note(note).labelled for note in dict.fromkeys([*self._run.session.notes.warnings, *info.notes])]
+            write_json(self._run.run_dir.begin, {**asdict(info), "run_dir": str(info.run_dir), "notes": notes})
         log.info("%s", info)
 
     def report(self, event: Callable[[Reporter], None]) -> None:
@@ -127,7 +130,12 @@ class RunReports:
         group, info = run.world, run.info
         assert info, "begin comes first"
         if status == "completed" and run.best and not run.best.summary():
-            run.note(f"checkpoint.keep_best has kept nothing, because no finite {run.best.metric.name} was logged")
+            run.note(
+                warning(
+                    "best-not-kept",
+                    f"checkpoint.keep_best has kept nothing, because no finite {run.best.metric.name} was logged",
+                )
+            )
         run.saver.end()
         self._transaction.end(run, status)
         run.quick_stop.end()
@@ -162,6 +170,9 @@ class RunReports:
         run = self._run
         group = run.world
         gpu_peaks = group.comm.gather_objects(self.gpu.peak_bytes() if self.gpu else 0)
+        for warnings in group.comm.gather_objects(run.session.notes.warnings, root=0):
+            known = {warning.id for warning in run.session.notes.warnings}
+            run.session.notes.add(warning for warning in warnings if warning.id not in known)
 
         # What was trained, and with which results.
         summary: dict[str, Any] = {
@@ -194,6 +205,7 @@ class RunReports:
         summary |= more
         summary |= self.usage.summary(steady_rate(summary))
         summary |= run.flops.summary(group, summary.get("mesh", {}), summary["samples_per_second"])
+        summary["notes"] = run.session.notes.entries()
         return summary
 
     def _report_end(self) -> None:

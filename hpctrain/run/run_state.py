@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
+from hpctrain.base.notes import Note, as_note
 from hpctrain.base.printable import say
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.collectives.group import Group
@@ -122,5 +123,12 @@ class RunState(ABC):
 
     def warn(self, message: str) -> None:
         """The same for what only this rank knows."""
-        log.warning("%s", message)
-        say(f"hpctrain: rank {self.world.rank}: {message}", file=sys.stderr)
+        note = as_note(message)
+        log.warning("%s", note.labelled)
+        if self.record_note(note):
+            say(f"hpctrain: rank {self.world.rank}: {note.labelled}", file=sys.stderr)
+
+    def record_note(self, note: Note) -> bool:
+        """Keep it for the summary. Returns whether the terminal may show it."""
+        self.session.notes.add([note])
+        return note.id not in self.settings.run.silence

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from math import ceil, isfinite
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
+from hpctrain.base.notes import warning
 from hpctrain.errors import Preempted, SettingsError
 from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.run.arrival import LoopArrival
@@ -153,7 +154,7 @@ class ScriptLoop:
         self.position.load_state_dict(state["position"])
         self.passes.load_state_dict(state["position"])
         if flaw := state.get("flaw"):
-            self.note_once(f"the run may not go on exactly where it was, because {flaw}")
+            self.note_once(warning("resume-not-exact", f"the run may not go on exactly where it was, because {flaw}"))
         self.arrival.load_state_dict(state.get("arrival"))
         self._summed_epoch, self._step_end.epoch_sums = state["sums"]
         self._stream_ends = state.get("streams", [])
@@ -409,7 +410,11 @@ class ScriptLoop:
             self.models.check_replica()
         self._has_all_models = {*self.models.trained()} <= {*self.models.tracked()}
         if not self._has_all_models:
-            self.run.note("the run cannot be continued, because its model is not passed to run.track()")
+            self.run.note(
+                warning(
+                    "model-not-tracked", "the run cannot be continued, because its model is not passed to run.track()"
+                )
+            )
             self.run.saver.only_as_told()
         if passes and passes[0].length:
             self._steps_per_epoch = ceil(passes[0].length / max(used[passes[0]].num_batches, 1))

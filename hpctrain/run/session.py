@@ -23,6 +23,7 @@ from hpctrain.launch.supervision import tell_failure
 from hpctrain.launch.world import World
 from hpctrain.resilience.fatal import end_for_lost_rank, end_world, exit_code
 from hpctrain.resilience.node_flights import NodeFlights, is_on_local_disk
+from hpctrain.run.note_history import NoteHistory
 from hpctrain.run.outage import GIVEN_UP, earlier_summary, without_progress
 from hpctrain.run.reporters.rank_log import HeldLog, log_file
 from hpctrain.run.start.decision import Start, check_unchanged
@@ -43,13 +44,14 @@ class Session:
 
     Attributes:
         run_dir: from `open` on.
-        strategy: for the summary of a failure.
+        strategy, notes: for the summary of a failure.
         owns_summary: whether a failure may overwrite summary.json.
     """
 
     def __init__(self, world: World, run_dir: RunDir | None = None) -> None:
         self.world, self.run_dir = world, run_dir
         self.strategy = ""
+        self.notes = NoteHistory()
         self.owns_summary = False
         self._is_first = True
         self._flights: NodeFlights | None = None
@@ -138,12 +140,13 @@ class Session:
         The results of an earlier run in this directory are kept until this run has continued it.
         """
         group, run_dir = self.world.group, self.run_dir
-        summary = {
+        summary: dict[str, Any] = {
             "status": "failed",
             "error": f"rank {group.rank}: {type(error).__name__}: {error}",
             "world_size": group.size,
             "num_nodes": group.num_nodes,
             "strategy": self.strategy,
+            "notes": self.notes.entries(),
         }
         tell_failure(str(summary["error"]), exit_code(error))
         if run_dir is None:

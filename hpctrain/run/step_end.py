@@ -14,6 +14,7 @@ from math import nan
 from typing import Any, Protocol
 
 from hpctrain.base.formatting import listed
+from hpctrain.base.notes import warning
 from hpctrain.base.whole_file import finite
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.best import keep
@@ -289,7 +290,8 @@ class StepEnd:
         if diverged:
             self._keep_last_checkpoint(f"{listed(diverged)} has values that are not finite after step {run.num_steps}")
         if self._transaction.starter:
-            state = {**state, "run": self._transaction.starter.copies(run.num_steps, finite(self._reports.record))}
+            copies = self._transaction.starter.copies(run.num_steps, finite(self._reports.record))
+            state = {**state, "run": {**copies, "notes": run.session.notes.entries()}}
 
         def snapshots() -> Snapshots:
             for source in (tracked, *more):
@@ -306,7 +308,12 @@ class StepEnd:
         run.saver.wait()
         if run.world.rank == 0 and (names := manifest.newest_first(run.saver.storage)):
             marker = keep(run.run_dir.checkpoints, names[0])
-            run.note(f"{reason}: the checkpoint of step {manifest.step_of(names[0])} stays until you remove {marker}")
+            run.note(
+                warning(
+                    "state-not-finite",
+                    f"{reason}: the checkpoint of step {manifest.step_of(names[0])} stays until you remove {marker}",
+                )
+            )
 
     def note_stop(self) -> None:
         """Say which ranks were asked to stop, after the last checkpoint. All ranks."""

@@ -15,6 +15,7 @@ from hpctrain.run.outage import STARTS
 
 _OF_THIS_START = (
     *("status", "data", "final", "weights_sha256", "best", "early_stopping", "ema", "privacy", "inexact_resumes"),
+    "notes",
 )
 _MOST_PLACES = 4  # maximum number of places in a line
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from hpctrain.base.notes import stored_notes
 from hpctrain.job.record import read_record
 from hpctrain.run.reporters.reporter import Reporter
 from hpctrain.run.run_state import RunState
@@ -42,6 +43,10 @@ class StartTransaction:
             from hpctrain.run.starter import Starter
 
             self.starter = Starter(start, run.run_dir, run.checkpoint.step if run.checkpoint else NO_STEP, run.note)
+        if run.checkpoint:
+            run.session.notes.add(stored_notes(run.checkpoint.state.get("run", {})))
+        if self.starter and start.resumes and not self.starter.is_behind:
+            run.session.notes.add(stored_notes(self.starter.earlier_summary))
 
     def write(self, action: Callable[[], None]) -> None:
         """Do this now if it can replace no earlier result, and else at the commit."""

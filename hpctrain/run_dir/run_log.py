@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
 
+from hpctrain.base.notes import WARNING_LABEL
 from hpctrain.run_dir.tail import Tail
 
 NOTE = "note: "
@@ -42,6 +43,7 @@ class RunStart:
         has_begun, has_ended, has_failed: whether training has begun; has ended with a summary; the rank has failed.
         has_training_ended: whether the last start that has begun training, this one or an earlier one, has ended.
         notes: the newest ones, oldest first.
+        warnings: the ids of all.
         stall: time and text of the newest stall that this rank has reported.
     """
 
@@ -54,6 +56,7 @@ class RunStart:
     has_failed: bool = False
     has_training_ended: bool = False
     notes: deque[str] = field(default_factory=lambda: deque(maxlen=_MOST_NOTES))
+    warnings: set[str] = field(default_factory=set)
     stall: tuple[float, str] = (0.0, "")
 
 
@@ -85,6 +88,7 @@ class RunLog:
             self._start = RunStart(self._start.number + 1, int(found[1]), moment, has_training_ended=has_ended)
         start = self._start
         start.heard = moment
+        start.warnings.update(WARNING_LABEL.findall(message))
         if level == "ERROR" and message.startswith("rank ") and " has waited for " in message:
             start.stall = moment, message  # the run may go on
         elif level == "ERROR":

@@ -97,7 +97,10 @@ class Comparison:
         rows = []
         for run in self.runs:
             cells = [_cell(name, run.figures.get(name)) for name in self.figures]
-            rows.append((self.name(run), *(str(run.value(name)) for name in self.settings), run.status, *cells))
+            status = run.status
+            if run.warnings:
+                status += f", {formatting.count(len(run.warnings), 'warning')}"
+            rows.append((self.name(run), *(str(run.value(name)) for name in self.settings), status, *cells))
         yield Table("Settings and results", ("run", *self.settings, "status", *self.figures), tuple(rows))
 
     def warnings(self) -> Iterator[str]:
@@ -109,6 +112,10 @@ class Comparison:
                     f"{self.name(run)} was trained with other settings than its sweep gave it: "
                     f"{one_line(describe(run.changes))}. To train that point again, move the run away."
                 )
+        for warning_id in sorted({warning_id for run in self.runs for warning_id in run.warnings}):
+            first, *others = (self.name(run) for run in self.runs if warning_id in run.warnings)
+            who = f"{first} and {len(others)} more have" if others else f"{first} has"
+            yield f'{who} the warning {one_line(warning_id)}: see "notes" in summary.json.'
         differing = [name for name in self.settings if len({run.value(name) for run in self.runs}) > 1]
         causes = [name for name in differing if self._selects_data(name)]
         descriptions = {run.data.partition(" in ")[0] for run in self.runs if run.data}  # without the size of batches

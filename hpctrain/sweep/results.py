@@ -8,6 +8,7 @@ from math import nan
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.notes import warning_ids
 from hpctrain.errors import InputError
 from hpctrain.job.record import JobRecord, read_record
 from hpctrain.run_dir.identity import RunIdentity
@@ -32,6 +33,7 @@ class RunResult:
         changes: its values that are not those of its sweep.
         data: how the run has described its data.
         steps: those of its "last" and its "best" checkpoint, if its summary has them.
+        warnings: their ids.
     """
 
     run_dir: RunDir
@@ -44,6 +46,7 @@ class RunResult:
     data: str = ""
     steps: dict[str, int] = field(default_factory=dict)
     access: Access = field(default_factory=Access)
+    warnings: list[str] = field(default_factory=list)
 
     def value(self, name: str) -> Any:
         """The value of a setting; empty if the run has none."""
@@ -57,6 +60,7 @@ def read_result(run_dir: RunDir, planned: SweepRun | None = None, *, is_trained_
     result = RunResult(run_dir, error=status.error, data=str(summary.get("data", "")), access=record.access)
     if status.name in ("completed", "failed"):
         result.status = status.name
+    result.warnings = sorted(warning_ids(summary))
     result.settings = _settings(run_dir, record, planned.script if planned else ())
     if summary.get("batch_size") and (record.script or result.value("training.batch_per_rank")):
         result.settings |= flatten({"global batch": summary["batch_size"]})  # it may depend on the ranks

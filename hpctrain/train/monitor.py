@@ -7,6 +7,7 @@ from math import isfinite, isnan, nan
 from typing import Any
 
 from hpctrain.base.formatting import listed
+from hpctrain.base.notes import warning
 from hpctrain.job.settings import Schedule, Training
 from hpctrain.run.run import Run
 from hpctrain.run.saving.keep_best import BestCheckpoint
@@ -182,8 +183,11 @@ class LoggedFigures:
         for name in sorted({*self.names} - {*self.current()} - self._missed):
             self._missed.add(name)
             self._run.note(
-                f'the job watches "{name}", which was not logged at step {self._run.num_steps:,}: such evaluations do '
-                f"not count. It has {', '.join(self._run.final)}"
+                warning(
+                    "metric-not-logged",
+                    f'the job watches "{name}", which was not logged at step {self._run.num_steps:,}: such evaluations '
+                    f"do not count. It has {', '.join(self._run.final)}",
+                )
             )
 
     def state(self) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from hpctrain.base.formatting import listed
+from hpctrain.base.notes import warning
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.weights import EMA
 from hpctrain.comm.communicator import Communicator
@@ -92,7 +93,11 @@ def resume(
         check_data(checkpoint.state["data"], trainer.data.fingerprint)
     notes = _check_lanes(trainer, checkpoint, changed)
     if edited := differences_in_files(checkpoint.state.get("data", {}), trainer.data.fingerprint):
-        notes += (f"the data have changed since step {checkpoint.step}: {listed(edited)} differ",)
+        notes += (
+            warning(
+                "resume-other-samples", f"the data have changed since step {checkpoint.step}: {listed(edited)} differ"
+            ),
+        )
     if trainer.model_state:
         notes += trainer.model_state.load(checkpoint, checkpoint.state)
     trainer.run.tracked.end_restoring()
@@ -133,7 +138,7 @@ def _check_lanes(trainer: Trainer, checkpoint: Checkpoint, changed: str) -> tupl
     effect = "the rest of this epoch repeats some samples and omits others"
     if changed == "refuse":
         raise DataError(f"{cause}. Restore them, or set data.changed=accept: then {effect}")
-    return (f"{cause}: {effect}",)
+    return (warning("resume-other-order", f"{cause}: {effect}"),)
 
 
 def position_keys(data: Data, seed: int, optimizer: str, batch_size: int, num_samples: int) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from functools import cache
 from math import isfinite, nan
 from typing import TYPE_CHECKING, Any
 
+from hpctrain.base.notes import warning
 from hpctrain.checkpoint.weights import EMA
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
@@ -386,7 +387,7 @@ class Trainer:
                 f"weights cannot recover. {ADVICE}, and continue from an earlier checkpoint",
             )
             raise error
-        note = f"step {self.step + 1} skipped: {error}"
+        note = warning("loss-not-finite", f"step {self.step + 1} skipped: {error}")
         self.run.note(note)
         if not self.run.reporters:  # if ranks do not step together, no other rank knows it
             log.warning("%s", note)
@@ -572,7 +573,7 @@ class Trainer:
         with self._evaluated_weights():
             finding = self.canary.check(checkpoint.state, has_ema=bool(self.average and checkpoint.names(EMA)))
         if finding:
-            self.run.note(finding.text)
+            self.run.note(warning("resume-other-model", finding.text))
 
 
 def _has_own_step(callback: Callback) -> bool:

@@ -175,7 +175,7 @@ def _text(text: str, style: str) -> Text:
 
 def _labelled(label: str, style: str, text: str) -> Text:
     """A line with a label."""
-    return Text().append(f"{label:<7}", style).append(one_line(text.replace("\n", " ")))
+    return Text().append(f"{label:<6} ", style).append(one_line(text.replace("\n", " ")))
 
 
 def _speed(snapshot: RunSnapshot) -> list[Text]:
@@ -268,6 +268,8 @@ def _restarts(snapshot: RunSnapshot) -> list[Text]:
 def _notices(snapshot: RunSnapshot) -> list[Text]:
     """The newest stall, the newest notes, and the error."""
     found = [_labelled("stall", "bold red", snapshot.stall)] if snapshot.stall else []
+    if snapshot.warnings:
+        found.append(_labelled("warning", "bold red", ", ".join(snapshot.warnings)))
     found += [_labelled("note", "yellow", note) for note in snapshot.notes[-2:]]
     summary = snapshot.summary or {}
     if "error" in summary:

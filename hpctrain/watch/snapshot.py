@@ -12,6 +12,7 @@ from statistics import median
 from typing import Any
 
 from hpctrain.base.fresh_files import afresh
+from hpctrain.base.notes import WARNING_LABEL, warning_ids
 from hpctrain.errors import HpctrainError, Preempted
 from hpctrain.run.reporters.metric_curves import is_step
 from hpctrain.run.reporters.metric_history import MetricHistory
@@ -49,6 +50,7 @@ class RunSnapshot:
         world_size: number of ranks of the newest start; 0: unknown.
         history: content of restarts.json.
         is_supervised: whether a supervisor would start the run again.
+        warnings: the ids of those of all starts.
     """
 
     run_dir: RunDir
@@ -63,6 +65,7 @@ class RunSnapshot:
     world_size: int = 0
     history: RestartHistory | None = None
     is_supervised: bool = False
+    warnings: Sequence[str] = ()
 
     @property
     def status(self) -> str:
@@ -178,12 +181,15 @@ class Watcher:
         heard = max(logged, self._grown, *(state.since for state in ranks))
         last = self._newest_start(max(world_size - 1, 0))  # reports stalls if rank 0 cannot
         stalled, stall = max(start.stall, last.stall)
+        notes = [*(info.notes if info else ()), *start.notes]
+        of_notes = WARNING_LABEL.findall("\n".join(map(str, notes)))
         snapshot = RunSnapshot(
             run_dir=self._run_dir,
             info=info,
             lines=lines,
             summary=status.summary,
-            notes=[*(info.notes if info else ()), *start.notes],
+            notes=notes,
+            warnings=sorted({*of_notes, *start.warnings, *warning_ids(status.summary or {})}),
             stall=stall and f"{time.strftime('%H:%M:%S', time.localtime(stalled))} {stall}",
             ranks=ranks,
             now=now,

@@ -59,6 +59,9 @@ class Run(Section):
     progress: Literal["auto", "bar", "lines", "none"] = Field(
         "auto", description="auto: a progress bar on a terminal, otherwise plain lines"
     )
+    silence: list[str] = Field(
+        [], description="ids of notes and warnings that the terminal does not show; summary.json lists them all"
+    )
     curves: bool = Field(True, description="draw curves.png and pipeline.png at the end; takes a second")
     trace: bool = Field(False, description="write trace.json, a timeline of every rank, to open in a browser")
     forecast: bool = Field(

@@ -5,13 +5,13 @@ Split layers and split samples compare the inputs of every pass. What is left ar
 
 from __future__ import annotations
 
-import warnings
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 import torch
 
+from hpctrain.base.notes import warn_caller, warning
 from hpctrain.errors import ModelError
 from hpctrain.model_parallel.checks.torch_same_values import SAME_BATCH_REMEDY, check_same_values, dense_tensors
 from hpctrain.model_parallel.loop_division import loop_stage
@@ -61,7 +61,7 @@ class SameBatchCheck:
         if any(plan.world.comm.gather_objects(differs and is_certain)):
             raise ModelError(_OF_STAGES)
         if differs:  # they may be dummies of torch.empty()
-            warnings.warn(_OF_STAGES, stacklevel=6)
+            warn_caller(warning("stages-other-batches", _OF_STAGES), stacklevel=6)
         elif all(first[part] is not None and first[part] == last[part] for part in ("inputs", "targets")):
             self._without_dummies.add(torch.is_grad_enabled())
 

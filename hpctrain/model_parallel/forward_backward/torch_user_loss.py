@@ -20,6 +20,7 @@ from typing import Any
 import torch
 
 from hpctrain.arrays.host_transfers import read_scalars
+from hpctrain.base.notes import warn_caller, warning
 from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.errors import ModelError
 from hpctrain.model_parallel.checks.late_reads import LateReads
@@ -143,9 +144,12 @@ class UserLoss:
     def _conclude(self, found: AdditivityResult | None, kind: Hashable, *, replays_agree: bool) -> None:
         if found is None:
             self._called[kind] = False
-            warnings.warn(
-                "forward_backward() cannot check that loss_fn returns a sum over samples, because it raises an "
-                "exception for a part of them: a mean would give wrong losses and gradients",
+            warn_caller(
+                warning(
+                    "loss-not-checked",
+                    "forward_backward() cannot check that loss_fn returns a sum over samples, because it raises an "
+                    "exception for a part of them: a mean would give wrong losses and gradients",
+                ),
                 stacklevel=2,
             )
         elif found.grows_with_samples and not self._is_divided:  # the result is right as long as this stays so

@@ -16,7 +16,6 @@ can be checked that is larger than the memory of this process.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -27,6 +26,7 @@ import torch
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.arrays.parts import take_part
+from hpctrain.base.notes import warn_caller, warning
 from hpctrain.errors import ModelError
 from hpctrain.layout.blocks import block
 from hpctrain.layout.parts import Part
@@ -115,10 +115,13 @@ def _check_in_some_precision(
     if is_doubtful and compare:
         with suppress(WholeModelError):
             return with_more_bits(model, example_inputs, trial)[0]
-        warnings.warn(
-            "placements: the outputs of a divided layer differ a little from those of one process, and the model "
-            "cannot use more bits to show that this is only rounding. Look for a norm or a softmax over divided "
-            "features, between a column() and a row()",
+        warn_caller(
+            warning(
+                "placements-inexact",
+                "placements: the outputs of a divided layer differ a little from those of one process, and the model "
+                "cannot use more bits to show that this is only rounding. Look for a norm or a softmax over divided "
+                "features, between a column() and a row()",
+            ),
             stacklevel=2,
         )
     return findings

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from hpctrain.arrays.library import dtype_name, library_of
+from hpctrain.base.notes import warning
 from hpctrain.errors import EnvironmentProblem, ModelError
 from hpctrain.parallel.plan import Plan
 from hpctrain.torch_support import internals
@@ -25,7 +26,9 @@ def check_torch_version(warn: Callable[[str], None]) -> None:
     remedy = f'load a module with {oldest} or newer, or pip install "torch>={oldest}"'
     if not internals.has("storage_use_count"):  # CPU builds before 2.8
         raise EnvironmentProblem(f"torch {torch.__version__} is too old: {remedy}")
-    warn(f"torch {torch.__version__} is not supported, and results can be wrong: {remedy}")
+    warn(
+        warning("torch-unsupported", f"torch {torch.__version__} is not supported, and results can be wrong: {remedy}")
+    )
 
 
 def require_features(degrees: Mapping[str, int], *, shards_weights: bool, has_placements: bool = False) -> None:

@@ -23,6 +23,7 @@ import numpy as np
 
 from hpctrain.arrays.library import bits_of, host_buffer, library_of
 from hpctrain.arrays.memory_order import axes_in_memory, laid_out
+from hpctrain.base.notes import warning
 from hpctrain.collectives.all_gather import all_gather
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.rank_ranges import named
@@ -163,7 +164,12 @@ class Verification:
                         _pass_on(comm, buffer, difference)
         self._group.barrier()  # ranks that share memory read the weights that one of them received
         if comm.rank == 0:
-            self._warn(f"{self._in_words(differences)}: they were replaced by the values of most ranks")
+            self._warn(
+                warning(
+                    "replicas-resynced",
+                    f"{self._in_words(differences)}: they were replaced by the values of most ranks",
+                )
+            )
 
     def _in_words(self, differences: Sequence[Sequence[Difference]]) -> str:
         first, *others = [difference for its in differences for difference in its]

@@ -5,7 +5,6 @@ Otherwise a loop that saves and loads would lose all updates that are smaller th
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from hpctrain.arrays.parts import take_part
+from hpctrain.base.notes import warn_caller, warning
 from hpctrain.layout.parts import held_shape, whole_shape
 from hpctrain.parallel.adapters.torch_parameters import take_over_changes
 from hpctrain.parallel.loop_state.torch_local_hook import LocalHook
@@ -63,7 +63,7 @@ class MasterWeights:
             if (master := self._master_of(tensor)) is not None:
                 state[prefix + name] = Master.of(master, partial(_round, master, tensor))
             elif not isinstance(shown, TensorPart) or shown.is_split:
-                warnings.warn(_ROUNDED, stacklevel=1)
+                warn_caller(warning("weights-rounded", _ROUNDED), stacklevel=1)
 
     def _master_of(self, tensor: torch.Tensor) -> torch.Tensor | None:
         """With the changes of the loop; None unless this rank has it."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
+from hpctrain.base.notes import warning
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.parallel.memory import is_standard, is_torch
@@ -62,6 +63,9 @@ def check_stages(model: Any, optimizers: Any, world: Group, warn: Callable[[str]
             )
         if not communicates and world.rank == 0:
             warn(
-                f"each stage of a pipeline updates its own parameters, which is wrong if the optimizer {name} uses a "
-                f"sum over all of them. That could not be checked: {failure.reason}"
+                warning(
+                    "optimizer-not-checked",
+                    f"each stage of a pipeline updates its own parameters, which is wrong if the optimizer {name} uses "
+                    f"a sum over all of them. That could not be checked: {failure.reason}",
+                )
             )

@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Literal, NamedTuple
 
+from hpctrain.base.notes import warning
 from hpctrain.run.following.loader_passes import LoaderPasses
 from hpctrain.run.following.passes import LoaderPass, UsedBatches
 from hpctrain.run.following.read_ahead import MOST_AHEAD
@@ -155,7 +156,10 @@ class SavePlaces:
         if obstacle.reason not in self._warned and (patience or not obstacle.is_doubt):
             self._warned.add(obstacle.reason)
             self._run.warn(
-                f"the run cannot be resumed exactly from step {self._run.num_steps}, because {obstacle.reason}"
+                warning(
+                    "resume-not-exact",
+                    f"the run cannot be resumed exactly from step {self._run.num_steps}, because {obstacle.reason}",
+                )
             )
         return False, obstacle.reason
 

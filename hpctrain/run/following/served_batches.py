@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from hpctrain.base.notes import warning
 from hpctrain.errors import ModelError
 from hpctrain.parallel.registry import distributed_models
 from hpctrain.parallel.synchronizer import Synchronizer
@@ -48,8 +49,11 @@ class ServedBatches:
         if not (self.is_filler_handled or self._has_warned or feed.window.is_wide):
             self._has_warned = True
             self._warn(
-                f"a batch of {batch.global_size} samples has none for this rank, which got a filler, and the "
-                "loop has counted it as a sample: use run.mean() or run.sum(), or ask for loader.is_filler"
+                warning(
+                    "filler-counted",
+                    f"a batch of {batch.global_size} samples has none for this rank, which got a filler, and the "
+                    "loop has counted it as a sample: use run.mean() or run.sum(), or ask for loader.is_filler",
+                )
             )
 
     def tell_models(self) -> None:

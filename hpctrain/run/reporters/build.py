@@ -21,9 +21,11 @@ def reporters_of(run: RunState, settings: Mapping[str, Any]) -> Sequence[Reporte
     """Those of rank 0. `settings` has a table for each section."""
     asked, run_dir = run.settings.run, run.run_dir
     writes_null = asked.compat in BEFORE_0_3 or run.settings.privacy.is_on  # which withholds the accuracy
+    console = progress(asked.progress, asked.log_every)
+    console.silenced = asked.silence
     reporters: Sequence[Reporter] = (
         Metrics(run_dir.metrics, asked.log_every, writes_null_accuracy=writes_null),
-        progress(asked.progress, asked.log_every),
+        console,
         RankLog(logging.getLogger("hpctrain")),
     )
     for service in run.services:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, TextIO
 
 from hpctrain.base import formatting
+from hpctrain.base.notes import WARNING, as_note, stored_notes
 from hpctrain.base.printable import heading_and_rows, one_line, say
 from hpctrain.checkpoint.storage import Location
 from hpctrain.comm.gloo.communicator import GLOO
@@ -24,6 +25,8 @@ _MOST_CAUSES = 3
 
 class Console(Reporter):
     """Header, evaluations, checkpoints, notes and closing table as plain lines. Subclasses show the steps."""
+
+    silenced: Collection[str] = ()
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -66,8 +69,10 @@ class Console(Reporter):
 
     def on_note(self, message: str) -> None:
         """Show the message."""
-        for line in heading_and_rows(f"note: {message}"):
-            self.say(line, "yellow")
+        note = as_note(message)
+        if note.id not in self.silenced:
+            for line in heading_and_rows(f"note: {note.labelled}"):
+                self.say(line, "bold red" if note.level == WARNING else "yellow")
 
     def on_end(self, summary: Mapping[str, Any]) -> None:
         """Show the result of the run and how its time was spent."""
@@ -91,8 +96,19 @@ class Console(Reporter):
         elif seconds:
             self.say("where the time went", "bold")
             self._table(shares(seconds))
+        self._repeat_warnings(summary)
         self._table([("run directory", str(self._info.run_dir))])
         self._table([("continue with", summary.get("resume_with", ""))])
+
+    def _repeat_warnings(self, summary: Mapping[str, Any]) -> None:
+        first_of_id: dict[str, str] = {}
+        for note in stored_notes(summary):
+            if note.level == WARNING and note.id not in self.silenced:
+                first_of_id.setdefault(note.id, " ".join(map(str.strip, heading_and_rows(note))))
+        if first_of_id:
+            self.say(f'{formatting.count(len(first_of_id), "warning")} (run.silence=["ID"] hides one)', "bold red")
+            self._table(first_of_id.items())
+            self.say("")
 
     def position(self, record: StepRecord | EvaluationRecord) -> str:
         """Step and epoch, aligned from line to line."""

@@ -10,6 +10,7 @@ from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
+from hpctrain.base.notes import as_note
 from hpctrain.base.printable import heading_and_rows, one_line
 from hpctrain.base.whole_file import why_not_written
 from hpctrain.checkpoint.storage import Location
@@ -96,7 +97,7 @@ class RankLog(Reporter):
 
     def on_note(self, message: str) -> None:
         """Write the message."""
-        heading, *rows = heading_and_rows(message)
+        heading, *rows = heading_and_rows(as_note(message).labelled)
         self._log.warning("%s%s", NOTE, heading)
         for row in rows:
             self._log.info("%s", row)

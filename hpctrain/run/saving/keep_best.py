@@ -7,6 +7,7 @@ from dataclasses import replace
 from math import isfinite
 from typing import Any
 
+from hpctrain.base.notes import warning
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.best import Best, read_all_best, up_to, write_best
 from hpctrain.checkpoint.folder import Folder
@@ -69,7 +70,7 @@ class BestCheckpoint:
         self._others.remove(best)
         self._best = replace(best, data=self._data)
         if not self._ranks.once(lambda: manifest.is_complete(self._storage, manifest.name_of(best.step))):
-            note(f"the best checkpoint, of step {best.step:,}, is missing in {folder}")
+            note(warning("best-not-kept", f"the best checkpoint, of step {best.step:,}, is missing in {folder}"))
             if not self._settings.backup:  # else that may have it, and would drop it for a worse one
                 self._best, self._has_changed = None, True
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from hpctrain.base.fresh_files import afresh
+from hpctrain.base.notes import warning
 from hpctrain.base.url import is_url
 from hpctrain.base.whole_file import write_json
 from hpctrain.checkpoint import manifest
@@ -300,11 +301,16 @@ class RunBackup:
             self._warn(message)
 
     def _warn_of_failure(self, error: BaseException) -> None:
-        self._warn(f"no backup to {self._store.shown}: {_reason(error)}. Training goes on, and it is tried again")
+        self._warn(
+            warning(
+                "backup-failed",
+                f"no backup to {self._store.shown}: {_reason(error)}. Training goes on, and it is tried again",
+            )
+        )
 
     def _warn_of_last(self, reason: str) -> None:
         self._last_problem = f"the last checkpoint is not backed up to {self._store.shown}: {reason}"
-        self._warn(f"{self._last_problem}. To copy it, resume the run")
+        self._warn(warning("backup-failed", f"{self._last_problem}. To copy it, resume the run"))
 
 
 def _reason(error: BaseException) -> str:

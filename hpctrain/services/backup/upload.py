@@ -15,6 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from hpctrain.base.notes import warning
 from hpctrain.base.text import read_text
 from hpctrain.base.whole_file import link_or_copy
 from hpctrain.checkpoint import best, manifest
@@ -173,7 +174,11 @@ class Uploader:
                     return copy
             Checkpoint(pins, name).verify()
         except (CheckpointError, AuthenticationError, FileNotFoundError) as error:
-            self._warn(f"not backed up: {error}".replace(str(pins.path), str(self.run_dir.checkpoints)))
+            self._warn(
+                warning(
+                    "backup-failed", f"not backed up: {error}".replace(str(pins.path), str(self.run_dir.checkpoints))
+                )
+            )
             return None
         return self._upload(name, sorted(path.iterdir()))
 

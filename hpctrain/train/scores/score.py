@@ -15,6 +15,7 @@ from typing import Any, cast
 
 import numpy as np
 
+from hpctrain.base.notes import warning
 from hpctrain.collectives.group import Group
 from hpctrain.data.loader import Loader
 from hpctrain.errors import DataError, SettingsError
@@ -223,7 +224,12 @@ class Scorer:
         may_have_sigmoid = self._task is not None and standard.form.kind == "labels" and not tally.has_logits
         if may_have_sigmoid and "logits" not in self._noted:
             self._noted.add("logits")
-            self._note("all outputs are from 0 to 1: if they are probabilities, metric_inputs() must return logits")
+            self._note(
+                warning(
+                    "outputs-may-be-probabilities",
+                    "all outputs are from 0 to 1: if they are probabilities, metric_inputs() must return logits",
+                )
+            )
         return ClassReport.of(tally, standard.form.class_names, standard.positive_name) if standard.has_report else None
 
     @contextmanager

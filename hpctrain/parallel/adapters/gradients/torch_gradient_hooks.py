@@ -19,6 +19,7 @@ from typing import Any
 
 import torch
 
+from hpctrain.base.notes import warning
 from hpctrain.errors import ModelError
 from hpctrain.torch_support.torch_hook_owners import is_users
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain, typed
@@ -62,7 +63,7 @@ class Terms:
             raise ModelError(message)
         if not self.has_warned:
             self.has_warned = True
-            self.warn(message)
+            self.warn(warning("gradient-hook", message))
 
 
 class _WrappingHooks(OrderedDict[int, Any]):

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 import torch
 
+from hpctrain.base.notes import warn_caller, warning
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace, in_own_storage
@@ -96,10 +96,13 @@ class _GradientSlot:
         else:  # before torch 2.12, tensors made of it, such as p.grad.detach(), keep this memory
             is_shared = internals.storage_use_count(self._storage._cdata) > self._num_own_tensors
             if is_shared and not self._is_in_place(self.parameter.grad):
-                warnings.warn(
-                    "the loop still has a tensor made of a gradient of an earlier backward(), such as p.grad.detach(): "
-                    "it now gets the numbers of the next one. Keep p.grad itself or p.grad.clone(), or use torch 2.12 "
-                    "or newer",
+                warn_caller(
+                    warning(
+                        "gradient-overwritten",
+                        "the loop still has a tensor made of a gradient of an earlier backward(), such as "
+                        "p.grad.detach(): it now gets the numbers of the next one. Keep p.grad itself or "
+                        "p.grad.clone(), or use torch 2.12 or newer",
+                    ),
                     stacklevel=2,
                 )
             if is_own:
