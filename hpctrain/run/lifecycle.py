@@ -27,17 +27,13 @@ from hpctrain.launch.user_key import keyring_of, run_keys
 from hpctrain.launch.world import World, joined_world
 from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.run.device import use_torch_device
-from hpctrain.run.draws.script_draws import ScriptDraws
 from hpctrain.run.gpu import use_gpu
 from hpctrain.run.metric_objects import MetricObjects
-from hpctrain.run.replica_place import ReplicaPlace
 from hpctrain.run.reports import RunReports
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import CheckpointSaver, Found, find_checkpoint
-from hpctrain.run.saving.keep_best import BestCheckpoint
 from hpctrain.run.saving.quick_stop import QuickStop
 from hpctrain.run.saving.tracked import TrackedState
-from hpctrain.run.script_loop import ScriptLoop
 from hpctrain.run.service import Service
 from hpctrain.run.session import Session
 from hpctrain.run.start import choose_services
@@ -56,6 +52,9 @@ from hpctrain.version import __version__
 if TYPE_CHECKING:
     import torch
 
+    from hpctrain.run.script_loop import ScriptLoop
+    from hpctrain.run.script_run import ScriptRun
+
 log = logging.getLogger("hpctrain")
 
 
@@ -72,8 +71,12 @@ class RunLifecycle(RunState):
         self.reports = RunReports(self, self._transaction)
         self.step_end = StepEnd(self, self.reports, self._transaction)
         self._is_script = True
-        self._loop: ScriptLoop | None = None
+        self._script: ScriptRun | None = None
         self._until_the_end = ExitStack()
+
+    @property
+    def _loop(self) -> ScriptLoop | None:
+        return self._script.loop if self._script else None
 
     def __enter__(self) -> Self:
         try:
@@ -134,7 +137,7 @@ class RunLifecycle(RunState):
 
     def _close(self, error: BaseException | None) -> None:
         with self._until_the_end:
-            self._loop = None
+            self._script = None
             if error is not None and self._is_script:
                 self.reports.fail(error)
                 if hasattr(self, "session"):
@@ -219,30 +222,17 @@ class RunLifecycle(RunState):
         return self.saver.find(start, on_disk, memory)
 
     def _begin_script(self) -> None:
-        # A resumed run keeps its step and its seed.
-        if self.checkpoint:
-            self.num_steps = self.checkpoint.step
-            seed, run = self.checkpoint.state.get("seed", self.seed), self.settings.run
-            if "seed" in run.model_fields_set and seed != run.seed:
-                raise SettingsError(
-                    f"the run was begun with seed {seed}, and cannot be continued with seed {run.seed}: restore it, or "
-                    "start again in another directory"
-                )
-            self.settings = replace(self.settings, run=run.model_copy(update={"seed": seed}))
-        if self.settings.checkpoint.keep_best:
-            self.step_end.watch_best(BestCheckpoint(self.settings.checkpoint, self.run_dir, self.world.comm))
+        from hpctrain.run.script_run import ScriptRun
 
-        # Follow the script's loops.
-        self._loop = ScriptLoop(self, self.reports, self.step_end)
-        self.at_end(self._loop.served.close)
-        self._add_services(choose_services.services_of_script(self._loop))
+        script = self._script = ScriptRun(self, self.reports, self.step_end)
+        self.at_end(script.loop.served.close)
+        self._add_services(choose_services.services_of_script(script.loop))
 
         # Choose the device, and seed its generators.
         if "torch" in sys.modules:
             _ = self.device  # before the script allocates on a GPU
-        self._place = ReplicaPlace(self.world, self._loop.models.synchronizers)
-        self.tracked.generators = self._loop.draws = ScriptDraws(self, self._place)
-        self.at_end(self._loop.draws.close)
+        script.seed_generators()
+        self.at_end(script.loop.draws.close)
         self.reports.describe(script_record(self.settings.tables(), sys.argv))
 
     # For the opening, and for the loop that drives the run

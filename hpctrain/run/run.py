@@ -1,6 +1,7 @@
 """`Run`: gives a training loop its run directory, reports, checkpoints and stop requests.
 
-This file has the methods for scripts and callbacks. `lifecycle.py` opens and closes the run.
+This file has the methods for scripts and callbacks. `lifecycle.py` opens and closes the run, and `script_run.py` has
+what jobs do not use.
 """
 
 from __future__ import annotations
@@ -17,21 +18,19 @@ from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job.describe import written
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.launch.world import World
-from hpctrain.parallel.checks.check_interval import is_check_due
 from hpctrain.parallel.checks.counted_samples import do_samples_count
 from hpctrain.run.lifecycle import RunLifecycle
-from hpctrain.run.loader import RunLoader
-from hpctrain.run.loading.batch_source import LoadedBatch
-from hpctrain.run.loading.source_choice import batch_source
 from hpctrain.run.metric_objects import MetricObjects
 from hpctrain.run.reports import RunReports
-from hpctrain.run.script_loop import ScriptLoop
 from hpctrain.run.step_end import StepEnd
 from hpctrain.run.votes import MOST_VALUES
 from hpctrain.run_dir.run_dir import RunDir
 
 if TYPE_CHECKING:
     import torch
+
+    from hpctrain.run.loader import RunLoader
+    from hpctrain.run.script_run import ScriptRun
 
 _RECORDED = ("step", "epoch")  # in every line anyway
 _RESERVED = ("seconds", "samples_per_second", "bytes_sent")
@@ -79,9 +78,6 @@ class Run(RunLifecycle):
         if dir is not None:
             named += [f"run.dir={written(fspath(dir))}", "run.resume=auto"]
         super().__init__([*named, *settings])
-        self._divisors: Any = 0.0  # the sum of those of `mean`: NaN after invalid weights on a GPU
-        self._num_losses = 0  # calls of `mean`
-        self._gathered: LoadedBatch | None = None  # the batch of the last `gather`
         self.metric_objects = MetricObjects(self, self._counts_for_metric, self._compare_later)
 
     @classmethod
@@ -140,41 +136,22 @@ class Run(RunLifecycle):
         shuffled by default. `divided`: an IterableDataset gives each replica other samples, see `stream_part`.
         `sampler` and `batch_sampler` are those of one process, and `cost` balances the ranks: see docs/samplers.md.
         """
-        loop = self._script_loop("loader")
+        script = self._of_script("loader")
         self.metric_objects.watch()
-        loop.draws.compare_seeds()
-
-        # All ranks must describe the same batches.
-        common: dict[str, Any] = {"seed": self.seed, "world": self.world, "note": loop.note_once, "divided": divided}
-        common.update(sampler=sampler, batch_sampler=batch_sampler, cost=cost, is_private=bool(loop.private))
-        source = batch_source(
-            dataset, batch_size, shuffle=shuffle, drop_last=drop_last, collate=collate_fn, **common, **options
-        )
-        if lengths := {*self.world.comm.gather_objects(source.description)} - {source.description}:
-            raise SettingsError(
-                f"the loader has {source.description} here, and {lengths.pop()} on another rank: give all ranks the "
-                "whole data set, and the size of the global batch"
-            )
-
-        # Tell the loop, which saves the position in it.
-        if loop.private:
-            source = loop.private.source(source, dataset)
-        if all(source.description != known.description for known, _, _ in loop.sources):
-            loop.sources.append((source, dataset, batch_size or 0))
-        loop.add_source(source)
-        return RunLoader(loop, source, dataset, batch_size)
+        options.update(shuffle=shuffle, sampler=sampler, batch_sampler=batch_sampler, cost=cost)
+        return script.loader(dataset, batch_size, collate=collate_fn, drop_last=drop_last, divided=divided, **options)
 
     # Loops
 
     def epochs(self, number: int) -> Iterator[int]:
         """Like `range(number)`, from the epoch of the checkpoint on. It ends early at the step limit, or by `stop`."""
-        loop = self._script_loop("epochs")
+        loop = self._of_script("epochs").loop
         self.metric_objects.watch()
         return loop.draws.in_loop(f"epochs {loop.position.phase}", loop.epochs(number), loop.arrival)
 
     def steps(self, number: int) -> Iterator[int]:
         """Like `epochs`, for a loop that makes one step in each round: from `num_steps` to `number`."""
-        loop = self._script_loop("steps")
+        loop = self._of_script("steps").loop
         self.metric_objects.watch()
         return loop.draws.in_loop(f"steps {number}", loop.steps(number), loop.arrival)
 
@@ -186,27 +163,11 @@ class Run(RunLifecycle):
         With `weights`, such as the number of real tokens of each sample, it is the sum of all values divided by the sum
         of all weights; 0 if that is 0. `loader`: that of the values, if the loop has batches of several.
         """
-        from hpctrain.run.torch_mean import global_mean
-
-        mean, divisor = global_mean(self.world, values, weights, is_filler=self._is_filler("mean", values, loader))
-        self._check_losses(values)
-        if weights is not None:
-            self._divisors = self._divisors + divisor
-        if self._loop and self._loop.private and mean.requires_grad:
-            return self._loop.private.mean(mean, values, has_weights=weights is not None)
-        return mean
-
-    def _check_losses(self, values: Any) -> None:
-        self._num_losses += 1
-        if is_check_due(self._num_losses) and (synchronizer := self._place.synchronizer):
-            synchronizer.division.check_losses(values if getattr(values, "requires_grad", False) else ())
+        return self._of_script("mean").mean(values, weights, loader)
 
     def sum(self, values: Any, *, loader: RunLoader | None = None) -> torch.Tensor:
         """The sum of `values`, (samples, ...), over the samples of the global batch: in 64 bits, without a gradient."""
-        from hpctrain.run.torch_mean import global_sum
-
-        is_filler = self._is_filler("sum", values, loader)
-        return global_sum(self.world, values, self._script_loop("sum").models.num_copies, is_filler=is_filler)
+        return self._of_script("sum").sum(values, loader)
 
     def gather(self, values: Any, *, loader: RunLoader | None = None) -> torch.Tensor:
         """The `values`, (samples, ...), of the global batch on every rank: in its order, and without fillers.
@@ -215,41 +176,14 @@ class Run(RunLifecycle):
         must then call its `backward()`. Without a loader, replicas are taken to have the rows `number::count`. Raises
         ModelError if ranks differ in more than the number of samples, and with DP-SGD.
         """
-        from hpctrain.run.torch_gather import global_values
-
-        loop = self._script_loop("gather")
-        if loop.private:
-            raise ModelError(
-                "with privacy, the loss of a sample must not depend on other samples, so run.gather() is refused: use "
-                "run.mean() or run.sum()"
-            )
-        if do_samples_count() is not None:
-            raise ModelError(
-                "run.gather() needs the whole batch on all ranks, but forward_backward() computes parts of it: gather "
-                "the outputs of model(inputs) on a mesh without pipeline and domain, or those of hpctrain.predict()"
-            )
-        if self._place.replica.count > 1:
-            loop.served.check_order_is_known(None if loader is None else loader.feed)
-        self._gathered = loop.batch_of(values, loader)
-        return global_values(self.world, values, self._gathered, self._place, loop.note_once)
-
-    def _is_filler(self, caller: str, values: Any, loader: RunLoader | None) -> bool:
-        batch = self._script_loop(caller).batch_of(values, loader)
-        return batch is not None and not batch.num_samples
+        return self._of_script("gather").gather(values, loader)
 
     def _counts_for_metric(self, arguments: Sequence[Any]) -> bool | None:
         """See `MetricObjects`."""
         in_pass = do_samples_count()
-        if in_pass is not None or self._loop is None:
+        if in_pass is not None or self._script is None:
             return in_pass
-        values = next((argument for argument in arguments if getattr(argument, "ndim", 0)), None)
-        batch = self._loop.batch_of(values, None)
-        if batch is None:
-            return None
-        # With one sample, a part and the gathered batch look alike. Counting it on one rank is right for both.
-        if batch is self._gathered and values is not None and len(values) == batch.global_size > 1:
-            return self.world.rank == 0
-        return batch.num_samples > 0 and self._place.is_first
+        return self._script.counts_for_metric(arguments)
 
     def _compare_later(self, metric: str, total: float) -> None:
         if self._loop:
@@ -265,7 +199,7 @@ class Run(RunLifecycle):
         """
         if len(values) > MOST_VALUES:
             raise ModelError(f"run.step() got {len(values)} values, and takes {MOST_VALUES}: pass others to run.log()")
-        loop = self._script_loop("step")
+        loop = self._of_script("step").loop
         if not self.num_steps:
             loop.draws.before_first_step(has_pass=bool(loop.passes.open_passes))
         loop.step(self._read("run.step()", values))
@@ -274,7 +208,7 @@ class Run(RunLifecycle):
         """With one wait for a GPU. Raises ModelError."""
         scalars = _as_scalars(caller, values)
         self.timer.learning_rate, *numbers = read_scalars([self.timer.learning_rate, *scalars.values()])
-        if any(map(isnan, numbers)) and isnan(self._divisors):
+        if any(map(isnan, numbers)) and self._script and isnan(self._script.divisors):
             raise ModelError(
                 "run.mean() got weights that are negative or not finite: pass finite weights of at least 0"
             )
@@ -304,11 +238,11 @@ class Run(RunLifecycle):
         """Ask to end training as completed, e.g. for early stopping: at the end of the next step, or of this epoch."""
         self.wants_end = True
 
-    def _script_loop(self, caller: str) -> ScriptLoop:
-        if self._loop is None:
+    def _of_script(self, caller: str) -> ScriptRun:
+        if self._script is None:
             where = "inside `with hpctrain.Run(...) as run:`" if self._is_script else "in a script, not in a job"
             raise SettingsError(f"run.{caller}() only works {where}")
-        return self._loop
+        return self._script
 
     # Deprecated
 

@@ -1,0 +1,134 @@
+"""`ScriptRun`: the half of `Run` that only a script's own loop uses. `Run` documents its methods."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from hpctrain.errors import ModelError, SettingsError
+from hpctrain.parallel.checks.check_interval import is_check_due
+from hpctrain.parallel.checks.counted_samples import do_samples_count
+from hpctrain.run.draws.script_draws import ScriptDraws
+from hpctrain.run.loader import RunLoader
+from hpctrain.run.loading.batch_source import LoadedBatch
+from hpctrain.run.loading.source_choice import batch_source
+from hpctrain.run.replica_place import ReplicaPlace
+from hpctrain.run.reports import RunReports
+from hpctrain.run.run_state import RunState
+from hpctrain.run.saving.keep_best import BestCheckpoint
+from hpctrain.run.script_loop import ScriptLoop
+from hpctrain.run.step_end import StepEnd
+
+if TYPE_CHECKING:
+    import torch
+
+
+class ScriptRun:
+    """`divisors`: the sum of those of `mean`; NaN after invalid weights on a GPU."""
+
+    def __init__(self, run: RunState, reports: RunReports, step_end: StepEnd) -> None:
+        # A resumed run keeps its step and its seed.
+        if run.checkpoint:
+            run.num_steps = run.checkpoint.step
+            seed, asked = run.checkpoint.state.get("seed", run.seed), run.settings.run
+            if "seed" in asked.model_fields_set and seed != asked.seed:
+                raise SettingsError(
+                    f"the run was begun with seed {seed}, and cannot be continued with seed {asked.seed}: restore it, or "
+                    "start again in another directory"
+                )
+            run.settings = replace(run.settings, run=asked.model_copy(update={"seed": seed}))
+        if run.settings.checkpoint.keep_best:
+            step_end.watch_best(BestCheckpoint(run.settings.checkpoint, run.run_dir, run.world.comm))
+
+        self._run = run
+        self.loop = ScriptLoop(run, reports, step_end)
+        self._place = ReplicaPlace(run.world, self.loop.models.synchronizers)
+        self.divisors: Any = 0.0
+        self._num_losses = 0  # calls of `mean`
+        self._gathered: LoadedBatch | None = None  # the batch of the last `gather`
+
+    def seed_generators(self) -> None:
+        """Call it once the run has chosen its device."""
+        self._run.tracked.generators = self.loop.draws = ScriptDraws(self._run, self._place)
+
+    def loader(self, dataset: Any, batch_size: int | None, **options: Any) -> RunLoader:
+        """`options`: those of `batch_source` that the script gives."""
+        loop, run = self.loop, self._run
+        loop.draws.compare_seeds()
+
+        # All ranks must describe the same batches.
+        of_run: dict[str, Any] = {"seed": run.seed, "world": run.world, "note": loop.note_once}
+        source = batch_source(dataset, batch_size, is_private=bool(loop.private), **of_run, **options)
+        if lengths := {*self._run.world.comm.gather_objects(source.description)} - {source.description}:
+            raise SettingsError(
+                f"the loader has {source.description} here, and {lengths.pop()} on another rank: give all ranks the "
+                "whole data set, and the size of the global batch"
+            )
+
+        # Tell the loop, which saves the position in it.
+        if loop.private:
+            source = loop.private.source(source, dataset)
+        if all(source.description != known.description for known, _, _ in loop.sources):
+            loop.sources.append((source, dataset, batch_size or 0))
+        loop.add_source(source)
+        return RunLoader(loop, source, dataset, batch_size)
+
+    def mean(self, values: Any, weights: Any, loader: RunLoader | None) -> torch.Tensor:
+        """See `Run.mean`."""
+        from hpctrain.run.torch_mean import global_mean
+
+        mean, divisor = global_mean(self._run.world, values, weights, is_filler=self._is_filler(values, loader))
+        self._check_losses(values)
+        if weights is not None:
+            self.divisors = self.divisors + divisor
+        if self.loop.private and mean.requires_grad:
+            return self.loop.private.mean(mean, values, has_weights=weights is not None)
+        return mean
+
+    def _check_losses(self, values: Any) -> None:
+        self._num_losses += 1
+        if is_check_due(self._num_losses) and (synchronizer := self._place.synchronizer):
+            synchronizer.division.check_losses(values if getattr(values, "requires_grad", False) else ())
+
+    def sum(self, values: Any, loader: RunLoader | None) -> torch.Tensor:
+        """See `Run.sum`."""
+        from hpctrain.run.torch_mean import global_sum
+
+        is_filler = self._is_filler(values, loader)
+        return global_sum(self._run.world, values, self.loop.models.num_copies, is_filler=is_filler)
+
+    def gather(self, values: Any, loader: RunLoader | None) -> torch.Tensor:
+        """See `Run.gather`."""
+        from hpctrain.run.torch_gather import global_values
+
+        loop = self.loop
+        if loop.private:
+            raise ModelError(
+                "with privacy, the loss of a sample must not depend on other samples, so run.gather() is refused: use "
+                "run.mean() or run.sum()"
+            )
+        if do_samples_count() is not None:
+            raise ModelError(
+                "run.gather() needs the whole batch on all ranks, but forward_backward() computes parts of it: gather "
+                "the outputs of model(inputs) on a mesh without pipeline and domain, or those of hpctrain.predict()"
+            )
+        if self._place.replica.count > 1:
+            loop.served.check_order_is_known(None if loader is None else loader.feed)
+        self._gathered = loop.batch_of(values, loader)
+        return global_values(self._run.world, values, self._gathered, self._place, loop.note_once)
+
+    def _is_filler(self, values: Any, loader: RunLoader | None) -> bool:
+        batch = self.loop.batch_of(values, loader)
+        return batch is not None and not batch.num_samples
+
+    def counts_for_metric(self, arguments: Sequence[Any]) -> bool | None:
+        """See `MetricObjects`."""
+        values = next((argument for argument in arguments if getattr(argument, "ndim", 0)), None)
+        batch = self.loop.batch_of(values, None)
+        if batch is None:
+            return None
+        # With one sample, a part and the gathered batch look alike. Counting it on one rank is right for both.
+        if batch is self._gathered and values is not None and len(values) == batch.global_size > 1:
+            return self._run.world.rank == 0
+        return batch.num_samples > 0 and self._place.is_first
