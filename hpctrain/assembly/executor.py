@@ -47,6 +47,9 @@ class Chunks(Protocol):
     metrics: Sequence[str]
     """Names of the sums that `loss` returns, "loss" first."""
 
+    joins_samples: bool
+    """Whether activations have one row, with all samples end to end."""
+
     def forward(self, batch: Batch, chunk: int = 0, inputs: Any = None) -> Pass:
         """Compute the outputs of a chunk for a micro-batch with at least one sample.
 
@@ -114,7 +117,7 @@ class Executor:
         self._model = model
         self._batches = batches
         self._lengths = [len(batch) for batch in batches]
-        if getattr(model, "joins_samples", False):  # its activations have one row, with all samples end to end
+        if model.joins_samples:
             self._lengths = [min(length, 1) for length in self._lengths]
         self._last = plan.placement.num_chunks - 1
         self._scale = scale

@@ -97,6 +97,8 @@ class TorchChunks:
         loss_fn: is called with the outputs of the last chunk, and the targets of the same samples.
     """
 
+    joins_samples = False
+
     def __init__(
         self,
         model: torch.nn.Module,

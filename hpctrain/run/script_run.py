@@ -34,8 +34,8 @@ class ScriptRun:
             seed, asked = run.checkpoint.state.get("seed", run.seed), run.settings.run
             if "seed" in asked.model_fields_set and seed != asked.seed:
                 raise SettingsError(
-                    f"the run was begun with seed {seed}, and cannot be continued with seed {asked.seed}: restore it, or "
-                    "start again in another directory"
+                    f"the run was begun with seed {seed}, and cannot be continued with seed {asked.seed}: restore it, "
+                    "or start again in another directory"
                 )
             run.settings = replace(run.settings, run=asked.model_copy(update={"seed": seed}))
         if run.settings.checkpoint.keep_best:

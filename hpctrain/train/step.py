@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import closing, nullcontext
+from contextlib import closing
 from itertools import count, groupby, takewhile
 from operator import attrgetter
 from typing import Any
@@ -98,7 +98,7 @@ def compute_outputs(engine: Engine, plan: Plan, batch: Batch) -> list[SampleOutp
 
     All ranks of a replica; if `plan.passes_are_collective`, all ranks equally often, if need be with an empty batch.
     """
-    with getattr(engine, "predicting", nullcontext)():
+    with engine.predicting():
         return evaluation_outputs(engine, plan, batch)
 
 

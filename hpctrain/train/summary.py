@@ -24,7 +24,7 @@ def run_info(trainer: Trainer, notes: tuple[str, ...]) -> RunInfo:
         device=trainer.engine.device,
         model=f"{trainer.model_name}, {num_weights:,} weights, {trainer.numbers}",
         num_weights=num_weights,
-        levers=getattr(trainer.engine, "levers", ""),
+        levers=trainer.engine.levers,
         data=trainer.data.summary,
         batch_size=trainer.batch_size,
         epochs=-(-trainer.total_steps // trainer.train_loader.batches_per_epoch),

@@ -143,10 +143,10 @@ class Trainer:
         self._keeps_samples = False
         self._note_once = cache(run.note)
         has_stages = self.plan.axes["pipeline"].size > 1
-        self._unsaved = UnsavedState(run, [getattr(self.engine, "task", None), *self.callbacks], has_stages=has_stages)
+        self._unsaved = UnsavedState(run, [self.engine.task, *self.callbacks], has_stages=has_stages)
 
         # For evaluations.
-        names, terms = self._metric_names(), getattr(self.engine, "terms", ())
+        names, terms = self._metric_names(), self.engine.terms
         self.monitor = MetricMonitor(run, self.training, self.schedule, names, terms, self.data.test_fingerprint)
         self._modes = OptimizerModes(self.synchronizer.optimizers)
         self._evaluated_step = -1
@@ -319,7 +319,7 @@ class Trainer:
 
         # Compute the batch and update the weights. The votes travel with the loss.
         votes = self.stops.votes()
-        if (class_weights := getattr(self.engine, "class_weights", None)) and not run.privacy:
+        if (class_weights := self.engine.class_weights) and not run.privacy:
             with self.timer.section("compute"):
                 class_weights.begin_step(batch.targets, self.plan.world if mode.together else None)
         self._modes.switch(trains=True)

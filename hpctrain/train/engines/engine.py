@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 from hpctrain.assembly.executor import Chunks
@@ -13,7 +13,27 @@ from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.train.outputs import SampleOutputs
 
 
-class Engine(Chunks, Protocol):
+class EngineDefaults(Protocol):
+    """The part of `Engine` that only some engines override.
+
+    Attributes:
+        task: the `Task` whose model this is; None for a built-in model.
+        terms: the names of the terms of its loss.
+        levers: for the header.
+        class_weights: see `Loss`.
+    """
+
+    task: Any = None
+    terms: Sequence[str] = ()
+    levers: str = ""
+    class_weights: Any = None
+
+    def predicting(self) -> AbstractContextManager[None]:
+        """Context in which the outputs of a pass are predictions, also if those of an evaluation are losses."""
+        return nullcontext()
+
+
+class Engine(Chunks, EngineDefaults, Protocol):
     """What a job needs besides the passes of `Chunks`: the model, its optimizer and their device.
 
     If the engine holds only some chunks, `model` has only their blocks, with their names in the whole model.

@@ -19,6 +19,7 @@ from hpctrain.nn.loss import Loss
 from hpctrain.nn.module import Module
 from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.train.engines.build_loss import reported
+from hpctrain.train.engines.engine import EngineDefaults
 from hpctrain.train.outputs import SampleOutputs, join_outputs
 
 
@@ -43,8 +44,10 @@ class NnPass:
     kept: Any = None
 
 
-class NnEngine:
+class NnEngine(EngineDefaults):
     """Implements `TimedEngine` with `hpctrain.nn` and `hpctrain.optim`; `xp` is their library."""
+
+    joins_samples = False
 
     def __init__(
         self,

@@ -24,11 +24,12 @@ from hpctrain.torch_support.torch_autograd import clear_gradients
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot
 from hpctrain.train.engines.build_loss import reported
+from hpctrain.train.engines.engine import EngineDefaults
 from hpctrain.train.engines.torch_batch_buffers import input_tensor
 from hpctrain.train.outputs import SampleOutputs, join_outputs
 
 
-class TorchEngine(TorchChunks):
+class TorchEngine(TorchChunks, EngineDefaults):
     """Implements `TimedEngine`. Batches are copied to the device of the model."""
 
     def __init__(

@@ -95,7 +95,7 @@ def _candidate(option: StrategyOption, run: Run, task: JobTask, data: Any) -> It
             )
         except InputError as error:
             raise NoTrial(str(error)) from None
-        if class_weights := getattr(part.engine, "class_weights", None):
+        if class_weights := part.engine.class_weights:
             class_weights.begin_step(batch.targets, run.world)
         timer = StepTimer(run.world.traffic)
         try:

@@ -38,6 +38,7 @@ from hpctrain.torch_support.torch_dtypes import dtype_for
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot
+from hpctrain.train.engines.engine import EngineDefaults
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.scores.output_format import OutputFormat
 from hpctrain.train.scores.torch_task_scores import format_of_task, metrics_of_task
@@ -75,9 +76,10 @@ class TaskModel:
     frozen_base: dict[str, Any] | None = None
 
 
-class TaskEngine(LoopChunks):
+class TaskEngine(LoopChunks, EngineDefaults):
     """Implements `Engine`."""
 
+    task: Task
     _stage_draws = DrawsByLayer
 
     def __init__(self, task: Task, model: TaskModel, *, seed: int, has_own_schedule: bool = False) -> None:
@@ -98,7 +100,7 @@ class TaskEngine(LoopChunks):
         self.levers = model.levers
         self.joins_samples = bool(model.levers) and not kind_of(task).pads
         self._current = SeededDraws(0, 0)
-        self._task, self._synchronizer, self._terms = task, synchronizer, terms
+        self.task, self._synchronizer, self._terms = task, synchronizer, terms
         self._seed, self.prepare, self._has_own_schedule = seed, model.prepare, has_own_schedule
         self.terms = terms.terms  # of the loss: less is better
         self._factors = [1.0] * len(terms.terms)
@@ -117,22 +119,17 @@ class TaskEngine(LoopChunks):
         return KeyedByLayer(self._stage.chunks, self._torch_device, self._stage_draws) if self._stage else None
 
     @property
-    def task(self) -> Task:
-        """The task whose model this is."""
-        return self._task
-
-    @property
     def metric_failures(self) -> Mapping[str, str]:
         """See `LossTerms.failures`."""
         return self._terms.failures
 
     def output_format(self, *, wants_values: bool | None) -> OutputFormat:
         """See `format_of_task`."""
-        return format_of_task(self._task, self._terms.example_format, wants_values=wants_values)
+        return format_of_task(self.task, self._terms.example_format, wants_values=wants_values)
 
     def metric_objects(self) -> dict[str, MetricByRank]:
         """See `metrics_of_task`."""
-        return metrics_of_task(self._task, self._torch_device)
+        return metrics_of_task(self.task, self._torch_device)
 
     def means(self, sums: MetricSums) -> dict[str, float]:
         """Each with its weights."""
@@ -154,9 +151,9 @@ class TaskEngine(LoopChunks):
             kinds = {_kind(part.inputs) for part in self._prepared.values()}
             plan.stage_messages.begin(None if len(kinds) > 1 or self.joins_samples else max(kinds, default=0))
         with (
-            attention_backends(self._task),
+            attention_backends(self.task),
             synchronizer.batch(steps_next=True) if trains else nullcontext(),
-            stage.batch(self.module, plan, self._task.loss) if stage else nullcontext(),
+            stage.batch(self.module, plan, self.task.loss) if stage else nullcontext(),
         ):
             yield
         # Between batches all ranks draw alike, so that a hook makes the same choice on each.
@@ -182,7 +179,7 @@ class TaskEngine(LoopChunks):
         if self._inputs_may_draw or self._stage:
             self._seed_generators(batch, 0)
         data = self.prepare(batch.collated)
-        return replace(batch, inputs=data if self._has_step else self._task.inputs(data), collated=data)
+        return replace(batch, inputs=data if self._has_step else self.task.inputs(data), collated=data)
 
     def _seed_generators(self, batch: Batch, purpose: int) -> int:
         """The same on all ranks of a replica, and in a continued run."""
@@ -272,9 +269,9 @@ class TaskEngine(LoopChunks):
     def predicting(self) -> Iterator[None]:
         """Context in which the outputs of a task that calls the model itself are those of `Task.prediction_step`."""
         before = self._has_step, self._chunks
-        if self._has_step or overrides(self._task, "prediction_step"):
+        if self._has_step or overrides(self.task, "prediction_step"):
             self._has_step = True
-            self._chunks = {0: partial(torch.no_grad()(self._task.prediction_step), self.module)}
+            self._chunks = {0: partial(torch.no_grad()(self.task.prediction_step), self.module)}
         try:
             yield
         finally:
