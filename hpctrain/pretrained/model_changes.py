@@ -55,7 +55,7 @@ def changes_since(saved: Mapping[str, Any], present: Mapping[str, Any]) -> list[
             f"the loaded weights were trained with model.added_tokens={json.dumps(tokens):.400}: list these first, or "
             "export that run with --format pretrained and give the folder as model.pretrained"
         )
-    notes = []
+    notes: list[str] = []
     if before["lora_alpha"] and present["lora_alpha"] not in (None, before["lora_alpha"]):
         notes.append(
             warning(

@@ -117,7 +117,7 @@ class DeviceBuffers(Buffers):
             operations.broadcast(transport, flat, 0).run()
         else:
             self._group.broadcast(flat)
-        first = flat.split([*map(len, own)])
+        first = torch.split(flat, [*map(len, own)])
         for tensor, values in zip(widest_first, first, strict=True):
             tensor.data.copy_(values.view(tensor.dtype).view(tensor.shape))
 
