@@ -7,18 +7,13 @@ import inspect
 from collections.abc import Iterator
 from functools import cache
 from itertools import pairwise
-from types import CodeType, FunctionType
+from types import FunctionType
 from typing import Any
 
 from hpctrain.base.own_modules import LIBRARIES
-from hpctrain.base.own_modules import is_of_script as is_of_script
+from hpctrain.base.user_objects import package_of_class
 
 _LAYERS = ("torch.nn.modules.", "transformers.models.")  # whose attributes a callback may change, such as a dropout
-
-
-def package_of_class(kind: type) -> str:
-    """Return the first part of the name of its module."""
-    return str(kind.__module__).partition(".")[0]
 
 
 def is_of_library(kind: type) -> bool:
@@ -52,13 +47,3 @@ def functions_of(kind: type) -> Iterator[FunctionType]:
             function = part.__func__ if type(part) in (classmethod, staticmethod) else part
             if type(function) is FunctionType and type(function := inspect.unwrap(function)) is FunctionType:
                 yield function
-
-
-@cache
-def global_names(code: CodeType) -> tuple[str, ...]:
-    """Return the global variables that this code uses, with its inner functions."""
-    names = [step.argval for step in dis.get_instructions(code) if step.opname in ("LOAD_GLOBAL", "STORE_GLOBAL")]
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            names += global_names(constant)
-    return tuple(dict.fromkeys(names))

@@ -10,12 +10,13 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, Dataset
 
-from hpctrain.adopt.code_origin import is_of_library, is_of_script
+from hpctrain.adopt.code_origin import is_of_library
 from hpctrain.adopt.library_names import OF_ONE_PROCESS
 from hpctrain.adopt.torch_fingerprint import MAPPINGS, Budget, Changes, Fingerprint, Mark, changes_between, differs
 from hpctrain.adopt.torch_slot_values import mark_of, state_of, without_large_constants
 from hpctrain.adopt.torch_slots import SlotSearch, StateSlot
 from hpctrain.arrays.nest import arrays_in
+from hpctrain.base.own_modules import is_of_script
 from hpctrain.run.comparing.signal_flags import names_in_signal_handlers
 
 MOST_ARRAYS = 10_000  # of one slot: each becomes an array of the checkpoint

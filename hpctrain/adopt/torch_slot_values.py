@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpctrain.adopt.code_origin import functions_of, package_of_class
+from hpctrain.adopt.code_origin import functions_of
 from hpctrain.adopt.torch_fingerprint import (
     MAPPINGS,
     SEQUENCES,
@@ -27,6 +27,7 @@ from hpctrain.adopt.torch_fingerprint import (
     is_named_tuple,
 )
 from hpctrain.adopt.torch_slots import Holder, StateSlot
+from hpctrain.base.user_objects import package_of_class
 from hpctrain.run.saving.stateful import stateful
 
 _CLOCKS = {"time": time.time, "monotonic": time.monotonic}

@@ -13,21 +13,23 @@ import io
 import random
 from argparse import Namespace
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, is_dataclass, replace
 from enum import Enum
 from functools import partial
 from heapq import heappop, heappush
-from types import FunctionType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
+from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Literal
 
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
-from hpctrain.adopt import code_origin as origin
+from hpctrain.adopt.code_origin import functions_of, is_of_library, names_of_library
 from hpctrain.adopt.torch_fingerprint import MAPPINGS, SEQUENCES, Budget, Fingerprint, is_plain_key, is_weight
+from hpctrain.base.own_modules import is_of_script
+from hpctrain.base.user_objects import attributes_of, global_names, package_of_class
 from hpctrain.run.loading.torch_sampler_state import GENERATORS
 
 _MOST_DEPTH = 24
@@ -187,7 +189,7 @@ class SlotSearch:
 
     def _enter(self, path: str, thing: Any, parent: Holder) -> None:
         kind = type(thing)
-        is_closed = origin.is_of_library(kind) or issubclass(kind, DataLoader)
+        is_closed = is_of_library(kind) or issubclass(kind, DataLoader)
         if issubclass(kind, torch.nn.Module) or (id(thing) in self._roots and is_dataclass(kind)):  # as Trainer's state
             is_closed = False
         if kind in MAPPINGS or kind in SEQUENCES or (issubclass(kind, dict) and id(thing) in self._roots):
@@ -204,7 +206,7 @@ class SlotSearch:
             self._enter_object(path, thing, parent)
             if issubclass(kind, dict):  # such as a configuration whose keys are attributes too
                 self._enter_container(f"{path}.entries", thing, parent)
-        elif issubclass(kind, Dataset) and origin.package_of_class(kind) == "torch":  # such as a Subset
+        elif issubclass(kind, Dataset) and package_of_class(kind) == "torch":  # such as a Subset
             parts = [getattr(thing, "dataset", None), *getattr(thing, "datasets", ())]
             self._enter_container(path, tuple(parts), parent)
 
@@ -233,8 +235,8 @@ class SlotSearch:
         is_followed = (
             id(thing) in self._roots
             or issubclass(kind, torch.nn.Module | Namespace | SimpleNamespace)
-            or origin.is_of_script(str(kind.__module__))
-            or origin.package_of_class(kind) == origin.package_of_class(type(parent.thing))
+            or is_of_script(str(kind.__module__))
+            or package_of_class(kind) == package_of_class(type(parent.thing))
         )
         data = parent.data
         if issubclass(kind, torch.nn.Module):
@@ -243,14 +245,15 @@ class SlotSearch:
             data = "stream"
         elif issubclass(kind, Dataset) or (hasattr(kind, "__getitem__") and hasattr(kind, "__len__")):
             data = data or "data set"
-        attributes, put = _attributes_of(thing)
+        attributes = attributes_of(thing)
+        put = partial(object.__setattr__, thing)  # past the object's own method
         if not (issubclass(kind, torch.nn.Module) or self._admits(path, len(attributes))):
             return
         depth, width = parent.depth + 1, parent.width
         holder = Holder(path, path, thing, put, True, is_foreign=not is_followed, data=data, depth=depth, width=width)
         if parent.has_own_state or (id(thing) in self._roots and _has_own_state(kind)):
             holder = replace(holder, has_own_state=True)
-        left_out = origin.names_of_library(kind)
+        left_out = names_of_library(kind)
         if kind.__name__ == "FullyShardedDataParallel":  # functions outside of the class set its attributes
             left_out |= {*attributes}
         if issubclass(kind, torch.nn.Module):
@@ -281,23 +284,23 @@ class SlotSearch:
 
     def _enter_class(self, kind: type, parent: Holder) -> None:
         name = kind.__qualname__
-        if not origin.is_of_script(str(kind.__module__)) or issubclass(kind, Enum) or kind in self._classes:
+        if not is_of_script(str(kind.__module__)) or issubclass(kind, Enum) or kind in self._classes:
             return
         self._classes.add(kind)
         variables = {key: value for key, value in vars(kind).items() if not key.startswith("__")}
         variables = {key: value for key, value in variables.items() if not hasattr(type(value), "__get__")}
         holder = Holder(name, name, kind, partial(setattr, kind), is_namespace=True, depth=parent.depth + 1)
         self._enter_names(holder, variables)
-        for function in origin.functions_of(kind):
+        for function in functions_of(kind):
             self._enter_function(function, parent)
 
     def _enter_function(self, function: FunctionType, parent: Holder) -> None:
         namespace = function.__globals__
         module = str(namespace.get("__name__"))
-        if not origin.is_of_script(module):
+        if not is_of_script(module):
             return
         holder = Holder(module, module, None, namespace.__setitem__, True, is_namespace=True, depth=parent.depth + 1)
-        names = origin.global_names(function.__code__)
+        names = global_names(function.__code__)
         self._enter_names(holder, {name: namespace[name] for name in names if name in namespace})
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             owner = function.__qualname__.rpartition(".<locals>.")[0] or function.__qualname__
@@ -327,29 +330,16 @@ def _role_of(value: Any) -> Kind:
     if issubclass(kind, (torch.optim.Optimizer, LRScheduler, torch.amp.GradScaler, Enum, *GENERATORS)):
         is_global = value is torch.default_generator or kind is random.SystemRandom
         return "object" if is_global else "stateful"
-    if issubclass(kind, torch.nn.Module) or origin.is_of_script(str(kind.__module__)):
+    if issubclass(kind, torch.nn.Module) or is_of_script(str(kind.__module__)):
         return "object"
     if hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict") and not hasattr(kind, "__iter__"):
-        return "object" if origin.is_of_library(kind) else "stateful"
+        return "object" if is_of_library(kind) else "stateful"
     return "iterator" if issubclass(kind, Iterator) and not issubclass(kind, io.IOBase) else "object"
 
 
 def _has_own_state(kind: type) -> bool:
     definers = [base for base in kind.__mro__ if "load_state_dict" in vars(base)]
-    return bool(definers) and not origin.is_of_library(definers[0]) and not issubclass(kind, torch.nn.Module)
-
-
-def _attributes_of(thing: Any) -> tuple[dict[str, Any], Callable[[str, Any], None]]:
-    """Return them, and a function that sets one past the object's own `__setattr__`."""
-    attributes: dict[str, Any] = {}
-    with suppress(AttributeError, TypeError):
-        attributes.update(object.__getattribute__(thing, "__dict__"))
-    names: Collection[str] = getattr(type(thing), "__slots__", ())
-    for name in names:
-        with suppress(AttributeError):
-            if type(getattr(type(thing), name)) is MemberDescriptorType:
-                attributes[name] = object.__getattribute__(thing, name)
-    return {name: value for name, value in attributes.items() if type(name) is str}, partial(object.__setattr__, thing)
+    return bool(definers) and not is_of_library(definers[0]) and not issubclass(kind, torch.nn.Module)
 
 
 def _put_in_cell(cell: Any, _: str, value: Any) -> None:

@@ -9,9 +9,10 @@ from typing import Any
 
 import torch
 
-from hpctrain.adopt.code_origin import is_of_library, names_of_library, package_of_class
+from hpctrain.adopt.code_origin import is_of_library, names_of_library
 from hpctrain.adopt.library_names import OF_ONE_PROCESS
 from hpctrain.base.own_modules import is_of_script
+from hpctrain.base.user_objects import package_of_class
 from hpctrain.run.comparing.fingerprints import weights_in
 from hpctrain.run.comparing.later_reads import variable_name
 from hpctrain.run.following.script_stack import variables_of

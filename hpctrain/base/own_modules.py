@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import sys
+import sysconfig
 from functools import cache
-from pathlib import Path
 
 LIBRARIES = {
     *("torch", "transformers", "tokenizers", "accelerate", "datasets", "hpctrain"),
     *("lightning", "pytorch_lightning", "lightning_fabric"),
 }
+_STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 
 
 @cache
@@ -20,8 +21,14 @@ def is_of_script(module_name: str) -> bool:
         return True
     if package in sys.stdlib_module_names or package in LIBRARIES:
         return False
+    return bool(file_of(module_name)) and not is_library(module_name)
+
+
+def is_library(module_name: str) -> bool:
+    """Return whether it belongs to Python, to hpctrain or to an installed package. One without a file may not."""
     file = file_of(module_name)
-    return bool(file) and not {"site-packages", "dist-packages"} & {*Path(file).parts}
+    is_installed = "site-packages" in file or "dist-packages" in file or file.startswith(_STANDARD_LIBRARY)
+    return is_installed or module_name.partition(".")[0] in ("hpctrain", *sys.builtin_module_names)
 
 
 def file_of(module_name: str) -> str:

@@ -25,14 +25,8 @@ from zlib import crc32
 
 from hpctrain.base.formatting import listed
 from hpctrain.base.own_modules import file_of, is_of_script
-from hpctrain.run.comparing.fingerprints import (
-    Fingerprints,
-    LeftOut,
-    digest_of_batch,
-    has_state_dict,
-    is_array,
-    is_generator,
-)
+from hpctrain.base.user_objects import is_array, is_generator
+from hpctrain.run.comparing.fingerprints import Fingerprints, LeftOut, digest_of_batch, has_state_dict
 from hpctrain.run.comparing.next_steps import NextSteps
 from hpctrain.run.comparing.signal_flags import names_in_signal_handlers
 from hpctrain.run.comparing.source_names import SourceNames, key_name

@@ -9,7 +9,8 @@ import numpy as np
 
 from hpctrain.base.formatting import listed
 from hpctrain.base.own_modules import file_of
-from hpctrain.run.comparing.fingerprints import Fingerprints, attributes_of, is_array, is_generator
+from hpctrain.base.user_objects import attributes_of, is_array, is_generator
+from hpctrain.run.comparing.fingerprints import Fingerprints
 from hpctrain.run.comparing.source_names import SourceNames
 from hpctrain.run.run_state import RunState
 from hpctrain.train.task import Task

@@ -13,13 +13,12 @@ import sys
 from argparse import Namespace
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
 from enum import Enum
 from functools import cache
 from itertools import islice
 from math import prod
 from operator import length_hint
-from types import BuiltinFunctionType, CellType, FunctionType, GeneratorType, MemberDescriptorType, SimpleNamespace
+from types import BuiltinFunctionType, CellType, FunctionType, GeneratorType, SimpleNamespace
 from typing import Any
 from zlib import crc32
 
@@ -27,6 +26,7 @@ import numpy as np
 
 from hpctrain.arrays.library import on_host
 from hpctrain.base.own_modules import is_of_script
+from hpctrain.base.user_objects import attributes_of, is_array, is_generator, package_of_class
 from hpctrain.run.comparing.source_names import key_name
 from hpctrain.run.following.script_stack import variables_of
 from hpctrain.run.saving.stateful import stateful
@@ -39,7 +39,6 @@ _MOST_DEPTH = 16
 _WHOLE, _SAMPLE = 2**16, 1024  # elements of an array
 _MOST_PARTS = 32  # of a container of more than numbers
 _SCALARS = {type(None), bool, int, float, str, bytes}
-_GENERATORS = {("torch", "Generator"), ("numpy", "Generator"), ("numpy", "RandomState"), ("random", "Random")}
 _WITHOUT_STATE = (
     *("hpctrain", "tqdm", "rich", "matplotlib", "wandb", "mlflow", "tensorboard", "tensorboardX", "torch.profiler"),
     *("torch.distributions", "torch.distributed", "torch.nn.parallel", "torch._dynamo", "torch.utils.data.dataloader"),
@@ -85,14 +84,13 @@ class Fingerprints:
 
     def _by_kind(self, path: str, value: Any, *, is_foreign: bool) -> dict[str, int]:
         kind = type(value)
-        package = str(kind.__module__).partition(".")[0]
         if kind in _SCALARS or issubclass(kind, np.generic | Enum):
             if is_foreign or (kind is str and "/" in value):  # a path may name the time, or the node
                 return {}
             return {path: _digest(vars(value)["_name_"] if issubclass(kind, Enum) else value)}
         if is_array(value):
             return {path: _of_array(value)}
-        if package == "pandas" and kind.__name__ in ("DataFrame", "Series"):
+        if package_of_class(kind) == "pandas" and kind.__name__ in ("DataFrame", "Series"):
             rows = value.iloc[_places(len(value))]
             columns = [rows] if rows.ndim == 1 else [column for _, column in islice(rows.items(), 4 * _MOST_PARTS)]
             return {path: _digest([value.shape, *(_of_array(column.to_numpy()) for column in columns)])}
@@ -201,18 +199,6 @@ def weights_in(module: Any) -> Iterator[Any]:
         yield from weights_in(layer)
 
 
-def is_array(value: Any) -> bool:
-    """Return False for subclasses, which may be a mapped file, or a part that communicates when it is read."""
-    kind = type(value)
-    is_of_library = str(kind.__module__).partition(".")[0] in ("numpy", "cupy", "torch")
-    return is_of_library and kind.__name__ in ("ndarray", "Tensor", "Parameter")
-
-
-def is_generator(value: Any) -> bool:
-    """Return whether it draws random numbers."""
-    return (str(type(value).__module__).partition(".")[0], type(value).__name__) in _GENERATORS
-
-
 def is_fed_by_run(thing: Any, depth: int = 8) -> bool:
     """Return whether this iterator reads a `run.loader`, whose position the run restores in a way of its own."""
     kind = type(thing)
@@ -260,18 +246,6 @@ def _has_state(kind: type) -> bool:
     return not (
         module.startswith(tuple(f"{name}." for name in _WITHOUT_STATE)) or _OF_ONE_PROCESS.search(kind.__name__)
     )
-
-
-def attributes_of(thing: Any) -> dict[str, Any]:
-    """Return those in its `__dict__` and its slots."""
-    attributes: dict[str, Any] = {}
-    with suppress(AttributeError, TypeError):
-        attributes.update(object.__getattribute__(thing, "__dict__"))
-    for name in vars(type(thing)).get("__slots__", ()):
-        with suppress(AttributeError):
-            if type(vars(type(thing)).get(name)) is MemberDescriptorType:
-                attributes[name] = object.__getattribute__(thing, name)
-    return attributes
 
 
 @cache

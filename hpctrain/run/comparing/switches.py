@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from hpctrain.run.comparing.fingerprints import attributes_of
+from hpctrain.base.user_objects import attributes_of
 
 
 class Switches:

@@ -13,6 +13,7 @@ from zlib import crc32
 import numpy as np
 
 from hpctrain.arrays.global_generators import generators_kept
+from hpctrain.base.own_modules import is_library
 from hpctrain.data.batch import Batch
 from hpctrain.errors import HpctrainError
 from hpctrain.layout.rank_group import ALONE, RankGroup
@@ -21,7 +22,6 @@ from hpctrain.parallel.checks.counted_samples import CountedSamples
 from hpctrain.train.canary.sketch import Sketches
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.task import Task
-from hpctrain.train.tasks.user_code import is_library
 
 T = TypeVar("T")
 

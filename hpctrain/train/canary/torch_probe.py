@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch.jit import ScriptModule
 
+from hpctrain.base.own_modules import is_library
 from hpctrain.data.batch import Batch
 from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
@@ -41,7 +42,6 @@ from hpctrain.train.tasks.torch_task_engine import upcast
 from hpctrain.train.tasks.torch_task_model import seeded
 from hpctrain.train.tasks.torch_task_samples import CollatedBatch
 from hpctrain.train.tasks.torch_user_state import state_kept
-from hpctrain.train.tasks.user_code import is_library
 
 T = TypeVar("T")
 

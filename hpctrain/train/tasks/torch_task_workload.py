@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -36,6 +35,7 @@ from hpctrain.parallel.optimizers.divisions import why_not_divided
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.device import use_torch_device
+from hpctrain.run.loading.torch_sampler_state import GENERATORS
 from hpctrain.torch_support.torch_dtypes import cast_module
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_deferred_init import standing_in
@@ -67,7 +67,6 @@ if TYPE_CHECKING:
 
 _CPU = torch.device("cpu")
 _SMALL_BYTES = 2**20  # of an array of a task that may be its state, and not its data
-_COPIED = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 
 
 @contextmanager
@@ -108,7 +107,7 @@ def _trial_copy(task: Task) -> Task:
     """A task with its own counters, lists and generators, and the same data."""
     other = copy(task)
     for name, value in vars(task).items():
-        if isinstance(value, _COPIED) or (isinstance(value, np.ndarray) and value.nbytes < _SMALL_BYTES):
+        if isinstance(value, GENERATORS) or (isinstance(value, np.ndarray) and value.nbytes < _SMALL_BYTES):
             vars(other)[name] = deepcopy(value)
         elif torch.is_tensor(value) and value.nbytes < _SMALL_BYTES:
             vars(other)[name] = value.detach().clone().requires_grad_(value.requires_grad)

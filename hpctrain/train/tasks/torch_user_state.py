@@ -11,19 +11,20 @@ import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from functools import cache, partial
+from functools import partial
 from itertools import chain
 from operator import is_
-from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType, MethodWrapperType, ModuleType
+from types import BuiltinMethodType, CellType, FunctionType, MethodType, MethodWrapperType, ModuleType
 from typing import Any
 
 import numpy as np
 import torch
 
+from hpctrain.base.own_modules import is_library
+from hpctrain.base.user_objects import global_names
+from hpctrain.run.loading.torch_sampler_state import GENERATORS
 from hpctrain.run.saving.stateful import stateful
-from hpctrain.train.tasks.user_code import is_library
 
-_GENERATORS = random.Random, np.random.Generator, np.random.RandomState, torch.Generator
 _CONTAINERS = OrderedDict, dict, list, deque, set, tuple
 _WRAPPERS = MethodType, BuiltinMethodType, MethodWrapperType, partial, property, staticmethod, classmethod
 _WRAPPED = "__self__", "__func__", "func", "args", "keywords", "fget"
@@ -70,12 +71,11 @@ class _Snapshot:
         self.obstacle = ""
         self._seeds = seeds
         self._num_bytes = 0
-        self._is_library = cache(lambda name: is_library(str(name)))
 
     def add(self, value: Any) -> Iterable[Any]:
         """Note the state of one object, and return those that it refers to."""
         kind = type(value)
-        if issubclass(kind, _GENERATORS) and kind is not random.SystemRandom:
+        if issubclass(kind, GENERATORS) and kind is not random.SystemRandom:
             generator = stateful("generator", value)
             self.undo.append(partial(generator.set, generator.get()))
             if self._seeds and isinstance(value, np.random.Generator):
@@ -93,7 +93,7 @@ class _Snapshot:
         elif issubclass(kind, _WRAPPERS):
             return [getattr(value, name, None) for name in _WRAPPED]
         elif issubclass(kind, type | ModuleType):
-            if not self._is_library(value.__name__ if issubclass(kind, ModuleType) else value.__module__):
+            if not is_library(str(value.__name__ if issubclass(kind, ModuleType) else value.__module__)):
                 self.undo.append(partial(_restore_attributes, value, {**vars(value)}))
                 return [*vars(value).values(), *getattr(value, "__bases__", ())]
         elif not kind.__module__.startswith(("hpctrain.", "logging")):  # other threads use the objects of a run
@@ -118,15 +118,15 @@ class _Snapshot:
         return ""
 
     def _add_function(self, function: FunctionType) -> Iterable[Any]:
-        if self._is_library(function.__globals__.get("__name__")):
+        if is_library(str(function.__globals__.get("__name__"))):
             return [vars(function).get("__wrapped__")]  # it may be a decorator
         self.undo.append(partial(_refill, dict, function.__globals__, _content(dict, function.__globals__)))
-        used = map(function.__globals__.get, _names_in(function.__code__))
+        used = map(function.__globals__.get, global_names(function.__code__))
         return [*used, function.__closure__, function.__defaults__, function.__kwdefaults__, vars(function)]
 
     def _add_instance(self, value: Any, kind: type) -> Iterable[Any]:
         attributes = object.__getattribute__(value, "__dict__") if kind.__dictoffset__ else {}
-        has_slots = bool(getattr(kind, "__slots__", None)) and not self._is_library(kind.__module__)
+        has_slots = bool(getattr(kind, "__slots__", None)) and not is_library(kind.__module__)
         if hasattr(kind, "__next__") or has_slots or any(type(part) in _LOCKS for part in attributes.values()):
             self.obstacle = f"a {kind.__name__}"
             return ()
@@ -138,11 +138,6 @@ class _Snapshot:
             self.undo.append(partial(_refill, base, value, content))
             parts += content[: 2 * _MOST_ITEMS if issubclass(base, dict) else _MOST_ITEMS]
         return parts
-
-
-def _names_in(code: CodeType) -> list[str]:
-    inner = (_names_in(constant) for constant in code.co_consts if isinstance(constant, CodeType))
-    return [*code.co_names, *chain.from_iterable(inner)]
 
 
 def _content(base: Any, container: Any) -> list[Any]:
