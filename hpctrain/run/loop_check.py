@@ -33,7 +33,7 @@ class LoopCheck:
         self._stack = stack
         self._models = models
         self._sources = sources
-        self.check = ResumeCheck(run, _TRACK)
+        self.check = ResumeCheck(run, _TRACK, can_track=True)
         self._reads: dict[Any, LaterReads] = {}  # by place
         self._has_rounds = True
         self._has_stepped = self._has_arrived = self._has_skipped = False

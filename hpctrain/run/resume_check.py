@@ -24,6 +24,7 @@ from typing import Any, Concatenate, NamedTuple, ParamSpec
 from zlib import crc32
 
 from hpctrain.base.formatting import listed
+from hpctrain.base.notes import warning
 from hpctrain.base.own_modules import file_of, is_of_script
 from hpctrain.base.user_objects import is_array, is_generator
 from hpctrain.run.comparing.fingerprints import Fingerprints, LeftOut, digest_of_batch, has_state_dict
@@ -43,7 +44,6 @@ _MOST_NAMES = 8  # in a message
 _MOST_RESUMES = 20  # in the summary
 _MONTH = 30 * 24 * 3600
 _CPU_ROUNDING, _GPU_ROUNDING = 1e-4, 2e-2  # of a loss
-_SWITCH = "What the script switches in one round only, it must switch in each: if epoch >= 3, not if epoch == 3"
 
 _Arguments = ParamSpec("_Arguments")
 _Method = Callable[Concatenate[Any, _Arguments], None]
@@ -74,7 +74,7 @@ class _AtArrival(NamedTuple):
 
 
 def harmless(method: _Method[_Arguments]) -> _Method[_Arguments]:
-    """Let a method act only on rank 0, and turn its failure into a note that ends the comparing."""
+    """Let a method act only on a rank that compares, and turn its failure into a note that ends the comparing."""
 
     @wraps(method)
     def guarded(self: Any, /, *args: _Arguments.args, **kwargs: _Arguments.kwargs) -> None:
@@ -97,10 +97,13 @@ class ResumeCheck(Service):
         saved: what `record` got for the present training in the checkpoint, until that is compared.
     """
 
-    def __init__(self, run: RunState, advice: str) -> None:
-        """`advice`: what to do about a variable that differs."""
-        self.run, self._advice = run, advice
-        self.is_on = run.world.rank == 0
+    switch_advice = "What the script switches in one round only, it must switch in each: if epoch >= 3, not == 3"
+
+    def __init__(self, run: RunState, advice: str, *, ranks: Collection[int] = (0,), can_track: bool = False) -> None:
+        """`advice`: what to do about a variable that differs. `can_track`: whether that is to track its object."""
+        self.run, self._advice, self._can_track = run, advice, can_track
+        self.is_on = run.world.rank in ranks
+        self._key = f"fingerprints_of_rank_{run.world.rank}" if run.world.rank and self.is_on else "fingerprints"
         self.is_edited = False
         self.saved: dict[str, Any] = {}
         self._began = time.monotonic()
@@ -123,15 +126,18 @@ class ResumeCheck(Service):
 
     @harmless
     def _load(self) -> None:
-        stored = self.run.checkpoint.state.get("fingerprints", {}) if self.run.checkpoint else {}
+        stored = self.run.checkpoint.state.get(self._key, {}) if self.run.checkpoint else {}
         if stored.get("format") == FORMAT:
             self._trainings, self._resumes = dict(stored["trainings"]), [*stored["resumes"]]
             self._of_checkpoint = dict(self._trainings)
         elif self.run.checkpoint:
-            self.run.note(
-                f"the resume from step {self.run.checkpoint.step:,} is not compared with its save, which another "
-                "version of hpctrain has written: state that the checkpoint lacks begins anew without a note"
-            )
+            self._note_not_compared(self.run.checkpoint.step)
+
+    def _note_not_compared(self, step: int) -> None:
+        self.run.note(
+            f"the resume from step {step:,} is not compared with its save, which another version of hpctrain has "
+            "written: state that the checkpoint lacks begins anew without a note"
+        )
 
     # Any start
 
@@ -166,7 +172,7 @@ class ResumeCheck(Service):
             value = present.values[path]
             is_stream = path.startswith("dataset") and issubclass(type(value), Iterator)  # a trainer has begun it early
             has_changed = digest != self._baseline.get(path) or is_stream
-            if has_changed and _is_read(path, variables) and not self._is_of_process(path, value):
+            if has_changed and _is_read(path, variables) and not self._begins_anew(path, value):
                 changed[path] = digest, self._first.get(path)
         if self.run.privacy:
             changed = {path: digests for path, digests in changed.items() if path.endswith(" .last_epoch")}
@@ -183,7 +189,7 @@ class ResumeCheck(Service):
             trainings.pop(self._number, None)
         if name := trainings.get(self._number, {}).get("name"):
             self._waiting.append((name, False))
-        return {"fingerprints": {"format": FORMAT, "trainings": trainings, "resumes": [*self._resumes]}}
+        return {self._key: {"format": FORMAT, "trainings": trainings, "resumes": [*self._resumes]}}
 
     def on_snapshot(self, step: int) -> None:
         """See `Service`."""
@@ -218,7 +224,7 @@ class ResumeCheck(Service):
         constants = {} if self.run.privacy else self._constants
         return {"<ranks>": self.run.world.size, "<run>": str(facts), **self._modules, **constants}
 
-    def _is_of_process(self, path: str, value: Any) -> bool:
+    def _begins_anew(self, path: str, value: Any) -> bool:
         """Whether it is the reading of a clock, or the flag of a signal handler. Both rightly begin anew."""
         if type(value) is float:
             return abs(value - time.time()) < _MONTH or self._began <= value <= time.monotonic()
@@ -272,7 +278,7 @@ class ResumeCheck(Service):
             self.run.note(f"a resume does not restore {listed(printed)}, which the script only prints")
         if step:  # the script may switch back in this very step, which shows if the earlier start has made it
             switched = self._next_steps.of_resumed.get("switches", self.saved.get("switches", {}))
-            differences |= dict.fromkeys(map(_spelled, self._switches.others_than(switched)), _SWITCH)
+            differences |= dict.fromkeys(map(_spelled, self._switches.others_than(switched)), self.switch_advice)
         differences |= {what: advice for what, advice, may_be_edit in self._differences if is_alike or not may_be_edit}
         if step and is_alike:
             advice = "" if differences else f"Some state is not saved, or the data have changed. {self._advice}"
@@ -287,7 +293,9 @@ class ResumeCheck(Service):
         first_step = self.run.checkpoint.step
         self._resumes = [*self._resumes, {"step": first_step, "differences": names}][-_MOST_RESUMES:]
         advice = ". ".join(filter(None, dict.fromkeys(differences.values())))
-        self.run.note(f"the resume from step {first_step:,} is not exact: it differs in {listed(names)}. {advice}")
+        text = f"the resume from step {first_step:,} is not exact: it differs in {listed(names)}. {advice}"
+        say = self.run.warn if self.run.world.rank else self.run.note
+        say(warning("resume-not-exact", text))
 
     def _lost(self, *, is_strict: bool, has_stepped: bool) -> Iterator[tuple[str, str | None]]:
         """Yield the names of the variables that have not got their values back, with advice unless they only print."""
@@ -302,10 +310,12 @@ class ResumeCheck(Service):
                 {root: variables.values[root] for root in roots}, variables.restored, variables.left_out
             )
         uses_data = has_stepped and self.saved["setting"]["<ranks>"] == self.run.world.size
+        named = set()  # several paths may lead to one object, of which the shortest comes first
         for path in paths:
             saved, first = self.saved["variables"][path]
             digest, value = arrived.digests.get(path), arrived.values.get(path)
-            is_as_made = digest == first or (is_array(value) and digest == self._baseline.get(path))
+            may_be_random = is_array(value) or is_generator(value)
+            is_as_made = digest == first or (may_be_random and digest == self._baseline.get(path))
             if not (is_as_made or (is_strict and is_same_place)):
                 continue
             if (
@@ -323,12 +333,15 @@ class ResumeCheck(Service):
             if later and _is_overwritten(path, arrived, later, sources):
                 continue
             owner = arrived.values.get(path.rpartition(" ")[0])
+            if owner is not None and (id(owner), parts[-1]) in named:
+                continue
+            named.add((id(owner), parts[-1]))
             if _is_only_printed(path, value, sources):
                 yield _spelled(path), None
             elif callable(value):
-                yield _spelled(path), _SWITCH
+                yield _spelled(path), self.switch_advice
             elif type(owner).__module__.startswith("torch.nn.") and type(value) in (bool, int, float, str):
-                yield _spelled(path), _SWITCH  # such as the rate of a dropout, which no `state_dict()` holds
+                yield _spelled(path), self.switch_advice  # such as the rate of a dropout, which no `state_dict()` holds
             else:
                 yield self._name_of(path, arrived), self._advice
 
@@ -345,7 +358,7 @@ class ResumeCheck(Service):
         root = path.partition(" ")[0]
         thing = arrived.values[root]
         is_trackable = has_state_dict(type(thing)) or is_generator(thing)
-        if is_trackable and not self.run.is_adopted and id(thing) not in map(id, self.run.tracked.objects.values()):
+        if is_trackable and self._can_track and id(thing) not in map(id, self.run.tracked.objects.values()):
             path = root
             self.run.untracked.add(root.rpartition(":")[2])
         return _spelled(path)

@@ -44,7 +44,7 @@ from hpctrain.train.scores.score import Scorer
 from hpctrain.train.step import ADVICE, name_non_finite, non_finite_gradient, train_step
 from hpctrain.train.stops import JobStops
 from hpctrain.train.task import Callback
-from hpctrain.train.unsaved_state import UnsavedState
+from hpctrain.train.task_kind import IncludedTask
 from hpctrain.train.unused_blocks import note_unused_blocks
 
 if TYPE_CHECKING:  # jobs with a fixed strategy do not need this slow import
@@ -142,8 +142,12 @@ class Trainer:
         self._num_skipped = 0  # number of consecutive skipped steps
         self._keeps_samples = False
         self._note_once = cache(run.note)
-        has_stages = self.plan.axes["pipeline"].size > 1
-        self._unsaved = UnsavedState(run, [self.engine.task, *self.callbacks], has_stages=has_stages)
+        self._task_check = None
+        if self.engine.task is not None and not isinstance(self.engine.task, IncludedTask):
+            from hpctrain.train.task_check import TaskCheck
+
+            self._task_check = TaskCheck(run, has_stages=self.plan.axes["pipeline"].size > 1)
+            run.services.insert(0, self._task_check)
 
         # For evaluations.
         names, terms = self._metric_names(), self.engine.terms
@@ -238,7 +242,8 @@ class Trainer:
             self.monitor.best.go_on()
         for callback in self.callbacks:
             callback.on_start(self.run, self.engine.module)
-        self._unsaved.check()
+        if self._task_check:
+            self._task_check.start(self.engine, self.callbacks, self.data.train)
         self._check_canary()  # only now, because callbacks may restore attributes of the model
         if self.training.evaluate_at_start and not self.step:
             self._evaluate_initial_weights()
@@ -547,7 +552,7 @@ class Trainer:
         """See `SavedLoop`."""
         sums = {name: total if isfinite(total) else f"{total}" for name, total in self._epoch_sums.metrics.items()}
         epoch = {**sums, "samples": self._epoch_sums.samples}  # JSON has no NaN, which a metric may be
-        state = {"epoch": epoch, **self.state, **self.monitor.state(), **self._unsaved.state()}
+        state = {"epoch": epoch, **self.state, **self.monitor.state()}
         if self.canary and not is_snapshot:
             state[ENTRY] = self._record_canary(self.canary)
         return {**state, "is_ended": True} if self.stops.is_ended else state

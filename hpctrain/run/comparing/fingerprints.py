@@ -234,6 +234,8 @@ def _counts_only_for_torch(kind: type) -> bool:
 
 
 def _is_own(kind: type) -> bool:
+    if any(base.__module__ == "hpctrain.train.task" for base in kind.__mro__):  # a user's task may be installed
+        return True
     return is_of_script(str(kind.__module__)) or has_state_dict(kind) or kind in (Namespace, SimpleNamespace)
 
 

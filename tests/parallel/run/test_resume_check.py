@@ -207,7 +207,7 @@ def test_what_is_lost_is_named_once(group, start, capfd, case):
     resumed = start(edits)
     assert resumed.result != expected
     assert resumed.names == [name]
-    assert capfd.readouterr().out.count(f"is not exact: it differs in {name}.") == (group.rank == 0)
+    assert capfd.readouterr().out.count("note: the resume from step 6 is not exact") == (group.rank == 0)
     assert ("is not exact" in resumed.run.run_dir.rank_log(0).read_text()) or group.rank
 
 

@@ -1,5 +1,6 @@
 """A resume names the state of a task and its callbacks that it has not restored."""
 
+import json
 import time
 
 import numpy as np
@@ -7,6 +8,8 @@ import pytest
 import torch
 
 import hpctrain
+from hpctrain.train.__main__ import main
+from hpctrain.train.task_check import TaskCheck
 
 pytestmark = pytest.mark.most_ranks(2)
 
@@ -19,7 +22,7 @@ class WarmUp(hpctrain.Callback):
 
     def on_step(self, run, model, metrics):
         self.seen += 1
-        self.task.warmth = run.num_steps / 10
+        self.task.warmth = self.seen / 10
 
 
 class Forgetful(hpctrain.Task):
@@ -85,41 +88,103 @@ class Noisy(Forgetful):
         return (outputs[:, 0] - torch.rand((), generator=self.noise)).square()
 
 
-@pytest.fixture
-def fit(group, folder, capfd):
-    """Returns what a start has printed on rank 0."""
+class Cooling(torch.nn.Linear):
+    heat = 1.0
 
-    def fit(task, steps, *settings):
+    def forward(self, x):
+        self.heat *= 0.9
+        return super().forward(x.flatten(1)) * self.heat
+
+
+def cooling(input_shape, num_outputs):
+    return Cooling(int(np.prod(input_shape)), num_outputs)
+
+
+class Jittered(torch.utils.data.TensorDataset):
+    def __init__(self):
+        super().__init__(torch.ones(8, 3))
+        self.jitter = np.random.default_rng(0)
+
+    def __getitem__(self, index):
+        return (self.tensors[0][index] + self.jitter.random(),)
+
+
+class Balanced(Forgetful, hpctrain.Callback):
+    def __init__(self):
+        self.factors = torch.ones(1)
+
+    def model(self):
+        return Cooling(3, 1)
+
+    def datasets(self):
+        return Jittered(), None
+
+    def callbacks(self):
+        return [self]
+
+    def on_step(self, run, model, metrics):
+        self.factors = self.factors * 0.9
+
+    def loss(self, outputs, batch):
+        return (self.factors * outputs).square().sum(1)
+
+
+@pytest.fixture
+def fit(group, folder):
+    """Returns the texts of the run's notes with this id; of its warnings by default."""
+
+    def fit(task, steps, *settings, wanted="warning"):
         settings = f"run.dir={folder}", "run.resume=auto", f"training.max_steps={steps}", *settings
-        hpctrain.fit(task, *QUIET, "training.batch_size=4", *settings)
-        return group.comm.gather_objects(" ".join(capfd.readouterr().out.split()))[0]
+        summary = hpctrain.fit(task, *QUIET, "training.batch_size=4", "checkpoint.canary=false", *settings).summary
+        notes = group.comm.gather_objects(summary["notes"])[0]
+        return " ".join(note["text"] for note in notes if wanted in (note["id"], note["level"]))
 
     return fit
 
 
-def test_lost_numbers_and_generators_are_named_also_without_a_canary(fit):
-    assert "does not restore" not in fit(Forgetful(), 3, "checkpoint.canary=false")
-    lost = "Forgetful.calls, Forgetful.warmth, Forgetful.rng and WarmUp.seen"
-    assert f"does not restore {lost}, which training had changed" in fit(Forgetful(), 4, "checkpoint.canary=false")
+@pytest.mark.parametrize(
+    ("task", "names"),
+    [
+        (Forgetful, "WarmUp.seen, Forgetful.rng, Forgetful.calls and Forgetful.warmth"),
+        (Noisy, "Noisy.noise"),
+        (Balanced, "model.heat, dataset.jitter and Balanced.factors"),
+    ],
+)
+def test_lost_state_is_named_when_a_step_follows(fit, task, names):
+    assert fit(task(), 3) == fit(task(), 3) == ""
+    assert f"is not exact: it differs in {names}. " in fit(task(), 4)
 
 
-def test_restored_and_recomputed_values_clocks_and_edited_constants_get_no_note(fit, monkeypatch):
+def test_restored_and_recomputed_values_clocks_and_edited_constants_get_no_warning(fit, monkeypatch):
     fit(Careful(), 3)
     monkeypatch.setattr(Careful, "scale", 2.0)
     task = Careful()
-    assert "does not restore" not in fit(task, 4)
+    assert fit(task, 4) == ""
     assert task.starts == 2
 
 
-def test_another_task_in_the_file_hides_no_generator(fit):
-    fit(Noisy(), 3)
-    assert "does not restore Noisy.noise, which" in fit(Noisy(), 4)
+def test_the_model_of_a_factory_is_compared(group, folder):
+    settings = *QUIET, f"run.dir={folder}", "run.resume=auto", "model.engine=torch", f"model.factory={__name__}:cooling"
+    for steps in (2, 3):
+        assert main([*settings, f"training.max_steps={steps}"]) == 0
+    group.barrier()
+    resumes = json.loads((folder / "summary.json").read_text())["inexact_resumes"]
+    assert resumes == [{"step": 2, "differences": ["model.heat"]}]
+
+
+@pytest.mark.parametrize(("task", "is_lost"), [(Forgetful, True), (Careful, False)])
+def test_the_entry_of_0_4_is_compared(fit, monkeypatch, task, is_lost):
+    name = f"{task.__name__}.warmth"
+    with monkeypatch.context() as patch:
+        patch.setattr(TaskCheck, "state", lambda _: {"changed_attributes": {name: 61367}})  # the digest of 1
+        fit(task(), 10)
+    assert (name in fit(task(), 11)) == is_lost
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize(("task", "is_lost"), [(Forgetful, True), (Careful, False)])
+@pytest.mark.parametrize(("task", "is_lost"), [(Noisy, True), (Careful, False)])
 def test_the_last_stage_of_a_pipeline_is_compared_too(fit, task, is_lost):
     settings = "parallel.pipeline=2", "checkpoint.snapshot_seconds=0.001"
     fit(task(), 3, *settings)
-    printed = fit(task(), 4, *settings)
-    assert ("does not restore" in printed, "Forgetful.calls" in printed) == (is_lost, is_lost)
+    warnings = fit(task(), 4, *settings)
+    assert (bool(warnings), "Noisy.noise" in warnings) == (is_lost, is_lost)
