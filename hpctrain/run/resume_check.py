@@ -14,22 +14,20 @@ import secrets
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, wraps
 from itertools import accumulate
 from math import isclose, isnan, nan
-from pathlib import Path
 from typing import Any, Concatenate, NamedTuple, ParamSpec
-from zlib import crc32
 
 from hpctrain.base.formatting import listed
 from hpctrain.base.notes import warning
-from hpctrain.base.own_modules import file_of, is_of_script
+from hpctrain.base.own_modules import file_of
 from hpctrain.base.user_objects import is_array, is_generator
 from hpctrain.run.comparing.fingerprints import Fingerprints, LeftOut, digest_of_batch, has_state_dict
 from hpctrain.run.comparing.next_steps import NextSteps
 from hpctrain.run.comparing.signal_flags import names_in_signal_handlers
+from hpctrain.run.comparing.source_files import SourceFiles
 from hpctrain.run.comparing.source_names import SourceNames, key_name
 from hpctrain.run.comparing.switches import Switches
 from hpctrain.run.reporters.reporter import StepRecord
@@ -116,7 +114,9 @@ class ResumeCheck(Service):
         self._baseline: dict[str, int] = {}
         self._switches = Switches({})
         self._constants: dict[str, int] = {}  # such as one that the script takes from the environment
-        self._modules: dict[str, int] = {}
+        self._files = SourceFiles()
+        self._program = 0
+        self._has_stepped = False
         self._first: dict[str, int] = {}  # just before the first step
         self._arrived: _AtArrival | None = None
         self._differences: list[tuple[str, str, bool]] = []  # see `add_difference`
@@ -130,6 +130,7 @@ class ResumeCheck(Service):
         if stored.get("format") == FORMAT:
             self._trainings, self._resumes = dict(stored["trainings"]), [*stored["resumes"]]
             self._of_checkpoint = dict(self._trainings)
+            self._files.saved = stored.get("files", {})
         elif self.run.checkpoint:
             self._note_not_compared(self.run.checkpoint.step)
 
@@ -156,7 +157,8 @@ class ResumeCheck(Service):
             self._number = str(number)
             self.saved = self._of_checkpoint.pop(self._number, {})
             self._next_steps = NextSteps(self.run.run_dir, self.saved.get("name", ""))
-            self._modules = self._modules or _checksums_of_modules()
+            self._files.look()
+            self._program = self._program or checksum_of_program()
         self._variables = variables
 
     @harmless
@@ -189,7 +191,8 @@ class ResumeCheck(Service):
             trainings.pop(self._number, None)
         if name := trainings.get(self._number, {}).get("name"):
             self._waiting.append((name, False))
-        return {self._key: {"format": FORMAT, "trainings": trainings, "resumes": [*self._resumes]}}
+        stored = {"format": FORMAT, "trainings": trainings, "resumes": [*self._resumes], "files": self._files.saved}
+        return {self._key: stored}
 
     def on_snapshot(self, step: int) -> None:
         """See `Service`."""
@@ -206,6 +209,9 @@ class ResumeCheck(Service):
     def after_step(self, record: StepRecord, snapshots: Callable[[], Snapshots]) -> None:
         """See `Service`."""
         self._switches.look()
+        if not self._has_stepped:
+            self._has_stepped = True
+            self._compare_files()
         if not (self._waiting or self.saved):
             return
         step = {"batches": self._batches, "learning rate": record.learning_rate, "switches": self._switches.switched()}
@@ -217,12 +223,24 @@ class ResumeCheck(Service):
             self._next_steps.add(self._waiting, step)
         self._waiting, self._batches = [], []
 
+    def _compare_files(self) -> None:
+        """Only a step trains with the new code, and it may import more."""
+        self._files.look()
+        if self.run.checkpoint and (edited := self._files.edited()):
+            text = (
+                f"you have edited {listed(_shortened(edited))} since the save of step {self.run.checkpoint.step:,}, "
+                "and the run goes on with the new code. For a new experiment, use another run.dir"
+            )
+            self.run.note(warning("resume-edited-code", text))
+        self._files.saved = {**self._files.present}
+
     def _setting(self) -> dict[str, Any]:
         """What may change results on purpose, if it changes."""
         info = self.run.info
         facts = (info.mesh, info.device[:3], info.threads, info.epochs, info.total_steps) if info else ()
         constants = {} if self.run.privacy else self._constants
-        return {"<ranks>": self.run.world.size, "<run>": str(facts), **self._modules, **constants}
+        files = {name: of_bytes for name, (of_bytes, _) in self._files.present.items()}
+        return {"<ranks>": self.run.world.size, "<run>": str(facts), **files, "__main__": self._program, **constants}
 
     def _begins_anew(self, path: str, value: Any) -> bool:
         """Whether it is the reading of a clock, or the flag of a signal handler. Both rightly begin anew."""
@@ -287,9 +305,7 @@ class ResumeCheck(Service):
         self.saved, self._arrived, self._differences = {}, None, []
         if not (differences and self.run.checkpoint):
             return
-        names = [*differences]
-        if len(names) > _MOST_NAMES:
-            names[_MOST_NAMES - 1 :] = [f"{len(names) - _MOST_NAMES + 1} more"]
+        names = _shortened([*differences])
         first_step = self.run.checkpoint.step
         self._resumes = [*self._resumes, {"step": first_step, "differences": names}][-_MOST_RESUMES:]
         advice = ". ".join(filter(None, dict.fromkeys(differences.values())))
@@ -364,6 +380,12 @@ class ResumeCheck(Service):
         return _spelled(path)
 
 
+def _shortened(names: list[str]) -> list[str]:
+    if len(names) <= _MOST_NAMES:
+        return names
+    return [*names[: _MOST_NAMES - 1], f"{len(names) - _MOST_NAMES + 1} more"]
+
+
 def _spelled(path: str) -> str:
     return path.rpartition(":")[2].partition(" [")[0].replace(" .", ".").replace(" ", ".")
 
@@ -407,13 +429,3 @@ def _other_figures(expected: Mapping[str, Any], step: Mapping[str, Any], roundin
         before, now = expected.get(name, nan), step.get(name, nan)
         if not (isnan(before) or isnan(now) or isclose(now, before, rel_tol=relative, abs_tol=absolute)):
             yield f"the next {name} ({now:.6g} instead of {before:.6g})"
-
-
-def _checksums_of_modules() -> dict[str, int]:
-    """Those of the script's own, by which an edit shows."""
-    checksums = {}
-    for name in filter(is_of_script, [*sys.modules]):
-        with suppress(OSError):
-            if file_of(name).endswith(".py"):
-                checksums[name] = crc32(Path(file_of(name)).read_bytes())
-    return {**checksums, "__main__": checksum_of_program()}

@@ -308,6 +308,14 @@ def printed(group, start, capfd):
     return printed
 
 
+def test_edited_code_is_named_once_but_not_comments_or_another_place(printed):
+    printed({}, stop=2)
+    comments = {"# set-up": "# other\n", "class Meter:": "class Meter:\n    'Sums.'", "(3, 1)": "(3,1)"}
+    assert "have edited" not in printed(comments, stop=4)
+    assert "note: you have edited looped_2.py since the save of step 4" in printed({"square": "abs"}, stop=6)
+    assert "note: you have edited" not in printed({"square": "abs"})
+
+
 SGD = "SGD(model.parameters(), 0.05)"
 OPTIMIZERS = {
     "in parallel": {},
