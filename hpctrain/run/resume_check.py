@@ -18,13 +18,15 @@ from dataclasses import dataclass
 from functools import cache, wraps
 from itertools import accumulate
 from math import isclose, isnan, nan
+from types import FunctionType
 from typing import Any, Concatenate, NamedTuple, ParamSpec
 
 from hpctrain.base.formatting import listed
-from hpctrain.base.notes import warning
-from hpctrain.base.own_modules import file_of
-from hpctrain.base.user_objects import is_array, is_generator
+from hpctrain.base.notes import named_note, warning
+from hpctrain.base.own_modules import file_of, is_of_script
+from hpctrain.base.user_objects import is_array, is_generator, package_of_class
 from hpctrain.run.comparing.fingerprints import Fingerprints, LeftOut, digest_of_batch, has_state_dict
+from hpctrain.run.comparing.influence import Influence
 from hpctrain.run.comparing.next_steps import NextSteps
 from hpctrain.run.comparing.signal_flags import names_in_signal_handlers
 from hpctrain.run.comparing.source_files import SourceFiles
@@ -69,6 +71,7 @@ class _AtArrival(NamedTuple):
     differing: list[str]  # paths
     modules: Collection[str]
     is_same_place: bool
+    own_files: frozenset[str]  # of all the user's code that the variables lead to
 
 
 def harmless(method: _Method[_Arguments]) -> _Method[_Arguments]:
@@ -106,6 +109,7 @@ class ResumeCheck(Service):
         self.saved: dict[str, Any] = {}
         self._began = time.monotonic()
         self._names = cache(SourceNames)
+        self._influence = cache(Influence)
         self._trainings: dict[str, dict[str, Any]] = {}  # what `record` has got last, by their numbers
         self._of_checkpoint: dict[str, dict[str, Any]] = {}
         self._resumes: list[dict[str, Any]] = []  # that were not exact
@@ -262,9 +266,12 @@ class ResumeCheck(Service):
         present = _fingerprints(variables)
         paths = [path for path, (digest, _) in self.saved["variables"].items() if present.digests.get(path) != digest]
         paths = [path for path in paths if path.partition(" ")[0] in present.values and _is_read(path, variables)]
+        modules = {str(base.__module__) for kind in {*map(type, present.values.values())} for base in kind.__mro__}
+        modules |= {str(value.__module__) for value in present.values.values() if type(value) is FunctionType}
+        own_files = frozenset(map(file_of, filter(is_of_script, {*modules, *variables.modules})))
         wanted = {prefix for path in paths for prefix in _prefixes(path)}
         present.values = {path: value for path, value in present.values.items() if path in wanted}
-        self._arrived = _AtArrival(present, paths, variables.modules, is_same_place)
+        self._arrived = _AtArrival(present, paths, variables.modules, is_same_place, own_files)
 
     def add_difference(self, what: str, advice: str, *, may_be_edit: bool = False) -> None:
         """The loop has seen one itself. One that `may_be_edit` counts only if the script is as before."""
@@ -286,14 +293,11 @@ class ResumeCheck(Service):
         before, now = self.saved["setting"], self._setting()
         is_alike = not self.is_edited and all(before[name] == now[name] for name in before.keys() & now.keys())
         is_on_cpu = not self.run.info or self.run.info.device.startswith("cpu")
-        differences, printed = {}, []
-        for name, advice in self._lost(is_strict=is_alike and is_on_cpu, has_stepped=bool(step)):
-            if advice is None:
-                printed.append(name)
-            else:
-                differences[name] = advice
-        if printed:
-            self.run.note(f"a resume does not restore {listed(printed)}, which the script only prints")
+        lost = [*self._lost(is_strict=is_alike and is_on_cpu, has_stepped=bool(step))]
+        differences = {name: advice for name, advice in lost if advice is not None}
+        if others := sorted({name for name, _ in lost} - differences.keys()):
+            text = f"not restored: {listed(_shortened(others))}, which your code only reports, or loads again"
+            self.run.note(named_note("resume-not-restored", text))
         if step:  # the script may switch back in this very step, which shows if the earlier start has made it
             switched = self._next_steps.of_resumed.get("switches", self.saved.get("switches", {}))
             differences |= dict.fromkeys(map(_spelled, self._switches.others_than(switched)), self.switch_advice)
@@ -314,10 +318,10 @@ class ResumeCheck(Service):
         say(warning("resume-not-exact", text))
 
     def _lost(self, *, is_strict: bool, has_stepped: bool) -> Iterator[tuple[str, str | None]]:
-        """Yield the names of the variables that have not got their values back, with advice unless they only print."""
+        """Yield the names of the variables that have not got their values back, with advice if they can matter."""
         if not self._arrived:
             return
-        arrived, paths, modules, is_same_place = self._arrived
+        arrived, paths, modules, is_same_place, own_files = self._arrived
         later = None
         if paths and has_stepped and self._variables:
             variables = self._variables()
@@ -352,7 +356,9 @@ class ResumeCheck(Service):
             if owner is not None and (id(owner), parts[-1]) in named:
                 continue
             named.add((id(owner), parts[-1]))
-            if _is_only_printed(path, value, sources):
+            present = later.values.get(path, value) if later else value  # the first step may have made it
+            has_position = is_generator(present) or issubclass(type(present), Iterator)
+            if not has_position and self._is_without_effect(path, arrived, own_files, sources):
                 yield _spelled(path), None
             elif callable(value):
                 yield _spelled(path), self.switch_advice
@@ -360,6 +366,22 @@ class ResumeCheck(Service):
                 yield _spelled(path), self.switch_advice  # such as the rate of a dropout, which no `state_dict()` holds
             else:
                 yield self._name_of(path, arrived), self._advice
+
+    def _is_without_effect(
+        self, path: str, arrived: Fingerprints, own_files: frozenset[str], sources: Collection[SourceNames]
+    ) -> bool:
+        """Whether the source shows that the value cannot reach the weights."""
+        along = [arrived.values.get(prefix) for prefix in _prefixes(path)]
+        if any(package_of_class(type(thing)) == "torchmetrics" for thing in along):
+            return True
+        name = [part for part in path.rpartition(":")[2].split(" ") if not part.startswith("[")][-1]
+        own = [*map(self._names, own_files)]
+        if any(name in source.loaded for source in own):
+            return True
+        is_of_library = name[0] == "." and any(name in source.assigned for source in sources if source not in own)
+        if callable(along[-1]) or is_of_library or not any(name in source.assigned for source in own):
+            return False
+        return self._influence(own_files).is_only_reported(name)
 
     def _sources_of(self, path: str, of_script: Collection[str], *looks: Fingerprints | None) -> list[SourceNames]:
         """Those of the script, and of the classes along a path."""
@@ -388,13 +410,6 @@ def _shortened(names: list[str]) -> list[str]:
 
 def _spelled(path: str) -> str:
     return path.rpartition(":")[2].partition(" [")[0].replace(" .", ".").replace(" ", ".")
-
-
-def _is_only_printed(path: str, value: Any, sources: Collection[SourceNames]) -> bool:
-    name = path.rpartition(":")[2]
-    users = [source for source in sources if name in source.assigned]
-    is_number = type(value) in (int, float, type(None))
-    return is_number and bool(users) and all(name in source.only_printed for source in users)
 
 
 def _fingerprints(variables: LoopVariables) -> Fingerprints:

@@ -13,10 +13,8 @@ from zlib import crc32
 
 from hpctrain.run.following.source_loops import name_of_call, scope_and_loops_at
 
-_CLOCKS = {"time", "monotonic", "perf_counter", "process_time", "default_timer", "now", "elapsed_time"}
-_PRINTING = {"print", "say", "info", "debug", "set_postfix", "set_postfix_str", "set_description"}
-_TERMINAL, _ANYTHING = "<terminal>", "<anything>"
-_KEEPING_UNITS = {"min", "max", "sum", "round", "float", "int", "total_seconds"}
+CLOCKS = {"time", "monotonic", "perf_counter", "process_time", "default_timer", "now", "elapsed_time"}
+KEEPING_UNITS = {"min", "max", "sum", "round", "float", "int", "total_seconds"}
 
 
 def key_name(key: str) -> str:
@@ -33,7 +31,7 @@ class SourceNames:
         carried: what some function sets after it has read it, so that a new value may depend on the old one.
         timers: what is computed from clocks.
         caches: what a data set fills when it is asked for a sample.
-        only_printed: the variables whose values lead to nothing but the terminal, such as a running loss.
+        loaded: the attributes that it replaces then, and never computes from their old values, such as a shard.
     """
 
     def __init__(self, filename: str, unused_classes: Collection[str] = ()) -> None:
@@ -43,8 +41,8 @@ class SourceNames:
         self.carried: set[str] = set()
         self.timers: set[str] = set()
         self.caches: set[str] = set()
+        self.loaded: set[str] = set()
         module, _ = scope_and_loops_at(filename, 0)
-        self.only_printed = _only_printed(module) if module else set()
         if module:
             for _ in range(2):  # a duration may stand above the reading of the clock that it begins with
                 self._visit(module, set(), "")
@@ -55,23 +53,29 @@ class SourceNames:
         match node:
             case ast.ClassDef() if node.name in self._unused_classes:
                 return
+            case ast.ClassDef():
+                self.loaded |= _loaded_for_samples(node)
             case ast.FunctionDef():
                 read, function = set(), node.name
             case ast.Assign(value=value, targets=[target, *_]) | ast.AugAssign(value=value, target=target):
                 children.reverse()
                 if isinstance(node, ast.AugAssign):
-                    self.carried.add(_spelled(target))
+                    self.carried.add(spelled(target))
                 if self._is_time(value):
-                    self.timers.add(_spelled(target).removesuffix("[]"))
+                    self.timers.add(spelled(target).removesuffix("[]"))
+            case ast.Call(func=ast.Attribute(value=owner, attr="clear" | "__setitem__")):
+                self.assigned.add(f"{spelled(owner)}[]")
+            case ast.Call(func=ast.Attribute(value=owner, attr="update"), args=[] | [ast.Dict()]):  # as in a lambda
+                self.assigned.add(f"{spelled(owner)}[]")
             case ast.Call(func=ast.Attribute(value=owner, attr="append" | "add" | "update"), args=[value, *_]):
                 if self._is_time(value):
-                    self.timers.add(_spelled(owner).removesuffix("[]"))
+                    self.timers.add(spelled(owner).removesuffix("[]"))
             case ast.Call(func=ast.Attribute(value=owner, attr="seed" | "manual_seed" | "set_state" | "setstate")):
-                self.setters[_spelled(owner)].add(function)
+                self.setters[spelled(owner)].add(function)
             case ast.Name(ctx=ast.Load()) | ast.Attribute(ctx=ast.Load()) | ast.Subscript(ctx=ast.Load()):
-                read.add(_spelled(node))
+                read.add(spelled(node))
             case ast.Name() | ast.Attribute() | ast.Subscript():
-                name = _spelled(node)
+                name = spelled(node)
                 self.assigned.add(name)
                 self.setters[name].add(function)
                 if name.removesuffix("[]") in read:
@@ -85,39 +89,33 @@ class SourceNames:
         match node:
             case ast.BinOp(left=left, right=right):
                 return self._is_time(left) or self._is_time(right)
-            case ast.Call() if name_of_call(node) in _KEEPING_UNITS:
+            case ast.Call() if name_of_call(node) in KEEPING_UNITS:
                 return any(map(self._is_time, [*node.args, getattr(node.func, "value", node.func)]))
             case ast.Call():
-                return name_of_call(node).removesuffix("_ns") in _CLOCKS
-        return _spelled(node) in self.timers - {""}
+                return name_of_call(node).removesuffix("_ns") in CLOCKS
+        return spelled(node) in self.timers - {""}
 
 
-def _only_printed(module: ast.AST) -> set[str]:
-    uses: defaultdict[str, set[str]] = defaultdict(set)  # for each variable, those that are computed from it
-
-    def visit(node: ast.AST, use: str) -> None:
-        match node:
-            case ast.Expr(value=ast.Call() as call) if name_of_call(call) in _PRINTING:
-                node, use = call, _TERMINAL
-            case ast.Assign(targets=[ast.Name(id=name)]) | ast.AugAssign(target=ast.Name(id=name)):
-                use = name
-            case ast.Call() if name_of_call(node) in (*_KEEPING_UNITS, "item", "len", "format", "str"):
-                pass
-            case ast.Call() | ast.stmt() | ast.NamedExpr():
-                use = _ANYTHING
-            case ast.Name(ctx=ast.Load()):
-                uses[node.id].add(use)
-        for child in ast.iter_child_nodes(node):
-            visit(child, use)
-
-    visit(module, _ANYTHING)
-    printed = {*uses}
-    while others := {name for name in printed if not uses[name] <= {_TERMINAL, *printed}}:
-        printed -= others
-    return printed - {node.attr for node in ast.walk(module) if isinstance(node, ast.Attribute)}  # of a class, say
+def _loaded_for_samples(kind: ast.ClassDef) -> set[str]:
+    methods = {method.name: method for method in kind.body if isinstance(method, ast.FunctionDef)}
+    waiting = [methods.pop("__getitem__")] if "__getitem__" in methods else []
+    replaced, updated = set[str](), set[str]()
+    while waiting:
+        for node in ast.walk(waiting.pop()):
+            match node:
+                case ast.Call() if name_of_call(node) in methods:
+                    waiting.append(methods.pop(name_of_call(node)))
+                case ast.Attribute(ctx=ast.Store()):
+                    replaced.add(spelled(node))
+                case ast.AugAssign(target=target):
+                    updated.add(spelled(target))
+                case ast.Assign(targets=[target]) if spelled(target) in map(spelled, ast.walk(node.value)):
+                    updated.add(spelled(target))
+    return replaced - updated
 
 
-def _spelled(node: ast.AST) -> str:
+def spelled(node: ast.AST) -> str:
+    """Return its spelling, or an empty text for any other expression."""
     match node:
         case ast.Name(id=name):
             return name
@@ -126,5 +124,5 @@ def _spelled(node: ast.AST) -> str:
         case ast.Subscript(slice=ast.Constant(value=str(key))):
             return key_name(key)
         case ast.Subscript(value=owner):
-            return _spelled(owner) + "[]"
+            return spelled(owner) + "[]"
     return ""

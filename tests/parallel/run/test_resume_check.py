@@ -43,6 +43,15 @@ class Noisy(torch.utils.data.TensorDataset):
     def __getitem__(self, index):
         return self.tensors[0][index] + (self.rng.random() if self.rng else 0)
 
+class Shards(Noisy):
+    shard = rows = None
+    def load(self, shard):
+        self.shard, self.rows = shard, self.tensors[0][2 * shard : 2 * shard + 2]
+    def __getitem__(self, index):
+        if self.shard != index // 2:
+            self.load(index // 2)
+        return self.rows[index % 2]
+
 class Hostile:
     def __getattr__(self, name):
         raise SystemError(name)
@@ -153,6 +162,16 @@ EXACT = {
         "# stepped": "total += loss.item()",
         "# epoch ends": "mean = total / len(loader); print(f'{mean:.3f}')",
     },
+    "reports": {
+        "data = Noisy": "data = Shards",
+        "# set-up": "seen, t0, window, shown, acts = 0, time.time(), [], False, {}; "
+        "model.register_forward_hook(lambda _, __, out: acts.update(out=out))",
+        "loss.backward()": "(loss + run.mean(acts['out'])).backward()",
+        "# updated": "seen += x.size(0); window.append(loss.item()); window = window[-5:]",
+        "loss=loss": "loss=loss, rate=seen / (time.time() - t0)",
+        "# stepped": "if not shown and epoch == 0: print(x.shape); shown = True",
+        "# epoch ends": "print(np.mean(window))",
+    },
     "skipped update": {"optimizer.step()": "if run.num_steps % 3 < 2: optimizer.step()"},
     "hostile object": {"# set-up": "odd = Hostile()", "# updated": "odd.count = run.num_steps"},
 }
@@ -211,7 +230,7 @@ def test_what_is_lost_is_named_once(group, start, capfd, case):
     assert ("is not exact" in resumed.run.run_dir.rank_log(0).read_text()) or group.rank
 
 
-@pytest.mark.parametrize("case", few(EXACT, "scheduler after the step", "clocks", "overwritten", "running loss"))
+@pytest.mark.parametrize("case", few(EXACT, "scheduler after the step", "clocks", "overwritten", "reports"))
 def test_stops_and_kills_of_an_exact_loop_raise_no_alarm(start, capfd, case):
     expected = start(EXACT[case], name="whole").result
     for disturbance in ({"stop": 1}, {"kill": 4}, {"stop": 4}, {"kill": 8}, {"stop": 7}, {"kill": 10}, {}):

@@ -129,6 +129,28 @@ class Balanced(Forgetful, hpctrain.Callback):
         return (self.factors * outputs).square().sum(1)
 
 
+class Chatty(Forgetful, hpctrain.Callback):
+    def __init__(self):
+        self.window, self.num_samples, self.features = [], 0, []
+
+    def model(self):
+        model = super().model()
+        model[0].register_forward_hook(lambda _, __, output: self.features.append(output))
+        return model
+
+    def callbacks(self):
+        return [self]
+
+    def step(self, model, batch):
+        self.features.clear()
+        self.num_samples += len(batch[0])
+        return model(batch[0]).square().sum(1) + self.features[0].square().sum(1)
+
+    def on_step(self, run, model, metrics):
+        self.window.append(metrics["loss"])
+        run.log(smooth=np.mean(self.window[-3:]), done=self.num_samples)
+
+
 @pytest.fixture
 def fit(group, folder):
     """Returns the texts of the run's notes with this id; of its warnings by default."""
@@ -161,6 +183,12 @@ def test_restored_and_recomputed_values_clocks_and_edited_constants_get_no_warni
     task = Careful()
     assert fit(task, 4) == ""
     assert task.starts == 2
+
+
+def test_what_is_only_reported_gets_a_plain_note(fit):
+    fit(Chatty(), 3)
+    assert "Chatty.num_samples and Chatty.window, which" in fit(Chatty(), 4, wanted="resume-not-restored")
+    assert fit(Chatty(), 5) == ""
 
 
 def test_the_model_of_a_factory_is_compared(group, folder):

@@ -1,0 +1,41 @@
+"""The source shows whether a variable only serves reports."""
+
+import pytest
+
+from hpctrain.run.comparing.influence import Influence
+
+REPORTED = [
+    "n += x.size(0); rate = n / (time.time() - t); print(f'{rate} {evaluate(model)}')",
+    "n.append(loss.item())\nif len(n) > 9: n.pop(0)\nlog.info('%f', np.mean(n))",
+    "if not n: print(model(x).shape); n = True",
+    "for name, a in n.items(): writer.add_scalar(name, a.std())\nregister(name)",
+    "def show(values): print(sum(values))\nshow(n)",
+    "class A(B):\n def on_step(self):\n  if n: return\n  print(1)",
+    "class A:\n @property\n def avg(self): return n / 2\nprint(a.avg)",
+    "run.step(loss=loss, rate=n)",
+]
+USED = [
+    "loss = n * error; loss.backward()",
+    "if n % 4 == 0: optimizer.step()",
+    "if n > 3: break",
+    "n and optimizer.step()",
+    "print(train(n))",
+    "for group in optimizer.param_groups: group['lr'] = n",
+    "group = optimizer.param_groups[0]; group.update(lr=n)",
+    "for p in model.parameters(): p -= n * p.grad",
+    "for f in n: f.step()",
+    "layer.p = n",
+    "a, b = n; train(b)",
+    "def rate(step): return n\nLambdaLR(optimizer, rate)",
+    "def log(value): scheduler.step(value)\nlog(n)",
+    "class A(B):\n def loss(self): return n",
+    "class A(B):\n def on_step(self):\n  if n: return\n  freeze()",
+    "class A:\n def update(self, value): self.optimizer.step()\na = A(); a.update(n)",
+    "class A:\n def mean(self): return n\ntrain(a.mean())",
+]
+
+
+@pytest.mark.parametrize("source", REPORTED + USED)
+def test_a_variable_is_only_reported_unless_it_can_reach_the_training(tmp_path, source):
+    (tmp_path / "script.py").write_text(source)
+    assert Influence([str(tmp_path / "script.py")]).is_only_reported("n") == (source in REPORTED)
