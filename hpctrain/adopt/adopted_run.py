@@ -11,17 +11,18 @@ import sys
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import cache
 from math import nan
 from pathlib import Path
 from typing import Any, NoReturn
 from weakref import WeakSet
 
-from hpctrain.adopt.doubts import Doubts
 from hpctrain.adopt.library_folders import LibraryFolders
 from hpctrain.adopt.signals import SharedStopRequest
 from hpctrain.adopt.stack_watch import StackWatch
 from hpctrain.adopt.step_meter import StepMeter
 from hpctrain.base.formatting import listed
+from hpctrain.base.notes import warning
 from hpctrain.base.whole_file import write_json
 from hpctrain.checkpoint.publish import not_finite_error
 from hpctrain.errors import CommunicationError, HpctrainError, Preempted, SettingsError
@@ -72,7 +73,8 @@ class AdoptedRun(Run):
         self.stop_request = SharedStopRequest()
         self.metric_objects.is_wanted = False
         self.meter = StepMeter(self)
-        self._doubts = Doubts(self)
+        self._doubts: set[str] = set()
+        self._note_once = cache(self.note)
         self.stepped_optimizers: WeakSet[Any] = WeakSet()
         self.caught_error: Exception | None = None
         self._epoch = 0  # of the latest step
@@ -100,7 +102,7 @@ class AdoptedRun(Run):
         if self.checkpoint:  # a validation may come before the first step
             self._epoch = self.checkpoint.state.get("trainer_epoch", 0)
             self._epochs_done = self.checkpoint.state.get("epochs_done", self._epoch)
-            self._doubts.recall(self.checkpoint.state.get("doubts", []))
+            self._show_doubts(self.checkpoint.state.get("doubts", []))
         self.resume_words: set[str] = set()  # the options with {newest:PATTERN}, and their matches
         self.start_folder = Path.cwd()  # the script may leave it
         self.library_folders = LibraryFolders(self)
@@ -111,10 +113,11 @@ class AdoptedRun(Run):
         self.epoch_of_step = lambda _: self._epoch
         self.reports.describe(script_record(self.settings.tables(), sys.argv))
         if self.checkpoint and self.loaded.has_other_arguments:
-            self.note(
+            text = (
                 "the script has other arguments than before, but weights, optimizers and learning rates are those of "
                 "the checkpoint: for a new experiment, use another run.dir"
             )
+            self.note(warning("resume-other-arguments", text))
         self._stack_watch = StackWatch(self, self._on_stall)
         self.at_end(self._stack_watch.close)
 
@@ -186,8 +189,13 @@ class AdoptedRun(Run):
         return self.loaded.start.kind is StartKind.FINISHED
 
     def doubt(self, reason: str) -> None:
-        """Say, now and at the next checkpoint, that "a resume may not be exact, because" of `reason`. Any rank."""
+        """Warn that "a resume may not be exact, because" of `reason`. Any rank; rank 0 hears of it at a save."""
         self._doubts.add(reason)
+        self._show_doubts([reason])
+
+    def _show_doubts(self, reasons: list[str]) -> None:
+        for reason in reasons:
+            self._note_once(warning("resume-in-doubt", f"a resume may not be exact, because {reason}"))
 
     @contextmanager
     def training(self) -> Iterator[None]:
@@ -272,7 +280,8 @@ class AdoptedRun(Run):
     def checkpoint_state(self, *, is_snapshot: bool = False) -> dict[str, Any]:
         """See `SavedLoop`."""
         epochs = {"trainer_epoch": self._epoch, "epochs_done": self._epochs_done}
-        doubts = self._doubts.for_checkpoint(is_snapshot=is_snapshot)
+        doubts = sorted(set[str]().union(*self.world.comm.gather_objects(self._doubts)))
+        self._show_doubts(doubts)
         folders = self.library_folders.state()
         return {"trainer": self.trainer, "world_size": self.world.size, "doubts": doubts, **epochs, **folders}
 

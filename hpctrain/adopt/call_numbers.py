@@ -12,6 +12,7 @@ from typing import Any
 
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.base.formatting import listed
+from hpctrain.base.notes import warning
 from hpctrain.errors import SettingsError
 
 Label = dict[str, str]
@@ -73,9 +74,11 @@ class CallNumbers:
         elif stored and stored["data"] != label["data"]:
             self._run.doubt(f"training {number} has other data than at an earlier start, as with an unseeded split")
         elif stored and stored["hyperparameters"] != label["hyperparameters"]:
-            self._note(f"training {number} has other hyperparameters, but gets the learning rates of the checkpoint")
+            text = f"training {number} has other hyperparameters, but gets the learning rates of the checkpoint"
+            self._note(warning("resume-other-arguments", text))
         elif not stored and (unfinished := {*records} - {*finished, *self._made}):
-            self._note(f"the script begins a new training, and not the unfinished training {min(unfinished)}")
+            text = f"the script begins a new training, and not the unfinished training {min(unfinished)}"
+            self._note(warning("training-left-unfinished", text))
         self._made.append(number)
         return number
 

@@ -20,6 +20,7 @@ from hpctrain.adopt.lightning_fit import LightningFit
 from hpctrain.adopt.lightning_position import replays_of
 from hpctrain.adopt.lightning_records import FitRecords
 from hpctrain.adopt.lightning_state import is_sharded
+from hpctrain.base.notes import warning
 from hpctrain.errors import SettingsError
 from hpctrain.torch_support import patches
 
@@ -49,7 +50,8 @@ class LightningAdapter:
         if obstacle := self._obstacle(trainer, run):
             if run.checkpoint and not run.trainer:
                 raise SettingsError(f"the run cannot be resumed, because {obstacle}. Undo that, or use another run.dir")
-            run.note(f"no automatic checkpoints of this fit, because {obstacle}")
+            text = f"no automatic checkpoints of this fit, because {obstacle}"
+            run.note(warning("no-checkpoints", text))
             return original(trainer, *args, **kwargs)
         if not self._has_taken_over:
             self._take_over(run, trainer)

@@ -18,6 +18,7 @@ from typing import Any
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.kept_files import KeptFiles
 from hpctrain.base.fresh_files import afresh
+from hpctrain.base.notes import warning
 from hpctrain.base.url import is_url
 from hpctrain.run_dir.moved_paths import present_path
 
@@ -153,10 +154,12 @@ class CheckpointFiles:
             try:
                 return str(self._put_back(name, file))
             except OSError as error:
-                self._run.note(f"{file} cannot be restored from {self._folder}: {error.strerror}")
+                text = f"{file} cannot be restored from {self._folder}: {error.strerror}"
+                self._run.note(warning("file-not-restored", text))
         place = str(file) if os.path.lexists(file) else present_path(path, self._run.dir, [])
         if path == state.get("best_model_path") and not os.path.exists(place):
-            self._run.note(f"ModelCheckpoint's best file {path} is gone: only a better epoch will write another one")
+            text = f"ModelCheckpoint's best file {path} is gone: only a better epoch will write another one"
+            self._run.note(warning("best-checkpoint-gone", text))
         return place
 
     def _put_back(self, name: str, file: Path) -> Path:

@@ -22,6 +22,7 @@ from hpctrain.adopt.lightning_position import FitPosition, certain_validation_ba
 from hpctrain.adopt.lightning_records import FitRecords, folder_name
 from hpctrain.adopt.lightning_state import FitState, is_sharded
 from hpctrain.adopt.torch_loader_replay import generator_states, set_generator_states
+from hpctrain.base.notes import warning
 from hpctrain.errors import SettingsError
 from hpctrain.run.draws.recurrent_dropout import UNSAVED_DROPOUT, has_cudnn_dropout
 
@@ -168,7 +169,8 @@ class LightningFit:
             self._note(f"the script has ended fit {self._number} early, and resumes it: it goes on with a new epoch")
             return True
         if not is_last:
-            self._note(f"the higher limit of fit {self._number} has no effect, because a later fit has begun")
+            text = f"the higher limit of fit {self._number} has no effect, because a later fit has begun"
+            self._note(warning("limit-ignored", text))
             return False
         self._note(f"fit {self._number} has got a higher limit, and goes on with a new epoch")
         return True

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.base.notes import warning
 from hpctrain.base.whole_file import write_whole
 from hpctrain.errors import HpctrainError
 from hpctrain.launch.saved_files import looks_like_save, saved_since
@@ -109,7 +110,8 @@ class OwnResume:
             if run.num_steps or self._newest > identity.began:
                 origin = f"step {run.num_steps}, files of {max(self._newest, identity.began)}"
             else:
-                run.note("the script seems to have begun again: it has read no file that an earlier start has written")
+                text = "the script seems to have begun again: it has read no file that an earlier start has written"
+                run.note(warning("script-began-again", text))
             self.has_resumed, self.has_begun_again = bool(origin), not origin
         write_whole(run.run_dir.resumed_from, origin.encode())
         if run.supervised:

@@ -17,6 +17,7 @@ from hpctrain.adopt.save_files import Save, family, numbers
 from hpctrain.adopt.save_series import SaveSeries
 from hpctrain.adopt.script_processes import files_in_writing, workers
 from hpctrain.base.fresh_files import afresh
+from hpctrain.base.notes import warning
 from hpctrain.base.whole_file import read_json_object, write_json
 from hpctrain.errors import HpctrainError, InputError
 
@@ -83,12 +84,14 @@ class OwnSaves:
             self.notes.append(f"{{newest:{series.pattern}}} {result}")
             recorded = [complete.name for complete in series.complete]
             if save and save.name in recorded and recorded[-1] not in {match.name for match in matches[series]}:
-                self.notes.append(f"the newer save {series.shown(series.complete[-1])} is gone")
+                text = f"the newer save {series.shown(series.complete[-1])} is gone"
+                self.notes.append(warning("save-gone", text))
             if save and (higher := _higher_than(save, series.complete)):
-                self.notes.append(
+                text = (
                     f"{series.shown(save)} was written after {series.shown(higher)}. If the script takes its position "
                     "from the name, it now repeats steps: check how it counts after a resume"
                 )
+                self.notes.append(warning("save-out-of-order", text))
             self._begin(series, matches[series], save)
         return paths
 

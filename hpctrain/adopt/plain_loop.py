@@ -28,6 +28,7 @@ from hpctrain.adopt.save_files import LOG
 from hpctrain.adopt.trainer_gate import LIBRARIES
 from hpctrain.base.formatting import count
 from hpctrain.base.fresh_files import afresh
+from hpctrain.base.notes import warning
 from hpctrain.base.printable import say
 from hpctrain.base.whole_file import write_whole
 from hpctrain.errors import HpctrainError
@@ -132,6 +133,7 @@ class PlainLoop:
             return
         self._saves.file = run.run_dir.own_saves
         self._saves.write()
+        run.session.notes.add(self._saves.notes)
         for note in self._saves.notes:
             log.info("%s", note)
 
@@ -315,7 +317,8 @@ class PlainLoop:
         if self._step_times and not is_quiet:
             lost = self._steps_since(last[1] if last else 0.0)
             steps = f"{'over ' if lost == _MOST_STEP_TIMES else ''}{count(lost, 'step')}"
-            self._note(f"lost: {steps} since its save {last[0]}" if last else f"lost: {steps}; no save is found")
+            unsaved = warning("no-save-found", f"lost: {steps}; no save is found")
+            self._note(f"lost: {steps} since its save {last[0]}" if last else unsaved)
         if not self._step_times and self._run_dir:
             self.own_resume.report_without_steps(self._run_dir)
 

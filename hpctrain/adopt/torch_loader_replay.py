@@ -22,6 +22,7 @@ from typing import Any
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from hpctrain.arrays.global_generators import generators_kept, global_generators
+from hpctrain.base.notes import warning
 from hpctrain.errors import SettingsError
 from hpctrain.run.comparing.fingerprints import Fingerprints, digest_of_batch
 from hpctrain.run.loading.torch_sampler_state import GENERATORS, SamplerState, same
@@ -247,10 +248,11 @@ class LoaderReplay:
             return
         for name, state in generator_states().items():
             if not same(state, before.get(name)) and not same(state, expected.get(name)):
-                self._note(
+                text = (
                     f"a sampler or stream shares the global generator of {name} with the training, so the rest of this "
                     "epoch may have other samples than an undisturbed run: give it a generator of its own"
                 )
+                self._note(warning("resume-shared-generator", text))
 
 
 class _SkippableIndices:

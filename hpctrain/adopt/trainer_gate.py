@@ -15,6 +15,7 @@ from typing import Any
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.first_failure import end_after_failure
 from hpctrain.adopt.library_names import LIGHTNING_NAMES, TRANSFORMERS_NAMES, LibraryName, first_problem, with_version
+from hpctrain.base.notes import warning
 from hpctrain.errors import SettingsError
 from hpctrain.torch_support import patches
 
@@ -103,7 +104,8 @@ class TrainerGate:
                 f"{run.checkpoint.path} cannot be resumed: {problem}. {advice}. To begin again, use another run.dir"
             )
             end_after_failure(error, run.session.world, run)  # a script could catch it, and save untrained weights
-        run.note(
+        text = (
             f"{problem}, so the script runs as a plain loop: hpctrain writes no checkpoints, and a restart resumes "
             f"only from the script's own files. {advice}"
         )
+        run.note(warning("no-checkpoints", text))

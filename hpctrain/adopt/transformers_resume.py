@@ -25,6 +25,7 @@ from hpctrain.adopt.transformers_call import Method, TrainCall
 from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.base.formatting import listed
 from hpctrain.base.fresh_files import afresh
+from hpctrain.base.notes import warning
 from hpctrain.errors import SettingsError
 
 
@@ -251,7 +252,8 @@ class ResumedTrainCall(TrainCall):
         elif weights:
             states.load_model(self._trainer.model, weights, buffers)
         elif self._best_folder:
-            self._run.note(f"the best checkpoint {self._best_folder} is gone, so the model keeps its last weights")
+            text = f"the best checkpoint {self._best_folder} is gone, so the model keeps its last weights"
+            self._run.note(warning("best-checkpoint-gone", text))
 
 
 def _keep_generators(original: Method, *args: Any, **kwargs: Any) -> None:

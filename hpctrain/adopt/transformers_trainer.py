@@ -13,6 +13,7 @@ from hpctrain.adopt.torch_prepared_loader import shelter_workers
 from hpctrain.adopt.transformers_call import TrainCall
 from hpctrain.adopt.transformers_resume import ResumedTrainCall
 from hpctrain.adopt.transformers_state import StoredCalls
+from hpctrain.base.notes import warning
 from hpctrain.errors import SettingsError
 from hpctrain.torch_support import patches
 
@@ -41,7 +42,8 @@ class TrainerAdapter:
         if obstacle := self._obstacle(trainer, run, bound.arguments.get("trial")):
             if run.checkpoint and not run.trainer:
                 raise SettingsError(f"the run cannot be resumed {obstacle}: undo that, or use another run.dir")
-            run.note(f"hpctrain cannot save a Trainer {obstacle}: it resumes only from its own files")
+            text = f"hpctrain cannot save a Trainer {obstacle}: it resumes only from its own files"
+            run.note(warning("no-checkpoints", text))
             return train(trainer, *args, **kwargs)
 
         def train_from(folder: Any) -> Any:

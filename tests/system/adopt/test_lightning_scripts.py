@@ -101,7 +101,7 @@ def test_a_resume_names_what_it_has_lost(forked, tmp_path, feature, step, names)
         exit_code, output = forked(str(tmp_path), 1, True, variables, [str(PROGRAMS / "lightning_losing.py"), feature])
         assert exit_code == code, output
     assert [name for resume in summary(tmp_path).get("inexact_resumes", []) for name in resume["differences"]] == names
-    assert output.count("not exact") == bool(names), output
+    assert output.count("note: the resume from") == bool(names), output
 
 
 @pytest.mark.parametrize(
