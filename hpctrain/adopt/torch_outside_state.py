@@ -1,8 +1,8 @@
 """`OutsideState`: what changes during a training, outside of the `state_dict()` of its model and optimizers.
 
 Such as weights in the loss, a reference model, or the counter of a callback. Each slot (`torch_slots.py`) that has
-changed is saved if it can be; the `ResumeCheck` names the others. What has not changed is left to the resumed script,
-which may be edited.
+changed is saved if it can be, and else named. That is a plain note, since a resumed script may make it again: the
+`ResumeCheck` warns if it does not. What has not changed is left to the resumed script, which may be edited.
 
     create  ->  hooks of the start  ->  mark_begun  ->  [load]  ->  look_early  ->  steps  ->  collect
 """
@@ -21,10 +21,11 @@ from hpctrain.adopt import torch_slot_values as values
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.code_origin import is_of_library
 from hpctrain.adopt.torch_fingerprint import Budget, Changes, Fingerprint, Mark, differs
-from hpctrain.adopt.torch_slot_changes import MOST_ARRAYS, SlotChanges, SlotLook
+from hpctrain.adopt.torch_slot_changes import MOST_ARRAYS, SlotChanges, SlotLook, classes_in, enclosing_paths, owners_of
 from hpctrain.adopt.torch_slots import SlotSearch, StateSlot
 from hpctrain.arrays.nest import arrays_in
 from hpctrain.base.formatting import listed
+from hpctrain.base.notes import named_note
 from hpctrain.errors import ModelError
 from hpctrain.run.loading.torch_sampler_state import GENERATORS
 from hpctrain.run.saving.state_tree import encode
@@ -54,6 +55,7 @@ class OutsideState:
         self._num_looks = 0
         self._first_paths: dict[int, str] = {}
         self._skipped: set[str] = set()
+        self._named: set[str] = set()  # as unsaved
         run.stepped_optimizers.clear()
         self._changes = SlotChanges(self._search)
 
@@ -106,6 +108,8 @@ class OutsideState:
             with suppress(ModelError):  # the fingerprint of a long container has seen only a sample
                 encode(entry, slot.path)
                 entries[slot.path] = entry
+        unsaved = {slot.path for slot in look.savable} - entries.keys()
+        self._note_unsaved([*look.unsaved, *unsaved], look.replaced)
         for path, place in values.shared_containers(look.savable).items():
             if path in entries and place[0] in entries:
                 entries[path]["inside"] = place
@@ -113,11 +117,20 @@ class OutsideState:
         digests = {path: self._digest_of(entry, look.marks[path]) for path, entry in entries.items()}
         of_ranks = self._run.world.comm.gather_objects(digests)
         common: State = {"entries": {}, "ranks": len(of_ranks)}
-        own: State = {"entries": {}, "fixed": self._constants(look.search, look.marks)}
+        own: State = {"entries": {}, "fixed": self._constants(look.search, look.marks), "replaced": look.replaced}
         for path, entry in entries.items():
             is_common = all(of_rank.get(path) == digests[path] for of_rank in of_ranks)
             (common if is_common else own)["entries"][path] = entry
         return common, own
+
+    def _note_unsaved(self, paths: list[str], replaced: Mapping[str, str]) -> None:
+        names = {path.partition("[")[0] for path in paths if enclosing_paths(path).isdisjoint(replaced)}
+        names = {name for name in names if enclosing_paths(name) & names == {name}}
+        names |= {f"{path} (now a {name})" for path, name in replaced.items()}
+        if new := sorted(names - self._named):
+            self._named |= names
+            text = f"a resume cannot restore {_some(new)}: if training needs that, let a hook make it from the epoch"
+            self._run.note(named_note("state-not-saved", text))
 
     def _digest_of(self, entry: State, mark: Any) -> str:
         """Ranks may differ in what a sample has missed, so all of a saved value is compared."""
@@ -180,6 +193,14 @@ class OutsideState:
                 if path in search.slots and isinstance(search.slots[path].value, GENERATORS):
                     del entries[path]
         incomplete = {entries[path]["owner"] for path in lost}
+
+        # The state of an object fits no other class, and the numbers of its owner would tell of the replacement.
+        classes = classes_in(search)
+        others = {path for path, name in own.get("replaced", {}).items() if classes.get(path) != name}
+        lost |= others | {path for path in entries if others & enclosing_paths(path)}
+        for path, slot in search.slots.items():
+            if path in others or (slot.kind == "alias" and slot.value in others):
+                incomplete |= owners_of(slot, search)
         lost |= {path for path, entry in entries.items() if entry["kind"] == "value" and entry["owner"] in incomplete}
         edited = []
         for path, entry in entries.items():
@@ -198,7 +219,10 @@ class OutsideState:
         if streams:
             self._note_restored(search, {path: entries[path] for path in entries if path not in lost}, edited)
         if lost:
-            self._run.doubt(f"{_some(sorted(lost))} could not be restored, since the script or its ranks have changed")
+            cause = "the script or its ranks have changed"
+            if others:
+                cause = f"training had given {_some(sorted(others))} another class"
+            self._run.doubt(f"{_some(sorted(lost))} could not be restored, since {cause}")
         if same_batches:
             self._check_constants(search, own.get("fixed", {}))
 

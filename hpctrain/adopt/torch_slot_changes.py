@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import FunctionType
@@ -30,11 +31,15 @@ class SlotLook:
 
     Attributes:
         savable: those that have changed, and can be loaded.
+        unsaved: the paths of the others that have changed.
+        replaced: the classes of those objects that have taken the place of one of another class, by their paths.
     """
 
     search: SlotSearch
     marks: dict[str, Mark]
     savable: list[StateSlot] = field(default_factory=list)
+    unsaved: list[str] = field(default_factory=list)
+    replaced: dict[str, str] = field(default_factory=dict)
 
 
 class SlotChanges:
@@ -55,6 +60,7 @@ class SlotChanges:
         self._ready: dict[str, Mark] = {}
         self._ready_kinds: dict[str, str] = {}
         self._ready_holders: set[str] = set()
+        self._ready_classes: dict[str, str] = {}
 
     def _look(self) -> SlotLook:
         search = self._search()
@@ -84,29 +90,34 @@ class SlotChanges:
         if not self._ready_holders:
             self._ready, self._ready_holders = look.marks, {*look.search.holders}
             self._ready_kinds = {path: slot.kind for path, slot in look.search.slots.items()}
+            self._ready_classes = classes_in(look.search)
+        for path, name in classes_in(look.search).items():
+            if self._ready_classes.get(path, name) != name:
+                look.replaced[path] = name
         for path, mark in look.marks.items():
             if changes := changes_between(self._marks.get(path), mark, self.changed.get(path, {})):
                 self.changed[path] = changes
         storages = {*map(_storage_of, arrays_in(saved_tensors, torch.is_tensor))}
         flags = (name for module, name in names_in_signal_handlers() if not module.startswith("hpctrain."))
         left_alone = {*OF_ONE_PROCESS, *flags}
-        incomplete = set()
+        incomplete: set[str] = set()
         for path, slot in look.search.slots.items():
             mark, holder = look.marks[path], slot.holder
             if holder.path not in self._ready_holders:  # a resumed script has no place for it
                 continue
             if not self._needs_saving(slot, mark, storages) or (slot.key in left_alone and not _has_arrays(mark)):
                 continue
-            is_plain_global = slot.kind == "value" and holder.is_namespace and not _has_arrays(mark)  # such as a PID
-            if not self._can_save(slot, mark):
-                incomplete.add(holder.owner)
-            elif self._is_too_large(slot, mark):
-                if not holder.data:  # the other labels of a data set do not depend on it
-                    incomplete.add(holder.owner)
-            elif not is_plain_global:
+            if not self._can_save(slot, mark) or self._is_too_large(slot, mark):
+                look.unsaved.append(path)
+                incomplete |= owners_of(slot, look.search)
+            elif slot.kind == "value" and holder.is_namespace and not _has_arrays(mark):  # such as a PID
+                look.unsaved.append(path)
+            else:
                 look.savable.append(slot)
         # A restored counter or flag would tell the script that the missing object exists.
-        look.savable = [slot for slot in look.savable if slot.kind != "value" or slot.holder.owner not in incomplete]
+        held_back = {slot.path for slot in look.savable if slot.kind == "value" and slot.holder.owner in incomplete}
+        look.unsaved += held_back
+        look.savable = [slot for slot in look.savable if slot.path not in held_back]
         # Loggers and progress bars count too, but have no arrays.
         with_arrays = {slot.holder.owner for slot in look.savable if _has_arrays(look.marks[slot.path])}
         look.savable = [
@@ -158,6 +169,23 @@ class SlotChanges:
         if slot.holder.data and mark.num_bytes > _MOST_BYTES_OF_DATA:
             return True
         return mark.num_arrays > MOST_ARRAYS and type(slot.value) is not list
+
+
+def classes_in(search: SlotSearch) -> dict[str, str]:
+    """Return the names of the classes of those objects whose state a checkpoint may hold, by their paths."""
+    paths = [*search.holders, *(path for path, slot in search.slots.items() if slot.kind == "stateful")]
+    return {path: type(search.objects[path]).__name__ for path in paths if path in search.objects}
+
+
+def enclosing_paths(path: str) -> set[str]:
+    """Return it, and the paths of all that contain its value."""
+    return {path[: end.start()] for end in re.finditer(r"[.\[]|$", path)}
+
+
+def owners_of(slot: StateSlot, search: SlotSearch) -> set[str]:
+    """Return the objects that are incomplete without this slot. A data set is one object with its parts."""
+    around = [search.holders[path] for path in enclosing_paths(slot.path) if path in search.holders]
+    return {slot.holder.owner, *(holder.owner for holder in around if holder.data)}
 
 
 def _has_arrays(mark: Mark | None) -> bool:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy, deepcopy
 from enum import Enum
+from pathlib import Path
 from types import FunctionType, MethodType
 from typing import Any
 
@@ -28,6 +29,7 @@ from hpctrain.adopt.torch_fingerprint import (
 )
 from hpctrain.adopt.torch_slots import Holder, StateSlot
 from hpctrain.base.user_objects import package_of_class
+from hpctrain.run.comparing.fingerprints import Fingerprints
 from hpctrain.run.saving.stateful import stateful
 
 _CLOCKS = {"time": time.time, "monotonic": time.monotonic}
@@ -66,6 +68,10 @@ def mark_of(slot: StateSlot, budget: Budget) -> Mark:
         return f"{len(value)} entries, up to {id(value[-1])}"
     if type(value) in SEQUENCES:
         return f"{len(value)} entries"
+    if slot.holder.data and package_of_class(type(value)) in ("numpy", "h5py", "pandas"):  # a shard, perhaps
+        with suppress(Exception):  # a closed file has no name
+            filename = getattr(getattr(value, "file", value), "filename", None)
+            return str(filename) if isinstance(filename, str | Path) else str(Fingerprints({"": value}).digests)
     if package_of_class(type(value)) == "pandas":
         return f"a table of shape {getattr(value, 'shape', ())}"
     return type(value).__qualname__

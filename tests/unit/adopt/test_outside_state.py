@@ -361,6 +361,9 @@ class GlobalCounter(Hooks):
     def step(self, model, number):
         CALLS.append(number)
 
+    def factor(self):
+        return 1.0 + len(CALLS)
+
 
 class FullBufferOfObjects(Hooks):
     def set_up(self, model):
@@ -632,21 +635,51 @@ def test_data_do_not_seem_to_change_when_state_takes_more_of_the_budget(monkeypa
     assert (names_in(start.save()), start.doubts) == ({"callback.history"}, [])
 
 
-def test_small_labels_are_saved_beside_some_that_are_too_large(monkeypatch):
-    class Labels(torch.utils.data.Dataset):
-        def __init__(self):
-            self.small, self.large = torch.zeros(4), torch.zeros(400)
+@pytest.mark.parametrize("kind", ["large", "nested", "mapped"])
+def test_a_data_set_does_not_get_the_number_of_a_shard_that_is_not_saved(monkeypatch, tmp_path, kind):
+    class Shards(torch.utils.data.Dataset):
+        def load(self, number):
+            np.save(tmp_path / f"{number}.npy", np.full(400, number))
+            rows = np.load(tmp_path / f"{number}.npy", mmap_mode="r" if kind == "mapped" else None)
+            self.loaded, self.rows = number, SimpleNamespace(x=rows) if kind == "nested" else rows
 
-    class Relabelling(Hooks):
+    class Reading(Hooks):
         def set_up(self, model):
-            self.data = Labels()
+            self.data, self.steps = Shards(), 0
+            self.data.load(0)
 
         def step(self, model, number):
-            self.data.small += 1
-            self.data.large += 1
+            self.steps += 1
+            self.data.load(self.steps)
 
     monkeypatch.setattr("hpctrain.adopt.torch_slot_changes._MOST_BYTES_OF_DATA", 100)
-    assert names_in(Start(Relabelling).train(range(2)).save()) == {"callback.data.small"}
+    start = Start(Reading).train(range(2))
+    assert names_in(start.save()) == names_in(start.save()) == {"callback.steps"}
+    (note,) = start.notes
+    assert "cannot restore callback.data.loaded and callback.data.rows" in note
+
+
+@pytest.mark.parametrize("is_made_again", [False, True])
+def test_the_state_of_an_object_goes_only_into_its_own_class(is_made_again):
+    class Scored(Frame):
+        pass
+
+    class Replacing(Hooks):
+        first = Frame
+
+        def set_up(self, model):
+            self.frame = self.first(0)
+
+        def step(self, model, number):
+            self.frame = Scored(7)
+
+    start = Start(Replacing).train([0])
+    saved = start.save()
+    assert "cannot restore callback.frame (now a Scored):" in start.notes[0]
+    Replacing.first = Scored if is_made_again else Frame
+    resumed = Start(Replacing, saved)
+    assert resumed.hooks.frame.number == (7 if is_made_again else 0)
+    assert any("given callback.frame another class" in doubt for doubt in resumed.doubts) != is_made_again
 
 
 def test_an_edited_script_is_told_what_it_lacks():
