@@ -93,6 +93,7 @@ class Loader:
         shuffle: bool,
         prefetch: int,
         num_parts: int = 0,
+        drop_last: bool = False,
         defer_errors: bool = False,
         order: SampleOrder = "auto",
         reads_in_turn: Callable[[], bool] = lambda: False,
@@ -105,6 +106,9 @@ class Loader:
         `defer_errors`: a batch that cannot be read raises nothing; it and all later ones are an `UnreadBatch`.
         `reads_in_turn`: says before each pass whether a thread would only take time from the steps.
         """
+        if drop_last and len(dataset) < batch_size:
+            raise DataError(f"data.drop_last leaves no batch of {batch_size:,} in {len(dataset):,} samples: omit it")
+        self.drop_last = drop_last
         self._reads_in_turn = reads_in_turn
         self.error: HpctrainError | None = None
         self.draw: DrawBatch | None = None
@@ -125,7 +129,7 @@ class Loader:
     @property
     def batches_per_epoch(self) -> int:
         """Global batches in one pass over the data; the last may be smaller."""
-        return num_batches(len(self._dataset), self.batch_size)
+        return num_batches(len(self._dataset), self.batch_size, self.drop_last)
 
     def full_batch(self) -> tuple[int, int]:
         """The samples that this rank has of a full batch, if it can read any; and those of all ranks."""

@@ -185,9 +185,9 @@ def _divide(length: int, num_drawn: int, seed: int, order: SampleOrder) -> tuple
     return TiledRows(RowsExcept(period, pattern), *tiles, left), TiledRows(pattern, *tiles, drawn)
 
 
-def num_batches(length: int, batch_size: int) -> int:
-    """Global batches in one pass; the last may be smaller."""
-    return -(-length // batch_size)
+def num_batches(length: int, batch_size: int, drop_last: bool = False) -> int:
+    """Global batches in one pass; without `drop_last`, the last may be smaller."""
+    return length // batch_size if drop_last else -(-length // batch_size)
 
 
 def batch_of(length: int, batch_size: int, index: int) -> range:

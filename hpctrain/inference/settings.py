@@ -101,6 +101,7 @@ def restored_job(record: JobRecord, settings: Sequence[str], path: str) -> Job:
         recorded.pop("data.legacy_records", None)
     if recorded.get("checkpoint.canary"):  # the default, unless HPCTRAIN_COMPAT changes that
         del recorded["checkpoint.canary"]
+    recorded.pop("data.drop_last", None)  # new data may be fewer than a batch
     recorded.pop("data.partition", None)  # it belongs to the mesh of training
     given = JobSource(None, [*compat_settings(), *settings], is_empty=True)
     source = inherit(given, replace(record, settings=recorded, before_choice={}))

@@ -34,8 +34,9 @@ _SOURCES_BY_ENDING = {
     ".jsonl": "jsonl",
 }
 _WITHOUT_CLASS = ("causal_lm", "masked_lm", "seq2seq", "token_classification")
+_OF_LOADERS = ("shuffle", "drop_last", "order", "workers", "prefetch", "changed")
 _REPLACED_BY_TASK = (
-    *(f"data.{key}" for key in Data.model_fields if key not in ("shuffle", "order", "workers", "prefetch", "changed")),
+    *(f"data.{key}" for key in Data.model_fields if key not in _OF_LOADERS),
     *(f"model.{key}" for key in Model.model_fields),
     *("training.loss", "training.label_smoothing", "training.class_weights"),
 )

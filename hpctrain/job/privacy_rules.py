@@ -109,6 +109,7 @@ RESTRICTED: Mapping[str, SafeValues] = {
         ("random",), "one record would shift the split of the others; omit it, or give public data as data.test_path"
     ),
     "data.order": SafeValues(("auto", "sorted"), "each sample must be drawn independently of its chunk; omit it"),
+    "data.drop_last": SafeValues((False,), "all batches are drawn alike, with random sizes; omit it"),
     "data.shuffle": SafeValues((True,), "batches must be drawn at random; omit it"),
     "model.kind": SafeValues(
         ("autoencoder", "cnn", "gan", "lstm", "mlp", "rnn", "transformer", "tree_lstm", "unet"), _UNKNOWN

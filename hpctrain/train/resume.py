@@ -26,7 +26,7 @@ log = logging.getLogger("hpctrain")
 
 _POSITION = ("seed", "batch_size", "samples", "shuffle", "split_seed", "test_fraction", "optimizer")
 _OF_SWEEPS = ("optimizer.", "schedule.", "model.")
-_RANDOM_SPLIT = {"split": "random", "split_column": ""}  # that of checkpoints without these entries
+_WHEN_LACKING = {"split": "random", "split_column": "", "drop_last": False}  # in older checkpoints
 _PREPARED_BY = (
     "features",
     "categories",
@@ -85,8 +85,8 @@ def resume(
     `changed`: the setting data.changed. `is_newest`: see `Trainer.start_at`.
     """
     now = trainer.state
-    fixed = {key: now[key] for key in (*_POSITION, *_RANDOM_SPLIT, *_PREPARED_BY) if key in now}
-    _check_position({**_RANDOM_SPLIT, **checkpoint.state}, fixed)
+    fixed = {key: now[key] for key in (*_POSITION, *_WHEN_LACKING, *_PREPARED_BY) if key in now}
+    _check_position({**_WHEN_LACKING, **checkpoint.state}, fixed)
     if changed == "refuse" and _is_of_first_release(checkpoint):
         check_class_order(trainer.data.preparation)
     elif changed == "refuse":
@@ -148,8 +148,8 @@ def position_keys(data: Data, seed: int, optimizer: str, batch_size: int, num_sa
     trained with.
     """
     position = seed, batch_size, num_samples, data.shuffle, data.split_seed, data.test_fraction, optimizer
-    split = {key: getattr(data, key) for key in _RANDOM_SPLIT}
-    return {**dict(zip(_POSITION, position, strict=True)), "order": data.order, **split, **_prepared_by(data)}
+    newer = {key: getattr(data, key) for key in _WHEN_LACKING}
+    return {**dict(zip(_POSITION, position, strict=True)), "order": data.order, **newer, **_prepared_by(data)}
 
 
 def _prepared_by(data: Data) -> dict[str, Any]:

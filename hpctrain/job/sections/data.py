@@ -238,6 +238,9 @@ class Data(Section):
     shuffle: bool = Field(
         True, description="use a new order of the samples in each epoch, the same at every world size"
     )
+    drop_last: bool = Field(
+        False, description="leave out the last training batch of an epoch if it is not full; validation has all samples"
+    )
     order: Literal["auto", "sorted", "chunks"] = Field(
         "auto",
         description="how more than 1,048,576 samples are shuffled and held out. auto: by keyed bijections, in constant "

@@ -112,7 +112,7 @@ class IndexedSource:
     @property
     def length(self) -> int:
         """See `BatchSource`."""
-        return self.num_samples // self.batch_size if self.drop_last else num_batches(self.num_samples, self.batch_size)
+        return num_batches(self.num_samples, self.batch_size, self.drop_last)
 
     def batches(self, epoch: int, replica: Replica, start: int, state: Any) -> Generator[LoadedBatch]:
         """They need no state."""

@@ -97,11 +97,7 @@ class StreamSource:
         """See `BatchSource`. A pass ends with the stream, whatever this says."""
         if self._num_samples is None:
             return None
-        return (
-            self._num_samples // self._batch_size
-            if self._drop_last
-            else num_batches(self._num_samples, self._batch_size)
-        )
+        return num_batches(self._num_samples, self._batch_size, self._drop_last)
 
     def batches(self, epoch: int, replica: Replica, start: int, state: State | None) -> Generator[LoadedBatch]:
         """All ranks take each batch together. Raises DataError, and SettingsError."""

@@ -202,7 +202,7 @@ class BuiltInTask:
             synchronizer=synchronizer,
             engine=engine,
             data=data,
-            train_loader=_train_loader(loader, train, plan),
+            train_loader=_train_loader(partial(loader, drop_last=job.data.drop_last), train, plan),
             test_loader=partial(_test_loader, loader, test, plan),
             learning_rate=partial(learning_rate, job.schedule, job.optimizer.lr, num_replicas=plan.num_replicas),
             model_name=job.model.factory or job.model.kind,

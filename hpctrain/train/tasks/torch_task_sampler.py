@@ -30,7 +30,7 @@ from hpctrain.train.tasks.torch_task_stream import TaskStream
 
 
 def task_sampling(
-    task: Task, samples: TaskSamples, run: Run, batch_size: int, *, is_batch_divided: bool
+    task: Task, samples: TaskSamples, run: Run, batch_size: int, drop_last: bool, *, is_batch_divided: bool
 ) -> tuple[SamplerPasses | None, SampleCosts | None]:
     """Call `task.loader_options`, and return what they ask for. Raises SettingsError.
 
@@ -54,7 +54,10 @@ def task_sampling(
         costs = SampleCosts(cost, len(samples))
     if sampler is None and batch_sampler is None:
         return None, costs
-    passes = sampler_passes(dataset, sampler, batch_sampler, batch_size, seed=run.seed, note=cache(run.note))
+    if drop_last and sampler is None:
+        raise SettingsError(f"the batch_sampler in {method} chooses the size of each batch: omit data.drop_last")
+    note = cache(run.note)
+    passes = sampler_passes(dataset, sampler, batch_sampler, batch_size, seed=run.seed, note=note, drop_last=drop_last)
     if not passes.length and not run.settings.max_steps:
         raise SettingsError(f"the {passes.name} states no length: set training.max_steps, or give it a __len__")
     return passes, costs

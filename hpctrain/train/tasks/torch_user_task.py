@@ -134,12 +134,14 @@ class UserTask:
         module, optimizer, synchronizer = model.module, model.optimizer, model.synchronizer
         plan = synchronizer.plan
         batch_size = job.training.batch_per_rank * plan.num_replicas or job.training.batch_size
-        steps_per_epoch = num_batches(len(data.train), batch_size)
+        steps_per_epoch = num_batches(len(data.train), batch_size, job.data.drop_last)
         passes = costs = None
         is_divided = job.training.reproducible or job.parallel.balance == "measured"
         if overrides(task, "loader_options") and callable(task.loader_options) and not is_trial:
             passes, costs = ranks.each(
-                lambda: task_sampling(task, data.train, run, batch_size, is_batch_divided=is_divided)
+                lambda: task_sampling(
+                    task, data.train, run, batch_size, job.data.drop_last, is_batch_divided=is_divided
+                )
             )
         if (cost := kind.sample_cost()) and plan.num_replicas > 1:
             costs = SampleCosts(partial(cost, data.train.reader.dataset), None, takes_arrays=True)
@@ -176,7 +178,7 @@ class UserTask:
             num_micro_batches=plan.accumulation.num_micro_batches,
             tokens=tokens,
         )
-        train_loader: Callable[..., TaskLoader] = partial(loader, costs=costs, has_equal_parts=not is_divided)
+        train_loader = partial(loader, costs=costs, drop_last=job.data.drop_last, has_equal_parts=not is_divided)
         if passes:
             train_loader = partial(SamplerLoader, passes=passes, costs=costs, **loader.keywords)
         of_settings: Callable[[int, int], float]
