@@ -20,6 +20,8 @@ from hpctrain.base.system_calls import FileMapping
 
 _PAGEMAP = "/proc/self/pagemap"  # eight bytes for each page of this process; see proc(5)
 _OWN_COPY = (0b100, 0b010)  # highest bits of an entry: in memory or swapped out, and not a page of a file
+_HIGHEST_BYTE = 7 if np.little_endian else 0
+_NOT_OWN_COPY = bytes(byte for byte in range(256) if byte >> 5 not in _OWN_COPY)
 
 
 class CopyOnWrite:
@@ -42,6 +44,19 @@ class CopyOnWrite:
         kinds = self._entries >> np.uint64(61)
         found: np.ndarray = (kinds == _OWN_COPY[0]) | (kinds == _OWN_COPY[1])
         return found
+
+    def is_written(self, pagemap: int) -> bool:
+        """Whether any page is `written`. For a small file this takes a fraction of NumPy's time."""
+        entries = os.pread(pagemap, self._entries.nbytes, self._offset)
+        return bool(entries[_HIGHEST_BYTE::8].translate(None, _NOT_OWN_COPY))
+
+    def write_back(self, shared: np.ndarray, pagemap: int) -> None:
+        """Move the `written` pages to the shared bytes of the file."""
+        pages = self.written(pagemap)
+        for start, stop in runs(pages):
+            part = slice(start * mmap.PAGESIZE, stop * mmap.PAGESIZE)
+            shared[part] = self.array[part]
+        self.discard(pages)
 
     def copy(self, pages: np.ndarray) -> None:
         """Keep the current contents of pages, whatever is written to the shared ones.

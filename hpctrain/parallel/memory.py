@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate
 from typing import Any
@@ -13,6 +13,7 @@ import numpy as np
 
 from hpctrain.arrays.library import dtype_name, gpu_arrays_of, library_of
 from hpctrain.collectives.group import Group
+from hpctrain.comm.copy_on_write import CopyOnWrite
 from hpctrain.comm.shared_memory import Mapping, claim_at_once, joined, map_shared, shared_segments, whole_pages
 from hpctrain.parallel.data.weight_partition import NodeSlices
 from hpctrain.parallel.trainable import one_or_more
@@ -75,6 +76,34 @@ class NodeMemory:
         return wrap_like(like, arrays[self._group.local_rank]), arrays
 
 
+class StateViews:
+    """Copy-on-write views of a node's optimizer state. Without them, `momentum.mul_(0.5)` acts once for each rank.
+
+    Attributes:
+        shown: the views that an optimizer shows, each with the node's bytes.
+        num_edits: how often changes were copied from them; the same on all ranks of the node.
+    """
+
+    def __init__(self) -> None:
+        self._files: dict[CopyOnWrite, np.ndarray] = {}
+        self.shown: dict[CopyOnWrite, np.ndarray] = {}
+        self.num_edits = 0
+
+    def map(self, descriptor: int, num_bytes: int) -> np.ndarray:
+        """Like `map_shared`, and also make a view."""
+        shared = self._files[CopyOnWrite(descriptor, num_bytes)] = map_shared(descriptor, num_bytes)
+        return shared
+
+    def view_of(self, flat: Any) -> Any:
+        """Return this rank's view of a 1-D tensor, or the tensor itself if it is private."""
+        for view, shared in self._files.items():
+            start = flat.data_ptr() - shared.ctypes.data
+            if 0 <= start < len(shared):
+                self.shown[view] = shared
+                return wrap_like(flat, view.array[start : start + flat.nbytes].view(host_dtype(flat)))
+        return flat
+
+
 @dataclass(frozen=True)
 class StateMemory:
     """Memory for optimizer state: for each kind, such as a momentum, one 1-D array per bucket.
@@ -84,12 +113,14 @@ class StateMemory:
         is_whole: whether this is the state of all parameters; an optimizer then shows it.
         allocate: (like, lengths) yields 1-D zeros like `like`. All ranks that access them.
         gather: collects a value from each of these ranks.
+        views: through which the loop sees the state.
     """
 
     kept: Sequence[slice]
     is_whole: bool
     allocate: Callable[[Any, Sequence[int]], Iterator[Any]]
     gather: Callable[[Any], list[Any]]
+    views: StateViews = field(default_factory=StateViews)
 
     @classmethod
     def of_rank(cls, kept: Sequence[slice]) -> StateMemory:

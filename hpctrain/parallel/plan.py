@@ -34,8 +34,9 @@ from hpctrain.parallel.data.execution_mode import ExecutionMode, Synchronous
 from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, GradientSync, InPlaceAccumulation
 from hpctrain.parallel.data.strategies import SIZE_CHECKS, STRATEGIES, shard_groups_of
 from hpctrain.parallel.data.weight_partition import NodeSlices, ReplicatedPartition, WeightPartition
+from hpctrain.parallel.data.weight_sync.node_shared import NodeWeights
 from hpctrain.parallel.data.weight_sync.weight_sync import ReplicatedWeights, WeightSync
-from hpctrain.parallel.memory import StateMemory, is_on_gpu, is_torch, like_weights
+from hpctrain.parallel.memory import StateMemory, StateViews, is_on_gpu, is_torch, like_weights
 from hpctrain.parallel.model_channels import ModelChannel
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.state import StateArrays
@@ -390,7 +391,8 @@ class Plan:
         """
         if self.partition.has_all_state:
             whole = [slice(0, length) for length in lengths]
-            return StateMemory(whole, True, self.weight_sync.allocate, self.weight_sync.gather)
+            views = self.weight_sync.state_views if isinstance(self.weight_sync, NodeWeights) else StateViews()
+            return StateMemory(whole, True, self.weight_sync.allocate, self.weight_sync.gather, views)
         return StateMemory.of_rank(owned)
 
     def forward_only(self, num_micro_batches: int) -> tuple[Instruction, ...]:

@@ -20,6 +20,7 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from hpctrain.arrays.freed_memory import give_back_freed_memory
+from hpctrain.base.notes import warn_caller, warning
 from hpctrain.collectives.group import Group
 from hpctrain.errors import CommunicationError
 from hpctrain.layout.blocks import merged
@@ -43,6 +44,7 @@ from hpctrain.torch_support.torch_part import plain
 Found = Mapping[Name, str]
 """The names of the arrays of an optimizer's state in a checkpoint."""
 _Key = tuple[int, str, torch.dtype]  # of a flat array of state: its bucket, or -1 for single numbers, and its kind
+_REPLACED_LATE = "this step ignores optimizer state that was replaced or deleted after backward(): do that before it"
 
 
 def find_state(source: StateSource, names: Sequence[str]) -> Found:
@@ -132,6 +134,7 @@ class PieceStep:
         ]
         self._has_gradient = has_gradient
         self._memory = memory
+        self._num_edits = memory.views.num_edits
         self._group, self._hidden_as = group, hidden_as
         self.is_sharded = group is not None
         self._index: dict[torch.Tensor, int] = {place.parameter: index for index, place in enumerate(places)}
@@ -166,6 +169,8 @@ class PieceStep:
         """Replace the optimizer's parameters by the pieces of those with a gradient, including changes that the loop
         made to copies. Without `gradients`, `StepRounds` gives them.
         """
+        if not state_changed and self.is_foreign():  # ranks have agreed on that at the end of the backward pass
+            warn_caller(warning("optimizer-state-late", _REPLACED_LATE))
         if gradients:
             self._give_gradients(gradients)
         self._swap_in(self._has_gradient, state_changed)
@@ -179,7 +184,9 @@ class PieceStep:
         return self._group is not None and any(self._group.comm.gather_objects(self.is_foreign()))
 
     def _swap_in(self, is_updated: Callable[[torch.Tensor], bool], state_changed: bool) -> None:
-        if state_changed:
+        # After an edit in place, pieces still have their own copies of single numbers, such as the count of steps.
+        if state_changed or self._num_edits != self._memory.views.num_edits:
+            self._num_edits = self._memory.views.num_edits
             self.take_over()
         for part, weights in self._copies:
             if not part.is_watched:
@@ -324,8 +331,8 @@ class PieceStep:
                 for kind, value in visible(values).items():
                     if not torch.is_tensor(value):  # see `CustomPieceStep`
                         continue
-                    if kind in NUMBERS:
-                        found[index, kind] = likes[index, kind] = value.cpu() if own.is_cpu else value
+                    if kind in NUMBERS:  # a copy, because a faster rank of the node goes on to count its step
+                        found[index, kind] = likes[index, kind] = (value.cpu() if own.is_cpu else value).clone()
                     else:  # only this rank's pieces go to the device, and get the dtype of the update
                         found[index, kind], likes[index, kind] = place.flattened(value), own
         unchanged = {self._index[p] for p, hidden in self._hidden.items() if self._optimizer.state.get(p) is hidden}
@@ -376,7 +383,8 @@ class PieceStep:
                 self._flat[key] = next(new_memory[kind, like.dtype, like.device])
             flat, offset = self._room(index, kind, like)
             if self._memory.is_whole:
-                view = flat[index] if is_number else place.view(flat)
+                seen = self._memory.views.view_of(flat)
+                view = seen[index] if is_number else place.view(seen)
                 self._optimizer.state[place.parameter][kind] = self._shown[index, kind] = in_own_storage(view)
             for piece in pieces:
                 value = value_of(index, kind, piece)

@@ -140,6 +140,44 @@ def test_groups_and_state_of_the_optimizer(apart: Group, mesh: str) -> None:
             total(made[1])
 
 
+def test_state_that_is_deleted_too_late_for_the_step_gets_a_warning(group: Group) -> None:
+    model = torch.nn.Linear(4, 4)
+    _, optimizer = hpctrain.distribute(model, torch.optim.Adam(model.parameters()), group=group)
+    model(torch.ones(4)).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    model(torch.ones(4)).sum().backward()
+    optimizer.state.clear()
+    with pytest.warns(UserWarning, match="replaced or deleted after backward"):
+        optimizer.step()
+
+
+def test_state_that_a_node_shares_is_edited_once(group: Group) -> None:
+    def habit(*, is_distributed: bool) -> list[Any]:
+        torch.manual_seed(0)
+        model = torch.nn.Linear(64, 64).double()  # several ranks update a piece of its weight
+        optimizer = torch.optim.Adam(model.parameters())
+        if is_distributed:
+            hpctrain.distribute(model, optimizer, group=group)
+        states = []
+        for step in range(6):
+            optimizer.zero_grad()
+            model(torch.randn(4, 64).double()).square().mean().backward()
+            if step == 4:
+                optimizer.state[model.weight]["exp_avg"].add_(0.1)
+            optimizer.step()
+            if step in (1, 2):
+                for state in optimizer.state.values():
+                    state["exp_avg"] *= 0.5
+                    state["exp_avg_sq"].data.mul_(3)
+                    state["step"] += 10
+            states.append(saved(model, optimizer))
+        return states
+
+    for distributed, alone in zip(habit(is_distributed=True), habit(is_distributed=False), strict=True):
+        same(distributed, alone, 1e-9)
+
+
 @pytest.mark.parametrize("mesh", ["tensor", "pipeline"])
 def test_a_group_that_is_added_later(group: Group, mesh: str) -> None:
     def habit(is_distributed: bool) -> dict[str, Any]:

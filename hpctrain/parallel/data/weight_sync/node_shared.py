@@ -30,7 +30,7 @@ from hpctrain.comm.shared_memory import map_shared
 from hpctrain.errors import ModelError
 from hpctrain.parallel.data.weight_partition import NodeSlices
 from hpctrain.parallel.data.weight_sync.weight_sync import OneModel
-from hpctrain.parallel.memory import NodeMemory, host_dtype, wrap_like
+from hpctrain.parallel.memory import NodeMemory, StateViews, host_dtype, wrap_like
 
 T = TypeVar("T")
 
@@ -58,13 +58,14 @@ class NodeWeights(OneModel):
         self._seen: list[_Seen] = []
         self._masters: list[_Seen] = []
         self._watchers: list[Callable[[], None]] = []
-        self._changed: list[np.ndarray] = []  # for each rank of the node, whether it has changed any weights
+        self._changed: list[np.ndarray] = []  # for each rank of the node, whether it has changed weights, and state
+        self.state_views = StateViews()
         self._pagemap = -1
 
     def allocate(self, like: Any, lengths: Sequence[int]) -> Iterator[Any]:
         """Allocates shared memory of the node."""
         for first in range(0, len(lengths), _BUCKETS_IN_FILE):
-            yield from self._memory.per_node(like, lengths[first : first + _BUCKETS_IN_FILE])
+            yield from self._memory.per_node(like, lengths[first : first + _BUCKETS_IN_FILE], self.state_views.map)
 
     def allocate_weights(self, like: Any, length: int) -> tuple[Any, Any]:
         """Shared memory of the node, and this rank's copy-on-write view of it."""
@@ -85,7 +86,7 @@ class NodeWeights(OneModel):
             return weights, weights
         if not self._seen:
             segments = self._group.nodes.shared_memory(8, "changes of weights")
-            self._changed = [segment.view(np.int64) for segment in segments]
+            self._changed = [segment.view(np.int32) for segment in segments]
             self._pagemap = open_pagemap()
             weakref.finalize(self, os.close, self._pagemap)
         views: list[CopyOnWrite] = []
@@ -115,11 +116,19 @@ class NodeWeights(OneModel):
         """
         written = [seen.pages.written(self._pagemap) for seen in self._seen]
         of_masters = [seen.pages.written(self._pagemap) for seen in self._masters]
+        edited = [view for view in self.state_views.shown if view.is_written(self._pagemap)]
         if self._seen:
             self._changed[self._group.local_rank][0] = any(pages.any() for pages in (*written, *of_masters))
+            self._changed[self._group.local_rank][1] = bool(edited)
         with self._group.traffic.timed():
             self._group.nodes.barrier()
-        if any(changed[0] for changed in self._changed):
+        has_new_weights = any(changed[0] for changed in self._changed)
+        if any(changed[1] for changed in self._changed):
+            for view in edited:  # ranks that have made the same change write the same bytes
+                view.write_back(self.state_views.shown[view], self._pagemap)
+            self.state_views.num_edits += 1
+            self._group.nodes.barrier()
+        if has_new_weights:
             for seen, pages in zip(self._masters, of_masters, strict=True):
                 if pages.any():
                     owned = self._slices.of(seen.node)
