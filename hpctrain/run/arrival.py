@@ -12,15 +12,20 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from hpctrain.base.formatting import listed
+from hpctrain.base.notes import warning
+from hpctrain.errors import SettingsError
 from hpctrain.run.following.loader_passes import LoaderPasses
+from hpctrain.run.following.loop_values import loop_values
 from hpctrain.run.following.passes import SavedPass
 from hpctrain.run.position import LoopPosition
+from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.optimizer_edits import OptimizerEdits
 from hpctrain.run.saving.set_up_changes import SetUpChanges
-from hpctrain.run.saving.set_up_edits import SetUpEdits
-from hpctrain.run.saving.tracked import TrackedState
+from hpctrain.run.saving.set_up_edits import SetUpEdits, checksum_of_program
 
 _BEGINNING = ("epochs", 0)
+LOOP_OVER_ALL = "Let the script loop over all folds or rounds, in the same order: Run skips the finished ones itself"
 
 
 class LoopArrival:
@@ -28,34 +33,40 @@ class LoopArrival:
 
     def __init__(
         self,
-        tracked: TrackedState,
+        run: RunState,
         position: LoopPosition,
         passes: LoaderPasses,
         note: Callable[[str], None],
         load_sources: Callable[[], None],
-        *,
-        has_old_meanings: bool,
     ) -> None:
-        self._tracked = tracked
+        has_old_meanings = run.settings.run.has_old_meanings
+        self._tracked = run.tracked
+        self._ranks = run.world.rank_group
         self._position = position
         self._passes = passes
         self._note = note
         self._load_sources = load_sources
-        self._edits = SetUpEdits(tracked, note)
+        # Ranks may have different arguments, such as --local-rank, but must agree on what they load again.
+        self._edits = SetUpEdits(run.tracked, note, self._ranks.once(checksum_of_program))
         self._optimizers = OptimizerEdits(note)
-        self._changes = SetUpChanges(tracked, note, has_old_meanings=has_old_meanings)
+        self._changes = SetUpChanges(run.tracked, note, has_old_meanings=has_old_meanings)
         self._records_changes = has_old_meanings  # until the first step of the first start
         self._calls: Counter[str] = Counter()
         self._landmark = _BEGINNING
         self._target: tuple[str, int] | None = None
         self._has_skipped = False
         self._has_resumed_pass = False
+        self._values_around_run = loop_values()
+        self._first_phases: dict[str, int] = {}  # of all `loop_values` so far
+        self._round: dict[str, int] = {}  # those around the last loop over epochs; at first, that of the checkpoint
 
     def state_dict(self) -> dict[str, Any]:
         is_in_pass = any(saved.loads == "all" for saved in self._passes.saved())
         landmark = ("pass", self._calls["track"]) if is_in_pass else self._landmark
         state = {"landmark": self._target or landmark, "edits": self._edits.state_dict()}
         state["optimizers"] = self._optimizers.recorded
+        if self._round:
+            state["round"] = self._round
         if self._changes.at_first_start:
             state["changed"] = sorted(self._changes.at_first_start)
         return state
@@ -68,6 +79,8 @@ class LoopArrival:
             self._target = state["landmark"]
             self._edits.load_state_dict(state["edits"])
             self._optimizers.recorded = state.get("optimizers", {})
+            self._round = state.get("round", {})
+            self._first_phases = dict(self._round)
         elif self._position.loops_ahead is not None:
             self._target = _BEGINNING
         else:
@@ -88,6 +101,11 @@ class LoopArrival:
         """Whether the script has set an option of a tracked object to another value than the checkpoint's."""
         return self._edits.has_new_values
 
+    @property
+    def is_same_program(self) -> bool:
+        """Whether the script and its arguments are those that wrote the checkpoint."""
+        return self._edits.is_same_program
+
     def track(self, objects: Mapping[str, Any]) -> None:
         """See `Run.track`."""
         is_landmark = not (self._position.steps_loop or self._passes.is_in_pass())
@@ -97,12 +115,9 @@ class LoopArrival:
         is_there = is_landmark and self._is_at_target()
         # The objects of an earlier phase may have other shapes than those in the checkpoint.
         may_differ = self._target is not None and (self._target[1] > 1 or (self._position.loops_ahead or 0) > 1)
-        unchanged: set[str] = set()
-        if self.is_pending:
-            known = [name for name in objects if self._tracked.objects.get(name) is objects[name]]
-            unchanged = self._changes.before_load(known)
+        known = [name for name in objects if self.is_pending and self._tracked.objects.get(name) is objects[name]]
         may_differ = may_differ and not is_there
-        with self._optimizers.tracking(objects, is_pending=self.is_pending):
+        with self._changes.loading(known) as unchanged, self._optimizers.tracking(objects, is_pending=self.is_pending):
             self._tracked.add(objects, loads_known=self.is_pending, may_differ=may_differ, unchanged=unchanged)
         if self.is_pending:
             self._edits.note_loaded(objects)
@@ -116,13 +131,32 @@ class LoopArrival:
         self._edits.begin()
 
     def enter_epochs(self) -> None:
-        """The position has entered a loop over `run.epochs`."""
+        """The position has entered a loop over `run.epochs`. Raises SettingsError if it has taken it for another."""
+        values = loop_values() - self._values_around_run
+        if self.is_pending and self._round:
+            self._ranks.once(lambda: self._check_round(values))
+        present = {value: self._first_phases.setdefault(value, self._position.phase) for value in sorted(values)}
+        if not self._position.loops_ahead:
+            self._round = present
         self.begin_section()
         self._end_set_up()
         if self._position.loops_ahead is None:
             self._load_at_beginning()
         elif self._position.loops_ahead:
             self._note_skipped()
+
+    def _check_round(self, values: set[str]) -> None:
+        """Loops are known by their number, which is too low if the script has left some out unnoticed."""
+        phase = self._position.phase
+        if early := sorted(value for value in values if self._round.get(value, 0) > phase):
+            raise SettingsError(
+                f"the script has left out loops over run.epochs() before that with {listed(early)}, which would be "
+                f"taken for a finished one, and not be trained. {LOOP_OVER_ALL}"
+            )
+        missing = sorted(self._round.keys() - values)
+        if missing and phase == self._position.saved_phase and self.is_same_program:
+            text = f"another loop over run.epochs() gets the state of that with {listed(missing)}. {LOOP_OVER_ALL}"
+            self._note(warning("resume-other-fold", text))
 
     def leave_epochs(self, *, is_skipped: bool, is_complete: bool) -> None:
         """The position has left it."""
@@ -219,7 +253,7 @@ class LoopArrival:
             is_first = not (self._has_skipped or (call == "pass" and self._position.is_inside))
             self._edits.compare(place, is_before_loops=is_first, ends_with_track=call == "track")
             self._changes.decide(
-                is_before_loops=is_first, has_skipped=self._has_skipped, is_same_program=self._edits.is_same_program
+                is_before_loops=is_first, has_skipped=self._has_skipped, is_same_program=self.is_same_program
             )
         else:
             self._edits.record(place)
@@ -236,8 +270,8 @@ class LoopArrival:
             self._has_skipped = False
 
     def _load(self, left_out: Collection[str] = (), *, may_differ: bool = False) -> None:
-        unchanged = self._changes.before_load(self._tracked.objects.keys() - left_out)
-        with self._edits.keeping_new_values():
+        names = self._tracked.objects.keys() - left_out
+        with self._changes.loading(names) as unchanged, self._edits.keeping_new_values():
             self._tracked.load_again(left_out, may_differ=may_differ, unchanged=unchanged)
         self._load_sources()
         self._tracked.restore_generators()

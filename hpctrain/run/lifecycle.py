@@ -91,7 +91,7 @@ class RunLifecycle(RunState):
             error = None
         try:
             if error is None and self._loop and not self.summary:
-                self._loop.compare_results()
+                self._loop.logged_values.compare()
                 self._loop.finish()
         except BaseException as failure:
             self._close(failure)

@@ -27,17 +27,17 @@ OF_METRIC = (
 class LogComparison:
     """It warns once for each name."""
 
-    def __init__(self, run: RunState, warning: str) -> None:
-        self._warning = warning
+    def __init__(self, run: RunState) -> None:
         self._run = run
-        self._logged: dict[str, dict[int, tuple[int, float]]] = {}  # by name and step: the calls, and the last value
-        self._warned: set[str] = set()
+        # By message, name and step: the number of calls, and the last value.
+        self._logged: dict[tuple[str, str], dict[int, tuple[int, float]]] = {}
+        self._warned: set[tuple[str, str]] = set()
 
-    def add(self, values: Mapping[str, float]) -> None:
-        """Keep the values of a call. Any rank."""
+    def add(self, values: Mapping[str, float], message: str = OF_LOG) -> None:
+        """Keep the values of a call, and the message for a difference. Any rank."""
         step = self._run.num_steps
         for name, value in values.items():
-            by_step = self._logged.setdefault(name, {})
+            by_step = self._logged.setdefault((message, name), {})
             num_calls, _ = by_step.pop(step, (0, value))
             if len(by_step) == _MOST_STEPS:
                 by_step.popitem()
@@ -48,17 +48,18 @@ class LogComparison:
         world = self._run.world
         of_first = world.comm.gather_objects({} if world.rank else self._logged)[0]
         differences = {}
-        for name in of_first.keys() - self._warned:
-            for step, (num_calls, value) in self._logged.get(name, {}).items():
-                calls_of_first, recorded = of_first[name].get(step, (0, value))
+        for key in of_first.keys() - self._warned:
+            for step, (num_calls, value) in self._logged.get(key, {}).items():
+                calls_of_first, recorded = of_first[key].get(step, (0, value))
                 is_same = isclose(value, recorded, rel_tol=_ROUNDING) or (isnan(value) and isnan(recorded))
                 if num_calls == calls_of_first and not is_same:
-                    differences[name] = f"at step {step}, {recorded:.6g} on rank 0 and {value:.6g} on rank {world.rank}"
+                    differences[key] = f"at step {step}, {recorded:.6g} on rank 0 and {value:.6g} on rank {world.rank}"
         self._logged = {}
         if not of_first:
             return
         for of_rank in world.comm.gather_objects(differences):
-            for name in sorted(of_rank.keys() - self._warned):
-                self._warned.add(name)
+            for key in sorted(of_rank.keys() - self._warned):
+                self._warned.add(key)
                 if world.rank == 0:
-                    self._run.warn(warning("value-of-one-rank", self._warning.format(name=name, values=of_rank[name])))
+                    message, name = key
+                    self._run.warn(warning("value-of-one-rank", message.format(name=name, values=of_rank[key])))

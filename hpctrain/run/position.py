@@ -21,6 +21,7 @@ class LoopPosition:
 
     Attributes:
         phase: the number of calls of `run.epochs` so far.
+        saved_phase: that of the checkpoint.
         epoch: the current one; after the last, their number.
         is_inside: whether the script is in `run.epochs`.
         steps_loop: the number of the loop over `run.steps` that it is in, or 0.
@@ -31,7 +32,7 @@ class LoopPosition:
     """
 
     def __init__(self) -> None:
-        self.phase = self.epoch = 0
+        self.phase = self.saved_phase = self.epoch = 0
         self.is_inside = False
         self.steps_loop = self.step = self._num_steps_loops = 0
         self.epoch_loops: set[SourceLoop] = set()
@@ -55,6 +56,7 @@ class LoopPosition:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """At the start of the script."""
         self.target, self.order = state, state.get("order", "sorted")
+        self.saved_phase = state["phase"]
         self._first_phases = dict(state.get("first_phases", {}))
         self._arrive()
 

@@ -136,6 +136,9 @@ class RunReports:
                     f"checkpoint.keep_best has kept nothing, because no finite {run.best.metric.name} was logged",
                 )
             )
+        if run.num_steps == info.first_step and run.loaded.start.is_of_other_round and not run.is_adopted:
+            text = f"this run has made no step, and has the weights of another round of the script, from {run.dir}"
+            run.note(warning("runs-alike", f"{text}: give each run its own name or directory"))
         run.saver.end()
         self._transaction.end(run, status)
         run.quick_stop.end()

@@ -20,6 +20,7 @@ from hpctrain.job.run_settings import RunSettings
 from hpctrain.launch.world import World
 from hpctrain.parallel.checks.counted_samples import do_samples_count
 from hpctrain.run.lifecycle import RunLifecycle
+from hpctrain.run.log_comparison import OF_METRIC
 from hpctrain.run.metric_objects import MetricObjects
 from hpctrain.run.reports import RunReports
 from hpctrain.run.step_end import StepEnd
@@ -187,7 +188,7 @@ class Run(RunLifecycle):
 
     def _compare_later(self, metric: str, total: float) -> None:
         if self._loop:
-            self._loop.metric_states.add({metric: total})
+            self._loop.logged_values.add({metric: total}, OF_METRIC)
 
     # Steps, results and requests
 

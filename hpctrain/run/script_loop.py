@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 from hpctrain.base.notes import warning
 from hpctrain.errors import Preempted, SettingsError
 from hpctrain.parallel.metric_sums import MetricSums
-from hpctrain.run.arrival import LoopArrival
+from hpctrain.run.arrival import LOOP_OVER_ALL, LoopArrival
 from hpctrain.run.draws.recurrent_dropout import UNSAVED_DROPOUT, has_cudnn_dropout
 from hpctrain.run.draws.script_draws import ScriptDraws
 from hpctrain.run.following.loader_passes import LoaderPasses
@@ -18,7 +18,7 @@ from hpctrain.run.following.save_places import SavePlaces
 from hpctrain.run.following.script_stack import ScriptCall, ScriptStack
 from hpctrain.run.following.served_batches import ServedBatches
 from hpctrain.run.loading.batch_source import BatchSource, LoadedBatch, of_all_replicas
-from hpctrain.run.log_comparison import OF_LOG, OF_METRIC, LogComparison
+from hpctrain.run.log_comparison import LogComparison
 from hpctrain.run.loop_check import LoopCheck
 from hpctrain.run.position import LoopPosition
 from hpctrain.run.reporters.reporter import RunInfo
@@ -28,6 +28,7 @@ from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.tracked_format import LOOP
 from hpctrain.run.script_models import ScriptModels
 from hpctrain.run.script_saves import ScriptSaves
+from hpctrain.run.start.decision import StartKind
 from hpctrain.run.step_end import StepEnd
 from hpctrain.run.summary import facts_of_world, summary_of_model
 from hpctrain.run.tf32 import leaves_tensor_cores_idle
@@ -42,6 +43,7 @@ _WITHOUT_TF32 = (
     "outside of torch.autocast, float32 matrix products do not use this GPU's tensor cores: they are faster after "
     'torch.set_float32_matmul_precision("high"), which allows TF32'
 )
+_TRAINS_ON = "the same command trains the completed run further: to end it for good, use run.stop() instead of `break`"
 
 
 class LoopPrivacy(Protocol):
@@ -84,19 +86,11 @@ class ScriptLoop:
         self.stack = ScriptStack(run)
         self.passes = LoaderPasses(self.position, self.stack)
         self.served = ServedBatches(self.passes, self.models.synchronizers, run.warn)
-        self.arrival = LoopArrival(
-            run.tracked,
-            self.position,
-            self.passes,
-            self.note_once,
-            self._load_sources,
-            has_old_meanings=run.settings.run.has_old_meanings,
-        )
+        self.arrival = LoopArrival(run, self.position, self.passes, self.note_once, self._load_sources)
         self.is_over = self._is_at_limit = self._has_stepped = False
 
         # What it reports.
-        self.logged_values = LogComparison(run, OF_LOG)
-        self.metric_states = LogComparison(run, OF_METRIC)
+        self.logged_values = LogComparison(run)
         self.sources: list[tuple[BatchSource, Any, int]] = []  # of the first loader: with its data set and batch size
         self.private: LoopPrivacy | None = None
         self._num_epochs = self._total_steps = self._steps_per_epoch = self._num_weights = 0
@@ -138,12 +132,13 @@ class ScriptLoop:
         world = self.run.world
         position = self.position.target or {**self.position.state_dict(), **self.passes.state_dict()}
         passes = [{**one, "state": of_all_replicas(world, one["state"])} for one in position["passes"]]
+        arrival, final = world.rank_group.once(lambda: (self.arrival.state_dict(), self.run.final))
         return {
             "position": {**position, "passes": passes},
-            "arrival": self.run.session.world.ranks.once(self.arrival.state_dict),
+            "arrival": arrival,
             "streams": [of_all_replicas(world, source.ended) for source in self._streams],
             "sums": (self._summed_epoch, self._step_end.epoch_sums),
-            "final": self.run.world.comm.gather_objects(self.run.final)[0],
+            "final": final,
             "is_stopped": self.is_over and not self._is_at_limit,
             "flaw": self._places.flaw,
             "has_all_models": self._has_all_models,
@@ -169,17 +164,12 @@ class ScriptLoop:
         """See `SavedLoop`."""
         if self.private:
             self.private.restore_generators()
-        self.compare_results()
+        self.logged_values.compare()
         if not self._has_ended:
             loops, is_between_rounds = self._places.last_place()
             self._comparison.record(loops, is_between_rounds=is_between_rounds)
         strategy = next((one.strategy for one in self.models.synchronizers()), "")
         return {"seed": self.run.seed, "world_size": self.run.world.size, "strategy": strategy}
-
-    def compare_results(self) -> None:
-        """Warn of those that are of one rank's samples."""
-        self.logged_values.compare()
-        self.metric_states.compare()
 
     def note_results(self, values: Mapping[str, float]) -> None:
         """They were logged. Any rank."""
@@ -405,6 +395,10 @@ class ScriptLoop:
 
     def _first_step(self, used: Mapping[LoaderPass, UsedBatches]) -> None:
         self._has_stepped = True
+        start = self.run.loaded.start
+        had_limit = start.run and start.run.recorded("training", "max_steps")
+        if start.kind == StartKind.FINISHED and self.arrival.is_same_program and not (had_limit or self.position.phase):
+            self.run.note(_TRAINS_ON)
         passes = self.passes.open_passes
         if passes:
             self.models.check_replica()
@@ -456,7 +450,23 @@ class ScriptLoop:
         if self._has_stepped or self.run.saver.is_from_snapshot:
             self._step_end.save()
         self._saves.keep_best("epoch")
+        if self.run.checkpoint and not self._has_stepped:
+            self._explain_no_steps()
         self._end("completed")
+
+    def _explain_no_steps(self) -> None:
+        """A loop is not entered again after a `break`: that may be early stopping, or cut an epoch short."""
+        position = self.position
+        if position.target:
+            if position.phase and self.run.loaded.start.kind != StartKind.FINISHED:
+                text = f"the script has ended before the loop over run.epochs() that was interrupted. {LOOP_OVER_ALL}"
+                self.run.note(warning("resume-other-fold", text))
+        elif (position.epoch < self._num_epochs or self.run.num_steps < self._total_steps) and not self._is_at_limit:
+            cause = "run.stop()" if self.is_over else "`break` or `return`"
+            self.run.note(
+                f"no step is made, because {cause} has ended the loop early, which is final. Only a loop that has "
+                "run to its end can be extended: start a new run from the weights of `hpctrain checkpoint export`"
+            )
 
     def _end(self, status: str) -> None:
         run = self.run

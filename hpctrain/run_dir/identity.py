@@ -31,6 +31,7 @@ class Statement(BaseModel):
         task, arguments: for `fit`, the class of the task and `describe_arguments`.
         settings: a digest of the script's own settings, as far as they change what is learned.
         program: a digest of the script's file and command line.
+        loops: a digest of the values of the loops around the run; empty up to 0.4.0.
     """
 
     model_config = ConfigDict(frozen=True, defer_build=True)
@@ -41,6 +42,7 @@ class Statement(BaseModel):
     arguments: dict[str, str] = {}
     settings: str = ""
     program: str = ""
+    loops: str = ""
 
     def other_arguments(self, earlier: Statement) -> list[str]:
         """The names of the arguments that both have, with different values."""

@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from hpctrain.arrays.library import OnHost
+from hpctrain.base.notes import warning
 from hpctrain.checkpoint.node_memory import NodeSnapshot
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.snapshot import CheckpointSnapshot, take_snapshot
@@ -143,7 +144,7 @@ class ModelState:
             return ()
         if any(layout.get(key, "") != now[key] for key in ("world_size", "strategy", "cut")):
             self._load_arrays(checkpoint, common)
-            return (
+            return _lost(
                 f"continues from the model alone: the state of single ranks ({layout.get('world_size')} ranks, "
                 f"{layout.get('strategy')}) does not fit {now['world_size']} ranks with {now['strategy']}"
                 + (", each with its part of the model" if now["cut"] else ""),
@@ -157,13 +158,15 @@ class ModelState:
         by_buckets = any("/strategy/" in name and "/strategy/precision/" not in name for name in common.arrays)
         if by_buckets and layout.get("channels_last") != now.get("channels_last"):
             self._load_arrays(checkpoint, common)
-            return ("continues from the model alone: the state of single ranks is of weights in another memory format",)
+            return _lost(
+                "continues from the model alone: the state of single ranks is of weights in another memory format"
+            )
         plan, own = synchronizer.plan, ArraysBelow(checkpoint, f"{self.prefix}{self._own_kind}/", of_base)
         kept = [name for name in own.arrays if name.startswith("strategy/")]
         self._load_arrays(checkpoint, own if plan.weight_sync.has_replicas else common, [*map(own.stored_name, kept)])
         plan.load_state({name.removeprefix("strategy/"): own.read(name) for name in kept}, by_rank=by_rank)
         if any("/strategy/weight_sync/" in name for name in common.arrays) and not plan.weight_sync.state():
-            return (
+            return _lost(
                 "the checkpoint is of an older version, which stored the optimizer's state by rank: the run continues "
                 "with the weights, and a new state of the optimizer",
             )
@@ -178,6 +181,10 @@ class ModelState:
             checkpoint.prefetch([*stored, *((name, None) for name in later)])
 
         self.synchronizer.state.load_full_state(source, prefetch)
+
+
+def _lost(text: str) -> tuple[str]:
+    return (warning("resume-lacks-state", text),)
 
 
 def _digest_of(segments: Iterable[Segment]) -> tuple[tuple[str, ...], bytes]:

@@ -13,10 +13,15 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from hpctrain.base.formatting import listed
+from hpctrain.base.notes import warning
 from hpctrain.run.saving.set_up_edits import is_option, is_scalar_tensor, shown
 from hpctrain.run.saving.tracked_model import tracked_model
 
 _Options = dict[str, list[str]]  # the values of all groups, by the name of the option
+# Attributes in which torch's schedulers keep an argument under another name.
+_DERIVED = {"_anneal_func_type", "min_lrs", "max_lrs", "total_size", "step_ratio"}
+# These compute each rate anew, whereas StepLR and its kind go on from the optimizer's.
+_WITH_OWN_RATE = {"LambdaLR", "OneCycleLR", "CyclicLR", "CosineAnnealingWarmRestarts", "SequentialLR"}
 
 
 class OptimizerEdits:
@@ -54,19 +59,26 @@ class OptimizerEdits:
             kind, present = type(optimizer).__name__, _options_of(optimizer)
             earlier_kind, earlier = self.recorded[label]
             if kind != earlier_kind:
-                self._note(
+                self._warn(
                     f"the script has changed {earlier_kind} to {kind}, which gets the options and the state of "
                     f"{earlier_kind} from the checkpoint: change it back, or start again in another directory"
+                )
+            if kind in _WITH_OWN_RATE and "lr" in set_anew and {"base_lrs", "max_lr"}.isdisjoint(set_anew):
+                self._warn(
+                    f"{kind} will replace the rates that the script has set: {_remedy(optimizer.optimizer, ['lr'])}"
                 )
             edited = [key for key in given if given[key] != earlier.get(key, given[key]) and key not in set_anew]
             in_use = _options_of(optimizer, rate="lr")
             ignored = [key for key in edited if in_use.get(key) != given[key] != loaded.get(key) == present.get(key)]
             if ignored:
-                self._note(
+                self._warn(
                     f"the script has changed {listed(ignored)} of {kind}, but the values of the checkpoint stay: "
                     f"{_remedy(optimizer, ignored)}, or start again in another directory"
                 )
             self.recorded[label] = kind, given | {key: earlier[key] for key in ignored}  # the next resume says it too
+
+    def _warn(self, text: str) -> None:
+        self._note(warning("resume-ignores-edit", text))
 
 
 def _remedy(optimizer: Any, options: Collection[str]) -> str:
@@ -96,7 +108,7 @@ def _options_of(optimizer: Any, rate: str = "initial_lr") -> _Options:
 
 def _is_scheduler(thing: Any) -> bool:
     names = getattr(thing, "__dict__", {})
-    return "optimizer" in names and ("last_epoch" in names or "_schedulers" in names)
+    return "optimizer" in names and bool(names.keys() & {"last_epoch", "_schedulers", "base_values"})  # timm's
 
 
 def _arguments_of(thing: Any) -> list[dict[str, Any]]:
@@ -105,4 +117,7 @@ def _arguments_of(thing: Any) -> list[dict[str, Any]]:
         return []
     names = signature(type(thing).__init__).parameters.keys() - {"last_epoch"}
     own = {name.lstrip("_"): value for name, value in vars(thing).items() if name.lstrip("_") in names}
+    own |= {name: value for name, value in vars(thing).items() if name in _DERIVED}
+    if type(thing).__name__ == "OneCycleLR" and (phases := vars(thing).get("_schedule_phases")):
+        own |= {"pct_start": (phases[0]["end_step"] + 1) / thing.total_steps, "three_phase": len(phases) == 3}
     return [own, *(arguments for inner in vars(thing).get("_schedulers", ()) for arguments in _arguments_of(inner))]

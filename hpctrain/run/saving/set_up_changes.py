@@ -7,7 +7,8 @@ checkpoint already: the same program made it at its first start too, or it follo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
 
 from hpctrain.job.old_meanings import WAY_BACK
 from hpctrain.run.saving.tracked import TrackedState
@@ -58,16 +59,18 @@ class SetUpChanges:
                 self._tracked.kept.discard(name)
                 self._note_undone(name)
 
-    def before_load(self, names: Collection[str]) -> set[str]:
-        """These objects are about to get the state of the checkpoint again. Returns those that still have it."""
+    @contextmanager
+    def loading(self, names: Collection[str]) -> Iterator[set[str]]:
+        """Context in which these objects get the state of the checkpoint again. Yields those that still have it."""
         watched = [name for name in self._checksums if name in names]
         if self._has_old_meanings:  # `decide` tells the user
-            present = self._tracked.checksums(watched)
+            changed, present = [], self._tracked.checksums(watched)
         else:
-            for name in self._changed(watched):
-                self._note_undone(name)
+            changed = self._changed(watched)
             present = self._checksums
-        return {name for name in watched if name in self._as_loaded and present.get(name) == self._as_loaded[name]}
+        yield {name for name in watched if name in self._as_loaded and present.get(name) == self._as_loaded[name]}
+        for name in self._changed(changed):  # `SetUpEdits` may have kept all that the script has changed
+            self._note_undone(name)
 
     def _changed(self, names: Iterable[str]) -> list[str]:
         before, present = self._checksums, self._tracked.checksums(names)

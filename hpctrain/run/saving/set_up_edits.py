@@ -44,10 +44,10 @@ class _Option(NamedTuple):
 class SetUpEdits:
     """Set-up is the code from `run.track`, or from the end of a loop, to the next `run.track` or loop."""
 
-    def __init__(self, tracked: TrackedState, note: Callable[[str], None]) -> None:
+    def __init__(self, tracked: TrackedState, note: Callable[[str], None], program: int) -> None:
         self._tracked = tracked
         self._note = note
-        self._program = checksum_of_program()
+        self._program = program
         self.is_same_program = False
         self._recorded: dict[str, dict[str, tuple[Any, Any]]] = {}  # values before and after, by place and label
         self._before: dict[str, Any] = {}

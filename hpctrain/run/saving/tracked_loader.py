@@ -11,6 +11,7 @@ import numpy as np
 
 from hpctrain.arrays.global_generators import Stateful
 from hpctrain.base.formatting import listed
+from hpctrain.base.notes import NOTE, WARNING, named_note, warning
 from hpctrain.checkpoint.node_memory import UnreadableSnapshotError
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.collectives.group import Group
@@ -132,7 +133,8 @@ class TrackedLoader:
         """Tell the user of those among these objects that the checkpoint lacks."""
         for name in names:
             if name not in self._saved:
-                self._note(f"{name} is not in the checkpoint, so it keeps its present state")
+                text = f"{name} is not in the checkpoint, so it keeps its present state"
+                self._note(warning("resume-lacks-state", text))
 
     def _load_state(self, name: str, *, may_differ: bool, is_unchanged: bool) -> None:
         if name in self._as_loaded:
@@ -170,16 +172,18 @@ class TrackedLoader:
                 "distribute(), with the same objects in the same order"
             )
         if entry["is_own"] and self._size_before != self._world.size:
-            self._note(f"{name} differed between the {self._size_before} ranks: all continue with that of rank 0")
+            text = f"{name} differed between the {self._size_before} ranks: all continue with that of rank 0"
+            self._note(warning("resume-state-of-rank-0", text))
         try:
             if model and "layout" in entry and not is_unchanged:
                 for message in ModelState(model.synchronizer, entry["prefix"]).load(self._checkpoint, entry["layout"]):
                     self._note(message)
-                if skipped := model.own_load_code():
-                    self._note(
-                        f"a resume writes the weights into {name} without calling {listed(skipped)}: if that rebuilds "
-                        "something from them, rebuild it after run.track(), or in on_start() of a task's callback"
+                if skipped := model.load_code():
+                    text = (
+                        f"a resume writes the weights into {name} without calling {listed(sorted(skipped))}: if that "
+                        "rebuilds something from them, do so after run.track(), or in on_start() of a task's callback"
                     )
+                    self._note(named_note("resume-skips-hook", text, WARNING if any(skipped.values()) else NOTE))
             loaded = model.options() if model and "layout" in entry else self._stateful(name)
             present = None if model else loaded.get()
             known = encode(loaded.get() if model else present, name) if is_unchanged and "layout" not in entry else {}

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 from weakref import ref
 
 from hpctrain.arrays.global_generators import Stateful
-from hpctrain.base.own_modules import is_of_script
+from hpctrain.base.own_modules import LIBRARIES, is_of_script
 from hpctrain.parallel.local_parts import whole_module
 from hpctrain.parallel.loop_state.state_dict import load_state_dict, state_dict
 from hpctrain.parallel.memory import is_torch
@@ -90,17 +90,24 @@ class TrackedModel:
             for key, state in states
         )
 
-    def own_load_code(self) -> list[str]:
-        """Names of the script's hooks and methods that `load_state_dict()` would call, and `ModelState` does not."""
+    def load_code(self) -> dict[str, bool]:
+        """Names of the hooks and methods that `load_state_dict()` would call, and `ModelState` does not.
+
+        Each with whether it is likely to rebuild something. What packages do before a load mostly renames old keys.
+        """
         if not is_torch(self.module):
-            return []
-        calls = [self.module.load_state_dict]
+            return {}
+        calls, post_hooks = [self.module.load_state_dict], []
         for layer in self.module.modules():
-            calls += [layer._load_from_state_dict, *layer._load_state_dict_post_hooks.values()]
-            calls += [wrapped.hook for wrapped in layer._load_state_dict_pre_hooks.values()]
-        calls = [getattr(call, "func", call) for call in calls]  # of a partial
-        own = [call for call in calls if is_of_script(str(getattr(call, "__module__", "")))]
-        return sorted({*map(_name_of_call, own)})
+            post_hooks += layer._load_state_dict_post_hooks.values()
+            calls += [layer._load_from_state_dict, *(pre.hook for pre in layer._load_state_dict_pre_hooks.values())]
+        names = {}
+        for call in (*calls, *post_hooks):
+            function = getattr(call, "func", call)  # of a partial
+            module = str(getattr(function, "__module__", ""))
+            if module.partition(".")[0] not in (*LIBRARIES, "torchvision", "torchmetrics"):
+                names[_name_of_call(function)] = is_of_script(module) or call in post_hooks
+        return names
 
     def whole(self) -> Stateful:
         """All state, as one process holds it. All ranks."""

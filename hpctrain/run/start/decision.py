@@ -80,6 +80,14 @@ class Start:
         return self.source.run if self.source else None
 
     @property
+    def is_of_other_round(self) -> bool:
+        """Whether the same script has completed the run in another round of its loops, such as for another fold."""
+        if self.run is None or self.kind != StartKind.FINISHED:
+            return False
+        earlier, stated = self.run.statement, self.request.statement
+        return earlier.program == stated.program and earlier.loops not in ("", stated.loops)
+
+    @property
     def is_same_command(self) -> bool:
         """Whether the command that last trained the run is launched again, by a supervisor."""
         return self.run is not None and _is_same_command(self.request, self.run)

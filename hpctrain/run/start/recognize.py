@@ -10,6 +10,7 @@ import re
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
+from hpctrain.base.notes import warning
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Run
 from hpctrain.run.start.evidence import RunEvidence
@@ -62,10 +63,11 @@ def notes_on_new_run(
             f"{stopped[-1].path}: {_ADVICE}, and use another run.dir"
         )
     if twins:
-        return [
+        text = (
             f"nothing tells this run from that in {twins[0].path}, so neither can be resumed: {_ADVICE}; or, if the "
             "script never skips a run, set run.match_by_order=true"
-        ]
+        )
+        return [warning("runs-alike", text)]
     if unfinished:
         return [f"this is not the unfinished run in {unfinished[-1].path}: its name, directory or arguments differ"]
     return []

@@ -137,6 +137,8 @@ def digest(value: object) -> str:
 def _statement(command: Command) -> Statement:
     if command.own is None:
         return Statement()
+    from hpctrain.run.following.loop_values import loop_values  # which jobs do not need
+
     own = JobSource(None, command.own, is_empty=True)
     settings = [text for text in command.own if text.startswith("run.seed") or not text.startswith(_SAME_RUN)]
     code = b""
@@ -149,6 +151,7 @@ def _statement(command: Command) -> Statement:
         arguments=dict(command.arguments),
         settings=digest([str(command.job_file), *settings]),
         program=digest([code, *sys.argv[1:]]),
+        loops=digest(sorted(loop_values())),
     )
 
 

@@ -198,3 +198,81 @@ def test_a_stored_checkpoint_with_its_set_up_is_resumed(group, folder):
     result, starts = until_complete(folder, warm_up, "steps")
     assert starts == 1
     torch.testing.assert_close(result, warm_up(Script(Plain(), "steps")), rtol=0, atol=1e-12)
+
+
+def notes_of(run, level):
+    """The texts that rank 0 has, by their ids."""
+    notes = run.world.comm.gather_objects(run.session.notes.entries())[0]
+    return {note["id"]: note["text"] for note in notes if note["level"] == level}
+
+
+@pytest.mark.parametrize("end", ["break", "run.stop()"])
+def test_a_loop_that_has_ended_early_says_why_it_does_not_go_on(folder, end):
+    def start(epochs):
+        with hpctrain.Run("test", *QUIET, dir=folder) as run:
+            for epoch in run.epochs(epochs):
+                run.step()
+                if epoch == 1 and end == "break":
+                    break
+                if epoch == 1:
+                    run.stop()
+        return run.num_steps, end in notes_of(run, "note").get("no-step-is-made", ""), notes_of(run, "warning")
+
+    assert [start(3), start(3), start(5)] == [(2, False, {}), (2, True, {}), (2, True, {})]
+
+
+def test_a_loop_over_steps_says_that_it_goes_on_after_a_break(folder):
+    for is_again in (False, True):
+        with hpctrain.Run("test", *QUIET, dir=folder) as run:
+            for _ in run.steps(9):
+                run.step()
+                break
+        assert ("the-same-command-trains" in notes_of(run, "note")) == is_again
+
+
+def train_folds(folder, names, stop=0):
+    with suppress(SystemExit), hpctrain.Run("test", *QUIET, dir=folder) as run:
+        trained = []
+        run.track(trained=trained)
+        for name in names:
+            for _ in run.epochs(2):
+                trained.append(name)
+                if len(trained) == stop:
+                    signal.raise_signal(signal.SIGUSR1)
+                run.step()
+    return trained, [*notes_of(run, "warning")]
+
+
+def test_an_unfinished_fold_is_not_taken_for_one_that_the_script_has_left_out(folder):
+    train_folds(folder, "abc", stop=3)
+    with pytest.raises(hpctrain.SettingsError, match="before that with name=b"):
+        train_folds(folder, "bc")
+    assert train_folds(folder, "abc") == ([*"aabbcc"], [])
+
+
+@pytest.mark.parametrize(("names", "stop"), [("abc", 1), ([["a"], ["b"]], 3)])
+def test_other_folds_that_are_mixed_up_get_a_warning(folder, names, stop):
+    train_folds(folder, names, stop)
+    assert train_folds(folder, names[1:])[1] == ["resume-other-fold"]
+
+
+def test_a_run_that_gets_the_weights_of_another_fold_warns(folder):
+    for fold in (0, 0, 1):
+        with hpctrain.Run("test", *QUIET, dir=folder) as run:
+            for _ in run.steps(1):
+                run.step()
+        assert ("runs-alike" in notes_of(run, "warning")) == (fold == 1)
+
+
+def test_ranks_with_different_arguments_agree_on_what_they_load_again(group, folder, monkeypatch):
+    monkeypatch.setenv("HPCTRAIN_COMPAT", "0.1")
+    monkeypatch.setattr("sys.argv", ["train.py", f"--local-rank={group.rank}"])
+    for steps in (1, 2):
+        with hpctrain.Run("test", *QUIET, dir=folder) as run:
+            total = torch.zeros(1)
+            run.track(total=total)
+            total += 10
+            for _ in run.steps(steps):
+                total += 1
+                run.step()
+    assert total.item() == 12

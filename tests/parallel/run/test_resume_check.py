@@ -347,17 +347,17 @@ OPTIMIZERS = {
 def test_options_that_the_checkpoint_overrides_are_named_at_each_resume(printed, case):
     edits = OPTIMIZERS[case] | TRACKED | {"# updated": "schedule.step()"}
     printed(edits, stop=2)
-    assert "has changed" not in printed(edits, stop=4)
+    assert "note: the script has changed" not in printed(edits, stop=4)
     edits |= {SGD: "SGD(model.parameters(), 0.01, weight_decay=0.5)"}
     for stop in (6, 8):
-        assert printed(edits, stop=stop).count("has changed lr and weight_decay of SGD, but the values of") == 1
+        assert printed(edits, stop=stop).count("note: the script has changed lr and weight_decay of SGD, but") == 1
 
 
 @pytest.mark.parametrize("place", ["# set-up", "# epoch begins"])
 def test_options_that_the_script_also_sets_itself_get_no_note(printed, place):
     printed({}, stop=4)
     edits = {SGD: "SGD(model.parameters(), 0.01)", place: "optimizer.param_groups[0]['lr'] = 0.01"}
-    assert "has changed" not in printed(edits, stop=6) + printed(edits)
+    assert "note: the script has changed" not in printed(edits, stop=6) + printed(edits)
 
 
 @pytest.mark.parametrize("stop", [12, 14])
@@ -394,7 +394,8 @@ def test_own_code_for_loading_is_named_if_a_resume_skips_it(printed):
         "model.register_load_state_dict_post_hook(after); _ = ",
     }
     assert "without calling" not in printed(edits, stop=2)
-    assert printed(edits).count("into model without calling Net.load_state_dict, after and before:") == 1
+    note = "note: a resume writes the weights into model without calling Net.load_state_dict, after and before:"
+    assert printed(edits).count(note) == 1
 
 
 def test_the_load_hooks_of_torch_get_no_note(printed):
@@ -431,6 +432,12 @@ def test_a_load_hook_that_is_a_lambda_is_named_by_its_place(printed):
     assert f"looped_1.py:{line}: if that rebuilds" in printed(edits)
 
 
+def test_a_load_hook_of_an_installed_package_is_named(printed):
+    edits = {"ema = ": "model.register_load_state_dict_post_hook(np.testing.assert_equal); ema = "}
+    printed(edits, stop=2)
+    assert "without calling assert_equal" in printed(edits)
+
+
 def scheduled(scheduler):
     return {
         "import torch, hpctrain": "import torch, hpctrain; from torch.optim.lr_scheduler import *",
@@ -454,8 +461,24 @@ def test_the_advice_on_a_rate_under_a_scheduler_works(start, printed, scheduler)
     edits["optimizer.zero_grad()"] = """optimizer.zero_grad(); (group,) = optimizer.param_groups
             group['lr'] *= 0.01 / group['initial_lr']; group['initial_lr'] = 0.01
             for each in getattr(schedule, '_schedulers', [schedule]): each.base_lrs = [0.01]"""
-    assert "has changed" not in printed(edits, stop=4)
+    assert "note: the script has changed" not in printed(edits, stop=4)
     assert start(edits).result[-1] == pytest.approx(expected)
+
+
+def test_an_argument_from_which_a_scheduler_derives_its_state_is_named(printed):
+    printed(scheduled("OneCycleLR(optimizer, 0.1, 20)"), stop=2)
+    assert "has changed pct_start of OneCycleLR" in printed(scheduled("OneCycleLR(optimizer, 0.1, 20, pct_start=0.5)"))
+
+
+@pytest.mark.parametrize(("also", "rate"), [("pass", 0.05), ("schedule.base_lrs = [0.01]", 0.01)])
+def test_the_notes_on_a_rate_that_is_set_after_tracking_are_true(group, start, capfd, also, rate):
+    edits = scheduled("LambdaLR(optimizer, lambda step: 1.0)")
+    start(edits, stop=2)
+    edits["# set-up"] += f"; optimizer.param_groups[0]['lr'] = 0.01; {also}"
+    assert start(edits).result[-1] == rate
+    output = group.comm.gather_objects(" ".join(capfd.readouterr().out.split()))[0]
+    assert ("LambdaLR will replace the rates" in output) == (rate == 0.05)
+    assert "undoes" not in output
 
 
 @pytest.mark.parametrize("scheduler", ["CosineAnnealingLR(optimizer, 24)", WARM_UP])
@@ -464,7 +487,7 @@ def test_an_edited_option_of_a_scheduler_is_named_until_the_script_sets_it(start
     edits = scheduled(scheduler.replace("24", "100"))
     assert f"has changed T_max of {scheduler.partition('(')[0]}, but the values" in printed(edits, stop=4)
     edits["disturb()"] = "disturb(); getattr(schedule, '_schedulers', [schedule])[-1].T_max = 100"
-    assert "has changed" not in printed(edits, stop=6) + printed(edits)
+    assert "note: the script has changed" not in printed(edits, stop=6) + printed(edits)
 
 
 @pytest.mark.parametrize(
@@ -476,4 +499,4 @@ def test_an_edited_option_of_a_scheduler_is_named_until_the_script_sets_it(start
 )
 def test_the_state_of_a_scheduler_is_not_taken_for_an_edit(printed, scheduler):
     edits = scheduled("None") | {"# set-up": f"schedule = {scheduler}; run.track(schedule=schedule)"}
-    assert "has changed" not in printed(edits, stop=3) + printed(edits, stop=7) + printed(edits)
+    assert "note: the script has changed" not in printed(edits, stop=3) + printed(edits, stop=7) + printed(edits)

@@ -262,6 +262,6 @@ def test_a_script_can_tell_the_supervisor_to_outwait_stalls(commands, settings):
 
 def test_format_1_of_the_identity_is_read_and_a_newer_one_refused():
     content = json.loads(Path(__file__).with_name("identity_1.json").read_text())
-    assert RunIdentity.of(content).content() == content
+    assert RunIdentity.of(content).content() == content | {"statement": content["statement"] | {"loops": ""}}
     with pytest.raises(SettingsError, match="has format 2"):
         RunIdentity.of({**content, "format": 2})
