@@ -130,6 +130,12 @@ def listed(items: Sequence[str]) -> str:
     return " and ".join(filter(None, [", ".join(items[:-1]), *items[-1:]]))
 
 
+def names_in(text: str) -> list[str]:
+    """The distinct names in a text such as `a, b` or `["a", "b"]`."""
+    names = (name.strip(" \"'") for name in text.removeprefix("[").removesuffix("]").split(","))
+    return [*dict.fromkeys(filter(None, names))]
+
+
 def columns(rows: Sequence[Sequence[str]]) -> Iterator[str]:
     """Lines of a table, indented: the first column to the left, the others to the right."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]

@@ -138,6 +138,7 @@ def source_options(settings: Data, predicts: str) -> SourceOptions:
         marks=Marks(settings.missing_marks),
         other_grid=_among_first_files(settings),
         legacy_files=settings.legacy_files,
+        legacy_reading=settings.legacy_reading,
     )
 
 

@@ -172,6 +172,8 @@ def findings_about(
     # The findings of 0.3.0 do not name this setting, and hold only if it is true.
     if conditions.pop("legacy_files", False) is not True and settings.source in ("csv", "images"):
         conditions["legacy_files"] = settings.legacy_files
+    if not conditions.pop("legacy_reading", False) and settings.source in ("csv", "images", "fields"):  # and of 0.4.0
+        conditions["legacy_reading"] = False
     return record.identify(files or (), [path for path in paths if path], ranks).given(sorted(conditions.items()))
 
 

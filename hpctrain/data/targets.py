@@ -107,6 +107,8 @@ class TargetSurvey:
             _UNPADDED_NUMBER.fullmatch(str(label)) and -(2**63) <= int(label) < 2**63 for label in self.labels.tolist()
         )
         classes = self.labels if are_words else np.unique(self.labels.astype(np.int64))
+        if duplicates := other_forms(words):
+            classes = classes[~np.isin(classes, [*duplicates])]
         return Targets(classes, len(classes), np.dtype(np.int64))
 
 
@@ -150,7 +152,11 @@ class Targets:
             distinct = np.unique(raw)
             return np.asarray(self.encode(distinct.astype(self.classes.dtype))[distinct.searchsorted(raw)])
         labels = raw.astype(np.str_ if self.classes.dtype.kind == "U" else self.classes.dtype, copy=False)
-        return np.searchsorted(self.classes, labels).astype(np.int64, copy=False)
+        numbers = np.searchsorted(self.classes, labels).astype(np.int64, copy=False)
+        if labels.dtype.kind == "U":  # see `other_forms`
+            for label in np.unique(labels[self.classes.take(numbers, mode="clip") != labels]):
+                numbers[labels == label] = self.classes.searchsorted(normalize("NFC", label))
+        return numbers
 
     def decode(self, outputs: np.ndarray) -> np.ndarray:
         """The predictions for a model's outputs: the label of the largest score on the last axis, or (n, outputs)
@@ -211,6 +217,12 @@ def as_label(text: str) -> str:
     except InvalidOperation:  # the exponent has too many digits
         return text
     return str(int(value)) if value.adjusted() < _MOST_DIGITS and value == value.to_integral_value() else text
+
+
+def other_forms(words: Iterable[str]) -> dict[str, str]:
+    """The composed form of each word that is also there in that form. macOS writes an accent as its own character."""
+    composed = {word: normalize("NFC", word) for word in words}
+    return {word: form for word, form in composed.items() if form != word and form in composed}
 
 
 def spellings(words: Iterable[str]) -> str:

@@ -6,7 +6,7 @@ import os
 import warnings
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cache, partial
 from glob import glob
 from importlib.util import find_spec
@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from hpctrain.data.sources.files import HIDDEN, FolderListing, Place, reading
 from hpctrain.data.sources.hdf5_filters import filters_in, lacking_filters, plugin_folder
-from hpctrain.data.sources.netcdf import Coding, default_fill
+from hpctrain.data.sources.netcdf import Coding, default_fill, has_default_fill
 from hpctrain.errors import DataError, EnvironmentProblem
 from hpctrain.fields.classic_netcdf import check_length, is_classic
 from hpctrain.fields.dimensions import is_time_name
@@ -28,6 +28,7 @@ _ENDINGS = (".nc", ".nc3", ".nc4", ".cdf", ".netcdf")
 _OF_ZARR = ("zarr.json", ".zgroup")
 _AS_STORED = "as_stored"  # the key in the `encoding` of a dataset for its variables before xarray decodes them
 _IN_GROUPS = "in_groups"  # another, for the paths of the variables below its top
+_DECODERS = ("mask_and_scale", "decode_times", "decode_timedelta", "concat_characters", "decode_coords")
 _LIBRARY_CACHE_BYTES = 2**20  # netCDF's own cache is for each variable of each open file, and `StoredField` has one
 
 
@@ -122,6 +123,8 @@ def open_file(file: Path, selection: Opening | None = None) -> Any:
         groups, names = {"/": stored}, selection.names if selection else []
         if not any(name in stored.variables for name in names) or any("/" in name for name in names):
             stored.close()
+            if not (selection and selection.settings.legacy_reading):
+                options |= dict.fromkeys(_DECODERS, False)  # open_groups ignores decode_cf
             groups = xarray.open_groups(file, **options)
         stored = flattened(groups, names, selection.settings.dimensions if selection else [])
         if selection and selection.reads_digits_as_dates:
@@ -153,7 +156,21 @@ def stored_variable(dataset: Any, name: str, file: Path, settings: Data) -> tupl
     fill = default_fill(variable.attrs, variable.dtype)
     if variable.dtype.kind != "f" and (settings.legacy_netcdf or file.is_dir()):
         fill = None  # Zarr has no default, so any integer may be a value
+    elif variable.dtype.kind != "f" and fill is not None and not settings.legacy_reading:
+        if "is_plain_hdf5" not in variable.encoding:  # each read asks again
+            variable.encoding["is_plain_hdf5"] = _is_plain_hdf5(file, name)
+        if variable.encoding["is_plain_hdf5"]:
+            fill = None
     return variable, Coding.of(variable.attrs, variable.dtype, settings.netcdf, fill)
+
+
+def _is_plain_hdf5(file: Path, name: str) -> bool:
+    with suppress(ImportError, OSError, KeyError):  # such as for classic netCDF
+        import h5py
+
+        with h5py.File(file, "r") as opened:
+            return not has_default_fill(opened[name])
+    return False
 
 
 def legacy_variable(dataset: Any, name: str) -> tuple[Any, Coding]:

@@ -27,7 +27,7 @@ from hpctrain.launch.environment import detect_launcher
 
 _SETTINGS = {
     *("test_fraction", "test_path", "test_select", "select", "dimensions", "series", "future_forcings"),
-    *("netcdf", "decoded_copy"),
+    *("netcdf", "legacy_reading", "decoded_copy"),
 }
 _READING = threading.Lock()  # neither the caches nor the netCDF library are safe beside the thread that reads ahead
 

@@ -16,7 +16,7 @@ OF_FIELDS = frozenset(
         *(f"data.{key}" for key in ("source", "path", "test_path", "test_fraction", "split", "decoded_copy")),
         *(f"data.{key}" for key in ("features", "target", "history", "series", "shuffle_bytes", "chunk_order")),
         *(f"data.{key}" for key in ("dimensions", "select", "test_select", "anomalies", "future_forcings", "bounds")),
-        *("data.netcdf", "data.legacy_netcdf"),
+        *("data.netcdf", "data.legacy_netcdf", "data.legacy_reading"),
         *(f"model.{key}" for key in ("kind", "channels", "kernel_size", "norm", "wrap", "factory", "options")),
     }
 )
@@ -40,8 +40,8 @@ def check_without_fields(job: Job) -> Iterator[Problem]:
     if job.data.source in _SOURCES:
         text = f'data.source "{job.data.source}" holds series of fields: set task.kind to "field_forecast"'
         yield Problem(("data.source", "task.kind"), text)
-    if isinstance(job.data.target, list):
-        text = 'data.target is a list, which only task.kind "field_forecast" takes: name one column or array, as text'
+    if isinstance(job.data.target, list) and (job.data.source != "csv" or job.has_task):
+        text = 'data.target is a list, which only CSV tables and task.kind "field_forecast" take: name one, as text'
         yield Problem(("data.target",), text)
 
 

@@ -20,11 +20,17 @@ _PROTECTING = ("run.compat", "run.private", "run.group", "privacy.", "checkpoint
 def old_defaults(value_of: Callable[[str], Any]) -> dict[str, Any]:
     """The defaults that `run.compat` changes. `value_of` gives a setting by its name, before validation."""
     defaults: dict[str, Any] = {}
-    for release, defaults_of in (("0.3", _defaults_of_0_3), ("0.2", _defaults_of_0_2), ("0.1", _defaults_of_0_1)):
+    by_release = {"0.4": _defaults_of_0_4, "0.3": _defaults_of_0_3, "0.2": _defaults_of_0_2, "0.1": _defaults_of_0_1}
+    for release, defaults_of in by_release.items():
         defaults |= defaults_of(value_of)
         if value_of("run.compat") == release:
             return defaults
     return {}
+
+
+def _defaults_of_0_4(value_of: Callable[[str], Any]) -> dict[str, Any]:
+    reads_images = value_of("data.source") == "images" or value_of("task.kind") == "image_classification"
+    return {"data.legacy_reading": True} if reads_images else {}
 
 
 def _defaults_of_0_3(value_of: Callable[[str], Any]) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from hpctrain.job.unused import is_set
 
 OF_PRETRAINED = frozenset(
     {
-        *("data.text_pair", "data.mask_fraction", "training.loss", "training.class_weights"),
+        *("data.text_pair", "data.mask_fraction", "data.legacy_reading", "training.loss", "training.class_weights"),
         *(f"data.{key}" for key in ("source", "path", "test_path", "test_fraction", "split_seed", "text", "target")),
         *(f"data.{key}" for key in ("max_tokens", "packing", "chat_template", "cache_dir", "augment", "encoding")),
         *("data.split", "data.split_column", "data.time_format", "data.mix", "data.legacy_records"),

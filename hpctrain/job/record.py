@@ -176,6 +176,8 @@ def _when_lacking(settings: Mapping[str, Any]) -> dict[str, Any]:
         values["data.missing_marks"] = "everywhere"
     if settings.get("data.source") in ("csv", "images") or settings.get("data.mix"):
         values["data.legacy_files"] = True
+    if settings.get("data.source") in ("csv", "images", "fields"):
+        values["data.legacy_reading"] = True
     if settings.get("data.split") == "time":
         values["data.digits_as_dates"] = False
     if settings.get("data.source") == "hdf5":

@@ -457,6 +457,8 @@ def default_parts(environ: Mapping[str, str] = os.environ) -> str:
 def compat_variable(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
     """HPCTRAIN_COMPAT if it is set, for a launch that may not pass it on. Raises SettingsError for a wrong value."""
     release = environ.get(_COMPAT, "").removesuffix(".0")
+    if release in ("0.0.1", "0.0.2"):  # both called themselves 0.1.0
+        release = "0.1"
     if release not in ("", "0.1", "0.2", "0.3", "0.4"):
         raise SettingsError(f'{_COMPAT}={environ[_COMPAT]!r}: set it to a release from "0.1" to "0.4", or unset it')
     return {_COMPAT: release} if release else {}

@@ -18,6 +18,7 @@ from hpctrain.data.rows import RowRange, RowsAt, chunks_of
 from hpctrain.data.saved_preparation import misfit_error
 from hpctrain.data.sources.names import not_among, shown
 from hpctrain.data.survey import measured_rows
+from hpctrain.data.targets import other_forms
 from hpctrain.errors import DataError, SettingsError
 from hpctrain.pretrained.labels import MULTI_LABEL, ONE_CLASS, REGRESSION, WHOLE_NUMBER, doubts_about
 from hpctrain.pretrained.torch_task import PretrainedTask
@@ -118,6 +119,8 @@ class Classifier(PretrainedTask):
 
     def _number_classes(self, train: Sequence[str], test: Sequence[str]) -> dict[str, int]:
         """The number of each label."""
+        forms = other_forms([*train, *test])
+        train, test = ([*dict.fromkeys(forms.get(label, label) for label in side)] for side in (train, test))
         labels, names = self._saved_classes(sorted({*train, *test})) or self._new_classes(train, test)
         self.load_state_dict({"classes": names, "problem_type": self.problem})
         self.fingerprint["classes"] = crc32(repr(labels).encode())
@@ -130,7 +133,8 @@ class Classifier(PretrainedTask):
                 )
             named = [f"{name} {weight:g}" for name, weight in zip(names, weights, strict=True)]
             self.report.append(f"class weights: {shown(named)}")
-        return {label: number for number, label in enumerate(labels)}
+        numbers = {label: number for number, label in enumerate(labels)}
+        return {label: numbers[form] for label, form in forms.items()} | numbers  # an older run may have both
 
     def _saved_classes(self, present: Sequence[str]) -> tuple[list[str], list[str]] | None:
         """The labels and names of the classes of the weights that will be loaded, if the data have no others."""

@@ -138,7 +138,13 @@ class ImageClassification(Classifier):
         def find() -> tuple[PackedList, tuple[str, ...]]:
             walk = partial(listing_below, legacy=self._data.legacy_records)
             with reading(str(root)):
-                images, notes = list_images(root, has_classes=has_classes, legacy=self._legacy, walk=walk)
+                images, notes = list_images(
+                    root,
+                    has_classes=has_classes,
+                    legacy=self._legacy,
+                    legacy_reading=self._data.legacy_reading,
+                    walk=walk,
+                )
                 return PackedList(("/".join(parts_below(root, file)), num_bytes(file)) for file in images), notes
 
         sizes, notes = self._ranks.once(find)

@@ -27,7 +27,7 @@ from hpctrain.data.sources.files import (
     reading,
 )
 from hpctrain.data.sources.names import shown
-from hpctrain.data.sources.source import Source, SourceOptions, bounds_of, by_piece, import_for, no_targets
+from hpctrain.data.sources.source import Source, SourceOptions, bounds_of, by_piece, import_for
 from hpctrain.errors import DataError
 
 _IN_FOLDERS = re.compile(r"part-.*|.*\.(csv|tsv)(\.\w+)?", re.IGNORECASE)  # names of files; Spark's begin with "part-"
@@ -88,10 +88,8 @@ class CsvFolder(Source):
     def read(self, rows: Indices) -> tuple[np.ndarray, np.ndarray]:
         """Samples at these ascending rows, from their files."""
         read = [self._file(file).read(local) for file, _, local in by_piece(rows, self._bounds)]
-        inputs = [np.empty((0, *self.input_shape)), *(its for its, _ in read)]
-        if not self.columns[1]:
-            return np.concatenate(inputs), no_targets(rows)
-        return np.concatenate(inputs), np.concatenate([np.empty(0, np.str_), *(its for _, its in read)])
+        inputs, targets = zip(self._pattern.read(rows[:0]), *read, strict=True)
+        return np.concatenate(inputs), np.concatenate(targets)
 
     def read_words(self, rows: Indices, names: Sequence[str]) -> np.ndarray:
         """(n, names) cells of these columns at these ascending rows, empty for missing values."""

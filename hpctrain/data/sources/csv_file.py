@@ -1,4 +1,4 @@
-"""One CSV file: a table of numbers in text, with or without a header, and one column of targets.
+"""One CSV file: a table of numbers in text, with or without a header, and its targets.
 
 Titles above the header are detected, except those that fill all columns, which need `data.skip_lines`. A line of units
 below the header is refused.
@@ -43,9 +43,10 @@ from hpctrain.data.sources.names import (
     left_out,
     not_among,
     shown,
+    target_columns,
 )
 from hpctrain.data.sources.parquet_columns import as_words
-from hpctrain.data.sources.source import Source, SourceOptions, import_for, no_targets
+from hpctrain.data.sources.source import Source, SourceOptions, import_for
 from hpctrain.data.targets import is_number
 from hpctrain.errors import DataError
 
@@ -67,7 +68,7 @@ _TARGET_NAMES = ("label", "labels", "target")
 
 
 class Csv(Source):
-    """Inputs (n, columns) float64, targets (n,) words.
+    """Inputs (n, columns) float64, targets (n,) words; several targets are (n, columns) float64.
 
     Whether targets are numbers is decided after all have been read.
 
@@ -95,7 +96,8 @@ class Csv(Source):
         text, self.encoding = without_lines(content.text, options.skip_lines), content.encoding
         lines = text[:_HEAD_BYTES].tobytes().decode(self.encoding, "replace").replace("\r", "").split("\n")
         excels = _EXCELS_DELIMITER.fullmatch(lines[0])
-        self._delimiter = options.delimiter or (excels[1] if excels else find_delimiter(lines[:_HEAD_RECORDS]))
+        detect = partial(find_delimiter, lines[:_HEAD_RECORDS], legacy_reading=options.legacy_reading)
+        self._delimiter = options.delimiter or (excels[1] if excels else detect())
         self._index = CsvIndex(text, self._delimiter, self.name, options.skip_lines, options.catalog)
         self._first = int(excels is not None)  # the record that holds sample 0, once the head has been read
         if len(self._index) <= self._first:
@@ -110,12 +112,15 @@ class Csv(Source):
         known, index = Names(self.names, "column", path), index_names(self.names)
         self._known = known
         spacers = not_among(self._find_spacers(options, head), index)
-        target = choose_target(options, known, self._usual(options, head))
+        target = choose_target(options, known, self._usual(options, head), takes_several=True)
         chosen = choose_columns(options, known, target, [*index, *spacers])
         self._places, self.words, self.columns = known.places, chosen.categories, (chosen.features, chosen.target)
         self.column_use = chosen.use_of(known)
-        self._features = [known.places[name] for name in chosen.features]
         self._target = known.places.get(chosen.target)
+        self._numeric = chosen.features
+        if self._target is None:  # several targets are parsed with the features
+            self._numeric += tuple(target_columns(chosen.target, known))
+        self._features = [known.places[name] for name in self._numeric]
         self._has_numeric_target = self._target is not None and _has_only_numbers(head, self._target)
         self.input_shape = (len(chosen.features),)
         facts += [*[f'the target is "{chosen.target}"'] * bool(chosen.target), *left_out(index, chosen)]
@@ -141,8 +146,8 @@ class Csv(Source):
         Raises DataError with the line for a wrong number of values or a word among numbers.
         """
         if self._options.is_streamed and self._target is None and (inputs := self._numbers_by_arrow(rows)) is not None:
-            return self.marks.in_numbers(self.columns[0], inputs), no_targets(rows)
-        inputs, targets = np.empty((len(rows), *self.input_shape)), [np.empty(0, np.str_)]
+            return self._inputs_and_values(inputs)
+        inputs, targets = np.empty((len(rows), len(self._numeric))), [np.empty(0, np.str_)]
         for start in range(0, len(rows), self._chunk_length):
             chunk = rows[start : start + self._chunk_length]
             numbers, records = self._numbers_by_arrow(chunk), None
@@ -152,8 +157,12 @@ class Csv(Source):
             inputs[start : start + len(chunk)] = numbers
             if self._target is not None:
                 targets.append(self._targets(chunk, self._words(chunk, [self._target], records)))
-        inputs = self.marks.in_numbers(self.columns[0], inputs)
-        return inputs, no_targets(rows) if self._target is None else np.concatenate(targets)
+        inputs, values = self._inputs_and_values(inputs)
+        return inputs, values if self._target is None else np.concatenate(targets)
+
+    def _inputs_and_values(self, numbers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        numbers = self.marks.in_numbers(self._numeric, numbers)
+        return numbers[:, : self.input_shape[0]], numbers[:, self.input_shape[0] :].copy()
 
     def read_words(self, rows: Indices, names: Sequence[str]) -> np.ndarray:
         """(n, names) cells of these columns at these ascending rows, empty for missing values."""
@@ -203,7 +212,7 @@ class Csv(Source):
 
     def position_name(self, position: int) -> str:
         """The column."""
-        return f'column "{self.columns[1] if position == TARGET else self.columns[0][position]}"'
+        return f'column "{self.columns[1] if position == TARGET else self._numeric[position]}"'
 
     def _first_samples(self, most: int) -> list[list[str]]:
         """The cells from which the types of columns are inferred, without the marks that the user has listed."""
@@ -349,7 +358,7 @@ class Csv(Source):
         """Whether the first record contains names: as set, because it has a requested name, or detected."""
         if options.header != "auto":
             return options.header
-        asked = {*options.features, options.target} - {""}
+        asked = {*options.features, *target_columns(options.target, [*map(str.strip, first)])} - {""}
         if asked <= {*map(str.strip, first)} and any(map(is_word, asked)):
             return True
         trained = {*options.trained_columns} & {*map(str.strip, first)}
@@ -391,7 +400,7 @@ class Csv(Source):
             return None
         for position, cells in zip(positions, texts, strict=True):
             gaps = cells.take(np.flatnonzero(np.isnan(values[:, position])))
-            self.marks.count(self.columns[0][position], gaps.to_pylist())
+            self.marks.count(self._numeric[position], gaps.to_pylist())
         return values
 
     def _words(self, rows: Indices, places: Sequence[int], records: list[list[str]] | None = None) -> list[str]:
@@ -500,7 +509,7 @@ class Csv(Source):
         is_gap = np.isnan(values)
         for position in np.flatnonzero(is_gap.any(axis=0)).tolist():
             gaps = (records[row][self._features[position]] for row in np.flatnonzero(is_gap[:, position]).tolist())
-            self.marks.count(self.columns[0][position], gaps)
+            self.marks.count(self._numeric[position], gaps)
         return values
 
     def _targets(self, rows: Indices, words: list[str]) -> np.ndarray:
@@ -559,9 +568,9 @@ class Csv(Source):
         problem = self.number_format.problem(cell)
         if not problem and position != TARGET:
             with_words = self._features_with_words()
-            if cell.strip() == self.columns[0][position]:
+            if cell.strip() == self._numeric[position]:
                 problem = "is the name of the column: remove repeated headers, or keep the files apart in a folder"
-            elif self._options.trained_shape or self.columns[0][position] not in with_words:
+            elif self._options.trained_shape or self._numeric[position] not in with_words:
                 problem = "is not a number; correct it, or add it to data.missing_marks and set data.missing"
             else:
                 advice = advice_on_words(self._options, with_words)
@@ -572,7 +581,7 @@ class Csv(Source):
         """Those in which most values are words. A sparse column may have none in the first rows."""
         records = self._first_samples(_RECORDS_FOR_ADVICE)
         names = []
-        for name, place in zip(self.columns[0], self._features, strict=True):
+        for name, place in zip(self.columns[0], self._features, strict=False):
             counts = Counter(cells[place] for cells in records if not is_missing(cells[place]))
             words = (cell for cell in counts if is_word(as_plain(cell)) and not self.number_format.problem(cell))
             if 2 * sum(counts[cell] for cell in words) > counts.total():

@@ -18,7 +18,7 @@ _MOST_DIGITS = 4300  # that int() reads
 _WHOLE = re.compile(r"\d+")
 
 
-def find_delimiter(lines: Sequence[str]) -> str:
+def find_delimiter(lines: Sequence[str], *, legacy_reading: bool = False) -> str:
     """The delimiter in the first lines of a file: a comma, semicolon, tab or bar.
 
     It is the one that divides most lines into the same number of values, most of which are numbers (a decimal comma is
@@ -37,7 +37,14 @@ def find_delimiter(lines: Sequence[str]) -> str:
         numbers = sum(is_number(as_plain(cell)) for cell in cells)
         return round(frequency / len(records), 1), numbers / len(cells), width
 
-    return max(_DELIMITERS, key=score)
+    scores = {delimiter: score(delimiter) for delimiter in _DELIMITERS}
+    other = max(_DELIMITERS[1:], key=scores.__getitem__)
+    if scores[other][0] >= scores[","][0] > 0 and not legacy_reading:
+        # In `1,5;oak`, a comma would give as many numbers as the semicolon.
+        with_comma = (cell for cells in csv.reader(lines, delimiter=other) for cell in cells if "," in cell)
+        if all(is_number(as_plain(cell)) for cell in with_comma):
+            return other
+    return max(scores, key=scores.__getitem__)
 
 
 def usual_width(records: Sequence[Sequence[str]]) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hpctrain.data.sources.names import not_among, shown
+from hpctrain.data.sources.names import not_among, shown, target_columns
 from hpctrain.data.sources.source import SourceOptions
 from hpctrain.errors import DataError
 
@@ -14,9 +14,10 @@ def names_by_position(options: SourceOptions, counts: range, where: str) -> list
     """
     trained = [*options.trained_columns]
     inputs = {*options.features, *options.categories}
-    layouts = [trained, [name for name in trained if name in inputs or name == options.trained_target]]
+    targets = target_columns(options.trained_target, trained)
+    layouts = [trained, [name for name in trained if name in inputs or name in targets]]
     if options.targets != "read":
-        layouts[1:] = [not_among(trained, [options.trained_target]), [name for name in trained if name in inputs]]
+        layouts[1:] = [not_among(trained, targets), [name for name in trained if name in inputs]]
     fitting = [names for names in layouts if len(names) in counts]
     advice = "or add a header with these names and set data.header=true"
     if not fitting:

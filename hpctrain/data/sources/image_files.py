@@ -34,6 +34,7 @@ def list_images(
     *,
     has_classes: bool,
     legacy: LegacyReader = "",
+    legacy_reading: bool = False,
     walk: Callable[[Place, tuple[str, ...]], FolderListing] = list_folder,
 ) -> tuple[list[Place], tuple[str, ...]]:
     """The images below a folder in the order of their names, and notes. Raises DataError if there are none.
@@ -50,6 +51,8 @@ def list_images(
         listing = _list_each_class(root, walk)
     else:
         listing = walk(root, HIDDEN_AMONG_IMAGES)
+    if has_classes and not (legacy or legacy_reading):
+        listing = _without_set_aside(listing)
     images = [file for file in listing.files if file.suffix.lower() in endings]
     if legacy == "listing":
         images = [file for file in images if _was_listed(root, file)]
@@ -74,6 +77,17 @@ def list_images(
     if _has_frames(images[0]):
         notes.append(f"{images[0]} has several frames or pages: of each such file, only the first is read")
     return images, (*notes,)
+
+
+def _without_set_aside(listing: FolderListing) -> FolderListing:
+    """Hide the folders inside a class whose names begin with _, such as cat/_rejected."""
+    files, hidden = [], [*listing.hidden]
+    for file in listing.files:
+        if any(name.startswith("_") for name in parts_below(listing.root, file)[1:-1]):
+            hidden.append(file)
+        else:
+            files.append(file)
+    return FolderListing(listing.root, files, hidden)
 
 
 def _was_listed(root: Place, file: Place) -> bool:

@@ -137,7 +137,7 @@ def _list_images(root: Place, options: SourceOptions) -> tuple[PackedList, Mappi
     if options.is_streamed and root.is_file():
         return FileList.entries_of(root, [root]), {}, ()
     legacy: LegacyReader = "listing" if options.legacy_files == "listing" else legacy_reader(options.legacy_files)
-    images, notes = list_images(root, has_classes=has_classes, legacy=legacy)
+    images, notes = list_images(root, has_classes=has_classes, legacy=legacy, legacy_reading=options.legacy_reading)
     classes = Counter(parts_below(root, file)[0] for file in images)
     if {name.lower() for name in classes} <= _PARTS and not options.is_streamed:
         first, *_ = sorted(classes, key=lambda name: "train" not in name.lower())

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import difflib
 import json
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Container, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from unicodedata import normalize
 
+from hpctrain.base.formatting import names_in
 from hpctrain.base.printable import one_line, shell_line
 from hpctrain.data.sources.files import Place
 from hpctrain.data.sources.source import ColumnUse, SourceOptions
@@ -26,8 +27,8 @@ class Names:
         self.places = {name: place for place, name in enumerate(dict.fromkeys(names))}
         self.what, self.where = what, where
 
-    def __contains__(self, name: str) -> bool:
-        return _key(name) in self._by_key
+    def __contains__(self, name: object) -> bool:
+        return _key(str(name)) in self._by_key
 
     def pick(self, name: str, advice: str = "") -> str:
         """The name as the file spells it, which may be in another case.
@@ -71,7 +72,8 @@ class Selection:
     def use_of(self, names: Names) -> ColumnUse:
         """What becomes of each of the names of a file."""
         inputs = (*self.features, *self.categories)
-        return ColumnUse(inputs, self.target, tuple(not_among(names.places, (*inputs, self.target))))
+        used = (*inputs, *target_columns(self.target, names))
+        return ColumnUse(inputs, self.target, tuple(not_among(names.places, used)))
 
 
 def ignored_names(options: SourceOptions, names: Names) -> list[str]:
@@ -85,7 +87,12 @@ def usual_target(names: Collection[str]) -> str:
     return next((name for usual in TARGET_NAMES for name in names if name.casefold() == usual), "")
 
 
-def choose_target(options: SourceOptions, names: Names, usual: str) -> str:
+def target_columns(target: str, names: Container[str]) -> list[str]:
+    """The columns that `data.target` stands for: several if it is a list, and not itself one of the `names`."""
+    return [target] if target in names else names_in(target)
+
+
+def choose_target(options: SourceOptions, names: Names, usual: str, *, takes_several: bool = False) -> str:
     """The column with the labels: as requested, or the `usual` one. Empty if there is none, and none is needed."""
     if options.targets == "absent":
         return ""
@@ -93,7 +100,10 @@ def choose_target(options: SourceOptions, names: Names, usual: str) -> str:
         return usual
     if options.target:
         advice = ". Scores need the true values: add them, or name them with data.target"
-        return names.pick(options.target, advice if options.trained_shape else "")
+        asked = target_columns(options.target, names) if takes_several else []
+        return ", ".join(
+            names.pick(name, advice if options.trained_shape else "") for name in asked or [options.target]
+        )
     if not usual and options.targets == "read":
         raise DataError(
             f"{names.where} has no {names.what} called {', '.join(TARGET_NAMES)}: set data.target to the "
@@ -115,21 +125,23 @@ def choose_columns(options: SourceOptions, names: Names, target: str, index: Col
     categories = dict.fromkeys(map(names.pick, options.categories))
     if options.targets != "read" and not options.target and (target in features or target in categories):
         target = ""
-    if target in categories:
-        raise DataError(
-            f'data.categories contains "{target}", the {what} to predict: remove it, because words in targets '
-            "are classes in any case"
-        )
-    if target in features:
-        raise DataError(f'data.features contains "{target}", the {what} to predict: remove it, or set data.target')
-    used = {*features, *categories, target}
+    targets = target_columns(target, names)
+    for name in targets:
+        if name in categories:
+            raise DataError(
+                f'data.categories contains "{name}", the {what} to predict: remove it, because words in targets '
+                "are classes in any case"
+            )
+        if name in features:
+            raise DataError(f'data.features contains "{name}", the {what} to predict: remove it, or set data.target')
+    used = {*features, *categories, *targets}
     for name in options.ignore:
         if name in names and names.pick(name) in used:
             raise DataError(
                 f'data.ignore contains "{name}", which is the target, or named as an input: remove it, or change '
                 "data.target, data.features or data.categories"
             )
-    others = {target, *index, *ignored_names(options, names)}
+    others = {target, *targets, *index, *ignored_names(options, names)}
     features = features or tuple(name for name in names.places if name not in others)
     features = tuple(name for name in features if name not in categories)
     if not features and not categories:

@@ -144,17 +144,19 @@ def default_fill(attributes: Mapping[str, Any], dtype: np.dtype) -> float | None
     return _DEFAULT_FILLS.get(dtype.str[1:])
 
 
-def coding_of(dataset: Any, conventions: str, *, is_legacy: bool) -> Coding:
-    """That of a dataset of h5py. In HDF5 files that are not netCDF, a number such as 65535 is a value.
+def has_default_fill(dataset: Any) -> bool:
+    """For a dataset of h5py. In HDF5 files that are not netCDF, a number such as 65535 is a value."""
+    return "_NCProperties" in dataset.file.attrs or bool(dataset.fillvalue == _DEFAULT_FILLS.get(dataset.dtype.str[1:]))
 
-    `is_legacy`: the setting data.legacy_netcdf.
-    """
+
+def coding_of(dataset: Any, conventions: str, *, is_legacy: bool) -> Coding:
+    """That of a dataset of h5py. `is_legacy`: the setting data.legacy_netcdf."""
     attributes, dtype = dataset.attrs, dataset.dtype
     is_filled = dataset.fillvalue == _DEFAULT_FILLS.get(dtype.str[1:])
     if is_legacy:
         fill = dataset.fillvalue if is_filled and "_FillValue" not in attributes else None
     else:
-        fill = default_fill(attributes, dtype) if is_filled or "_NCProperties" in dataset.file.attrs else None
+        fill = default_fill(attributes, dtype) if has_default_fill(dataset) else None
     return Coding.of(attributes, dtype, conventions, fill)
 
 

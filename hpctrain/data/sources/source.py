@@ -48,7 +48,6 @@ class SourceOptions:
             none.
         num_inputs: numbers in a sample, if the job says it; else 0.
         netcdf: which conventions of netCDF apply to an HDF5 file.
-        legacy_netcdf: the setting.
         are_values: the loss takes no classes, so a sample may have several whole numbers as targets.
         trained_shape: of a sample, if the data are for a model that is trained already.
         is_streamed: ranges of rows are read, mostly in ascending order, and memory must not grow with the files.
@@ -61,7 +60,7 @@ class SourceOptions:
         marks: of missing values in a table; each table needs its own, which counts them.
         trained_columns, trained_target: the names in the training data, for a CSV without a header.
         empty_rows: those of a CSV that are samples; "inner": those above the last row with a value.
-        legacy_files: that setting.
+        legacy_files, legacy_netcdf, legacy_reading: those settings.
         catalog: of these files; `kinds.open_source` sets it.
     """
 
@@ -94,6 +93,7 @@ class SourceOptions:
     empty_rows: Literal["none", "inner", "all"] = "none"
     legacy_files: bool | Literal["listing"] = False
     legacy_netcdf: bool = False
+    legacy_reading: bool = False
     catalog: Catalog = field(default_factory=Catalog, compare=False, repr=False)
 
 

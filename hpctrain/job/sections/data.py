@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, PlainSerializer
 
+from hpctrain.base.formatting import names_in
 from hpctrain.base.path_variables import with_variables
 from hpctrain.base.url import without_credentials
 from hpctrain.job.sections.section import FilePath, Section, Width, Words
@@ -121,10 +122,10 @@ class Data(Section):
         "and constants that the model sees, always with data.target",
     )
     ignore: list[str] = Field([], description="columns or arrays that are no inputs, such as an id")
-    target: Annotated[str | list[str], Words("text, or for task.kind=field_forecast a list of texts")] = Field(
+    target: Annotated[str | list[str], Words("text, or for csv and fields a list of texts")] = Field(
         "",
         description="column or array to predict; empty: the one called 'label', 'y', 'labels' or 'target'; csv: the "
-        "one called 'label', 'labels' or 'target', or else the last column; fields: a list of variables",
+        "one called 'label', 'labels' or 'target', or else the last column. csv, fields: also a list of names",
     )
     history: int = Field(1, ge=1, le=1000, description="fields: the times that the model sees for one step")
     series: str = Field(
@@ -324,6 +325,9 @@ class Data(Section):
         "true. listing, not for tuning: only leave out folders with _ in front, and formats besides PNG, JPEG, BMP "
         "and WebP",
     )
+    legacy_reading: bool = Field(
+        False, description="images, csv, fields: read files as version 0.4.0 did; its runs resume with true"
+    )
     chat_template: str = Field("", description="causal_lm: a Jinja template for chats; empty: that of the tokenizer")
     cache_dir: FilePath = Field(
         "", description="task.kind: a folder for tokenised texts that all nodes see; empty: hpctrain in HF_HOME"
@@ -346,7 +350,7 @@ class Data(Section):
 
     @property
     def target_name(self) -> str:
-        """`target`, in a job that has only one."""
+        """`target` as one text."""
         return self.target if isinstance(self.target, str) else ", ".join(self.target)
 
     @property
@@ -354,8 +358,7 @@ class Data(Section):
         """The variables that a forecast predicts. A command line gives their list as one text."""
         if isinstance(self.target, list):
             return [*dict.fromkeys(self.target)]
-        names = (name.strip(" \"'") for name in self.target.removeprefix("[").removesuffix("]").split(","))
-        return [*dict.fromkeys(filter(None, names))]
+        return names_in(self.target)
 
     @property
     def field_names(self) -> list[str]:

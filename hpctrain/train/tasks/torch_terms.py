@@ -25,6 +25,10 @@ _RESERVED = (
     "gradient_norm",
 )
 _MAIN = "main_loss"  # a term that is called "loss", besides others
+_DROPPED = (
+    "a batch for which {}() has {} values, from {} samples. It must not drop samples: let the Dataset return another "
+    "one in place of an unreadable sample, or a stand-in whose loss and weights() are 0"
+)
 
 
 class LossTerms:
@@ -85,6 +89,8 @@ class LossTerms:
     def _checked(self, method: str, named: Mapping[str, Any], num_samples: int) -> dict[str, Any]:
         for name, values in named.items():
             if not _has_one_each(values, num_samples):
+                if overrides(self._task, "collate") and getattr(values, "ndim", 0) == 1 and len(values) < num_samples:
+                    raise self._error("collate", _DROPPED.format(method, len(values), num_samples))
                 found = f"a tensor of shape {tuple(values.shape)}" if torch.is_tensor(values) else f"{values!r:.40}"
                 is_mean = not getattr(values, "ndim", 0)
                 advice = 'e.g. with reduction="none"' if is_mean else "e.g. with values.flatten(1).mean(1), or .sum(1)"

@@ -63,3 +63,10 @@ def test_the_delimiter_is_found(text: str, delimiter: str) -> None:
 
 def test_the_delimiter_follows_the_quoted_name_of_the_first_column() -> None:
     assert find_delimiter(['"x";"label"', *['0,126;"a"'] * 50]) == ";"
+
+
+def test_a_decimal_comma_in_only_the_first_column_is_no_delimiter() -> None:
+    lines = ["length;kind", *["1,5;oak"] * 50]
+    assert find_delimiter(lines) == find_delimiter(lines[1:]) == ";"
+    assert find_delimiter(lines, legacy_reading=True) == ","
+    assert find_delimiter(["id,tags", *["1,oak;elm"] * 50]) == ","

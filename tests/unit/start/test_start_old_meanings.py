@@ -52,7 +52,13 @@ def test_later_releases_are_accepted_without_the_meanings_of_earlier_ones(releas
     assert (job.run.compat, job.checkpoint.canary) == (release.removesuffix(".0"), True)
 
 
-@pytest.mark.parametrize("value", ["0.99", "1", "0.0.2"])
+@pytest.mark.parametrize("release", ["0.0.1", "0.0.2"])
+def test_the_first_releases_get_the_oldest_meanings(release, monkeypatch):
+    monkeypatch.setenv("HPCTRAIN_COMPAT", release)
+    assert load_continued(None, []).job.run.compat == "0.1"
+
+
+@pytest.mark.parametrize("value", ["0.99", "1", "0.0.3"])
 def test_an_unknown_release_is_refused(value, monkeypatch):
     with pytest.raises(SettingsError, match=r"run\.compat is"):
         load_continued(None, [f"run.compat={value}"])

@@ -254,7 +254,7 @@ may_go_on() {
     echo "train.sbatch: the set-up goes on after a failure, with exit code $status, in: $(without_secrets "$line")" >&2
 }
 is_strict() {
-    [[ $compat != 0.[123]?(.0) ]] && way_back='. To go on as version 0.3.0 did, submit with HPCTRAIN_COMPAT=0.3'
+    [[ $compat != 0.[0-3]?(.?) ]] && way_back='. To go on as version 0.3.0 did, submit with HPCTRAIN_COMPAT=0.3'
 }
 misses_path() {
     [[ $1 = @(cd|pushd)' '* ]] && return
