@@ -21,6 +21,7 @@ from hpctrain.adopt.library_folders import LibraryFolders
 from hpctrain.adopt.signals import SharedStopRequest
 from hpctrain.adopt.stack_watch import StackWatch
 from hpctrain.adopt.step_meter import StepMeter
+from hpctrain.adopt.trainer_checks import TrainerChecks
 from hpctrain.base.formatting import listed
 from hpctrain.base.notes import warning
 from hpctrain.base.whole_file import write_json
@@ -75,6 +76,7 @@ class AdoptedRun(Run):
         self.meter = StepMeter(self)
         self._doubts: set[str] = set()
         self._note_once = cache(self.note)
+        self.checks: TrainerChecks | None = None  # during a training
         self.stepped_optimizers: WeakSet[Any] = WeakSet()
         self.caught_error: Exception | None = None
         self._epoch = 0  # of the latest step
@@ -212,6 +214,7 @@ class AdoptedRun(Run):
                 self.caught_error = RuntimeError(f"the last training has ended with {type(error).__name__}: {error}")
             raise
         finally:
+            self.checks = None
             self.resume_check.end()
 
     def agree_on_step(self, values: Mapping[str, float], *, local_samples: int, epoch: int, epochs_done: float) -> None:
@@ -222,9 +225,12 @@ class AdoptedRun(Run):
         self._epoch, self._epochs_done = epoch, epochs_done
         weight = local_samples or 1
         sums = self._agree(MetricSums({"loss": values.get("loss", 0.0) * weight, "weight": weight}, local_samples))
+        local_loss = values.get("loss", nan)
         if "loss" in values:
             values = {**values, "loss": sums.metrics["loss"] / sums.metrics["weight"]}
             self.final["train_loss"] = values["loss"]
+        if self.checks:
+            self.checks.after_step(local_loss, values.get("loss", 0.0))
         self.count_step(values, samples=sums.samples)
 
     def vote(self) -> None:

@@ -22,6 +22,7 @@ from hpctrain.adopt.lightning_position import FitPosition, certain_validation_ba
 from hpctrain.adopt.lightning_records import FitRecords, folder_name
 from hpctrain.adopt.lightning_state import FitState, is_sharded
 from hpctrain.adopt.torch_loader_replay import generator_states, set_generator_states
+from hpctrain.adopt.trainer_checks import TrainerChecks
 from hpctrain.base.notes import warning
 from hpctrain.errors import SettingsError
 from hpctrain.run.draws.recurrent_dropout import UNSAVED_DROPOUT, has_cudnn_dropout
@@ -261,6 +262,7 @@ class LightningFit:
         sampling = getattr(trainer.strategy, "distributed_sampler_kwargs", None) or {}
         num_replicas = sampling.get("num_replicas", trainer.world_size)
         self._counts_samples = trainer.global_rank % max(trainer.world_size // num_replicas, 1) == 0
+        self._run.checks = TrainerChecks(self._run, module, trainer.model, trainer.optimizers, num_replicas)
         self._run.begin_training(
             model=type(module).__name__,
             num_weights=self._state.num_weights(),
@@ -274,6 +276,8 @@ class LightningFit:
         if self._counts_samples:
             self._num_samples += num_samples
         self._run.resume_check.add_batch(batch)
+        if self._run.checks:
+            self._run.checks.add_batch(batch)
         for service in self._run.services:
             service.on_batch(batch, num_samples)
 

@@ -19,6 +19,7 @@ from hpctrain.adopt import transformers_state as states
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.torch_loader_replay import generator_states
 from hpctrain.adopt.torch_prepared_loader import ReplayedLoader
+from hpctrain.adopt.trainer_checks import TrainerChecks
 from hpctrain.adopt.transformers_folders import TrainerFolders
 from hpctrain.adopt.transformers_outside import lasting_copy, outside_state_of, variables_of_call
 from hpctrain.base.fresh_files import afresh
@@ -127,6 +128,7 @@ class TrainCall:
             run.doubt(UNSAVED_DROPOUT)
         self._outside = outside_state_of(run, trainer)
         self._load_start()
+        run.checks = TrainerChecks(run, trainer.model, trainer.model_wrapped, [trainer.optimizer], args.world_size)
         if run.is_observed:
             run.trained = {"model": trainer.model, **states.optimizer_parts(trainer)}
         if not self._stored.is_past(self._number):
@@ -172,6 +174,8 @@ class TrainCall:
             run.resume_check.add_batch(batch)
             for service in run.services:
                 service.on_batch(batch, num_samples)
+        if run.checks:
+            run.checks.add_batch(batches)
         return batches, num_items
 
     def training_step(self, original: Method, *args: Any, **kwargs: Any) -> Any:

@@ -7,7 +7,7 @@ mean of their averages is the average of their mean.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -147,12 +147,14 @@ class MovingAverage:
         )
         return [*self._synchronizer.state.in_whole_model(own)]
 
-    def load(self, source: StateSource) -> None:
-        """From what `segments` gave on any mesh. Raises CheckpointError if an array is missing. Any rank."""
+    def load(self, source: StateSource, new: Collection[str] = ()) -> None:
+        """From what `segments` gave on any mesh. Raises CheckpointError unless a missing array is `new`. Any rank."""
         source = StateOfParts(source, self._synchronizer.parts)
         averages = [_widened(weights) * 1 for weights in self._weights()]
         for number, names, _, order, elements, here in self._pieces():
             found = [array for name in names if (array := f"{self._kind}/{name}") in source.arrays]
+            if any(name in new for name in names):
+                continue
             if not found:
                 raise CheckpointError(f"the checkpoint has moving averages, but none of {names[0]}")
             values = read_elements(source, found[0], [elements], order)

@@ -24,6 +24,9 @@ Notes = np.ndarray
 NUM_AGREEMENT_NOTES = 7
 """The last notes are those with which ranks check that they step together; the others are about the model."""
 
+GRADIENT_OBSERVERS: set[Callable[[Any], None]] = set()
+"""They get each parameter of a distributed torch module while its `grad` is still that of this rank alone."""
+
 
 @dataclass(frozen=True)
 class Bucket:

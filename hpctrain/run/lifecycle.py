@@ -226,6 +226,8 @@ class RunLifecycle(RunState):
 
         script = self._script = ScriptRun(self, self.reports, self.step_end)
         self.at_end(script.loop.served.close)
+        self.at_end(script.loop.checks.close)
+        script.loop.checks.begin_step()
         self._add_services(choose_services.services_of_script(script.loop))
 
         # Choose the device, and seed its generators.

@@ -17,11 +17,11 @@ from hpctrain.run.following.passes import Feed, LoaderPass, UsedBatches
 from hpctrain.run.following.save_places import SavePlaces
 from hpctrain.run.following.script_stack import ScriptCall, ScriptStack
 from hpctrain.run.following.served_batches import ServedBatches
-from hpctrain.run.loading.batch_source import BatchSource, LoadedBatch, of_all_replicas
+from hpctrain.run.loading.batch_source import BatchSource, IndexedSource, LoadedBatch, of_all_replicas
 from hpctrain.run.log_comparison import LogComparison
 from hpctrain.run.loop_check import LoopCheck
 from hpctrain.run.position import LoopPosition
-from hpctrain.run.reporters.reporter import RunInfo
+from hpctrain.run.reporters.reporter import RunInfo, is_training_loss
 from hpctrain.run.reports import RunReports
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
@@ -29,6 +29,7 @@ from hpctrain.run.saving.tracked_format import LOOP
 from hpctrain.run.script_models import ScriptModels
 from hpctrain.run.script_saves import ScriptSaves
 from hpctrain.run.start.decision import StartKind
+from hpctrain.run.step_checks import StepChecks
 from hpctrain.run.step_end import StepEnd
 from hpctrain.run.summary import facts_of_world, summary_of_model
 from hpctrain.run.tf32 import leaves_tensor_cores_idle
@@ -71,6 +72,7 @@ class ScriptLoop:
 
     draws: ScriptDraws  # the run sets it, once it has chosen the device
     saves_generators = True
+    may_be_infinite = True  # the sums of its losses
     advice = "Try a smaller learning rate, or clip the gradients"
 
     def __init__(self, run: RunState, reports: RunReports, step_end: StepEnd) -> None:
@@ -91,6 +93,7 @@ class ScriptLoop:
 
         # What it reports.
         self.logged_values = LogComparison(run)
+        self.checks = StepChecks(run, self.models.modules)
         self.sources: list[tuple[BatchSource, Any, int]] = []  # of the first loader: with its data set and batch size
         self.private: LoopPrivacy | None = None
         self._num_epochs = self._total_steps = self._steps_per_epoch = self._num_weights = 0
@@ -346,6 +349,7 @@ class ScriptLoop:
         if is_first:
             self._first_step(used)
         means = self._vote(values, weight, read)
+        self._check_step(means, used)
         if is_first:
             run.timer.restart()  # rank 0 has started the reporters, and the others have waited for that
 
@@ -370,6 +374,22 @@ class ScriptLoop:
             is_last_of_loop=run.num_steps == self._total_steps,
         ):
             self._exit_preempted()
+
+    def _check_step(self, means: Mapping[str, float], used: Mapping[LoaderPass, UsedBatches]) -> None:
+        checks = self.checks
+        checks.check_losses(means)
+        if checks.is_due:
+            num_replicas = self.run.world.size // self.models.num_copies
+            names = {loader_pass.source for loader_pass, batches in used.items() if batches.num_batches}
+            has_single = any(
+                0 < source.num_samples % source.batch_size < 2 * num_replicas
+                for source, _, _ in self.sources
+                if isinstance(source, IndexedSource) and source.description in names and not source.drop_last
+            )
+            checks.check_models(num_replicas, has_single_sample=has_single)
+            checks.compare_replicas(num_replicas, self.models.undistributed_weights())
+        checks.end_step()
+        checks.begin_step()
 
     def _check_restored(self) -> None:
         """Raise SettingsError if training goes on, although the script has not come to the place of the checkpoint."""
@@ -429,7 +449,7 @@ class ScriptLoop:
         if self._summed_epoch != epoch:
             self._summed_epoch = epoch
             self._step_end.epoch_sums = {}
-        totals = {name: mean * weight for name, mean in means.items() if isfinite(mean)}
+        totals = {name: mean * weight for name, mean in means.items() if isfinite(mean) or is_training_loss(name)}
         self._step_end.add_to_epoch(MetricSums(totals, weight))
         for name in totals:
             total, samples = self._step_end.epoch_sums[name]
@@ -490,9 +510,7 @@ class ScriptLoop:
             total = self._num_epochs * (self._steps_per_epoch or (source and source.length) or 1)
 
         # The models.
-        modules = [model.module for model in run.tracked.models] or [
-            thing for thing in run.tracked.objects.values() if hasattr(thing, "named_parameters")
-        ]
+        modules = self.models.modules()
         kinds = " and ".join(type(module).__name__ for module in dict.fromkeys(modules))
         if kinds and self._num_weights:
             kinds += f", {self._num_weights:,} weights"

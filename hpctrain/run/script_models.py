@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.registry import distributed_models
+from hpctrain.parallel.memory import is_torch
+from hpctrain.parallel.registry import distributed_models, is_synchronized
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.loading.batch_source import Replica
 from hpctrain.run.run_state import RunState
@@ -27,6 +29,22 @@ class ScriptModels:
     def synchronizers(self) -> list[Synchronizer]:
         """Of the tracked models, or else of all that were distributed in the run."""
         return self.tracked() or [model for _, model in distributed_models() if model not in self._steps_before]
+
+    def modules(self) -> list[Any]:
+        """The tracked models that are distributed, or else all tracked ones."""
+        tracked = self._run.tracked
+        others = [thing for thing in tracked.objects.values() if hasattr(thing, "named_parameters")]
+        return [model.module for model in tracked.models] or others
+
+    def undistributed_weights(self) -> list[Any]:
+        """The torch parameters that the run tracks, and that learn without `distribute`."""
+        weights = []
+        for thing in self._run.tracked.objects.values():
+            if hasattr(thing, "param_groups") and not is_synchronized(thing):
+                weights += [parameter for group in thing.param_groups for parameter in group["params"]]
+            elif is_torch(thing) and not self.synchronizers():
+                weights += thing.parameters()
+        return weights
 
     def trained(self) -> list[Synchronizer]:
         """Of the models that have made a step in the run."""

@@ -118,6 +118,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         balance=balance,
         retries=part.retries,
         callbacks=part.callbacks,
+        unfreezing=part.unfreezing,
         schedule=job.schedule,
         keep_samples=part.keep_samples,
         free_stored_samples=part.free_stored_samples,

@@ -24,6 +24,7 @@ from hpctrain.train.task import Callback, Task
 if TYPE_CHECKING:
     from hpctrain.costs.mesh_step import MeshStep
     from hpctrain.job.settings import Job
+    from hpctrain.train.tasks.torch_task_unfreezing import TaskUnfreezing
 
 
 class TrainingData(Protocol):
@@ -54,7 +55,7 @@ class TrainingData(Protocol):
         """A digest of the held-out data, which depends neither on the ranks nor on paths; empty if there are none."""
 
 
-@dataclass(frozen=True)
+@dataclass
 class TaskOnRank:
     """This rank's part of a task. For the attributes see `Trainer`.
 
@@ -62,6 +63,7 @@ class TaskOnRank:
         state: further entries of a checkpoint.
         domain: the part of each sample that this rank reads.
         task: that of `task.factory`, `task.kind` or `fit`.
+        unfreezing: if the user has callbacks. It may replace `synchronizer`.
     """
 
     synchronizer: Synchronizer
@@ -80,6 +82,7 @@ class TaskOnRank:
     callbacks: Sequence[Callback] = ()
     domain: DomainPart = WHOLE
     task: Task | None = None
+    unfreezing: TaskUnfreezing | None = None
     keep_samples: Callable[[float], None] = lambda num_epochs: None
     free_stored_samples: Callable[[], None] = lambda: None
 

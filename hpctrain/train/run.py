@@ -10,6 +10,7 @@ import numpy as np
 from hpctrain.checkpoint.frozen_base import keep_copy
 from hpctrain.checkpoint.manifest import FROZEN_BASE
 from hpctrain.data.fingerprint import notes_on_comparison
+from hpctrain.errors import ModelError
 from hpctrain.job.record import record_content
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.job.settings import Job
@@ -62,12 +63,21 @@ def run_job(run: Run, loaded: LoadedJob, staged: StagedCopies | None = None, tas
                 with _algorithms_of(loaded.job):
                     return _train(run, loaded, staged, task)
             except BaseException as raised:
-                failure = explained(raised, loaded.job, run.world.rank)
+                failure = explained(_explain_batch_norm(raised), loaded.job, run.world.rank)
                 run.reports.fail(failure)  # while the directory is locked, and signals are caught
                 raise failure from failure.__cause__
     except BaseException as failure:
         run.reports.fail(failure)
         raise
+
+
+def _explain_batch_norm(error: BaseException) -> BaseException:
+    if not (isinstance(error, ValueError) and "more than 1 value per channel" in str(error)):
+        return error
+    return ModelError(
+        "a BatchNorm got a single sample in training: give each rank at least two for each micro-batch, and set "
+        "data.drop_last=true if the last batch of an epoch has fewer"
+    )
 
 
 def _algorithms_of(job: Job) -> AbstractContextManager[None]:

@@ -28,12 +28,14 @@ from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.parallel.moving_average import MovingAverage
 from hpctrain.parallel.optimizers.modes import OptimizerModes
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.state import WholeState
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.reporters.reporter import StepRecord
 from hpctrain.run.run import Run
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.model_state import ModelState
 from hpctrain.run.saving.save_layout import SaveLayout
+from hpctrain.run.step_checks import StepChecks
 from hpctrain.run.votes import AgreedVotes, Interruption, late_sums
 from hpctrain.train.canary.canary import ENTRY, Canary
 from hpctrain.train.data_advice import DataWaits
@@ -50,6 +52,7 @@ from hpctrain.train.unused_blocks import note_unused_blocks
 if TYPE_CHECKING:  # jobs with a fixed strategy do not need this slow import
     from hpctrain.costs.mesh_step import MeshStep
     from hpctrain.train.balance import Balance
+    from hpctrain.train.tasks.torch_task_unfreezing import TaskUnfreezing
 
 log = logging.getLogger("hpctrain")
 
@@ -112,6 +115,7 @@ class Trainer:
     balance: Balance | None = None
     retries: Retries | None = None
     callbacks: Sequence[Callback] = ()
+    unfreezing: TaskUnfreezing | None = None
     schedule: Schedule = field(default_factory=Schedule)
     trial_steps: Mapping[str, float] = field(default_factory=dict)
     keep_samples: Callable[[float], None] = lambda num_epochs: None
@@ -141,6 +145,8 @@ class Trainer:
         self._average_layout = SaveLayout()
         self._num_skipped = 0  # number of consecutive skipped steps
         self._keeps_samples = False
+        self._checks = StepChecks(run, lambda: [self.engine.module])
+        run.at_end(self._checks.close)
         self._note_once = cache(run.note)
         self._task_check = None
         if self.engine.task is not None and not isinstance(self.engine.task, IncludedTask):
@@ -242,6 +248,9 @@ class Trainer:
             self.monitor.best.go_on()
         for callback in self.callbacks:
             callback.on_start(self.run, self.engine.module)
+        if self.unfreezing:
+            self.unfreezing.after_start()
+            self._train_unfrozen()
         if self._task_check:
             self._task_check.start(self.engine, self.callbacks, self.data.train)
         self._check_canary()  # only now, because callbacks may restore attributes of the model
@@ -328,6 +337,8 @@ class Trainer:
             with self.timer.section("compute"):
                 class_weights.begin_step(batch.targets, self.plan.world if mode.together else None)
         self._modes.switch(trains=True)
+        if self.engine.task is not None:
+            self._checks.begin_step()
         agreed = train_step(self.engine, self.synchronizer, batch, rate, self.timer, votes, lambda: run.wants_end)
         if run.privacy:  # its epoch was a secret key
             batch = replace(batch, epoch=self.epoch)
@@ -353,10 +364,13 @@ class Trainer:
             sums += late
 
         # Record the step.
+        if self.engine.task is not None:
+            self._check_step()
         norm = {"gradient_norm": self.synchronizer.gradient_norm} if is_logged and agreed.is_finite else {}
         record = self._record(batch, sums, rate, seconds, norm)
         for callback in self.callbacks:
             callback.on_step(run, self.engine.module, record.metrics)
+        self._train_unfrozen()
 
         # Save what is due, or stop.
         stops = self.stops.after_step(has_met, is_observed=self._observes_steps)
@@ -375,6 +389,31 @@ class Trainer:
             self.keep_samples((self.total_steps - self.step) / self.train_loader.batches_per_epoch)
             self.timer.restart()
         return stops
+
+    def _check_step(self) -> None:
+        if self._checks.is_due:
+            plan, per_epoch = self.plan, self.train_loader.batches_per_epoch
+            last_batch = min(len(self.data.train) - (per_epoch - 1) * self.batch_size, self.batch_size)
+            num_passes = plan.num_replicas * plan.accumulation.num_micro_batches
+            has_single = 0 < last_batch < 2 * num_passes and per_epoch <= self.total_steps
+            self._checks.check_models(plan.num_replicas, has_single_sample=has_single)
+            if plan.execution_mode.together:
+                self._checks.compare_replicas(plan.num_replicas)
+        self._checks.end_step()
+
+    def _train_unfrozen(self) -> None:
+        """After callbacks. The moving average of a weight that was frozen so far is the weight itself."""
+        if not (self.unfreezing and (names := self.unfreezing.newly_trained())):
+            return
+        averages = WholeState(self.plan.world, self.average.segments() if self.average else ())
+        self.synchronizer = self.unfreezing.distribute_again(names)
+        for service in self.run.services:
+            service.on_job(self.synchronizer)
+        if self.average:
+            self.average, self._average_layout = MovingAverage(self.synchronizer, self.training.ema, EMA), SaveLayout()
+            if averages.arrays:
+                self.average.load(averages, names)
+        self.timer.restart()
 
     def _handle_non_finite(self, batch: Batch, agreed: AgreedVotes) -> None:
         self.engine.means(agreed.sums)  # raises if the weights of a task are the cause
@@ -545,6 +584,7 @@ class Trainer:
         self.monitor.logged.called_step = self.step
         for callback in self.callbacks:
             callback.on_evaluate(self.run, self.engine.module, metrics)
+        self._train_unfrozen()
 
     # Checkpoints
 
@@ -553,6 +593,8 @@ class Trainer:
         sums = {name: total if isfinite(total) else f"{total}" for name, total in self._epoch_sums.metrics.items()}
         epoch = {**sums, "samples": self._epoch_sums.samples}  # JSON has no NaN, which a metric may be
         state = {"epoch": epoch, **self.state, **self.monitor.state()}
+        if self.unfreezing:
+            state |= self.unfreezing.state()
         if self.canary and not is_snapshot:
             state[ENTRY] = self._record_canary(self.canary)
         return {**state, "is_ended": True} if self.stops.is_ended else state

@@ -56,6 +56,7 @@ FEATURES = {
     # Ways in.
     "jobs": Feature(
         "unit/train/* parallel/train/* system/train/* */test_new.py parallel/run/*task* parallel/run/*_jobs.py "
+        "parallel/run/test_mistakes.py "
         "parallel/run/test_old_programs.py parallel/run/test_training_features.py parallel/run/test_weighted_losses.py",
         (
             EVERY_COMMAND,

@@ -23,7 +23,7 @@ from hpctrain.parallel.adapters.torch_parameters import (
     ParameterPlace,
 )
 from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.trainable import BackwardHooks, LoopGradients
+from hpctrain.parallel.trainable import GRADIENT_OBSERVERS, BackwardHooks, LoopGradients
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import on_plain_tensors, plain
 
@@ -139,6 +139,8 @@ class BackwardPasses:
             if parameter in self._computed:
                 self.in_parts.add(place.bucket)
             self._computed.add(parameter)
+        for observe in GRADIENT_OBSERVERS:
+            observe(parameter)
         self._gradients.move(place)
         self._missing[place.bucket] -= 1
         if self._missing[place.bucket] == 0:

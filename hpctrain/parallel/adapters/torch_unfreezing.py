@@ -14,16 +14,21 @@ from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager, is_transformed
 
 if TYPE_CHECKING:
+    from hpctrain.parallel.plan import Plan
     from hpctrain.parallel.synchronizer import Synchronizer
 
 
 def watch_unfreezing(model: torch.nn.Module, synchronizer: Synchronizer, again: Callable[[], None]) -> None:
-    """On replicas and shards with one common model. `again` closes the model, and distributes it as before."""
-    plan = synchronizer.plan
-    has_own_state = plan.weight_sync.has_replicas or plan.weight_sync.has_optimizer_state
+    """`again` closes the model, and distributes it as before."""
     frozen = [parameter for parameter in model.parameters() if not parameter.requires_grad]
-    if frozen and plan.num_replicas == plan.world.size and plan.execution_mode.together and not has_own_state:
+    if frozen and can_distribute_again(synchronizer.plan):
         synchronizer.unfreezing = Unfreezing(model, synchronizer, frozen, again)
+
+
+def can_distribute_again(plan: Plan) -> bool:
+    """Replicas and shards with one common model can."""
+    has_own_state = plan.weight_sync.has_replicas or plan.weight_sync.has_optimizer_state
+    return plan.num_replicas == plan.world.size and plan.execution_mode.together and not has_own_state
 
 
 @contextmanager

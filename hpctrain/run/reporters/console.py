@@ -114,7 +114,9 @@ class Console(Reporter):
         """Step and epoch, aligned from line to line."""
         assert self._info is not None, "on_start comes first"
         total, epochs = str(self._info.total_steps), str(self._info.epochs)
-        step = f"step {record.step:>{len(total)}}{f'/{total}' * (total != '0')}"
+        step = f"step {record.step:>{len(total)}}"
+        if self._info.total_steps >= max(record.step, 1):  # a script's total is that of its first loop
+            step += f"/{total}"
         epoch = min(record.epoch + 1, self._info.epochs)  # a script may log after its last one
         return f"{step}  epoch {epoch:>{len(epochs)}}/{epochs}" if epoch else step
 

@@ -73,6 +73,8 @@ class ProgressBar(Console):
 
         assert self._info is not None, "on_start comes first"
         total, epochs = self._info.total_steps, self._info.epochs
+        if record.step > total:  # a script's total is that of its first loop
+            total = 0
         left = max(total - record.step, 0) * self._window.totals.seconds / self._window.totals.steps
         line = Table.grid(padding=(0, 2), expand=True)
         line.add_column(no_wrap=True)

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from hpctrain.base import formatting
 from hpctrain.run.reporters.metric_curves import metric_text
-from hpctrain.run.reporters.reporter import StepRecord
+from hpctrain.run.reporters.reporter import StepRecord, is_training_loss
 
 _MOST_FURTHER = 6  # values in a line, besides loss and accuracy
 
@@ -100,8 +100,8 @@ class RecentSteps:
 
 
 def mean_loss(records: Sequence[StepRecord]) -> float:
-    """Mean loss per sample over the steps with a finite loss (the others were skipped); NaN if there are none."""
-    return _finite_mean([(record.loss, record.samples) for record in records])
+    """Mean loss per sample; it is not finite if the loss of one of the steps is not."""
+    return _loss_mean([(record.loss, record.samples) for record in records if record.has_loss])
 
 
 def further_means(records: Sequence[StepRecord]) -> dict[str, float]:
@@ -111,10 +111,16 @@ def further_means(records: Sequence[StepRecord]) -> dict[str, float]:
 
 
 def _mean_of(name: str, records: Sequence[StepRecord]) -> float:
-    steps = [(record.more.get(name, math.nan), record.samples) for record in records]
+    steps = [(record.more[name], record.samples) for record in records if name in record.more]
     if name == "perplexity":  # the exponential of a mean loss
         return math.exp(_finite_mean([(math.log(value), samples) for value, samples in steps if value > 0]))
-    return _finite_mean(steps)
+    return _loss_mean(steps) if is_training_loss(name) else _finite_mean(steps)
+
+
+def _loss_mean(steps: Sequence[tuple[float, int]]) -> float:
+    """A step without samples among others, as on a parameter server, has NaN for want of a loss."""
+    losses = [value for value, samples in steps if samples] or [value for value, _ in steps]
+    return _finite_mean(steps) if math.isfinite(sum(losses)) else sum(losses)
 
 
 def _finite_mean(steps: Sequence[tuple[float, int]]) -> float:

@@ -10,6 +10,12 @@ from typing import Any
 from hpctrain.checkpoint.storage import Location
 
 UNDIVIDED = "not measured: the script computes and communicates by itself"
+_OF_EVALUATIONS = ("best", "min_", "val_", "val/", "valid", "eval", "test")
+
+
+def is_training_loss(name: str) -> bool:
+    """Other values of a step need not be finite: a ratio of zeros, or a result before the first evaluation."""
+    return "loss" in name and not name.startswith(_OF_EVALUATIONS)
 
 
 @dataclass(frozen=True)

@@ -33,7 +33,7 @@ def canary_of(
     replica, num_replicas = plan.part_of_batch(plan.axes["data"])
     is_split = num_replicas < plan.world.size
     is_divided = plan.passes_are_collective or is_split
-    outputs_of: Callable[[Batch], list[SampleOutputs]] = partial(evaluation_outputs, part.engine, plan)
+    outputs_of: Callable[[Batch], list[SampleOutputs]] = partial(_outputs, part)
     probe: Probe
     if part.task is not None or model.factory:
         from hpctrain.train.canary.torch_probe import UserProbe, probe_of
@@ -67,3 +67,7 @@ def canary_of(
         return [] if replica else outputs
 
     return Canary(probe, module, compute, task.options, is_divided)
+
+
+def _outputs(part: TaskOnRank, batch: Batch) -> list[SampleOutputs]:
+    return evaluation_outputs(part.engine, part.synchronizer.plan, batch)

@@ -22,6 +22,7 @@ from hpctrain.errors import DataError, SettingsError
 from hpctrain.job.metrics import metrics_of
 from hpctrain.job.settings import Job
 from hpctrain.parallel.metric_sums import MetricSums
+from hpctrain.parallel.plan import Plan
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.outputs import SampleOutputs, host_copy
 from hpctrain.train.scores.class_report import MOST_IN_MATRIX, ClassReport
@@ -75,7 +76,7 @@ class Scorer:
     def __init__(self, part: TaskOnRank, job: Job, note: Callable[[str], None], *, adds_others: bool = False) -> None:
         """`adds_others`: see `StandardMetrics.choose`. Raises subclasses of InputError on all ranks."""
         self._engine = cast(Any, part.engine)  # with a task, a `TaskEngine`
-        self._plan = part.synchronizer.plan
+        self._part = part
         self._task = part.task
         self._has_perplexity = "perplexity" in metrics_of(job)
         self._has_asked = bool(job.training.metrics)
@@ -143,6 +144,10 @@ class Scorer:
         """The mean of each metric of the engine, and the figures that follow from them."""
         means = self._engine.means(sums)
         return {**means, "perplexity": float(np.exp(means["loss"]))} if self._has_perplexity else {**means}
+
+    @property
+    def _plan(self) -> Plan:
+        return self._part.synchronizer.plan
 
     def evaluate(self, group: Group, loader: Loader, batch_size: int, is_given_up: Callable[[], bool]) -> Scores | None:
         """See `step.evaluate`."""

@@ -15,7 +15,6 @@ from hpctrain.nn.torch_dropout import allow_masks_by_pass
 from hpctrain.parallel.distribute import distribute_with
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.run import Run
-from hpctrain.torch_support.torch_layer_kinds import NormBase
 from hpctrain.torch_support.tracing.torch_pytree import is_tensor
 from hpctrain.train.engines.build_engine import check_lr_factors
 from hpctrain.train.engines.torch_compile import compile_in_place
@@ -79,16 +78,8 @@ def distribute_task(
     )
     if job.model.factory and not (is_trial or job.run.has_old_meanings):
         for name in [*backbones_in_evaluation_mode(module)][:1]:
-            run.note(
-                f'"{name}" learns in evaluation mode, as model.factory has returned it. To use its dropout and batch '
-                f"statistics, call train() on it, or set {WAY_BACK}"
-            )
+            run.note(f'"{name}" stays in evaluation mode, as model.factory has returned it, unless you set {WAY_BACK}')
     frozen_base = kind_of(task).hold_constants(module, job, run, is_trial=is_trial)
-    if not is_trial and (norms := _half_frozen_norms(module)):
-        run.note(
-            f'the layer "{norms[0]}" has frozen weights, but is in training mode, so its running statistics change. To '
-            "keep them, call train() on the model, and then eval() on its frozen layers"
-        )
     if mesh.axes["tensor"] > 1:
         ranks.each(lambda: required_placements(module, mesh.axes["tensor"]))
     example = ranks.each(lambda: prepare(samples.example.collated))
@@ -104,11 +95,12 @@ def distribute_task(
     optimizer, base_lr = ranks.each(lambda: optimizer_for(module, example))
     check_lr_factors(job.optimizer.lr_factors, module, ranks)
     accumulate = num_accumulated(job.training, run.world.size, len(samples))
+    training = job.training.model_copy(update={"accumulate": accumulate})
     synchronizer = distribute_with(
         module,
         optimizer,
         run.world,
-        (job.parallel, job.training.model_copy(update={"accumulate": accumulate}), job.comm, run.seed),
+        (job.parallel, training, job.comm, run.seed),
         example_inputs=(inputs,) if is_tensor(inputs) else inputs,
         warn=(lambda text: None) if is_trial else run.note,
     )
@@ -116,11 +108,7 @@ def distribute_task(
         allow_masks_by_pass(module)
     if job.training.compile:
         ranks.each(lambda: compile_in_place([module], is_sharded=job.parallel.shard == "parameters"))
-    return TaskModel(module, optimizer, base_lr, synchronizer, terms, prepare, expected, levers, frozen_base)
-
-
-def _half_frozen_norms(module: torch.nn.Module) -> list[str]:
-    norms = ((name, layer) for name, layer in module.named_modules() if isinstance(layer, NormBase) and layer.affine)
-    return [
-        name for name, norm in norms if norm.training and norm.track_running_stats and not norm.weight.requires_grad
-    ]
+    training = training.model_copy(update={"checkpoint_activations": False})  # its blocks stay wrapped
+    settings = job.parallel, training, job.comm, run.seed
+    again = partial(distribute_with, module, optimizer, run.world, settings, warn=run.note)
+    return TaskModel(module, optimizer, base_lr, synchronizer, terms, prepare, expected, again, levers, frozen_base)

@@ -72,6 +72,7 @@ class TaskModel:
     terms: LossTerms
     prepare: Callable[[Any], Any]
     expected: MeshStep | None
+    distribute_again: Callable[[], Synchronizer]
     levers: str = ""
     frozen_base: dict[str, Any] | None = None
 
@@ -100,7 +101,7 @@ class TaskEngine(LoopChunks, EngineDefaults):
         self.levers = model.levers
         self.joins_samples = bool(model.levers) and not kind_of(task).pads
         self._current = SeededDraws(0, 0)
-        self.task, self._synchronizer, self._terms = task, synchronizer, terms
+        self.task, self.synchronizer, self._terms = task, synchronizer, terms
         self._seed, self.prepare, self._has_own_schedule = seed, model.prepare, has_own_schedule
         self.terms = terms.terms  # of the loss: less is better
         self._factors = [1.0] * len(terms.terms)
@@ -138,7 +139,7 @@ class TaskEngine(LoopChunks, EngineDefaults):
     @contextmanager
     def computing(self, micro_batches: Sequence[Batch], *, trains: bool) -> Iterator[None]:
         """The divisor of each term is known before the first backward pass."""
-        synchronizer, plan, stage = self._synchronizer, self._synchronizer.plan, self._stage
+        synchronizer, plan, stage = self.synchronizer, self.synchronizer.plan, self._stage
         self._seeded, self._prepared = {}, {}
         if not synchronizer.privacy:  # a private step may divide them further
             self._prepared = {id(part): self._with_inputs(self._collated(part)) for part in micro_batches if len(part)}
@@ -163,8 +164,8 @@ class TaskEngine(LoopChunks, EngineDefaults):
 
     def _factors_of(self, parts: Sequence[CollatedBatch], global_size: int) -> list[Any]:
         """The step divides by the samples of the global batch, so a term needs their number over its weight."""
-        plan, num_terms = self._synchronizer.plan, len(self._terms.terms)
-        if not self._terms.has_weights or self._synchronizer.privacy:  # a sample must not scale the others
+        plan, num_terms = self.synchronizer.plan, len(self._terms.terms)
+        if not self._terms.has_weights or self.synchronizer.privacy:  # a sample must not scale the others
             return [1.0] * num_terms
         rows = ([len(part), *self._terms.weights(part.collated, len(part))[:num_terms]] for part in parts)
         sums: Sequence[Any] = [reduce(add, column) for column in zip([0.0] * (num_terms + 1), *rows, strict=True)]
@@ -195,7 +196,7 @@ class TaskEngine(LoopChunks, EngineDefaults):
         return seed
 
     def _seed_numpy_and_python(self, *key: int) -> None:
-        if self._synchronizer.privacy:  # a private step has given them secret seeds
+        if self.synchronizer.privacy:  # a private step has given them secret seeds
             return
         seed = hash((self._seed, *key)) % 2**62  # with the seed of torch, NumPy would draw the same bits
         seed_generator("numpy", seed)
@@ -220,7 +221,7 @@ class TaskEngine(LoopChunks, EngineDefaults):
             super()._with_one_more(batch, chunk, inputs)
 
     def _counted(self, batch: Batch) -> CountedSamples:
-        return CountedSamples(count=not batch.is_placeholder and self._synchronizer.plan.axes["tensor"].rank == 0)
+        return CountedSamples(count=not batch.is_placeholder and self.synchronizer.plan.axes["tensor"].rank == 0)
 
     def _key_dropout(self, batch: Batch, ids: torch.Tensor) -> None:
         for dropout in () if self._stage else self._dropouts:

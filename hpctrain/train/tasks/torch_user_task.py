@@ -51,6 +51,7 @@ from hpctrain.train.tasks.torch_task_rates import (
 from hpctrain.train.tasks.torch_task_sampler import SamplerLoader, task_sampling
 from hpctrain.train.tasks.torch_task_samples import TaskLoader, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream, task_loader
+from hpctrain.train.tasks.torch_task_unfreezing import IS_ADDED, TaskUnfreezing
 from hpctrain.train.tasks.torch_user_state import state_kept
 from hpctrain.train.weights_origin import read_origin
 
@@ -124,10 +125,14 @@ class UserTask:
         """Also loads the model, the optimizers and the callbacks, if the run is continued."""
         run, task, ranks = self._run, self._task, self._ranks
         kind = kind_of(task)
+        default = partial(optimizer_of, task, settings=job.optimizer, dtype=job.training.dtype)
+        unfreezing = TaskUnfreezing(run, None if overrides(task, "optimizer") else default)
 
         def optimizer_for(module: torch.nn.Module, example: Any) -> tuple[Any, float]:
             optimizer, base_lr = optimizer_of(task, module, job.optimizer, job.training.dtype)
             self._choose_memory_format(module, optimizer, example, job, mesh)
+            if not is_trial:
+                unfreezing.before_distribute(module, optimizer)
             return optimizer, base_lr
 
         model = distribute_task(task, job, run, data.train, optimizer_for, expected, is_trial=is_trial)
@@ -192,9 +197,10 @@ class UserTask:
             state[FROZEN_BASE] = model.frozen_base
             run.tracked.constants = model.frozen_base["arrays"]
         has_own_schedule = scheduler is not None
-        return TaskOnRank(
+        engine = TaskEngine(task, model, seed=run.seed, has_own_schedule=has_own_schedule)
+        part = TaskOnRank(
             synchronizer=synchronizer,
-            engine=TaskEngine(task, model, seed=run.seed, has_own_schedule=has_own_schedule),
+            engine=engine,
             data=data,
             train_loader=_train_loader(train_loader, data.train, plan),
             test_loader=partial(_test_loader, partial(loader, has_equal_parts=not is_divided), data.test, plan),
@@ -206,6 +212,11 @@ class UserTask:
             callbacks=callbacks,
             task=task,
         )
+        has_user_callback = any(not type(callback).__module__.startswith("hpctrain.") for callback in callbacks)
+        if (has_user_callback or unfreezing.saved) and not is_trial:
+            part.unfreezing = unfreezing
+            unfreezing.attach(part, engine, model)
+        return part
 
     def _choose_memory_format(self, module: Any, optimizer: Any, example: Any, job: Job, mesh: Mesh) -> None:
         """Only if all code that gets the model can be tried: `view(-1)` and safetensors refuse channels_last."""
@@ -241,6 +252,8 @@ class UserTask:
 
 def _chosen_options(optimizer: Any, group: Mapping[str, Any]) -> dict[str, Any]:
     """Return the entries of a group that are settings. Other people's optimizers also keep sums and counts there."""
+    if IS_ADDED in group:
+        return {}
     if type(optimizer).__module__.startswith(("torch.optim.", "hpctrain.")):
         return {**group}
     settings = ("lr_factor", "weight_decay", "momentum", "betas", "eps", "fused", "foreach", "capturable")

@@ -14,6 +14,7 @@ from support.canaries import entry_of, train, verdicts
 from support.result_tasks import Centred, command
 
 import hpctrain
+from hpctrain.base.notes import warning_ids
 from hpctrain.inference.evaluation import Evaluation
 
 ROOT = Path(__file__).parents[3]
@@ -83,7 +84,8 @@ def test_an_example_on_other_meshes_after_a_move(world, folder, on_ranks, name):
     assert_no_alarm(world, folder / "moved", meshes, precisions, loads=name not in ("digits_gan", "digits_denoising"))
     for alone in on_ranks(1):
         with verdicts() as results:
-            train(alone, folder / "moved", "training.max_steps=3")
+            resumed = train(alone, folder / "moved", "training.max_steps=3")
+        assert not warning_ids(resumed.summary), resumed.summary["notes"]
         assert results == [None]
 
 

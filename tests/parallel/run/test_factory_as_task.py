@@ -81,7 +81,8 @@ def test_frozen_statistics_stay_frozen_across_evaluations(world, folder, way):
 
 @both_ways
 def test_frozen_weights_with_changing_statistics_get_a_note(world, folder, way):
-    assert any('"1" has frozen weights' in note for note in trained(world, folder, way, "new_head").run.info.notes)
+    notes = trained(world, folder, way, "new_head").run.summary["notes"]
+    assert any('"1" has frozen weights' in note["text"] for note in notes)
 
 
 @both_ways

@@ -21,6 +21,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import default_collate
 
 from hpctrain import new
+from hpctrain.base.notes import warning_ids
 from hpctrain.data.order import epoch_order
 
 SECONDS = 300.0  # for one launch, on a very busy machine
@@ -71,9 +72,10 @@ def descend(optimizer: torch.optim.Optimizer, loss: torch.Tensor) -> float:
 
 
 def assert_logged(name: str, rel: float = 1e-4, **expected: list[float]) -> None:
-    """Every step and every evaluation, once."""
+    """Every step and every evaluation, once, and no warning in any start."""
     folder = Path("runs", name)
     assert summary(folder)["status"] == "completed"
+    assert not warning_ids(summary(folder)), summary(folder)["notes"]
     for key, values in expected.items():
         assert [line[key] for line in metric_lines(folder) if key in line] == pytest.approx(values, rel=rel), key
 

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from hpctrain.base.notes import warning_ids
+
 # Of each job, what the summary must hold: an accuracy at least, anything else at most.
 REACHED = {
     "burgers_unet": {"test_loss": 0.0026},
@@ -31,6 +33,8 @@ RANKS = {"pipeline_gpt": 4}  # 2 for all others
 def test_the_job_reaches_what_it_says(launch: Callable, repository: Path, tmp_path: Path, job: str) -> None:
     command = ("python", "-m", "hpctrain.train", f"jobs/{job}.toml", f"run.dir={tmp_path}", "run.curves=false")
     assert launch(*command, ranks=RANKS.get(job, 2), timeout=1800).returncode == 0
-    final = json.loads((tmp_path / "summary.json").read_text())["final"]
+    summary = json.loads((tmp_path / "summary.json").read_text())
+    assert not warning_ids(summary), summary["notes"]
+    final = summary["final"]
     for name, bound in REACHED[job].items():
         assert final[name] >= bound if name == "test_accuracy" else final[name] <= bound, (name, final[name])

@@ -60,10 +60,11 @@ def test_means_against_numpy(steps: list[StepRecord]) -> None:
         assert totals.samples_per_second() == totals.share("communication") == 0.0
 
 
-def test_steps_without_a_finite_loss_do_not_count() -> None:
+def test_one_loss_that_is_not_finite_shows_in_the_mean() -> None:
     bad, good = (StepRecord(1, 0, loss, None, 0.1, 4, {"compute": 1.0}) for loss in (math.inf, 2.0))
-    assert rates.mean_loss([bad, good, bad]) == 2.0
-    assert math.isnan(rates.mean_loss([bad]))
+    assert rates.mean_loss([bad, good, bad]) == math.inf
+    without_samples = StepRecord(1, 0, math.nan, None, 0.1, 0, {})
+    assert rates.mean_loss([without_samples, good]) == 2.0
     assert rates.mean_accuracy([bad, good]) is None
 
 

@@ -1,0 +1,129 @@
+"""`StepChecks`: warns of ordinary mistakes in the steps of a job, a script or an adopted trainer.
+
+Models and replicas are checked after steps 1, 2, 4, ... of each start. Other steps send nothing, and wait for no GPU.
+Replicas have the same batch if their gradients are equal before the average. Equal losses would not show that, because
+a script may average them itself. The weights of a distributed model need no check here: see `OptionAgreement`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from math import isclose, isfinite
+from typing import Any
+
+from hpctrain.arrays.host_transfers import read_scalars
+from hpctrain.base.notes import Note, warning
+from hpctrain.parallel.memory import is_torch
+from hpctrain.parallel.trainable import GRADIENT_OBSERVERS
+from hpctrain.run.reporters.reporter import is_training_loss
+from hpctrain.run.run_state import RunState
+
+_MOST_SAMPLED = 1024  # elements of a tensor
+_ROUNDING = 1e-6
+
+_SAME_BATCH = (
+    "all replicas compute the same batch, so together they learn only what one would. Let run.loader or a "
+    "DistributedSampler divide the data. If you draw samples yourself, give each replica another seed, or leave the "
+    "seeding of the global generators to Run or to the job"
+)
+_OTHER_WEIGHTS = (
+    "the ranks have different weights, so each trains a model of its own. Pass the model to hpctrain.distribute() "
+    "unless a trainer distributes it, and change weights alike on all ranks"
+)
+
+
+class StepChecks:
+    """Each rank has one. A start gives each note once."""
+
+    def __init__(self, run: RunState, models: Callable[[], Iterable[Any]]) -> None:
+        self._run, self._models = run, models
+        self._num_steps = 0
+        self._noted: set[str] = set()
+        self._gradients: dict[int, Any] = {}  # the `sampled_sum` of each parameter's first one, by its id
+        self._in_training: set[Any] = set()  # the layers in that mode during the backward pass
+        self._had_same_batch = False
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the current step is checked; the same on all ranks."""
+        return (self._num_steps + 1).bit_count() == 1
+
+    def begin_step(self) -> None:
+        """Watch the backward passes of distributed models, if the step is checked."""
+        if self.is_due and not self._run.privacy:
+            GRADIENT_OBSERVERS.add(self._add_gradient)
+
+    def close(self) -> None:
+        """Stop watching."""
+        GRADIENT_OBSERVERS.discard(self._add_gradient)
+
+    def _add_gradient(self, parameter: Any) -> None:
+        if not self._gradients:  # a script may evaluate before it ends the step
+            models = filter(is_torch, self._models())
+            self._in_training = {layer for model in models for layer in model.modules() if layer.training}
+        if id(parameter) not in self._gradients:
+            self._gradients[id(parameter)] = sampled_sum(parameter.grad)
+
+    def check_models(
+        self, num_replicas: int, trained: Collection[int] = (), *, has_single_sample: bool = False
+    ) -> None:
+        """See `notes_on_model`. `trained`: the ids of parameters that learn without `distribute`. Any rank."""
+        for model in filter(is_torch, self._models()):
+            from hpctrain.run.torch_model_notes import notes_on_model
+
+            learning = {*trained, *self._gradients}
+            for note in notes_on_model(model, learning, self._in_training, num_replicas, has_single_sample):
+                self._note_once(note)
+
+    def compare_replicas(self, num_replicas: int, weights: Iterable[Any] = (), batch: Sequence[Any] = ()) -> None:
+        """`weights` must be equal on all ranks. `batch`: numbers that stand for gradients which it cannot see.
+
+        All ranks, right after another collective of all.
+        """
+        if self._run.world.size == 1:
+            return
+        of_batch = read_scalars(batch) or [sum(read_scalars(self._gradients.values()))]
+        of_weights = sum(read_scalars(map(sampled_sum, weights)))
+        ranks = self._run.world.comm.gather_objects((of_batch, of_weights), root=0)
+
+        # Tiny batches may be equal by chance, but hardly twice in a row.
+        has_same_batch = any(of_batch) and sum(_are_close(of_batch, other) for other, _ in ranks) >= num_replicas > 1
+        if has_same_batch and self._had_same_batch:
+            self._note_once(warning("replicas-same-batch", _SAME_BATCH))
+        self._had_same_batch = has_same_batch
+        if isfinite(of_weights) and not all(_are_close([of_weights], [other]) for _, other in ranks):
+            self._note_once(warning("replicas-other-weights", _OTHER_WEIGHTS))
+
+    def check_losses(self, means: Mapping[str, float]) -> None:
+        """After each step, before the run counts it. A job names the samples instead."""
+        for name, mean in means.items():
+            if not isfinite(mean) and is_training_loss(name):
+                text = f"the {name} of step {self._run.num_steps + 1} is {mean}: check the data and the learning rate"
+                self._note_once(warning("loss-not-finite", text))
+
+    def end_step(self) -> None:
+        """After each step and its checks."""
+        self.close()
+        self._num_steps += 1
+        self._gradients, self._in_training = {}, set()
+
+    def _note_once(self, note: Note) -> None:
+        if note.id not in self._noted:
+            self._noted.add(note.id)
+            self._run.note(note)
+
+
+def sampled_sum(tensor: Any) -> Any:
+    """Return the sum of the magnitudes of some elements, on their device; 0 for anything but a plain, dense tensor."""
+    torch = sys.modules["torch"]
+    if type(tensor) not in (torch.Tensor, torch.nn.Parameter):  # a DTensor would communicate
+        return 0.0
+    if tensor.layout != torch.strided or tensor.is_nested or tensor.is_meta or tensor.is_quantized:
+        return 0.0
+    sampled = tensor.detach().flatten()[:: tensor.numel() // _MOST_SAMPLED + 1]
+    return sampled.real.float().abs().sum()
+
+
+def _are_close(first: Sequence[float], second: Sequence[float]) -> bool:
+    return all(isfinite(a) and isclose(a, b, rel_tol=_ROUNDING) for a, b in zip(first, second, strict=False))

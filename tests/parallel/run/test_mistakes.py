@@ -1,0 +1,155 @@
+"""Each ordinary mistake, made in each way in, gets its warning and no other. The right program gets none."""
+
+import os
+import sys
+from contextlib import ExitStack, suppress
+from importlib import import_module
+from math import isnan, nan
+from pathlib import Path
+from typing import NamedTuple
+from unittest.mock import patch
+
+import pytest
+import torch
+from support import mistaken_program
+from support.canaries import train, write
+
+import hpctrain
+from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.adopt.rendezvous import torchrun_variables
+from hpctrain.adopt.trainer_gate import LIBRARIES, TrainerGate
+from hpctrain.base.notes import stored_notes, warning_ids
+from hpctrain.errors import ModelError
+from hpctrain.torch_support import patches
+
+pytestmark = pytest.mark.mpi(min_size=2)
+ADOPTED = {"lightning": LIBRARIES[0], "transformers": LIBRARIES[2]}
+WAYS = ("factory", "task", "loop", *ADOPTED)
+
+
+class Row(NamedTuple):
+    """`edit`: an old and a new text of the program, which is then resumed."""
+
+    warnings: str = ""
+    note: str = ""
+    ways: tuple = WAYS
+    edit: tuple = ()
+
+
+MISTAKES = {
+    "none": Row(edit=("", "")),
+    "batch norm": Row(note="batch-norm-by-rank"),
+    "eval": Row("learns-in-evaluation-mode"),
+    "last batch": Row("last-batch-too-small", ways=("factory", "task", "loop")),
+    "same batch": Row("replicas-same-batch", ways=("task", "loop", *ADOPTED)),
+    "other weights": Row("replicas-other-weights", ways=("loop", *ADOPTED)),  # `distribute` refuses them
+    "nan": Row("loss-not-finite"),
+    "edited source": Row("resume-edited-code", edit=("*= 0.9", "*= 0.8")),
+    "lost variable": Row("resume-not-exact", ways=("factory", "task", "loop"), edit=("", "")),  # trainers restore it
+}
+
+
+def start_job(world, folder, program, way, steps):
+    settings = ["task.factory=program:Classify"]
+    if way == "factory":
+        rows = [",".join(map(str, [*point, int(point[0] > 0)])) for point in program.Points().points.tolist()]
+        write(world, folder / "points.csv", "\n".join(["a,b,c,d,label", *rows]))
+        settings = ["model.factory=program:network", "data.source=csv", f"data.path={folder}/points.csv"]
+        settings.append("data.test_fraction=0")
+    settings += [f"training.batch_size={program.BATCH_SIZE}", "training.epochs=3", "training.on_nan=skip"]
+    with patch("hpctrain.train.stops.JobStops.after_step", lambda stops, *_, **__: stops._run.num_steps == steps):
+        return train(world, folder / "run", *settings)
+
+
+def start_adopted(world, program, way):
+    """In this process, so the patches of the library are undone afterwards."""
+    library, set_attribute = ADOPTED[way], patches.set_attribute
+
+    def undoable(kind, owner, name, replacement):
+        if isinstance(owner, type | type(sys)):
+            before = vars(owner).get(name)
+            undo.callback(lambda: setattr(owner, name, before) if before else delattr(owner, name))
+        return set_attribute(kind, owner, name, replacement)
+
+    os.environ.update(torchrun_variables(world.group), GLOO_SOCKET_IFNAME="lo")
+    with ExitStack() as undo, patch.object(patches, "set_attribute", undoable), AdoptedRun("program") as run:
+        torch.distributed.init_process_group("gloo")
+        undo.callback(torch.distributed.destroy_process_group)
+        TrainerGate(library, lambda: run).install(import_module(library.module))
+        with suppress(SystemExit):  # at the step limit
+            getattr(program, way)(run)
+    return run
+
+
+def start(world, folder, way, source, steps):
+    """Returns the summary of a start that stops after this step."""
+    write(world, folder / "program.py", source)
+    program = import_module("program")
+    settings = f"run.dir={folder}/run run.resume=auto run.curves=false training.max_steps={steps}"
+    settings += " run.match_by_order=true"  # the frames of the test count as the place in the script
+    if way in ("factory", "task"):
+        run = start_job(world, folder, program, way, steps)
+    else:
+        with patch.dict(os.environ, HPCTRAIN_SETTINGS=settings), patch("hpctrain.run.transaction.OPENED", set()):
+            if way in ADOPTED:
+                run = start_adopted(world, program, way)
+            else:
+                with hpctrain.Run("program") as run:
+                    program.loop(run)
+    assert run.num_steps == steps
+    return world.ranks.once(lambda: run.summary)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "way"),
+    [
+        pytest.param(mistake, way, marks=[pytest.mark.slow] if way in ADOPTED else [])
+        for mistake, row in MISTAKES.items()
+        for way in row.ways
+    ],
+)
+def test_a_mistake_gets_its_warning(world, folder, monkeypatch, mistake, way):
+    row = MISTAKES[mistake]
+    monkeypatch.syspath_prepend(folder)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    source = Path(mistaken_program.__file__).read_text().replace('MISTAKE = ""', f'MISTAKE = "{mistake}"')
+    summary = start(world, folder, way, source, 3)
+    if row.edit:
+        assert row.edit[0] in source
+        summary = start(world, folder, way, source.replace(*row.edit), 7)
+    assert warning_ids(summary) == {*row.warnings.split()}, summary["notes"]
+    assert not row.note or row.note in [note.id for note in stored_notes(summary)]
+
+
+def test_a_job_explains_the_failure_of_its_last_batch(folder, on_ranks, monkeypatch):
+    monkeypatch.setattr(mistaken_program, "MISTAKE", "batch norm")
+    for alone in on_ranks(1):
+        with pytest.raises(ModelError, match=r"BatchNorm got a single sample.*data\.drop_last"):
+            train(alone, folder, "task.factory=support.mistaken_program:Classify", "training.batch_size=47")
+
+
+@pytest.mark.parametrize("options", [{}, {"shard": "parameters"}, {"precision": "bf16_mixed"}], ids=str)
+def test_a_loop_that_draws_its_samples_needs_a_seed_for_each_rank(world, folder, options):
+    for name, seed, expected in ("alike", 0, {"replicas-same-batch"}), ("apart", world.group.rank, set()):
+        generator = torch.Generator().manual_seed(seed)
+        with hpctrain.Run("draws", "run.curves=false", dir=folder / name) as run:
+            model = torch.nn.Linear(3, 1)
+            _, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters()), group=run.world, **options)
+            run.track(model=model, generator=generator)
+            for _ in run.steps(2):
+                optimizer.zero_grad()
+                model(torch.randn(4, 3, generator=generator)).square().mean().backward()
+                optimizer.step()
+                run.step()
+        hpctrain.close(model)
+        assert world.ranks.gather(warning_ids(run.summary))[0] == expected
+
+
+def test_lines_and_means_show_a_nan_loss_and_no_total_that_is_passed(world, folder, capsys):
+    with hpctrain.Run("nan", "run.curves=false", "run.log_every=4", dir=folder) as run:
+        for total in 2, 4:
+            for step in run.steps(total):
+                run.step(loss=nan if step == 2 else 1.0, ratio=nan if step == 2 else 0.5)
+    assert (isnan(run.final["train_loss"]), run.final["train_ratio"]) == (True, 0.5)
+    assert warning_ids(run.summary) == {"loss-not-finite"}
+    assert ("\nstep 4  loss nan  ratio 0.5" in capsys.readouterr().out) == (world.group.rank == 0)
