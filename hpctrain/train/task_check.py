@@ -83,7 +83,7 @@ class TaskCheck(ResumeCheck):
         variables = {}
         for name, digest in state.get(self._key.replace("fingerprints", "changed_attributes"), {}).items():
             owner, attribute = name.split(".")
-            value = getattr(roots.get(owner), attribute, None)
+            value: Any = getattr(roots.get(owner), attribute, None)
             if isinstance(value, np.number) or (is_array(value) and value.ndim == 0):
                 value = value.item()
             if isinstance(value, float) and value.is_integer():
