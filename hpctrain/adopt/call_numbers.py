@@ -72,7 +72,7 @@ class CallNumbers:
         if isinstance(stored, str):  # it holds absolute paths, and would not survive a further move
             records[number]["label"] = label
         elif stored and stored["data"] != label["data"]:
-            self._run.doubt(f"training {number} has other data than at an earlier start, as with an unseeded split")
+            self._note(f"training {number} has other data than at an earlier start, or other paths to them")
         elif stored and stored["hyperparameters"] != label["hyperparameters"]:
             text = f"training {number} has other hyperparameters, but gets the learning rates of the checkpoint"
             self._note(warning("resume-other-arguments", text))

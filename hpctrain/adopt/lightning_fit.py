@@ -26,6 +26,7 @@ from hpctrain.adopt.trainer_checks import TrainerChecks
 from hpctrain.base.notes import warning
 from hpctrain.errors import SettingsError
 from hpctrain.run.draws.recurrent_dropout import UNSAVED_DROPOUT, has_cudnn_dropout
+from hpctrain.run.loading.torch_sample_check import ResumedSamples
 
 _LONG_VALIDATION_SECONDS = 10.0  # Slurm kills 30 s after SIGTERM by default
 
@@ -138,6 +139,15 @@ class LightningFit:
         original()
         self.is_skipping_data = False
         loop.epoch_progress.load_state_dict(progress)
+        self._compare_samples(loop)
+
+    def _compare_samples(self, loop: Any) -> None:
+        trainer = self._trainer
+        has_state = "load_state_dict" in vars(type(trainer.datamodule))  # so its samples may rightly be others
+        if not trainer.reload_dataloaders_every_n_epochs:
+            for loader in getattr(loop._combined_loader, "flattened", ()):
+                if isinstance(loader, torch.utils.data.DataLoader):
+                    ResumedSamples.of(self._run).add(loader.dataset, vars(loader), self._number, reads=not has_state)
 
     def run_epochs(self, original: Original) -> None:
         """Train, unless an earlier launch has finished this fit."""
@@ -179,6 +189,7 @@ class LightningFit:
     def start_training(self, original: Original) -> None:
         """Load a finished fit that gets more epochs."""
         original()
+        self._compare_samples(self._epoch_loop.val_loop)
         self._position.outside.mark_begun()
         self._run.resume_check.begin(self._position.variables, self._number)
         if self._saved and not self.is_resuming_epoch:

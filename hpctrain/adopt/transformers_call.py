@@ -24,6 +24,7 @@ from hpctrain.adopt.transformers_folders import TrainerFolders
 from hpctrain.adopt.transformers_outside import lasting_copy, outside_state_of, variables_of_call
 from hpctrain.base.fresh_files import afresh
 from hpctrain.run.draws.recurrent_dropout import UNSAVED_DROPOUT, has_cudnn_dropout
+from hpctrain.run.loading.torch_sample_check import ResumedSamples
 from hpctrain.torch_support import patches
 
 Method = Callable[..., Any]
@@ -63,6 +64,10 @@ class TrainCall:
     def train(self, train_from: Method, folder: Any) -> Any:
         """Return what `train_from(folder)` returns. `folder` is the script's `resume_from_checkpoint`."""
         trainer = self._trainer
+        held_out = trainer.eval_dataset.values() if isinstance(trainer.eval_dataset, dict) else [trainer.eval_dataset]
+        for dataset in (trainer.train_dataset, *held_out):
+            options = {"num_workers": trainer.args.dataloader_num_workers}
+            ResumedSamples.of(self._run).add(dataset, options, self._number)
         with self._undo:
             for name in _WRAPPED_METHODS:
                 self._wrap(trainer, name, getattr(self, name))

@@ -405,7 +405,7 @@ class ScriptLoop:
         if missing := self.passes.missing():
             raise SettingsError(
                 f"the run cannot be continued with other data or batches: it was trained on {missing[0]}, and now on "
-                f"{missing[1]}. {advice}"
+                f"{missing[1]}. {advice}. If the script changes their length, make the loader before run.track()"
             )
         self.passes.pending.end_resuming()
         self.run.tracked.end_restoring()

@@ -124,7 +124,7 @@ def agree_on_step(
         )
     has_read_together = sums["passes"] ** 2 == sums["squares"] * world.size
     if has_read_together and sums["drawn"] != drawn * world.size:
-        raise other_batches_error("the sampler")
+        raise other_batches_error("the loader or its sampler")
     means = dict(zip(names, agreed.sums.means().values(), strict=False))
     return AgreedStep({name: means[name] for name in values}, agreed.votes, has_read_together)
 

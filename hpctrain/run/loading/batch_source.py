@@ -84,7 +84,7 @@ def other_batches_error(sampler: str) -> DataError:
     """Return the error that all ranks raise if their samplers disagree."""
     error = DataError(
         f"{sampler} gives the ranks different batches, but each must draw the batches of one process, of which it "
-        "keeps its part: give it the same indices, weights and seed on all ranks, and do not divide by rank in it"
+        "keeps its part: give it the same data, indices, weights and seed on all ranks, and do not divide by rank"
     )
     error.is_everywhere = True
     return error
@@ -92,7 +92,7 @@ def other_batches_error(sampler: str) -> DataError:
 
 @dataclass(frozen=True)
 class IndexedSource:
-    """Implements `BatchSource` for a map-style data set."""
+    """Implements `BatchSource` for a map-style data set. `num_samples` is its first length, which names its passes."""
 
     reader: SampleReader
     num_samples: int
@@ -112,13 +112,23 @@ class IndexedSource:
     @property
     def length(self) -> int:
         """See `BatchSource`."""
-        return num_batches(self.num_samples, self.batch_size, self.drop_last)
+        return num_batches(len(self.reader.dataset), self.batch_size, self.drop_last)
 
     def batches(self, epoch: int, replica: Replica, start: int, state: Any) -> Generator[LoadedBatch]:
-        """They need no state."""
+        """As with a DataLoader, a pass has the samples that exist when it begins. Raises DataError."""
         from hpctrain.run.loading.torch_reader import SampleRequest
 
-        length, numbers = self.num_samples, range(start, self.length)
+        length = present = len(self.reader.dataset)
+        if start:
+            length = state["samples"] if state else self.num_samples
+        if present < length:
+            raise DataError(
+                f"the checkpoint is in a pass over {length:,} samples, but the data set has only {present:,}: pass a "
+                "data set whose length changes to run.track(), or build it again before the pass"
+            )
+        change = length - self.num_samples  # as the checksum, so that ranks compare it
+        state = {"samples": length} if change else None
+        numbers = range(start, num_batches(length, self.batch_size, self.drop_last))
         order = epoch_order(length, self.seed, epoch, self.order) if self.shuffle else RowRange(0, length)
 
         def part(number: int) -> tuple[SampleRequest, int, int, list[int] | None]:
@@ -133,4 +143,4 @@ class IndexedSource:
         ahead, current = tee(map(part, numbers))  # workers read ahead
         results = self.reader.read((request for request, *_ in ahead), (epoch, start, replica.number))
         for number, (_, num_own, global_size, places), (data,) in zip(numbers, current, results, strict=True):
-            yield LoadedBatch(data, num_own, global_size, number == numbers[-1], places=places)
+            yield LoadedBatch(data, num_own, global_size, number == numbers[-1], state, places, change)

@@ -25,6 +25,7 @@ from hpctrain.data.order import Indices
 from hpctrain.errors import DataError, HpctrainError, SettingsError
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.run.loading.inherited_files import reopen_inherited_files
+from hpctrain.run.loading.torch_user_state import ReachedState
 from hpctrain.torch_support import internals, patches
 
 Collate = Callable[[list[Any]], Any]
@@ -82,6 +83,7 @@ class SampleReader:
         self._seed = seed
         self._loader = data_loader(self._batches, options, self._requests)
         self._options, self._is_reading = options, False
+        self._as_in_workers: ReachedState | None = None
 
     def read(self, requests: Iterable[SampleRequest], worker_key: Sequence[int] = ()) -> Generator[list[Any]]:
         """A batch for each part of each request. Raises DataError if a sample or the collate function raises.
@@ -101,6 +103,16 @@ class SampleReader:
                 yield from map(self._checked, results)
         finally:
             self._is_reading = was_reading
+
+    def refresh_workers(self) -> None:
+        """Before a pass: end persistent workers if their copy of the data set is out of date.
+
+        Otherwise they stay, since new ones would lose their caches, and repeat what a data set's own generator drew.
+        """
+        if self._loader.num_workers:
+            before, self._as_in_workers = self._as_in_workers, ReachedState([self.dataset, self._batches.collate])
+            if before and before.marks != self._as_in_workers.marks:
+                self._loader = data_loader(self._batches, self._options, self._requests)
 
     def leave_generators_alone(self) -> None:
         """For samples that draw nothing. Another thread would take the draws of a step for theirs, and undo them."""
@@ -248,7 +260,7 @@ class _Batches:
     """A data set whose item is a whole `SampleRequest`."""
 
     def __init__(self, dataset: Any, collate: Collate, seed: int) -> None:
-        self.dataset, self._collate, self._seed = dataset, collate, seed
+        self.dataset, self.collate, self._seed = dataset, collate, seed
         self._generators: KeyedGenerators | None = None
         self.draws = True
 
@@ -277,7 +289,7 @@ class _Batches:
                     return Failure.of(f"sample {index} of the {type(self.dataset).__name__}", error)
         generators.seed(request.epoch, _COLLATE, ids[0])
         return collated(
-            self._collate, samples, f"the samples {', '.join(map(str, indices[:4]))}{', ...' * (len(ids) > 4)}"
+            self.collate, samples, f"the samples {', '.join(map(str, indices[:4]))}{', ...' * (len(ids) > 4)}"
         )
 
     def _at_once(self, ids: list[int]) -> Any:

@@ -191,6 +191,8 @@ class PoissonSource:
         """Those of the next steps."""
         self.loop.begin_pass()
         budget, reader = self.loop.budget, self.plain.reader
+        if len(reader.dataset) != self.plain.num_samples:
+            raise SettingsError("the length of the data set has changed, but privacy needs a fixed number of samples")
         steps = range(budget.ledger.step, budget.ledger.step + self.length - start)
 
         asked, current = tee(replica.part(budget.sample(step)).copy() for step in steps)  # workers read ahead

@@ -17,6 +17,7 @@ from torch.jit import ScriptModule
 from hpctrain.base.own_modules import is_library
 from hpctrain.data.batch import Batch
 from hpctrain.layout.rank_group import ALONE, RankGroup
+from hpctrain.run.loading.torch_user_state import state_kept
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.train.canary.probe import (
     FIRST,
@@ -41,7 +42,6 @@ from hpctrain.train.tasks.torch_task_data import TaskData, task_samples
 from hpctrain.train.tasks.torch_task_engine import upcast
 from hpctrain.train.tasks.torch_task_model import seeded
 from hpctrain.train.tasks.torch_task_samples import CollatedBatch
-from hpctrain.train.tasks.torch_user_state import state_kept
 
 T = TypeVar("T")
 

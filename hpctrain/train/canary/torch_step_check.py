@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from hpctrain.run.loading.torch_user_state import state_kept
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 from hpctrain.train.canary.probe import unnoticed
 from hpctrain.train.canary.verdicts import CanaryVerdict
@@ -17,7 +18,6 @@ from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_engine import evaluation_mode
 from hpctrain.train.tasks.torch_task_model import seeded
 from hpctrain.train.tasks.torch_trained_task import bypass_note
-from hpctrain.train.tasks.torch_user_state import state_kept
 
 
 class _EndOfStep(BaseException):

@@ -32,6 +32,12 @@ class TaskData:
     fingerprint: Mapping[str, Any] = field(default_factory=dict)
     test_fingerprint: str = ""
 
+    @property
+    def indexed_by_user(self) -> list[Any]:
+        """The map-style data sets, unless the task has a fingerprint of its own."""
+        sides = () if self.fingerprint else (self.train, self.test)
+        return [samples.reader.dataset for samples in sides if samples and not isinstance(samples, TaskStream)]
+
     @classmethod
     def of(cls, task: Task, *, seed: int, rank: int, workers: int, prefetch: int) -> TaskData:
         """Calls `task.datasets()`. Raises DataError."""

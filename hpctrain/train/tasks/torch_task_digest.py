@@ -7,10 +7,10 @@ import torch
 
 from hpctrain.errors import DataError
 from hpctrain.run.loading.torch_checksum import checksum
+from hpctrain.run.loading.torch_user_state import state_kept
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 from hpctrain.train.tasks.torch_task_samples import TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
-from hpctrain.train.tasks.torch_user_state import state_kept
 
 _NUM_SAMPLES = 4
 

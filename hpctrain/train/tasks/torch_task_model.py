@@ -24,6 +24,7 @@ from hpctrain.parallel.checks.counted_samples import CountedSamples
 from hpctrain.parallel.optimizers.modes import OptimizerModes
 from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 from hpctrain.parallel.trainable import one_or_more
+from hpctrain.run.loading.torch_user_state import state_kept
 from hpctrain.torch_support.torch_dtypes import cast_module
 from hpctrain.torch_support.tracing.torch_deferred_init import (
     DenseStandIns,
@@ -44,7 +45,6 @@ from hpctrain.train.tasks.torch_task_engine import evaluation_mode, upcast
 from hpctrain.train.tasks.torch_task_rates import groups_with_rate
 from hpctrain.train.tasks.torch_task_samples import FirstSamples
 from hpctrain.train.tasks.torch_terms import LossTerms
-from hpctrain.train.tasks.torch_user_state import state_kept
 
 
 def seeded(seed: int, make: Callable[[], Any]) -> Any:

@@ -21,6 +21,7 @@ from hpctrain.data.order import Indices
 from hpctrain.data.prefetch import ahead
 from hpctrain.data.rounds import Rounds
 from hpctrain.data.rows import LazyIndices
+from hpctrain.errors import DataError
 from hpctrain.layout.blocks import blocks
 from hpctrain.run.loading.sample_costs import SampleCosts
 from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
@@ -167,6 +168,13 @@ class TaskLoader(Loader):
 
     def epoch(self, number: int, start: int = 0, stop: int | None = None) -> Generator[Batch]:
         """The workers of a continued run get other seeds than those of its first steps."""
+        dataset = self._samples.reader.dataset
+        if len(dataset) != len(self._samples):
+            raise DataError(
+                f"the length of the training data, a {type(dataset).__name__}, has changed from {len(self._samples):,} "
+                f"to {len(dataset):,} samples, but all epochs of a task have equally many steps: return a sampler from "
+                "loader_options(), such as a RandomSampler, or use run.loader() in your own loop"
+            )
         self._pass_key = number, start
         return super().epoch(number, start, stop)
 
@@ -197,6 +205,7 @@ class TaskLoader(Loader):
         return order[batch.start + batch.step * np.array(places, np.int64)]
 
     def _read_all(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
+        self._samples.reader.refresh_workers()
         batches = self._read_in_turn(places)
         return ahead(batches, self._prefetch) if self.has_thread else batches
 

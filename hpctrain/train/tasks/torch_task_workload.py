@@ -36,6 +36,7 @@ from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.device import use_torch_device
 from hpctrain.run.loading.torch_sampler_state import GENERATORS
+from hpctrain.run.loading.torch_user_state import state_kept
 from hpctrain.torch_support.torch_dtypes import cast_module
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_deferred_init import standing_in
@@ -58,7 +59,6 @@ from hpctrain.train.tasks.torch_task_rates import groups_with_rate
 from hpctrain.train.tasks.torch_task_samples import CollatedBatch, FirstSamples, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
 from hpctrain.train.tasks.torch_terms import LossTerms
-from hpctrain.train.tasks.torch_user_state import state_kept
 
 if TYPE_CHECKING:
     from hpctrain.model_parallel.pipeline.torch_blocks import ModuleBlocks

@@ -26,6 +26,8 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.loading.sample_costs import SampleCosts
 from hpctrain.run.loading.torch_same_data import check_same_data
+from hpctrain.run.loading.torch_sample_check import ResumedSamples
+from hpctrain.run.loading.torch_user_state import state_kept
 from hpctrain.run.run import Run
 from hpctrain.train.engines.torch_channels_last import choose_memory_format, set_memory_format
 from hpctrain.train.forecast.workload import Workload
@@ -52,7 +54,6 @@ from hpctrain.train.tasks.torch_task_sampler import SamplerLoader, task_sampling
 from hpctrain.train.tasks.torch_task_samples import TaskLoader, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream, task_loader
 from hpctrain.train.tasks.torch_task_unfreezing import IS_ADDED, TaskUnfreezing
-from hpctrain.train.tasks.torch_user_state import state_kept
 from hpctrain.train.weights_origin import read_origin
 
 if TYPE_CHECKING:
@@ -88,11 +89,9 @@ class UserTask:
                     f"datasets() must return all data on every rank, but rank 0 has {summaries[0]}, and rank {rank} "
                     f"has {summary}"
                 )
-        if self._data is None and not data.fingerprint:
-            for samples in (data.train, data.test):
-                if samples and not isinstance(samples, TaskStream):
-                    options = {"num_workers": job.data.workers}
-                    check_same_data(samples.reader.dataset, run.world, options, is_private=job.privacy.is_on)
+        if self._data is None:
+            for dataset in data.indexed_by_user:
+                check_same_data(dataset, run.world, {"num_workers": job.data.workers}, is_private=job.privacy.is_on)
         if data.test and not data.test_fingerprint:
             data = replace(data, test_fingerprint=self._ranks.once(partial(samples_digest, data.test)))
         self._data = data  # type: ignore[assignment]
@@ -127,6 +126,9 @@ class UserTask:
         kind = kind_of(task)
         default = partial(optimizer_of, task, settings=job.optimizer, dtype=job.training.dtype)
         unfreezing = TaskUnfreezing(run, None if overrides(task, "optimizer") else default)
+        if not is_trial:
+            for dataset in data.indexed_by_user:
+                ResumedSamples.of(run).add(dataset, {"num_workers": job.data.workers})
 
         def optimizer_for(module: torch.nn.Module, example: Any) -> tuple[Any, float]:
             optimizer, base_lr = optimizer_of(task, module, job.optimizer, job.training.dtype)
@@ -281,4 +283,6 @@ def _test_loader(
     loader: Callable[..., TaskLoader], samples: TaskSamples | None, plan: Plan, readers: Group
 ) -> TaskLoader | None:
     rank, size = plan.part_of_batch(readers)
-    return None if samples is None else loader(samples, rank=rank, size=size)
+    if samples and not isinstance(samples, TaskStream):  # a callback may have changed their number
+        samples = replace(samples, length=len(samples.reader.dataset))
+    return loader(samples, rank=rank, size=size) if samples else None

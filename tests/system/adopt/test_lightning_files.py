@@ -144,3 +144,14 @@ def test_a_fold_is_resumed_after_a_move_and_a_skipped_fold(operator_class):
     assert [(operator.project / name).read_text() for name in ("a.result", "b.result")] == ["3.0", "30.0"]
     operator.no_saved_step_is_repeated()
     operator.teardown()
+
+
+@pytest.mark.parametrize("library", ["lightning", "transformers"])
+def test_another_split_gets_a_warning_but_other_ranks_and_paths_do_not(forked, project, library):
+    has_warned = []
+    for epochs, ranks, split in [(1, 1, 0), (2, 2, 0), (3, 1, 1)]:
+        variables = {"HPCTRAIN_SETTINGS": f"run.dir=run {SETTINGS}", "EPOCHS": str(epochs), "SPLIT": str(split)}
+        code, output = forked(str(project), ranks, True, variables, [str(PROGRAMS / "split_data.py"), library])
+        assert code == 0, output
+        has_warned.append("resume-other-samples" in output)
+    assert has_warned == [False, False, True]

@@ -191,3 +191,25 @@ def test_masks_beside_photographs_are_counted(tmp_path):
     assert list_images(tmp_path, has_classes=False)[1] == (
         f"{tmp_path}: all of these files are read as samples: 1 .png, 1 .tif",
     )
+
+
+@pytest.mark.parametrize("tunes", [False, True])
+def test_set_aside_folders_are_no_samples_and_unicode_forms_are_one_class(tmp_path: Path, tunes: bool) -> None:
+    for name in ("caf\u00e9", "cafe\u0301", "tea", "tea/_rejected"):
+        (tmp_path / "images" / name).mkdir(parents=True)
+        Image.fromarray(INK).save(tmp_path / "images" / name / "1.png")
+    settings = [f"data.path={tmp_path / 'images'}", "data.test_fraction=0", "data.source=images"]
+    if tunes:
+        settings += ["task.kind=image_classification", f"model.pretrained={save_model(tmp_path / 'vit', 'vit')}"]
+    tables = load_job(None, settings).model_dump()
+    for expected in ([0, 0, 1], [0, 0, 1, 1]):
+        job = read_record(Path("job.json"), json.dumps(tables)).job()
+        if tunes:
+            data = create_task(job)
+            classes = [label for _, label in map(data.datasets()[0].__getitem__, range(len(expected)))]
+        else:
+            data = JobData(job.data, job.training, job.predicts, job.sees_images, job.draws).open_alone()
+            classes = data.train.read(np.arange(len(data.train)))[1].tolist()
+        assert classes == expected
+        assert ("tea/_rejected" in " ".join(data.report)) == (len(expected) == 3)
+        tables["data"].pop("legacy_reading", None)  # as in a record of 0.4.0

@@ -356,3 +356,13 @@ def test_arrow_and_python_agree_on_an_odd_cell(write: Open, monkeypatch, line: s
     with_arrow = outcome()
     monkeypatch.setattr(csv_file, "parse_plain", lambda *_, **__: None)
     assert with_arrow == outcome()
+
+
+@pytest.mark.parametrize("target", ["v, U", '["v","u"]'])
+@pytest.mark.parametrize("name", ["", "table.csv"])
+def test_several_targets_are_values_and_no_inputs(tmp_path: Path, target: str, name: str) -> None:
+    (tmp_path / "table.csv").write_text("u;x;v\n1;2;3,5\nNA;5;6\n")
+    source = open_source(SourceOptions(str(tmp_path / name), target=target))
+    inputs, targets = source.read(np.arange(2))
+    assert (source.columns, inputs.tolist()) == ((("x",), "v, u"), [[2], [5]])
+    np.testing.assert_array_equal(targets, [[3.5, 1], [6, np.nan]])

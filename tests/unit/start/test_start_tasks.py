@@ -95,3 +95,29 @@ def test_weights_of_nan_are_not_saved_although_they_are_not_distributed(commands
     commands.script = script
     assert "after step 2 the weights model.bias are not finite" in commands.run([], []).output
     assert [path.name for path in Path("r/checkpoints").iterdir()] == ["step-00000001"]
+
+
+def test_a_collate_that_drops_samples_is_named(commands):
+    class Dropping(Line):
+        def collate(self, samples):
+            return super().collate(samples[:3])
+
+    refused = fit(commands, Dropping(), 1)
+    assert (refused.code, "collate() of the task Dropping" in refused.output) == (2, True)
+
+
+@pytest.mark.parametrize("length", [2, 6])
+def test_training_data_whose_length_changes_are_refused(commands, length):
+    class Resizing(Line, hpctrain.Callback):
+        def datasets(self):
+            self.pool = Subset(super().datasets()[0], range(4))
+            return self.pool, None
+
+        def callbacks(self):
+            return [self]
+
+        def on_step(self, run, model, metrics):
+            self.pool.indices = range(length)
+
+    refused = fit(commands, Resizing(), 2)
+    assert (refused.code, f"has changed from 4 to {length} samples" in refused.output) == (2, True)

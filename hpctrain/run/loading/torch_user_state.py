@@ -22,6 +22,7 @@ import torch
 
 from hpctrain.base.own_modules import is_library
 from hpctrain.base.user_objects import global_names
+from hpctrain.run.loading.torch_checksum import checksum
 from hpctrain.run.loading.torch_sampler_state import GENERATORS
 from hpctrain.run.saving.stateful import stateful
 
@@ -44,17 +45,9 @@ def state_kept(
     any array is read, and returns the one to give. `only_on_error`: changes stay unless an exception ends it.
     """
     snapshot = _Snapshot(seeds)
-    waiting = deque(objects)
-    seen: dict[int, Any] = {}
-    while waiting and len(seen) < _MOST_OBJECTS:
-        if id(value := waiting.popleft()) not in seen:
-            seen[id(value)] = value
-            try:
-                waiting.extend(snapshot.add(value))
-            except Exception:  # a proxy or a lazy object may raise anything
-                snapshot.obstacle = f"a {type(value).__name__}"
+    snapshot.walk(objects)
     try:
-        obstacle = agree(f"over {_MOST_OBJECTS:,} objects" if waiting else snapshot.obstacle)
+        obstacle = agree(snapshot.obstacle)
         yield snapshot.copy_arrays() or obstacle
         if only_on_error:
             snapshot.undo.clear()
@@ -64,6 +57,22 @@ def state_kept(
                 undo()
 
 
+class ReachedState:
+    """What some objects reach at one moment. Its `marks` differ from those of a later one if any of it has changed."""
+
+    def __init__(self, objects: Iterable[Any]) -> None:
+        self._reached = _Snapshot(seeds=False).walk(objects)  # kept, so that no other object gets one of their ids
+        self.marks: list[int] = []
+        for value in {id(value): value for value in self._reached}.values():
+            if type(value) in _CONTAINERS:
+                self._reached += _content(type(value), value)
+            elif type(value) is np.ndarray or (type(value) in (torch.Tensor, torch.nn.Parameter) and value.is_cpu):
+                with suppress(Exception):  # such as for a tensor without values
+                    stride = 1 + value.nbytes // _MOST_BYTES
+                    self.marks.append(checksum(value[::stride] if value.ndim else value))
+        self.marks += map(id, self._reached)
+
+
 class _Snapshot:
     def __init__(self, seeds: bool) -> None:
         self.undo: list[Callable[[], object]] = []
@@ -71,6 +80,21 @@ class _Snapshot:
         self.obstacle = ""
         self._seeds = seeds
         self._num_bytes = 0
+
+    def walk(self, objects: Iterable[Any]) -> list[Any]:
+        """Add all that these objects reach, and return it: each object as often as it is referred to."""
+        reached, seen = [*objects], set()
+        for value in reached:  # it grows
+            if len(seen) == _MOST_OBJECTS:
+                self.obstacle = f"over {_MOST_OBJECTS:,} objects"
+                break
+            if id(value) not in seen:
+                seen.add(id(value))
+                try:
+                    reached.extend(self.add(value))
+                except Exception:  # a proxy or a lazy object may raise anything
+                    self.obstacle = f"a {type(value).__name__}"
+        return reached
 
     def add(self, value: Any) -> Iterable[Any]:
         """Note the state of one object, and return those that it refers to."""

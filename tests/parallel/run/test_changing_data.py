@@ -1,0 +1,188 @@
+"""Data that differ at a resume get a warning, and data that change between epochs are read as by a DataLoader."""
+
+from __future__ import annotations
+
+import json
+import random
+from pathlib import Path
+
+import pytest
+import torch
+from torch.utils.data import RandomSampler, Subset, SubsetRandomSampler
+
+import hpctrain
+from hpctrain.run.loading.torch_sample_check import ResumedSamples
+
+pytestmark = pytest.mark.most_ranks(2)
+QUIET = ("run.curves=false", "run.progress=none", "run.count_flops=false", "run.resume=auto")
+POINTS = torch.linspace(-1, 1, 32).reshape(16, 2)
+NOISE = random.Random()
+
+
+def has_warned(summary):
+    return "resume-other-samples" in [note["id"] for note in summary["notes"] if note["level"] == "warning"]
+
+
+class Augmented:
+    def __init__(self, start):
+        self.folder = f"/scratch/{start}"
+
+    def __len__(self):
+        return 8
+
+    def __getitem__(self, index):
+        return POINTS[index] + torch.rand(2), NOISE.random(), f"{self.folder}/{index}"
+
+
+class Points(hpctrain.Task, hpctrain.Callback):
+    def model(self):
+        return torch.nn.Linear(2, 1)
+
+    def datasets(self):
+        return self.data
+
+    def inputs(self, batch):
+        return batch[0] if isinstance(batch, list) else batch
+
+    def loss(self, outputs, batch):
+        return outputs[:, 0].square()
+
+
+def as_task(folder, data, epochs, *settings, kind=Points):
+    task = kind()
+    task.data = data
+    own = f"run.dir={folder}", "training.batch_size=4", f"training.epochs={epochs}"
+    result = hpctrain.fit(task, *QUIET, *own, *settings)
+    hpctrain.close(result.model)
+    return result.summary
+
+
+def as_loop(folder, data, epochs, **options):
+    with hpctrain.Run("test", *QUIET, dir=folder) as run:
+        loaders = [run.loader(dataset, 4, **options) for dataset in data]
+        for _ in run.epochs(epochs):
+            for _ in loaders[0]:
+                run.step()
+    return run.summary
+
+
+BY_START = {
+    "split": lambda start: (Subset(POINTS, range(start, 16, 2)), Subset(POINTS, range(1 - start, 16, 2))),
+    "training": lambda start: (POINTS[start::2], POINTS[:4]),
+    "validation": lambda start: (POINTS[:8], POINTS[8 + start :: 2]),
+    "right: augmented and moved": lambda start: (Augmented(start), POINTS * (1 + 1e-3 * start)),
+}
+
+
+@pytest.mark.parametrize("train", [as_loop, as_task])
+@pytest.mark.parametrize("change", BY_START)
+def test_a_resume_warns_of_other_samples(group, folder, train, change):
+    assert not has_warned(train(folder, BY_START[change](0), 1))
+    summary = train(folder, BY_START[change](1), 2)
+    assert group.rank or has_warned(summary) != change.startswith("right")
+
+
+def test_a_split_by_a_sampler_counts_but_a_further_loader_does_not(group, folder):
+    as_loop(folder, [POINTS], 1, sampler=SubsetRandomSampler([0, 1]))
+    assert not has_warned(as_loop(folder, [POINTS, -POINTS], 2, sampler=SubsetRandomSampler([0, 1])))
+    assert has_warned(as_loop(folder, [POINTS], 3, sampler=SubsetRandomSampler([2, 3]))) or group.rank
+
+
+@pytest.mark.parametrize("is_by_epoch", [False, True])
+def test_a_loader_of_each_epoch_is_compared_if_its_split_stays(group, folder, is_by_epoch):
+    for epochs in (2, 3):
+        split = Subset(POINTS, [0, epochs])
+        with hpctrain.Run("test", *QUIET, dir=folder) as run:
+            for epoch in run.epochs(epochs):
+                for _ in run.loader(Subset(POINTS, [0, epoch]) if is_by_epoch else split, 2):
+                    run.step()
+    assert group.rank or has_warned(run.summary) != is_by_epoch
+
+
+def test_digests_keep_their_format_and_leave_generators_alone(group, folder):
+    as_loop(folder, [Subset([(POINTS[0], 3, "oak")], [0])], 1)
+    state = json.loads(Path(folder, "checkpoints/step-00000001/state.json").read_text())
+    sample = {"/0": [0.01, 0.05033, 0.3905, 0.1418], "/1": [0, 1842515611], "/2": [0, 3163571532]}
+    assert state["sample_digests"] == {"format": 1, "trainings": {"0": [[1, 4108050209, [sample]]]}}
+    with hpctrain.Run("other", *QUIET, dir=f"{folder}-other") as run:
+        before = NOISE.getstate()
+        ResumedSamples.of(run).add(Augmented(0), {})
+    assert NOISE.getstate() == before
+
+
+def resizing_loop(folder, max_steps, *, tracks="after"):
+    pool, read = [*range(8)], []
+    with hpctrain.Run("test", *QUIET, f"training.max_steps={max_steps}", dir=folder) as run:
+        if tracks == "before":
+            run.track(pool=pool)
+        loader = run.loader(pool, 4)
+        if tracks == "after":
+            run.track(pool=pool)
+        for epoch in run.epochs(4):
+            for batch in loader:
+                read += [(epoch, number) for number in run.gather(batch).tolist()]
+                run.step()
+            pool[:] = range([12, 6, 0, 3][epoch])
+    assert not has_warned(run.summary)
+    return read
+
+
+@pytest.mark.parametrize("stop", [3, 6])
+def test_each_pass_has_the_present_length_also_after_a_resume(folder, stop):
+    whole = resizing_loop(f"{folder}-whole", 0)
+    assert sorted(whole) == [(epoch, number) for epoch, size in enumerate([8, 12, 6]) for number in range(size)]
+    assert resizing_loop(folder, stop) + resizing_loop(folder, 0) == whole
+
+
+@pytest.mark.parametrize(("tracks", "message"), [("never", "a pass over 12 samples"), ("before", "before run.track")])
+def test_a_pass_that_cannot_be_found_again_is_refused(folder, tracks, message):
+    resizing_loop(folder, 3, tracks=tracks)
+    with pytest.raises(hpctrain.InputError, match=message):
+        resizing_loop(folder, 0, tracks=tracks)
+
+
+class Levels:
+    level = 0.0
+
+    def __init__(self):
+        self.length, self.offsets, self.num_reads = 4, torch.zeros(1), 0
+
+    def __len__(self):
+        return self.length
+
+    def __getitem__(self, index):
+        self.num_reads += bool(torch.utils.data.get_worker_info())
+        return POINTS[index], self.level + self.offsets[0], self.num_reads, index
+
+
+def curriculum(folder, change, *settings, epochs=2, base=Points):
+    class Curriculum(base):
+        def callbacks(self):
+            return [self]
+
+        def metrics(self, outputs, batch):
+            return dict(zip(("level", "reads", "index"), batch[1:], strict=True))
+
+        def on_evaluate(self, run, model, metrics):
+            change(*self.data)
+
+    return as_task(folder, (Levels(), Levels()), epochs, *settings, kind=Curriculum)["final"]
+
+
+@pytest.mark.parametrize("change", [lambda data: setattr(data, "level", 1.0), lambda data: data.offsets.add_(1)])
+def test_the_workers_of_a_task_start_again_only_after_a_change(folder, change):
+    final = curriculum(folder, lambda training, _: change(training), "data.workers=1")
+    assert final["train_level"] == 1
+    assert final["test_reads"] > final["train_reads"]
+
+
+def test_a_task_follows_the_length_of_validation_data_and_of_a_sampler(folder):
+    class Sampled(Points):
+        def loader_options(self, dataset):
+            return {"sampler": RandomSampler(dataset)}
+
+    def shrink(training, validation):
+        training.length, validation.length = 2, 3
+
+    final = curriculum(folder, shrink, base=Sampled)
+    assert (final["train_index"], final["test_index"]) == (0.5, 1)
