@@ -114,7 +114,8 @@ class SampleChunks:
 
     def notes(self, num_readers: int) -> list[str]:
         """Notes if too few chunks are in use at a time to mix well, or to give each of the readers its own."""
-        num_chunks, notes = len(self.bounds) - 1, []
+        notes: list[str] = []
+        num_chunks = len(self.bounds) - 1
         if self.crowding and self.crowding > _NOTED_CROWDING:
             enough = min(ceil(2 * self.crowding * num_chunks / self.num_rounds), num_chunks)
             notes.append(

@@ -7,20 +7,22 @@ a model that was not written for it: its blocks may draw from other generators, 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
-from copy import copy
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
 
 from hpctrain.arrays.global_generators import Stateful, global_generators
+from hpctrain.base.user_objects import is_generator
 from hpctrain.errors import ModelError
+from hpctrain.parallel.torch_block_arguments import BlockArguments
 from hpctrain.torch_support.torch_model_blocks import BlockUse
 from hpctrain.torch_support.torch_part import plain
+from hpctrain.torch_support.tracing.torch_snapshot import Stamp
 
 _LARGE_BYTES = 2**20  # of a buffer that may be a table or a mask
-_MOST_LEVELS, _MOST_ITEMS = 8, 1000  # of arguments that are copied; the rest is taken for constant data
 
 
 @dataclass(eq=False)
@@ -32,6 +34,8 @@ class RecomputedForward:
     checkpoint: Callable[..., Any]
     use: BlockUse
     _is_constant: dict[tuple[torch.nn.Module, str], bool] = field(default_factory=dict)  # by large buffer
+    _has_trained: bool = False
+    _has_changed_numbers: bool = False
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         """`checkpoint` gets nothing by name, because it would take an argument such as `debug` for its own."""
@@ -52,36 +56,79 @@ class RecomputedForward:
             if first_calls:
                 with first_calls[0].restored() as copies:
                     return call(tensors, copies)
-            first_calls.append(_FirstCall(self.layers, others, self._is_constant))
+            may_set_up = self._has_changed_numbers or not self._has_trained
+            first = _FirstCall(self.layers, others, self._is_constant, may_set_up=may_set_up)
+            first_calls.append(first)
             outputs = call(tensors, others)
-            others.clear()  # outputs that are added to a cache would keep their own graph alive
-            first_calls[0].drop_constants(self._is_constant)
+            others.clear()
+            self._end(first)
             return outputs
 
         return self.checkpoint(compute, *[value if isinstance(value, torch.Tensor) else None for value in values])
+
+    def _end(self, first: _FirstCall) -> None:
+        first.arguments.release_changed()
+        first.drop_constants(self._is_constant)
+        has_changed_numbers = first.has_changed_numbers()
+        if has_changed_numbers or not self._has_trained:  # on a GPU the host waits
+            first.keep_set_up()
+        self._has_changed_numbers |= has_changed_numbers
+        self._has_trained = self._has_trained or any(layer.training for layer in self.layers)
 
 
 class _FirstCall:
     """The state before a call: its arguments, the generators, and the modes, numbers and buffers of the layers."""
 
-    def __init__(self, layers: Sequence[torch.nn.Module], arguments: list[Any], is_constant: dict[Any, bool]) -> None:
-        self._versions: list[tuple[torch.Tensor, int]] = []
-        self._numbers: list[tuple[dict[str, Any], str, float]] = []
+    def __init__(
+        self, layers: Sequence[torch.nn.Module], arguments: list[Any], is_constant: dict[Any, bool], *, may_set_up: bool
+    ) -> None:
+        self._layers = layers
+        self._numbers: list[tuple[dict[str, Any], str, Any]] = []
+        self._scalars: list[tuple[dict[str, Any], str, torch.Tensor]] = []  # tensors that are no buffers
         self._buffers: dict[tuple[torch.nn.Module, str], torch.Tensor] = {}
         generators = [*global_generators().values()]
         with plain():
-            self._arguments = _copied(arguments, self._versions)
+            self.arguments = BlockArguments(arguments)
+            generators += map(_generator, self.arguments.generators)
+            self._before = ([*map(Stamp.of, self._weights())], self._num_hooks()) if may_set_up else None
             for layer in layers:
                 for name, value in vars(layer).items():
                     if type(value) in (bool, int, float):
                         self._numbers.append((vars(layer), name, value))
-                    elif type(value) is torch.Generator:
-                        generators.append(Stateful(value.get_state, value.set_state))
+                    elif type(value) is torch.Tensor and value.numel() == 1 and not value.requires_grad:
+                        self._scalars.append((vars(layer), name, value.clone()))
+                    elif not isinstance(value, dict) and is_generator(value):  # most are torch's tables of hooks
+                        generators.append(_generator(value))
                 for name, buffer in layer._buffers.items():
                     is_dense = type(buffer) is torch.Tensor and buffer.layout == torch.strided and not buffer.is_meta
                     if buffer is not None and is_dense and not is_constant.get((layer, name)):
                         self._buffers[layer, name] = buffer.clone()
         self._generators = [(generator, generator.get()) for generator in generators]
+
+    def has_changed_numbers(self) -> bool:
+        """Whether the call has changed a counter or a flag."""
+        return any(holder.get(name) is not value for holder, name, value in self._numbers)
+
+    def keep_set_up(self) -> None:
+        """If the call has changed weights or added hooks, the flags that say so must stay, or it would do so twice."""
+        if self._before is None:
+            return
+        stamps, num_hooks = self._before
+        with plain():
+            if num_hooks == self._num_hooks() and all(stamp.fits(stamp.tensor) for stamp in stamps):
+                return
+            self._numbers = [(holder, name, holder.get(name)) for holder, name, _ in self._numbers]
+            self._buffers = {(layer, name): layer.get_buffer(name).clone() for layer, name in self._buffers}
+            self._scalars = []
+
+    def _weights(self) -> list[torch.Tensor]:
+        """Reading sharded ones would communicate."""
+        weights = (weight for layer in self._layers for weight in layer._parameters.values())
+        return [weight for weight in weights if type(weight) is torch.nn.Parameter]
+
+    def _num_hooks(self) -> int:
+        of_layers = sum(len(layer._forward_hooks) + len(layer._backward_hooks) for layer in self._layers)
+        return of_layers + sum(len(weight._backward_hooks or ()) for weight in self._weights())
 
     def drop_constants(self, is_constant: dict[Any, bool]) -> None:
         """Keep no copies of a large buffer that its first call in training has left alone."""
@@ -99,13 +146,14 @@ class _FirstCall:
         """Context with that state, which gives the arguments. Afterwards the present state is back."""
         with ExitStack() as undo:
             with plain():
-                if any(tensor._version != version for tensor, version in self._versions):
+                if any(tensor._version != version for tensor, version in self.arguments.versions):
                     raise ModelError(
                         "training.checkpoint_activations=true: an input of a block was changed in place, so the block "
                         "cannot be computed again: write x = x + y instead of x += y, and omit inplace=True"
                     )
                 buffers = [(layer._buffers, name, values.clone()) for (layer, name), values in self._buffers.items()]
-                arguments = _copied(self._arguments, [])
+                buffers += [(holder, name, value.clone()) for holder, name, value in self._scalars]
+                arguments = self.arguments.again()
             for holder, name, value in (*self._numbers, *buffers):
                 undo.callback(holder.update, {name: holder.get(name)})
                 holder[name] = value
@@ -115,24 +163,10 @@ class _FirstCall:
             yield arguments
 
 
-def _copied(value: Any, versions: list[tuple[torch.Tensor, int]], levels: int = _MOST_LEVELS) -> Any:
-    """Return new containers and objects around the same tensors and modules. Adds the tensors to `versions`."""
-    if type(value) is torch.Tensor and not value.is_inference():
-        versions.append((value, value._version))
-    if not levels or isinstance(value, torch.Tensor | torch.nn.Module):
-        return value
-    if isinstance(value, list | tuple | dict) and len(value) > _MOST_ITEMS:
-        return value
-    if type(value) in (list, tuple):
-        return type(value)([_copied(item, versions, levels - 1) for item in value])
-    if type(value) is dict:
-        return {key: _copied(item, versions, levels - 1) for key, item in value.items()}
-
-    has_state = isinstance(value, list | dict | set) or getattr(value, "__dict__", None)
-    if has_state and not hasattr(type(value), "__del__") and not type(value).__module__.startswith("hpctrain."):
-        with suppress(Exception):  # an object may refuse to be copied in any way
-            other = copy(value)
-            if other is not value and hasattr(value, "__dict__") and not hasattr(type(value), "__copy__"):
-                vars(other).update(_copied(vars(value), versions, levels - 1))
-            return other
-    return value
+def _generator(generator: Any) -> Stateful:
+    if hasattr(generator, "bit_generator"):
+        bits = generator.bit_generator
+        return Stateful(lambda: bits.state, partial(setattr, bits, "state"))
+    if hasattr(generator, "getstate"):
+        return Stateful(generator.getstate, generator.setstate)
+    return Stateful(generator.get_state, generator.set_state)

@@ -13,9 +13,14 @@ from typing import Any, NoReturn, TypeVar
 
 import torch
 
+from hpctrain.arrays.global_generators import global_generators
 from hpctrain.torch_support.torch_autograd import refuses_saving_hooks
 
 T = TypeVar("T")
+
+
+class _GraphNeeded(BaseException):
+    """It must pass an `except Exception` in the user's step."""
 
 
 @dataclass
@@ -34,9 +39,9 @@ class StepGraph:
         finally:
             self._is_evaluating = False
 
-    def step(self, step: Callable[[Any], T], batch: Any) -> T:
+    def step(self, task: object, step: Callable[[Any], T], batch: Any) -> T:
         """Return `step(batch)`."""
-        return self.call(lambda: step(batch)) if self._is_evaluating else step(batch)
+        return self.call(lambda: step(batch), counters_undone_on_error(task)) if self._is_evaluating else step(batch)
 
     def call(self, compute: Callable[[], T], attempt: AbstractContextManager[Any] | None = None) -> T:
         """The first call that takes a derivative ends there, with an exception in `attempt`, and begins again."""
@@ -46,6 +51,8 @@ class StepGraph:
                     result = compute()
                 if not self.is_needed:  # else the user's code has caught the error
                     return result
+            except _GraphNeeded:
+                pass
             except Exception as error:
                 if not (self.is_needed or refuses_saving_hooks(error)):
                     raise
@@ -55,4 +62,18 @@ class StepGraph:
     def refuse(self, _: None = None) -> NoReturn:
         """End the attempt without activations."""
         self.is_needed = True
-        raise RuntimeError("this evaluation has kept no activations, because no earlier one took a derivative")
+        raise _GraphNeeded("this evaluation has kept no activations, because no earlier one took a derivative")
+
+
+@contextmanager
+def counters_undone_on_error(task: object) -> Iterator[None]:
+    """Context for an attempt. It keeps the global generators and the task's attributes, but not their contents."""
+    attributes = {**vars(task)}
+    generators = [(generator, generator.get()) for generator in global_generators().values()]
+    try:
+        yield
+    except BaseException:
+        vars(task).update(attributes)
+        for generator, state in generators:
+            generator.set(state)
+        raise

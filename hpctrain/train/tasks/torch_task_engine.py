@@ -91,7 +91,7 @@ class TaskEngine(LoopChunks, EngineDefaults):
         self._inputs_may_draw = overrides(task, "inputs") or terms.has_weights
         whole = partial(task.step if self._has_step else call_with, module)
         if terms.graph:
-            whole = partial(terms.graph.step, whole)
+            whole = partial(terms.graph.step, task, whole)
         loss = Loss(lambda *_: (), terms.names)
         if layers is not None:
             super().__init__(stage.model if stage else module, layers.chunks, loss, layers.part, stage)

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
-from hpctrain.arrays.global_generators import global_generators, seed_generator
+from hpctrain.arrays.global_generators import seed_generator
 from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.job.settings import Job, Optimizer, Training
 from hpctrain.models.model_size import SizeCheck
@@ -40,7 +40,7 @@ from hpctrain.train.engines.build_engine import check_rates
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.task_kind import kind_of
 from hpctrain.train.tasks.torch_factory_task import FactoryTask
-from hpctrain.train.tasks.torch_step_graph import StepGraph
+from hpctrain.train.tasks.torch_step_graph import StepGraph, counters_undone_on_error
 from hpctrain.train.tasks.torch_task_engine import evaluation_mode, upcast
 from hpctrain.train.tasks.torch_task_rates import groups_with_rate
 from hpctrain.train.tasks.torch_task_samples import FirstSamples
@@ -157,16 +157,10 @@ def try_out(task: Task, module: torch.nn.Module, example: Any, training: Trainin
 @contextmanager
 def _undone_on_error(objects: list[Any], graph: StepGraph) -> Iterator[None]:
     """Training must not depend on how often the trial has begun, so it begins only once if that cannot be undone."""
-    generators = [(generator, generator.get()) for generator in global_generators().values()]
-    try:
-        with state_kept(objects, only_on_error=True) as obstacle:
-            if obstacle:
-                graph.refuse()
-            yield
-    except Exception:
-        for generator, state in generators:
-            generator.set(state)
-        raise
+    with counters_undone_on_error(objects[0]), state_kept(objects, only_on_error=True) as obstacle:
+        if obstacle:
+            graph.refuse()
+        yield
 
 
 @contextmanager

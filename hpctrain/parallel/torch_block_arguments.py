@@ -1,0 +1,93 @@
+"""`BlockArguments`: the arguments of a block as they were before its call, such as a cache to which it appends."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from copy import copy
+from typing import Any
+
+import torch
+
+from hpctrain.base.user_objects import is_generator
+
+_MOST_LEVELS, _MOST_ITEMS = 8, 1000  # that are copied; the rest is taken for constant data
+_CONTAINERS = list | tuple | dict | set | deque
+
+
+class BlockArguments:
+    """Create it before the call.
+
+    Attributes:
+        versions: the tensors among them, with the number of their changes.
+        generators: the random generators among them, which are not copied.
+    """
+
+    def __init__(self, arguments: list[Any]) -> None:
+        self.versions: list[tuple[torch.Tensor, int]] = []
+        self.generators: list[Any] = []
+        self._originals: dict[int, tuple[Any, Any]] = {}  # each copy with its original, by the id of the copy
+        self._copies = [self._copied(argument, _MOST_LEVELS, is_first=True) for argument in arguments]
+
+    def release_changed(self) -> None:
+        """After the call: outputs that it has added to a cache would keep their own graph alive."""
+        self._originals = {key: pair for key, pair in self._originals.items() if self._is_same(*pair)}
+
+    def again(self) -> list[Any]:
+        """What has not changed is given itself, because a block may compare it with `is`, or use it as a key."""
+        return [self._copied(argument, _MOST_LEVELS, is_first=False) for argument in self._copies]
+
+    def _copied(self, value: Any, levels: int, *, is_first: bool) -> Any:
+        """Return new containers and objects around the same tensors and modules."""
+        if is_first and type(value) is torch.Tensor and not value.is_inference():
+            self.versions.append((value, value._version))
+        if is_first and is_generator(value):
+            self.generators.append(value)
+        if not levels or not _may_be_copied(value):
+            return value
+        if id(value) in self._originals and self._is_same(*self._originals[id(value)]):
+            return self._originals[id(value)][1]
+
+        def inner(item: Any) -> Any:
+            return self._copied(item, levels - 1, is_first=is_first)
+
+        other = value
+        if type(value) in (list, tuple):
+            other = type(value)(map(inner, value))
+        elif type(value) is dict:
+            other = {key: inner(item) for key, item in value.items()}
+        else:
+            with suppress(Exception):  # an object may refuse to be copied in any way
+                other = copy(value)
+                if other is not value and hasattr(value, "__dict__") and not hasattr(type(value), "__copy__"):
+                    vars(other).update({name: inner(item) for name, item in vars(value).items()})
+        if is_first and other is not value:
+            self._originals[id(other)] = other, value
+        return other
+
+    def _is_same(self, copied: Any, present: Any) -> bool:
+        if copied is present:
+            return True
+        if id(copied) not in self._originals or self._originals[id(copied)][1] is not present:
+            return False
+        before, now = _contents(copied), _contents(present)
+        return len(before) == len(now) and all(map(self._is_same, before, now))
+
+
+def _may_be_copied(value: Any) -> bool:
+    if isinstance(value, torch.Tensor | torch.nn.Module) or is_generator(value):
+        return False
+    if hasattr(type(value), "__del__") or type(value).__module__.startswith("hpctrain."):
+        return False
+    if isinstance(value, _CONTAINERS):
+        return len(value) <= _MOST_ITEMS
+    return bool(getattr(value, "__dict__", None))
+
+
+def _contents(value: Any) -> list[Any]:
+    contents = [*getattr(value, "__dict__", {}).values()]
+    if isinstance(value, _CONTAINERS):
+        contents += value
+    if isinstance(value, dict):
+        contents += value.values()
+    return contents

@@ -1,0 +1,94 @@
+"""Blocks with state have the same gradients with and without recomputation."""
+
+from collections import deque
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
+
+
+class Mode:
+    def __init__(self):
+        self.name = "double"
+
+
+MODE = Mode()
+
+
+def identity(block, context):
+    return 2 if context.mode is MODE else 1
+
+
+def key_in_a_changed_argument(block, context):
+    context.factors.append(context.factors[-1] + 0.5)
+    return {MODE: context.factors[-1]}[context.mode]
+
+
+def generator_as_argument(block, context):
+    return torch.rand((), generator=context.generator)
+
+
+def generator_of_numpy(block, context):
+    return block.generator.random()
+
+
+def tensor_that_is_no_buffer(block, context):
+    block.factor += 0.1
+    return block.factor.clone()
+
+
+def weights_scaled_once(block, context):
+    if not block.is_ready:
+        block.linear.weight.data.mul_(0.5)
+        block.is_ready = True
+    return 1
+
+
+def hook_added_in_the_second_call(block, context):
+    if block.num_calls == 1:
+        block.linear.weight.register_hook(lambda gradient: gradient / 10)
+    block.num_calls += 1
+    return 1
+
+
+class Block(nn.Module):
+    def __init__(self, habit):
+        super().__init__()
+        self.linear, self.habit = nn.Linear(4, 4), habit
+        self.is_ready, self.num_calls, self.factor, self.generator = False, 0, torch.ones(()), np.random.default_rng(1)
+
+    def forward(self, x, context):
+        return x + (self.habit(self, context) * self.linear(x)).tanh()
+
+
+@pytest.mark.parametrize(
+    "habit",
+    [
+        identity,
+        key_in_a_changed_argument,
+        generator_as_argument,
+        generator_of_numpy,
+        tensor_that_is_no_buffer,
+        weights_scaled_once,
+        hook_added_in_the_second_call,
+    ],
+)
+def test_recomputation_changes_no_gradient(habit):
+    def gradients(recomputes):
+        torch.manual_seed(0)
+        blocks = nn.ModuleList(Block(habit) for _ in range(3))
+        if recomputes:
+            recompute_activations(blocks)
+        context = SimpleNamespace(mode=MODE, factors=deque([1.0]), generator=torch.Generator().manual_seed(2))
+        for _ in range(3):
+            x = torch.randn(2, 4)
+            for block in blocks:
+                x = block(x, context)
+            x.sum().backward()
+        return [weight.grad.tolist() for weight in blocks.parameters()]
+
+    assert gradients(recomputes=True) == gradients(recomputes=False)

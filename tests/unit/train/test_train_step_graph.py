@@ -1,0 +1,24 @@
+from contextlib import suppress
+from types import SimpleNamespace
+
+import torch
+
+from hpctrain.train.tasks.torch_step_graph import StepGraph
+
+
+def test_a_step_that_begins_again_counts_and_draws_once():
+    task, graph, ends = SimpleNamespace(num_calls=0), StepGraph(), []
+
+    def step(x):
+        task.num_calls += 1
+        noise = torch.rand(())
+        with suppress(Exception):
+            noise = noise + torch.autograd.grad(x.sin(), x)[0]
+        ends.append(task.num_calls)
+        return noise
+
+    torch.manual_seed(0)
+    with graph.evaluating():
+        result = graph.step(task, step, torch.zeros((), requires_grad=True))
+    torch.manual_seed(0)
+    assert (result, ends, graph.is_needed) == (torch.rand(()) + 1, [1], True)
