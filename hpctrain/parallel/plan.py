@@ -316,7 +316,7 @@ class Plan:
             accumulate_batches = micro_batches_of(settings, stages)
         accumulation = components.accumulation or InPlaceAccumulation(accumulate_batches, num_readers)
         schedule = schedule_of(settings, stages, accumulation.num_micro_batches)
-        divides_samples = axes["domain"].size > 1
+        num_replicas = axes["data"].size // axes["domain"].size
         return cls(
             world=world,
             axes=axes,
@@ -343,7 +343,7 @@ class Plan:
             is_on_device=is_on_device,
             device_array=device_array,
             schedule_for=lru_cache(partial(schedule_of, settings, stages)),
-            is_plain=components.is_plain and axes["data"] is world and not divides_samples,
+            is_plain=components.is_plain and axes["data"] is world and num_replicas == world.size,
         )
 
     def with_micro_batches(self, number: int) -> Plan:

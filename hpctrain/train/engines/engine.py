@@ -11,6 +11,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.train.outputs import SampleOutputs
+from hpctrain.train.task import Task
 
 
 class EngineDefaults(Protocol):
@@ -23,7 +24,7 @@ class EngineDefaults(Protocol):
         class_weights: see `Loss`.
     """
 
-    task: Any = None
+    task: Task | None = None
     terms: Sequence[str] = ()
     levers: str = ""
     class_weights: Any = None
