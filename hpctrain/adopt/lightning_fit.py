@@ -26,7 +26,7 @@ from hpctrain.adopt.trainer_checks import TrainerChecks
 from hpctrain.base.notes import warning
 from hpctrain.errors import SettingsError
 from hpctrain.run.draws.recurrent_dropout import UNSAVED_DROPOUT, has_cudnn_dropout
-from hpctrain.run.loading.torch_sample_check import ResumedSamples
+from hpctrain.run.torch_resumed_samples import ResumedSamples
 
 _LONG_VALIDATION_SECONDS = 10.0  # Slurm kills 30 s after SIGTERM by default
 

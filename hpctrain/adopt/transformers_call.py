@@ -24,7 +24,7 @@ from hpctrain.adopt.transformers_folders import TrainerFolders
 from hpctrain.adopt.transformers_outside import lasting_copy, outside_state_of, variables_of_call
 from hpctrain.base.fresh_files import afresh
 from hpctrain.run.draws.recurrent_dropout import UNSAVED_DROPOUT, has_cudnn_dropout
-from hpctrain.run.loading.torch_sample_check import ResumedSamples
+from hpctrain.run.torch_resumed_samples import ResumedSamples
 from hpctrain.torch_support import patches
 
 Method = Callable[..., Any]

@@ -82,8 +82,8 @@ class ScriptRun:
         """Only data that a resumed script makes as the first start did, not those that depend on its progress."""
         from torch.utils.data import Subset
 
-        from hpctrain.run.loading.torch_sample_check import ResumedSamples
         from hpctrain.run.loading.torch_user_state import ReachedState
+        from hpctrain.run.torch_resumed_samples import ResumedSamples
 
         run, position = self._run, self.loop.position
         check, has_stepped = ResumedSamples.of(run), run.num_steps != self._first_step

@@ -26,9 +26,9 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.loading.sample_costs import SampleCosts
 from hpctrain.run.loading.torch_same_data import check_same_data
-from hpctrain.run.loading.torch_sample_check import ResumedSamples
 from hpctrain.run.loading.torch_user_state import state_kept
 from hpctrain.run.run import Run
+from hpctrain.run.torch_resumed_samples import ResumedSamples
 from hpctrain.train.engines.torch_channels_last import choose_memory_format, set_memory_format
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_task import TaskOnRank

@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import RandomSampler, Subset, SubsetRandomSampler
 
 import hpctrain
-from hpctrain.run.loading.torch_sample_check import ResumedSamples
+from hpctrain.run.torch_resumed_samples import ResumedSamples
 
 pytestmark = pytest.mark.most_ranks(2)
 QUIET = ("run.curves=false", "run.progress=none", "run.count_flops=false", "run.resume=auto")
