@@ -21,6 +21,7 @@ import numpy as np
 import torch
 
 from hpctrain.arrays.global_generators import global_generators, seed_generator
+from hpctrain.base.notes import warning
 from hpctrain.collectives.group import Group
 from hpctrain.errors import CheckpointError, DataError, SettingsError
 from hpctrain.run.loading.batch_source import other_batches_error
@@ -122,7 +123,7 @@ class SamplerPasses:
         self.name = name
         self.batch_sampler = sampler
         self._seed = seed
-        self._note = note
+        self._warn: Callable[[str], None] = lambda text: note(warning("resume-not-exact", text))
         self._drawing = RepeatedWork(note, f"draws all indices of the {name}", _REMEDY)
         self._num_ranks = 1
         self._state = SamplerState(sampler, dataset)
@@ -237,7 +238,7 @@ class SamplerPasses:
         """Draw the batches that had been read ahead, and restore what the script had changed during the pass."""
         total = draws.checksum_of_version_1 if saved["begin"]["version"] == 1 else draws.checksum
         if draws.num_calls and total != saved["checksum"]:
-            self._note(
+            self._warn(
                 f"the {self.name} does not repeat the first {draws.num_calls:,} batches of its pass, so the resumed "
                 "run may get other samples than an undisturbed one: seed it, and change it only between passes"
             )
@@ -265,19 +266,19 @@ class SamplerPasses:
 
     def _note_unsaved_state(self, begin: Mapping[str, Any], *, is_nested: bool) -> None:
         if is_nested and not same(begin, self.state_dict()):
-            self._note(
+            self._warn(
                 f"two open passes change the state of the {self.name}, so the run cannot be resumed exactly: give the "
                 "evaluation a loader with a sampler of its own"
             )
         parts = self._state.parts().values()
         has_iterator = any(isinstance(part, Iterator) and not hasattr(part, "__dict__") for part in parts)
         if has_iterator and not any(hasattr(part, "state_dict") for part in parts):
-            self._note(
+            self._warn(
                 f"the {self.name} keeps an iterator, which cannot be saved, so a run that is resumed after its first "
                 "pass may get other batches: make iterators in __iter__, or add state_dict() and load_state_dict()"
             )
         if not self._is_saved and not same(begin, self.state_dict()):
-            self._note(
+            self._warn(
                 f"the {self.name} has a state, which is not saved between passes because its loader is made inside the "
                 "loop: if later passes depend on it, make the loader before the loop, or pass that state to run.track()"
             )
