@@ -12,7 +12,7 @@ import torch
 from hpctrain.base.user_objects import is_generator
 
 _MOST_LEVELS, _MOST_ITEMS = 8, 1000  # that are copied; the rest is taken for constant data
-_CONTAINERS = list | tuple | dict | set | deque
+_CONTAINERS = (list, tuple, dict, set, deque)
 
 
 class BlockArguments:

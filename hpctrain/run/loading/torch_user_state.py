@@ -83,7 +83,7 @@ class _Snapshot:
 
     def walk(self, objects: Iterable[Any]) -> list[Any]:
         """Add all that these objects reach, and return it: each object as often as it is referred to."""
-        reached, seen = [*objects], set()
+        reached, seen = [*objects], set[int]()
         for value in reached:  # it grows
             if len(seen) == _MOST_OBJECTS:
                 self.obstacle = f"over {_MOST_OBJECTS:,} objects"

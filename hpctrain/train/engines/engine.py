@@ -18,16 +18,19 @@ class EngineDefaults(Protocol):
     """The part of `Engine` that only some engines override.
 
     Attributes:
-        task: the `Task` whose model this is; None for a built-in model.
         terms: the names of the terms of its loss.
         levers: for the header.
         class_weights: see `Loss`.
     """
 
-    task: Task | None = None
     terms: Sequence[str] = ()
     levers: str = ""
     class_weights: Any = None
+
+    @property
+    def task(self) -> Task | None:
+        """The task whose model this is; None for a built-in model."""
+        return None
 
     def predicting(self) -> AbstractContextManager[None]:
         """Context in which the outputs of a pass are predictions, also if those of an evaluation are losses."""

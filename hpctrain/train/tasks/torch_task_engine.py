@@ -80,7 +80,6 @@ class TaskModel:
 class TaskEngine(LoopChunks, EngineDefaults):
     """Implements `Engine`."""
 
-    task: Task
     _stage_draws = DrawsByLayer
 
     def __init__(self, task: Task, model: TaskModel, *, seed: int, has_own_schedule: bool = False) -> None:
@@ -101,7 +100,7 @@ class TaskEngine(LoopChunks, EngineDefaults):
         self.levers = model.levers
         self.joins_samples = bool(model.levers) and not kind_of(task).pads
         self._current = SeededDraws(0, 0)
-        self.task, self.synchronizer, self._terms = task, synchronizer, terms
+        self._task, self.synchronizer, self._terms = task, synchronizer, terms
         self._seed, self.prepare, self._has_own_schedule = seed, model.prepare, has_own_schedule
         self.terms = terms.terms  # of the loss: less is better
         self._factors = [1.0] * len(terms.terms)
@@ -118,6 +117,11 @@ class TaskEngine(LoopChunks, EngineDefaults):
     @cached_property
     def _draws(self) -> KeyedDraws | None:
         return KeyedByLayer(self._stage.chunks, self._torch_device, self._stage_draws) if self._stage else None
+
+    @property
+    def task(self) -> Task:
+        """See `Engine`."""
+        return self._task
 
     @property
     def metric_failures(self) -> Mapping[str, str]:

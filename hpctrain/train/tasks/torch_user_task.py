@@ -185,7 +185,9 @@ class UserTask:
             num_micro_batches=plan.accumulation.num_micro_batches,
             tokens=tokens,
         )
-        train_loader = partial(loader, costs=costs, drop_last=job.data.drop_last, has_equal_parts=not is_divided)
+        train_loader: partial[Any] = partial(
+            loader, costs=costs, drop_last=job.data.drop_last, has_equal_parts=not is_divided
+        )
         if passes:
             train_loader = partial(SamplerLoader, passes=passes, costs=costs, **loader.keywords)
         of_settings: Callable[[int, int], float]
