@@ -129,7 +129,7 @@ class TorchCopies:
         with torch.cuda.device(self._device):
             error = int(cudart.cudaHostRegister(pointer, buffer.nbytes, PORTABLE))
         if error:
-            with suppress(RuntimeError):  # CUDA reports the error once more, at the next launch of a kernel
+            with suppress(Exception):  # CUDA reports the error once more, at the next launch of a kernel
                 torch.ones(1, device=torch.device("cuda", self._device))
             raise not_pinned(buffer.nbytes, self._device, f"error {error} of cudaHostRegister")
         return partial(cudart.cudaHostUnregister, pointer)
