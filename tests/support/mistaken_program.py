@@ -1,5 +1,7 @@
 """One small training, written for each way in. Tests copy this file, and set `MISTAKE` in the copy."""
 
+from pathlib import Path
+
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
@@ -40,7 +42,8 @@ class Net(nn.Module):
 
 class Points(torch.utils.data.Dataset):
     def __init__(self):
-        self.points = torch.randn(len(self), 4, generator=torch.Generator().manual_seed(0))
+        seed = Path(__file__).stat().st_size if MISTAKE == "other samples" else 0  # as if unseeded
+        self.points = torch.randn(len(self), 4, generator=torch.Generator().manual_seed(seed))
 
     def __len__(self):
         return 4 * BATCH_SIZE + 3 * (MISTAKE == "last batch")

@@ -44,6 +44,7 @@ MISTAKES = {
     "same batch": Row("replicas-same-batch", ways=("task", "loop", *ADOPTED)),
     "other weights": Row("replicas-other-weights", ways=("loop", *ADOPTED)),  # `distribute` refuses them
     "nan": Row("loss-not-finite"),
+    "other samples": Row("resume-other-samples", ways=("task", "loop"), edit=("# as if unseeded", "#")),
     "edited source": Row("resume-edited-code", edit=("*= 0.9", "*= 0.8")),
     "lost variable": Row("resume-not-exact", ways=("factory", "task", "loop"), edit=("", "")),  # trainers restore it
 }
@@ -117,7 +118,10 @@ def test_a_mistake_gets_its_warning(world, folder, monkeypatch, mistake, way):
     if row.edit:
         assert row.edit[0] in source
         summary = start(world, folder, way, source.replace(*row.edit), 7)
-    assert warning_ids(summary) == {*row.warnings.split()}, summary["notes"]
+    expected = {*row.warnings.split()}
+    if (mistake, way) == ("other samples", "task"):
+        expected.add("resume-other-model")  # the canary computes the first samples
+    assert warning_ids(summary) == expected, summary["notes"]
     assert not row.note or row.note in [note.id for note in stored_notes(summary)]
 
 
