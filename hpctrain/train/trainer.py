@@ -620,7 +620,7 @@ class Trainer:
         with self._evaluated_weights():
             finding = self.canary.check(checkpoint.state, has_ema=bool(self.average and checkpoint.names(EMA)))
         if finding:
-            self.run.note(warning("resume-other-model", finding.text))
+            self.run.note(warning("resume-other-model", finding.text) if finding.remedy else finding.text)
 
 
 def _has_own_step(callback: Callback) -> bool:

@@ -16,6 +16,7 @@ from zlib import crc32
 import numpy as np
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
+from hpctrain.base.notes import warning
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.data.order import num_batches
@@ -158,10 +159,11 @@ class StreamSource:
         if start and state and state["readers"] == readers:
             return [*state["places"].get(reads.number, ())], state["offset"]
         if start and state:
-            self._note(
+            text = (
                 f"the {self._name} was divided among {_readers(state['readers'])}, and now among {_readers(readers)}: "
                 f"its pass begins again, so the samples of its first {start:,} batches may be used twice"
             )
+            self._note(warning("resume-other-order", text))
         states = [self._first_state if self._is_touched else None] * readers[1]
         if self.ended and self.ended["readers"] == readers:
             states = [place.get("state", place["start"]) for place in self.ended["places"].get(reads.number, ())]
@@ -245,10 +247,11 @@ class StreamSource:
                 f"the same ones: {_DIVIDE}, and seed its random generators"
             )
         if num_changed:
-            self._note(
+            text = (
                 f"the {self._name} has other samples after batch {number} than before the run was stopped, so this "
                 "pass may repeat some and miss others: its data have changed, or a random generator has no seed"
             )
+            self._note(warning("resume-other-samples", text))
         return global_size, num_with_more > 0
 
     def _filler(self, batch: ReadBatch | None) -> Any:

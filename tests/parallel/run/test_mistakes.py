@@ -119,8 +119,6 @@ def test_a_mistake_gets_its_warning(world, folder, monkeypatch, mistake, way):
         assert row.edit[0] in source
         summary = start(world, folder, way, source.replace(*row.edit), 7)
     expected = {*row.warnings.split()}
-    if (mistake, way) == ("other samples", "task"):
-        expected.add("resume-other-model")  # the canary computes the first samples
     assert warning_ids(summary) == expected, summary["notes"]
     assert not row.note or row.note in [note.id for note in stored_notes(summary)]
 
