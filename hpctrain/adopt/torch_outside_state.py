@@ -2,7 +2,8 @@
 
 Such as weights in the loss, a reference model, or the counter of a callback. Each slot (`torch_slots.py`) that has
 changed is saved if it can be, and else named. That is a plain note, since a resumed script may make it again: the
-`ResumeCheck` warns if it does not. What has not changed is left to the resumed script, which may be edited.
+`ResumeCheck` warns if it does not. An object of a new class gets a warning at once, since the resume may fail.
+What has not changed is left to the resumed script, which may be edited.
 
     create  ->  hooks of the start  ->  mark_begun  ->  [load]  ->  look_early  ->  steps  ->  collect
 """
@@ -25,7 +26,7 @@ from hpctrain.adopt.torch_slot_changes import MOST_ARRAYS, SlotChanges, SlotLook
 from hpctrain.adopt.torch_slots import SlotSearch, StateSlot
 from hpctrain.arrays.nest import arrays_in
 from hpctrain.base.formatting import listed
-from hpctrain.base.notes import named_note
+from hpctrain.base.notes import NOTE, WARNING, named_note
 from hpctrain.errors import ModelError
 from hpctrain.run.loading.torch_sampler_state import GENERATORS
 from hpctrain.run.saving.state_tree import encode
@@ -130,7 +131,7 @@ class OutsideState:
         if new := sorted(names - self._named):
             self._named |= names
             text = f"a resume cannot restore {_some(new)}: if training needs that, let a hook make it from the epoch"
-            self._run.note(named_note("state-not-saved", text))
+            self._run.note(named_note("state-not-saved", text, WARNING if replaced else NOTE))
 
     def _digest_of(self, entry: State, mark: Any) -> str:
         """Ranks may differ in what a sample has missed, so all of a saved value is compared."""

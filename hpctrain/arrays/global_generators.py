@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 
 import numpy as np
@@ -41,6 +42,16 @@ def global_generators() -> dict[str, Stateful]:
         if torch.cuda.is_initialized():
             found["cuda"] = Stateful(torch.cuda.get_rng_state, torch.cuda.set_rng_state)
     return found
+
+
+def generator_state(generator: Any) -> Stateful:
+    """For a generator object of Python, NumPy or torch."""
+    if hasattr(generator, "bit_generator"):
+        bits = generator.bit_generator
+        return Stateful(lambda: bits.state, partial(setattr, bits, "state"))
+    if hasattr(generator, "getstate"):
+        return Stateful(generator.getstate, generator.setstate)
+    return Stateful(generator.get_state, generator.set_state)
 
 
 def seed_generator(name: str, seed: int) -> None:

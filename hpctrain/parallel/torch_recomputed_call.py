@@ -9,12 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any
 
 import torch
 
-from hpctrain.arrays.global_generators import Stateful, global_generators
+from hpctrain.arrays.global_generators import generator_state, global_generators
 from hpctrain.base.user_objects import is_generator
 from hpctrain.errors import ModelError
 from hpctrain.parallel.torch_block_arguments import BlockArguments
@@ -89,7 +88,7 @@ class _FirstCall:
         generators = [*global_generators().values()]
         with plain():
             self.arguments = BlockArguments(arguments)
-            generators += map(_generator, self.arguments.generators)
+            generators += map(generator_state, self.arguments.generators)
             self._before = ([*map(Stamp.of, self._weights())], self._num_hooks()) if may_set_up else None
             for layer in layers:
                 for name, value in vars(layer).items():
@@ -98,7 +97,7 @@ class _FirstCall:
                     elif type(value) is torch.Tensor and value.numel() == 1 and not value.requires_grad:
                         self._scalars.append((vars(layer), name, value.clone()))
                     elif not isinstance(value, dict) and is_generator(value):  # most are torch's tables of hooks
-                        generators.append(_generator(value))
+                        generators.append(generator_state(value))
                 for name, buffer in layer._buffers.items():
                     is_dense = type(buffer) is torch.Tensor and buffer.layout == torch.strided and not buffer.is_meta
                     if buffer is not None and is_dense and not is_constant.get((layer, name)):
@@ -161,12 +160,3 @@ class _FirstCall:
                 undo.callback(generator.set, generator.get())
                 generator.set(state)
             yield arguments
-
-
-def _generator(generator: Any) -> Stateful:
-    if hasattr(generator, "bit_generator"):
-        bits = generator.bit_generator
-        return Stateful(lambda: bits.state, partial(setattr, bits, "state"))
-    if hasattr(generator, "getstate"):
-        return Stateful(generator.getstate, generator.setstate)
-    return Stateful(generator.get_state, generator.set_state)

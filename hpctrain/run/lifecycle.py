@@ -148,11 +148,13 @@ class RunLifecycle(RunState):
     # The phases of the opening
 
     def _join_as_script(self) -> None:
+        from hpctrain.run.following.loop_values import loop_values
+
         world = joined_world()
         self.session = Session(world)  # so that a refusal of the settings can be reported
         if others := [setting for setting in self._overrides if not isinstance(setting, str)]:
             raise SettingsError(f'a setting is a text such as "checkpoint.every_steps=100", not {others[0]!r}')
-        command = Command(None, world.ranks.each(given_settings), self._overrides)
+        command = Command(None, world.ranks.each(given_settings), self._overrides, loops=loop_values())
         self.loaded = world.ranks.once(lambda: load_command(replace(command, orders=current_orders())))
         self.reports.notes += self.loaded.notes
         settings = RunSettings.of_job(self.loaded.job)

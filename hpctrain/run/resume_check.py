@@ -381,7 +381,9 @@ class ResumeCheck(Service):
         is_of_library = name[0] == "." and any(name in source.assigned for source in sources if source not in own)
         if callable(along[-1]) or is_of_library or not any(name in source.assigned for source in own):
             return False
-        return self._influence(own_files).is_only_reported(name)
+        owner = arrived.values.get(path.rpartition(f" {name}")[0])
+        classes = [] if owner is None or isinstance(owner, type) else [kind.__name__ for kind in type(owner).__mro__]
+        return self._influence(own_files).is_only_reported(name, classes)
 
     def _sources_of(self, path: str, of_script: Collection[str], *looks: Fingerprints | None) -> list[SourceNames]:
         """Those of the script, and of the classes along a path."""

@@ -21,6 +21,7 @@ from hpctrain.launch.world import init, joined, joined_world
 from hpctrain.models.factory import find_function
 from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.resilience.stop_request import SIGNALS
+from hpctrain.run.following.loop_values import loop_values
 from hpctrain.run.run import Run
 from hpctrain.run.start.choose_services import check_installed
 from hpctrain.run.start.load import load_command
@@ -68,7 +69,7 @@ def fit(task: Task | str | Path, *settings: str) -> FitResult:
     run_dir, num_frozen = None, gc.get_freeze_count()
     handlers = {number: signal.getsignal(number) for number in SIGNALS}
     try:
-        loaded = _load(_command(task, settings))
+        loaded = _load(replace(_command(task, settings), loops=loop_values()))
         world, job = joined_world(), loaded.job
         if threads := job.run.threads or int(job.training.reproducible):
             set_threads(threads)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import ast
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from hpctrain.run.comparing.source_names import CLOCKS, KEEPING_UNITS, spelled
 from hpctrain.run.following.source_loops import name_of_call, scope_and_loops_at
@@ -33,14 +33,17 @@ class Influence:
     def __init__(self, filenames: Iterable[str]) -> None:
         self._effects: defaultdict[str, set[str]] = defaultdict(set)
         self._known = {f"{name}()" for name in _IN_PLACE | _REPORTING | _PURE}
+        self._class = ""  # whose body is being visited
+        self._classes: set[str] = set()
         for filename in filenames:
             if module := scope_and_loops_at(filename, 0)[0]:
                 self._visit(module, set(), "")
 
-    def is_only_reported(self, name: str) -> bool:
-        """Return whether nothing but reports depends on it."""
+    def is_only_reported(self, name: str, classes: Collection[str] = ()) -> bool:
+        """Return whether nothing but reports depends on it. `classes`: those of the owner of an attribute."""
+        unrelated = {other + name for other in self._classes if classes and other not in classes}
         reached = {name}
-        while further := {effect for cause in reached for effect in self._effects[cause]} - reached:
+        while further := {effect for cause in reached for effect in self._effects[cause]} - reached - unrelated:
             reached |= further
         return not any(effect.endswith(("()", "[]")) for effect in reached - self._known - {f"{name}[]"})
 
@@ -52,6 +55,12 @@ class Influence:
                     name = getattr(method, "name", "")
                     if name and (node.bases or name.startswith("__")) and name not in ("__str__", "__repr__"):
                         self._effects[f"{name} result"].add(_ANYTHING)
+                outer, self._class = self._class, node.name
+                self._classes.add(node.name)
+                for part in ast.iter_child_nodes(node):
+                    self._visit(part, effects, function)
+                self._class = outer
+                return
             case ast.FunctionDef(name=function):
                 effects = {f"{function}()"}
                 self._known |= effects
@@ -73,6 +82,9 @@ class Influence:
                 for part in (*ast.iter_child_nodes(node.func), *node.args, *node.keywords):
                     self._visit(part, effects | _own_effects(node, function), function)
                 return
+            case ast.Attribute(value=ast.Name(id="self"), ctx=ast.Load()):
+                self._effects[spelled(node)].add(self._class + spelled(node))
+                self._effects[self._class + spelled(node)] |= effects
             case ast.Name(ctx=ast.Load()) | ast.Attribute(ctx=ast.Load()):
                 self._effects[spelled(node)] |= effects
             case _:

@@ -12,6 +12,7 @@ from zlib import crc32
 
 from hpctrain.base.own_modules import file_of, is_library, is_of_script
 
+_MOST_PARSED_BYTES = 2**19  # parsing would delay each start: in further files, comments count too
 _PACKAGE = Path(__file__).parents[2]
 
 
@@ -25,16 +26,20 @@ class SourceFiles:
     def __init__(self) -> None:
         self.saved: dict[str, list[int]] = {}
         self.present: dict[str, list[int]] = {}
+        self._num_bytes = 0
 
     def look(self) -> None:
         """Add the modules that were imported since the last call. Later edits of the others do not reach this start."""
-        for name in filter(is_of_script, sys.modules.keys() - self.present.keys()):
+        names = filter(is_of_script, sys.modules.keys() - self.present.keys())
+        for name in sorted(names, key=lambda name: (name.count("."), name)):
             file = Path(file_of(name))
             if file.suffix != ".py" or is_library(name) or file.is_relative_to(_PACKAGE):  # __main__ may be a command
                 continue
             with suppress(OSError, SyntaxError, ValueError, RecursionError):
                 source = file.read_bytes()
-                self.present[name] = [crc32(source), _checksum_of_code(source)]
+                self._num_bytes += len(source)
+                of_code = _checksum_of_code if self._num_bytes <= _MOST_PARSED_BYTES else crc32
+                self.present[name] = [crc32(source), of_code(source)]
 
     def edited(self) -> list[str]:
         """Return the files that have other code than at the save."""

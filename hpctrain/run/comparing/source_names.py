@@ -63,6 +63,8 @@ class SourceNames:
                     self.carried.add(spelled(target))
                 if self._is_time(value):
                     self.timers.add(spelled(target).removesuffix("[]"))
+            case ast.Call(func=ast.Attribute(value=owner, attr="setdefault")) if function == "__getitem__":
+                self.caches.add(spelled(owner))
             case ast.Call(func=ast.Attribute(value=owner, attr="clear" | "__setitem__")):
                 self.assigned.add(f"{spelled(owner)}[]")
             case ast.Call(func=ast.Attribute(value=owner, attr="update"), args=[] | [ast.Dict()]):  # as in a lambda

@@ -20,11 +20,11 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpctrain.arrays.global_generators import generator_state
 from hpctrain.base.own_modules import is_library
 from hpctrain.base.user_objects import global_names
 from hpctrain.run.loading.torch_checksum import checksum
 from hpctrain.run.loading.torch_sampler_state import GENERATORS
-from hpctrain.run.saving.stateful import stateful
 
 _CONTAINERS = OrderedDict, dict, list, deque, set, tuple
 _WRAPPERS = MethodType, BuiltinMethodType, MethodWrapperType, partial, property, staticmethod, classmethod
@@ -100,7 +100,7 @@ class _Snapshot:
         """Note the state of one object, and return those that it refers to."""
         kind = type(value)
         if issubclass(kind, GENERATORS) and kind is not random.SystemRandom:
-            generator = stateful("generator", value)
+            generator = generator_state(value)
             self.undo.append(partial(generator.set, generator.get()))
             if self._seeds and isinstance(value, np.random.Generator):
                 generator.set(type(value.bit_generator)(0).state)

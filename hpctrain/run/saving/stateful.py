@@ -10,10 +10,12 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.global_generators import Stateful
+from hpctrain.arrays.global_generators import Stateful, generator_state
 from hpctrain.arrays.library import package_of
 from hpctrain.errors import ModelError
 from hpctrain.run.saving.nested_objects import replace_content
+
+_GENERATORS = random.Random, np.random.Generator, np.random.RandomState
 
 
 def stateful(name: str, thing: Any) -> Stateful:
@@ -21,12 +23,8 @@ def stateful(name: str, thing: Any) -> Stateful:
     torch = sys.modules.get("torch")
     if hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict") and not isinstance(thing, type):
         return Stateful(thing.state_dict, thing.load_state_dict)
-    if isinstance(thing, random.Random):
-        return Stateful(thing.getstate, thing.setstate)
-    if isinstance(thing, np.random.Generator):
-        return Stateful(lambda: thing.bit_generator.state, partial(setattr, thing.bit_generator, "state"))
-    if isinstance(thing, np.random.RandomState) or (torch and isinstance(thing, torch.Generator)):
-        return Stateful(thing.get_state, thing.set_state)
+    if isinstance(thing, _GENERATORS) or (torch and isinstance(thing, torch.Generator)):
+        return generator_state(thing)
     if isinstance(thing, MutableMapping | MutableSequence | np.ndarray) or (torch and torch.is_tensor(thing)):
         return Stateful(lambda: thing, partial(replace_content, thing))
     raise ModelError(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import os.path
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -37,6 +37,7 @@ class Command:
         own: those in the script, over which `outer` take precedence; None for a job.
         task, arguments: see `Statement`.
         orders: of the supervisor, if there is one.
+        loops: the `loop_values` around the call.
     """
 
     job_file: Path | None
@@ -45,6 +46,7 @@ class Command:
     task: str = ""
     arguments: Mapping[str, str] = field(default_factory=dict)
     orders: Orders | None = None
+    loops: Collection[str] = ()
 
     @property
     def is_own_loop(self) -> bool:
@@ -137,8 +139,6 @@ def digest(value: object) -> str:
 def _statement(command: Command) -> Statement:
     if command.own is None:
         return Statement()
-    from hpctrain.run.following.loop_values import loop_values  # which jobs do not need
-
     own = JobSource(None, command.own, is_empty=True)
     settings = [text for text in command.own if text.startswith("run.seed") or not text.startswith(_SAME_RUN)]
     code = b""
@@ -151,7 +151,7 @@ def _statement(command: Command) -> Statement:
         arguments=dict(command.arguments),
         settings=digest([str(command.job_file), *settings]),
         program=digest([code, *sys.argv[1:]]),
-        loops=digest(sorted(loop_values())),
+        loops=digest(sorted(command.loops)),
     )
 
 

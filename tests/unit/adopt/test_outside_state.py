@@ -676,6 +676,7 @@ def test_the_state_of_an_object_goes_only_into_its_own_class(is_made_again):
     start = Start(Replacing).train([0])
     saved = start.save()
     assert "cannot restore callback.frame (now a Scored):" in start.notes[0]
+    assert start.notes[0].level == "warning"
     Replacing.first = Scored if is_made_again else Frame
     resumed = Start(Replacing, saved)
     assert resumed.hooks.frame.number == (7 if is_made_again else 0)

@@ -3,6 +3,7 @@
 import pytest
 
 from hpctrain.run.comparing.influence import Influence
+from hpctrain.run.comparing.source_names import SourceNames
 
 REPORTED = [
     "n += x.size(0); rate = n / (time.time() - t); print(f'{rate} {evaluate(model)}')",
@@ -39,3 +40,19 @@ USED = [
 def test_a_variable_is_only_reported_unless_it_can_reach_the_training(tmp_path, source):
     (tmp_path / "script.py").write_text(source)
     assert Influence([str(tmp_path / "script.py")]).is_only_reported("n") == (source in REPORTED)
+
+
+@pytest.mark.parametrize(
+    ("classes", "is_only_reported"), [(["Meter"], True), (["Subclass", "Data"], False), ([], False)]
+)
+def test_an_attribute_is_not_that_of_another_class(tmp_path, classes, is_only_reported):
+    source = "class Data:\n def __len__(self): return self.n\nclass Meter:\n def show(self): print(self.n)"
+    (tmp_path / "script.py").write_text(source)
+    assert Influence([str(tmp_path / "script.py")]).is_only_reported(".n", classes) == is_only_reported
+
+
+def test_a_data_set_may_fill_its_cache_with_setdefault(tmp_path):
+    (tmp_path / "script.py").write_text(
+        "class Data:\n def __getitem__(self, i): return self.kept.setdefault(i, load(i))"
+    )
+    assert SourceNames(str(tmp_path / "script.py")).caches == {".kept"}
