@@ -382,7 +382,9 @@ class ResumeCheck(Service):
         if callable(along[-1]) or is_of_library or not any(name in source.assigned for source in own):
             return False
         owner = arrived.values.get(path.rpartition(f" {name}")[0])
-        classes = [] if owner is None or isinstance(owner, type) else [kind.__name__ for kind in type(owner).__mro__]
+        classes = []
+        if isinstance(along[-1], int | float) and not isinstance(owner, type | None):  # objects may share all else
+            classes = [kind.__name__ for kind in type(owner).__mro__]
         return self._influence(own_files).is_only_reported(name, classes)
 
     def _sources_of(self, path: str, of_script: Collection[str], *looks: Fingerprints | None) -> list[SourceNames]:

@@ -101,7 +101,7 @@ def test_a_resumed_run_shows_its_first_step() -> None:
 def test_a_regression_and_a_loss_that_is_not_finite() -> None:
     assert "accuracy" not in show(step(1, accuracy=None))[0]
     assert "loss inf" in show(step(1, loss=float("inf")))[0]
-    assert "loss 0.0812" in show(step(1, loss=float("nan")), step(2), log_every=1)[1]
+    assert "loss nan" in show(step(1, loss=float("nan")), step(2), log_every=1)[1]
 
 
 def test_an_evaluation_shows_all_metrics_of_the_loss() -> None:
