@@ -13,6 +13,8 @@ from math import isclose, isfinite
 from typing import Any
 
 from hpctrain.arrays.host_transfers import read_scalars
+from hpctrain.arrays.late_read import LateRead
+from hpctrain.arrays.library import gpu_arrays_of
 from hpctrain.base.notes import Note, warning
 from hpctrain.parallel.memory import is_torch
 from hpctrain.parallel.trainable import GRADIENT_OBSERVERS
@@ -43,6 +45,7 @@ class StepChecks:
         self._gradients: dict[int, Any] = {}  # the `sampled_sum` of each parameter's first one, by its id
         self._in_training: set[Any] = set()  # the layers in that mode during the backward pass
         self._had_same_batch = False
+        self._late_sum: LateRead | None = None
 
     @property
     def is_due(self) -> bool:
@@ -83,7 +86,7 @@ class StepChecks:
         """
         if self._run.world.size == 1:
             return
-        of_batch = read_scalars(batch) or [sum(read_scalars(self._gradients.values()))]
+        of_batch = read_scalars(batch) or [self._sum_of_gradients()]
         of_weights = sum(read_scalars(map(sampled_sum, weights)))
         ranks = self._run.world.comm.gather_objects((of_batch, of_weights), root=0)
 
@@ -94,6 +97,15 @@ class StepChecks:
         self._had_same_batch = has_same_batch
         if isfinite(of_weights) and not all(_are_close([of_weights], [other]) for _, other in ranks):
             self._note_once(warning("replicas-other-weights", _OTHER_WEIGHTS))
+
+    def _sum_of_gradients(self) -> float:
+        """On a GPU it is that of the previous check, so that the host does not wait; 0 if that has not arrived."""
+        on_gpu = [total for total in self._gradients.values() if gpu_arrays_of(total)]
+        if not on_gpu:
+            return sum(read_scalars(self._gradients.values()))
+        arrived = self._late_sum.poll() if self._late_sum else None
+        self._late_sum = LateRead(sys.modules["torch"].stack([total.to(on_gpu[0].device) for total in on_gpu]).sum())
+        return float(arrived or 0.0)
 
     def check_losses(self, means: Mapping[str, float]) -> None:
         """After each step, before the run counts it. A job names the samples instead."""

@@ -163,6 +163,19 @@ def test_hosts_meet_once_in_a_step_with_buffers(train, world, monkeypatch):
     assert found == pytest.approx(train("cpu", f"{EXACT} run.device=cpu", WithBuffers())[1], rel=1e-9)
 
 
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("has_one_batch", [False, True])
+def test_replicas_with_the_same_batch_get_a_warning(train, world, has_one_batch):
+    class Drawing(ChannelsLast):
+        def collate(self, samples):
+            sample = torch.ones(6), torch.tensor(0), torch.ones(())
+            return super().collate([sample] * len(samples) if has_one_batch else samples)
+
+    trainer, _ = train("gpu", "training.batch_size=12", Drawing())
+    ids = world.ranks.once(lambda: [note["id"] for note in trainer.run.summary["notes"]])
+    assert ("replicas-same-batch" in ids) == has_one_batch
+
+
 @cases("training.precision=fp16_mixed", "training.precision=bf16_mixed training.ema=0.5")
 def test_a_job_in_16_bits(train, steps, settings):
     found, expected = (train(name, f"digits_mlp.toml {settings} run.device={name}")[1] for name in ("cuda", "cpu"))
