@@ -72,6 +72,7 @@ def test_a_note_in_every_step_does_not_fill_the_summary(folder):
     assert sum(note["id"] == "step-is-slow" for note in notes) == 8
 
 
+@pytest.mark.outside_core
 def test_watch_and_compare_mark_the_run(world, folder, capsys):
     start(folder / "a", 2, at_start=[LOST, ADVICE, "another", "a third"])
     start(folder / "b", 2)

@@ -8,7 +8,6 @@ import pytest
 import torch
 
 import hpctrain
-from hpctrain.train.__main__ import main
 from hpctrain.train.task_check import TaskCheck
 
 pytestmark = pytest.mark.most_ranks(2)
@@ -191,10 +190,10 @@ def test_what_is_only_reported_gets_a_plain_note(fit):
     assert fit(Chatty(), 5) == ""
 
 
-def test_the_model_of_a_factory_is_compared(group, folder):
+def test_the_model_of_a_factory_is_compared(group, folder, repository):
     settings = *QUIET, f"run.dir={folder}", "run.resume=auto", "model.engine=torch", f"model.factory={__name__}:cooling"
     for steps in (2, 3):
-        assert main([*settings, f"training.max_steps={steps}"]) == 0
+        hpctrain.fit(repository / "jobs/digits_cnn.toml", *settings, f"training.max_steps={steps}")
     group.barrier()
     resumes = json.loads((folder / "summary.json").read_text())["inexact_resumes"]
     assert resumes == [{"step": 2, "differences": ["model.heat"]}]
