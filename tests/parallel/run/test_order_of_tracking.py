@@ -53,4 +53,4 @@ def test_another_order_resumes_exactly(folder, capsys, first, second):
 def test_a_new_model_before_the_saved_one_gets_its_note(folder, capsys):
     train(folder, [("model",)], 2)
     train(folder, [("other",), ("model",)], 4)
-    assert "".join(capsys.readouterr()).count("other is not in the checkpoint") == 1
+    assert "".join(capsys.readouterr()).count("note: other is not in the checkpoint") == 1
