@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ast
-import sys
+import inspect
 from numbers import Real
 from pathlib import PurePath
 from traceback import walk_stack
@@ -16,7 +16,7 @@ from hpctrain.run.following.source_loops import scope_and_loops_at
 def loop_values() -> set[str]:
     """Return the numbers and names that the loops around the present call run over."""
     values = set()
-    for frame, line in walk_stack(sys._getframe()):
+    for frame, line in walk_stack(inspect.currentframe()):
         if not is_of_script(frame.f_globals.get("__name__", "")):
             continue
         for loop in scope_and_loops_at(frame.f_code.co_filename, line)[1]:
