@@ -15,12 +15,12 @@ from pathlib import Path
 import torch
 
 from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.arrays.alignment import ALIGNMENT
 from hpctrain.base.fresh_files import afresh
 
 Weights = Mapping[str, torch.Tensor]
 
 MOST_BYTES_IN_MEMORY = 2**22
-_ALIGNMENT = 64
 _INTEGERS = {1: torch.int8, 2: torch.int16}
 
 
@@ -56,7 +56,7 @@ class WeightCopies:
                 earlier.unlink()
             with path.open("wb") as file:
                 for key, array in weights.items():
-                    file.write(bytes(-file.tell() % _ALIGNMENT))
+                    file.write(bytes(-file.tell() % ALIGNMENT))
                     positions[key] = file.tell()
                     file.write(array.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
         except OSError:

@@ -17,6 +17,7 @@ from typing import Any, cast
 
 import numpy as np
 
+from hpctrain.arrays.alignment import ALIGNMENT, aligned
 from hpctrain.arrays.host_buffer import HostBuffer
 from hpctrain.checkpoint.cuts import tensor_name
 from hpctrain.checkpoint.tensor_file import GpuValues, Values, is_on_gpu, num_bytes
@@ -35,7 +36,6 @@ FILE_BYTES = 256 * 2**20
 """Minimum size of the files into which a rank divides its arrays of one kind."""
 _MOST_FILES = 8  # of one rank and kind
 _COPY_BYTES = 16 * 2**20  # at a time: values that are strided or of 16 bits pass through a temporary array
-_ALIGNMENT = 64
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,7 @@ class CheckpointSnapshot:
     @property
     def buffer_bytes(self) -> int:
         """The size of a buffer for `detached`."""
-        return _ALIGNMENT + sum(aligned(num_bytes(values)) for values in self.arrays)
+        return ALIGNMENT + sum(aligned(num_bytes(values)) for values in self.arrays)
 
     def new_buffer(self) -> HostBuffer:
         """Return one for `detached`. Raises MemoryError or OSError."""
@@ -76,7 +76,7 @@ class CheckpointSnapshot:
     def detached(self, buffer: HostBuffer | None = None) -> CheckpointSnapshot:
         """A copy of its files in this buffer, or in a new one, which stays the same when training goes on."""
         buffer = buffer or self.new_buffer()
-        offset = -buffer.memory.ctypes.data % _ALIGNMENT
+        offset = -buffer.memory.ctypes.data % ALIGNMENT
         files: dict[str, dict[str, Held]] = {file: {} for file in self.files}
         for file, tensors in self.files.items():
             for key, (shard, values) in tensors.items():
@@ -213,8 +213,3 @@ def row_pieces(values: Values, most_bytes: int) -> Iterator[Any]:
         for start in range(0, shape[dim], length):
             cut = slice(start, start + length)
             yield (*outer, cut) if outer else cut
-
-
-def aligned(length: int) -> int:
-    """The room for so many bytes in a buffer of several arrays."""
-    return length + -length % _ALIGNMENT

@@ -13,8 +13,9 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.arrays.alignment import aligned
 from hpctrain.arrays.host_buffer import HostBuffer
-from hpctrain.checkpoint.snapshot import aligned, row_pieces
+from hpctrain.checkpoint.snapshot import row_pieces
 from hpctrain.checkpoint.tensor_file import PIECE_BYTES, Values, is_on_gpu, num_bytes
 from hpctrain.comm.available_memory import free_memory, left_by_ulimits
 

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 
+from hpctrain.arrays.alignment import aligned
 from hpctrain.base.formatting import size
 from hpctrain.base.printable import say
 from hpctrain.data.sources.decoded_array import CopyMemory, DecodedArray
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("hpctrain")
 
-_ALIGNMENT = 64
 NOTED_BYTES = 2**26  # a smaller copy is not worth a line of output
 _PROGRESS_SECONDS = 5.0
 
@@ -108,7 +108,7 @@ class DecodedCopy:
         self.notes: tuple[str, ...] = ()
         self.spare_bytes = 0
         # Each array has its values, its flags, and one byte for the progress that was last shown.
-        lengths = [-(-(array.num_bytes + array.num_pieces + 1) // _ALIGNMENT) * _ALIGNMENT for array in arrays]
+        lengths = [aligned(array.num_bytes + array.num_pieces + 1) for array in arrays]
         self._num_bytes = sum(lengths)
         try:
             reserved = storage.reserve(self._num_bytes, any(array.is_encrypted for array in arrays))

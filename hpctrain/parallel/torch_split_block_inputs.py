@@ -22,13 +22,12 @@ from typing import Any
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
+from hpctrain.arrays.alignment import ALIGNMENT
 from hpctrain.collectives.group import Group
 from hpctrain.layout.blocks import block
 from hpctrain.parallel.torch_activation_checkpointing import keep_whole
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import is_transformed
-
-_ALIGNMENT_BYTES = 64  # of torch's tensors on a host; another address can change the last bits of a product
 
 
 @dataclass(frozen=True, eq=False)
@@ -108,7 +107,7 @@ class SplitBlockInputs:
 
     def _gather(self, own: torch.Tensor) -> torch.Tensor:
         memory: torch.Tensor = self._group.all_gather(own)
-        return memory.clone() if memory.data_ptr() % _ALIGNMENT_BYTES else memory
+        return memory.clone() if memory.data_ptr() % ALIGNMENT else memory
 
     def _is_restored_everywhere(self, memory: torch.Tensor, own: torch.Tensor) -> bool:
         is_restored = torch.equal(self._group.all_gather(own), memory) and len(memory) > 0

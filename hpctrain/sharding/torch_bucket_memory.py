@@ -12,7 +12,7 @@ from weakref import WeakValueDictionary
 import numpy as np
 import torch
 
-_ALIGNMENT = 64  # as of torch's own tensors: the last bits of a matrix product may depend on it
+from hpctrain.arrays.alignment import ALIGNMENT, aligned
 
 
 class BucketMemory:
@@ -24,8 +24,8 @@ class BucketMemory:
 
     @cached_property
     def _region(self) -> np.ndarray:
-        region = np.empty(self.capacity_bytes + _ALIGNMENT, np.uint8)
-        return region[-region.ctypes.data % _ALIGNMENT :]
+        region = np.empty(self.capacity_bytes + ALIGNMENT, np.uint8)
+        return region[-region.ctypes.data % ALIGNMENT :]
 
     def empty(self, length: int, *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         """As `torch.empty`, which serves GPUs and whatever does not fit. Its place is free when its last view is."""
@@ -33,7 +33,7 @@ class BucketMemory:
         for first, used in sorted(self._in_use.items()):
             if start + num_bytes <= first:
                 break
-            start = first + len(used) + -len(used) % _ALIGNMENT
+            start = first + aligned(len(used))
         if device.type != "cpu" or not length or start + num_bytes > self.capacity_bytes:
             return torch.empty(length, dtype=dtype, device=device)
         memory = self._in_use[start] = self._region[start : start + num_bytes]

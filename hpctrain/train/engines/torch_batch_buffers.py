@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 import torch
 
-_ALIGNMENT = 64  # of torch's allocator
+from hpctrain.arrays.alignment import ALIGNMENT
 
 
 def empty_inputs(device: torch.device, shape: Sequence[int], dtype: np.dtype) -> np.ndarray:
@@ -31,7 +31,7 @@ def input_tensor(array: np.ndarray | torch.Tensor, device: torch.device) -> torc
     if not isinstance(owner, torch.Tensor) or not tensor.numel():
         return tensor.clone() if tensor.device == device else tensor
     if device.type == "cpu":
-        return tensor.clone() if tensor.data_ptr() % _ALIGNMENT else tensor  # the address can change a product's bits
+        return tensor.clone() if tensor.data_ptr() % ALIGNMENT else tensor
     # Only for a view of its own tensor does torch know that a copy to the GPU still needs the memory.
     offset = (tensor.data_ptr() - owner.data_ptr()) // tensor.itemsize
     return owner.as_strided(tensor.shape, tensor.stride(), owner.storage_offset() + offset)
