@@ -11,15 +11,16 @@ from typing import Any
 _GENERATORS = {("torch", "Generator"), ("numpy", "Generator"), ("numpy", "RandomState"), ("random", "Random")}
 
 
-def attributes_of(thing: Any) -> dict[str, Any]:
-    """Return those in its `__dict__` and its slots."""
+def attributes_of(thing: Any, *, inherited: bool = True) -> dict[str, Any]:
+    """Return those in its `__dict__` and its slots. `inherited`: also the slots of its base classes."""
     attributes: dict[str, Any] = {}
     with suppress(AttributeError, TypeError):
         attributes.update(object.__getattribute__(thing, "__dict__"))
-    for name in getattr(type(thing), "__slots__", ()):
-        with suppress(AttributeError):
-            if type(getattr(type(thing), name)) is MemberDescriptorType:
-                attributes[name] = object.__getattribute__(thing, name)
+    for members in map(vars, type(thing).__mro__ if inherited else [type(thing)]):
+        for name in members.get("__slots__", ()):
+            if type(members.get(name)) is MemberDescriptorType:
+                with suppress(AttributeError):  # it is empty
+                    attributes[name] = members[name].__get__(thing)
     return {name: value for name, value in attributes.items() if type(name) is str}
 
 

@@ -9,9 +9,10 @@ from typing import Any
 
 import torch
 
-from hpctrain.base.user_objects import is_generator
+from hpctrain.base.user_objects import attributes_of, is_generator
 
 _MOST_LEVELS, _MOST_ITEMS = 8, 1000  # that are copied; the rest is taken for constant data
+_SCALARS = (type(None), bool, int, float, str)
 _CONTAINERS = (list, tuple, dict, set, deque)
 
 
@@ -59,8 +60,12 @@ class BlockArguments:
         else:
             with suppress(Exception):  # an object may refuse to be copied in any way
                 other = copy(value)
-                if other is not value and hasattr(value, "__dict__") and not hasattr(type(value), "__copy__"):
-                    vars(other).update({name: inner(item) for name, item in vars(value).items()})
+                if other is not value and not hasattr(type(value), "__copy__"):
+                    for name, item in attributes_of(value).items():
+                        if name in getattr(value, "__dict__", ()):
+                            vars(other)[name] = inner(item)
+                        else:
+                            object.__setattr__(other, name, inner(item))
         if is_first and other is not value:
             self._originals[id(other)] = other, value
         return other
@@ -75,17 +80,17 @@ class BlockArguments:
 
 
 def _may_be_copied(value: Any) -> bool:
-    if isinstance(value, torch.Tensor | torch.nn.Module) or is_generator(value):
+    if type(value) in _SCALARS or isinstance(value, torch.Tensor | torch.nn.Module) or is_generator(value):
         return False
     if hasattr(type(value), "__del__") or type(value).__module__.startswith("hpctrain."):
         return False
     if isinstance(value, _CONTAINERS):
         return len(value) <= _MOST_ITEMS
-    return bool(getattr(value, "__dict__", None))
+    return bool(attributes_of(value))
 
 
 def _contents(value: Any) -> list[Any]:
-    contents = [*getattr(value, "__dict__", {}).values()]
+    contents = [*attributes_of(value).values()]
     if isinstance(value, _CONTAINERS):
         contents += value
     if isinstance(value, dict):

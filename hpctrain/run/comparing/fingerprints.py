@@ -105,7 +105,7 @@ class Fingerprints:
             is_counted = kind is GeneratorType or not is_foreign
             return self._of_iterator(path, value) if is_counted and not is_fed_by_run(value) else {}
         is_own = _is_own(kind) or issubclass(kind, type | FunctionType)
-        digests = self._named(path, self._parts_of(value), is_foreign=not is_own)
+        digests = self._named(path, self._parts_of(path, value), is_foreign=not is_own)
         if not is_foreign and (code := _code_of(value)):
             digests[path] = _digest(code)
         return digests
@@ -153,14 +153,15 @@ class Fingerprints:
         if type(iterator) is GeneratorType:
             frame = iterator.gi_frame
             return self._joined(path, bool(frame), [*(variables_of(frame).values() if frame else ()), *inner])
-        if type(iterator).__module__ == "builtins":
+        module = type(iterator).__module__
+        if module == "builtins":
             return self._joined(path, length_hint(iterator), inner)
-        if type(iterator).__module__ == "itertools":
+        if module == "itertools":
             return self._joined(path, repr(iterator).partition(" at ")[0], gc.get_referents(iterator))
-        attributes = attributes_of(iterator) if type(iterator).__module__ not in sys.stdlib_module_names else {}
+        attributes = {} if module in sys.stdlib_module_names else attributes_of(iterator, inherited=False)
         return self._joined(path, 0, [attributes.get("_num_yielded", attributes)])  # that of a DataLoader
 
-    def _parts_of(self, thing: Any) -> dict[str, Any]:
+    def _parts_of(self, path: str, thing: Any) -> dict[str, Any]:
         kind = type(thing)
         if kind is FunctionType:
             cells = zip(thing.__code__.co_freevars, thing.__closure__ or (), strict=True)
@@ -169,7 +170,7 @@ class Fingerprints:
         if issubclass(kind, type):
             variables = vars(thing) if is_of_script(str(thing.__module__)) else {}
             return {f".{name}": value for name, value in variables.items() if not name.startswith("_")}
-        attributes = attributes_of(thing)
+        attributes = attributes_of(thing, inherited="*" not in path.split())  # stored joint digests lack these slots
         left_out = self._left_out(kind) if _has_state(kind) else None
         names = [] if left_out is None else attributes.keys() - left_out
         parts = {name: attributes[name] for name in names}
@@ -185,7 +186,7 @@ class Fingerprints:
 
 def digest_of_batch(batch: Any) -> int:
     """Return one digest for all that it holds."""
-    return _digest([*Fingerprints({"batch": batch}).digests.values()])
+    return _digest([*Fingerprints({"*": batch}).digests.values()])
 
 
 def weights_in(module: Any) -> Iterator[Any]:
