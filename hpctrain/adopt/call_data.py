@@ -17,6 +17,8 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
+from hpctrain.arrays.excerpts import excerpt, spread
+
 _DEPTH = 8  # enough for a data module, a loader, a Subset, a dataset, its list, and a sample
 _MOST_NUMBERS = 2**20  # of an array that is read whole
 _NUM_SAMPLES = 16
@@ -59,17 +61,17 @@ def _parts_of(value: Any) -> Mapping[Any, Any] | str:
     if isinstance(value, list | tuple | range):
         if 0 < len(value) <= _MOST_NUMBERS and all(type(item) is int for item in value):  # indices
             return _digest_of_array(np.array(value))
-        return {"length": len(value), **{index: value[index] for index in _spread(len(value))}}
+        return {"length": len(value), **{index: value[index] for index in spread(len(value), _NUM_SAMPLES)}}
     if isinstance(value, Mapping):
         names = [*value]
-        return {names[index]: value[names[index]] for index in _spread(len(names), 4 * _NUM_SAMPLES)}
+        return {names[index]: value[names[index]] for index in spread(len(names), 4 * _NUM_SAMPLES)}
     if isinstance(value, torch.utils.data.DataLoader):
         return {"dataset": value.dataset, "indices": getattr(value.sampler, "indices", None)}
     library = type(value).__module__.partition(".")[0]
     if library == "pandas":
-        return {"length": len(value), "rows": value.iloc[_spread(len(value))].to_numpy().tolist()}
+        return {"length": len(value), "rows": value.iloc[spread(len(value), _NUM_SAMPLES)].to_numpy().tolist()}
     if library == "datasets":  # its own fingerprint may be random, and its format may be a function of the script
-        return {"length": len(value), "rows": value.with_format(None)[_spread(len(value))]}
+        return {"length": len(value), "rows": value.with_format(None)[spread(len(value), _NUM_SAMPLES)]}
     if hasattr(type(value), "__getitem__") and not isinstance(value, torch.nn.Module):
         return dict(vars(value))
     return {}
@@ -77,15 +79,10 @@ def _parts_of(value: Any) -> Mapping[Any, Any] | str:
 
 def _digest_of_array(array: Any) -> str:
     shape = tuple(array.shape)
-    size = int(np.prod(shape))
-    if size > _MOST_NUMBERS:
-        array = array[np.unravel_index(_spread(size, _NUM_SAMPLES**2), shape)]
+    if np.prod(shape) > _MOST_NUMBERS:
+        array = excerpt(array, _NUM_SAMPLES**2)
     if not isinstance(array, np.ndarray):
         array = array.detach().cpu().double().numpy()
     if array.dtype == object:  # its bytes are addresses
         array = np.array([item for item in array.flat if isinstance(item, str | int | float)])
     return sha256(repr(shape).encode() + array.tobytes()).hexdigest()
-
-
-def _spread(length: int, most: int = _NUM_SAMPLES) -> list[int]:
-    return [*map(int, np.linspace(0, length - 1, min(length, most)))]

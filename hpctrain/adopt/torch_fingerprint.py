@@ -19,6 +19,7 @@ from zlib import crc32
 import numpy as np
 import torch
 
+from hpctrain.arrays.excerpts import excerpt
 from hpctrain.torch_support.torch_checksums import num_writes
 
 MAPPINGS = (dict, OrderedDict, Counter, defaultdict)
@@ -164,8 +165,7 @@ class Budget:
             return Fingerprint(digest, digest, 1, array.nbytes)
         mark = Fingerprint(_digest_of(layout), None, 1, array.nbytes, version)
         if not _is_read_only_file(array):
-            places = np.linspace(0, array.nbytes // array.itemsize - 1, _SAMPLE, dtype=np.int64)
-            mark.outline = _digest_of([layout, array[np.unravel_index(places, array.shape)].tolist()])
+            mark.outline = _digest_of([layout, excerpt(array, _SAMPLE).tolist()])
             if self._take_bytes(array.nbytes if is_contiguous else _COPY_FACTOR * array.nbytes, reserve):
                 mark.digest = _digest_of([layout, _checksum(array)])
         return mark

@@ -29,7 +29,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 from hpctrain.adopt.code_origin import functions_of, is_of_library, names_of_library
 from hpctrain.adopt.torch_fingerprint import MAPPINGS, SEQUENCES, Budget, Fingerprint, is_plain_key, is_weight
 from hpctrain.base.own_modules import is_of_script
-from hpctrain.base.user_objects import attributes_of, global_names, package_of_class
+from hpctrain.base.user_objects import attributes_of, closure_of, globals_of, package_of_class, put_in_cell, wrapped_by
 from hpctrain.run.loading.torch_sampler_state import GENERATORS
 
 _MOST_DEPTH = 24
@@ -196,10 +196,8 @@ class SlotSearch:
             self._enter_container(path, thing, parent)
         elif kind is FunctionType:
             self._enter_function(thing, parent)
-        elif kind is MethodType:
-            self._enter_container(path, (thing.__self__, thing.__func__), parent)
-        elif kind is partial:
-            self._enter_container(path, (thing.func, *thing.args, *thing.keywords.values()), parent)
+        elif kind in (MethodType, partial):
+            self._enter_container(path, wrapped_by(thing), parent)
         elif issubclass(kind, type):
             self._enter_class(thing, parent)
         elif not is_closed:
@@ -300,13 +298,11 @@ class SlotSearch:
         if not is_of_script(module):
             return
         holder = Holder(module, module, None, namespace.__setitem__, True, is_namespace=True, depth=parent.depth + 1)
-        names = global_names(function.__code__)
-        self._enter_names(holder, {name: namespace[name] for name in names if name in namespace})
-        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-            owner = function.__qualname__.rpartition(".<locals>.")[0] or function.__qualname__
-            of_cell = replace(holder, path=f"{owner}.{name}:", owner=owner, put=partial(_put_in_cell, cell))
-            with suppress(ValueError):  # it is empty
-                self._enter_names(of_cell, {name: cell.cell_contents})
+        self._enter_names(holder, globals_of(function))
+        owner = function.__qualname__.rpartition(".<locals>.")[0] or function.__qualname__
+        for name, value in closure_of(function).items():
+            of_cell = replace(holder, path=f"{owner}.{name}:", owner=owner, put=partial(put_in_cell, function))
+            self._enter_names(of_cell, {name: value})
 
 
 class _Freezing:
@@ -340,7 +336,3 @@ def _role_of(value: Any) -> Kind:
 def _has_own_state(kind: type) -> bool:
     definers = [base for base in kind.__mro__ if "load_state_dict" in vars(base)]
     return bool(definers) and not is_of_library(definers[0]) and not issubclass(kind, torch.nn.Module)
-
-
-def _put_in_cell(cell: Any, _: str, value: Any) -> None:
-    cell.cell_contents = value

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from collections import deque
 from contextlib import suppress
 from copy import copy
 from typing import Any
 
 import torch
 
-from hpctrain.base.user_objects import attributes_of, is_generator
+from hpctrain.base.user_objects import CONTAINERS, attributes_of, content_of, copy_with, is_generator
 
 _MOST_LEVELS, _MOST_ITEMS = 8, 1000  # that are copied; the rest is taken for constant data
 _SCALARS = (type(None), bool, int, float, str)
-_CONTAINERS = (list, tuple, dict, set, deque)
 
 
 class BlockArguments:
@@ -40,6 +38,8 @@ class BlockArguments:
 
     def _copied(self, value: Any, levels: int, *, is_first: bool) -> Any:
         """Return new containers and objects around the same tensors and modules."""
+        if type(value) in _SCALARS:
+            return value
         if is_first and type(value) is torch.Tensor and not value.is_inference():
             self.versions.append((value, value._version))
         if is_first and is_generator(value):
@@ -53,19 +53,8 @@ class BlockArguments:
             return self._copied(item, levels - 1, is_first=is_first)
 
         other = value
-        if type(value) in (list, tuple):
-            other = type(value)(map(inner, value))
-        elif type(value) is dict:
-            other = {key: inner(item) for key, item in value.items()}
-        else:
-            with suppress(Exception):  # an object may refuse to be copied in any way
-                other = copy(value)
-                if other is not value and not hasattr(type(value), "__copy__"):
-                    for name, item in attributes_of(value).items():
-                        if name in getattr(value, "__dict__", ()):
-                            vars(other)[name] = inner(item)
-                        else:
-                            object.__setattr__(other, name, inner(item))
+        with suppress(Exception):  # an object may refuse to be copied in any way
+            other = copy(value) if hasattr(type(value), "__copy__") else copy_with(value, inner)
         if is_first and other is not value:
             self._originals[id(other)] = other, value
         return other
@@ -75,24 +64,15 @@ class BlockArguments:
             return True
         if id(copied) not in self._originals or self._originals[id(copied)][1] is not present:
             return False
-        before, now = _contents(copied), _contents(present)
+        before, now = ([*attributes_of(thing).values(), *content_of(thing)] for thing in (copied, present))
         return len(before) == len(now) and all(map(self._is_same, before, now))
 
 
 def _may_be_copied(value: Any) -> bool:
-    if type(value) in _SCALARS or isinstance(value, torch.Tensor | torch.nn.Module) or is_generator(value):
+    if isinstance(value, torch.Tensor | torch.nn.Module) or is_generator(value):
         return False
     if hasattr(type(value), "__del__") or type(value).__module__.startswith("hpctrain."):
         return False
-    if isinstance(value, _CONTAINERS):
+    if isinstance(value, CONTAINERS):
         return len(value) <= _MOST_ITEMS
     return bool(attributes_of(value))
-
-
-def _contents(value: Any) -> list[Any]:
-    contents = [*attributes_of(value).values()]
-    if isinstance(value, _CONTAINERS):
-        contents += value
-    if isinstance(value, dict):
-        contents += value.values()
-    return contents

@@ -7,7 +7,6 @@ import inspect
 import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from enum import Enum
 from functools import partial
 from itertools import islice
@@ -18,6 +17,8 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.arrays.excerpts import excerpt, spread
+from hpctrain.base.user_objects import closure_of
 from hpctrain.run.start.request import DATA, digest
 
 # An argument may be a whole data set, so only a part of it counts.
@@ -81,10 +82,9 @@ def _parts(value: Any, depth: int) -> Iterator[object]:
     elif torch and torch.is_tensor(value):
         yield tuple(value.shape)
         if type(value) is torch.Tensor and value.layout == torch.strided and not (value.is_meta or value.is_quantized):
-            places = torch.from_numpy(_spread(value.numel(), _MOST_ELEMENTS)).to(value.device)
-            yield digest(value.detach().reshape(-1)[places].tolist())
+            yield digest(excerpt(value.detach(), _MOST_ELEMENTS).tolist())
     elif isinstance(value, np.ndarray):
-        some = value.flat[_spread(value.size, _MOST_ELEMENTS)]
+        some = excerpt(value, _MOST_ELEMENTS)
         yield value.shape
         yield from (
             _parts(some.tolist(), depth - 1) if some.dtype.hasobject else [hashlib.sha256(some.tobytes()).digest()]
@@ -105,9 +105,9 @@ def _entries(value: Any) -> list[Any]:
     if isinstance(value, set | frozenset):
         value = sorted(value, key=str)
     if isinstance(value, list | tuple):
-        return [len(value), *(value[place] for place in _spread(len(value), _MOST_ENTRIES))]
+        return [len(value), *(value[place] for place in spread(len(value), _MOST_ENTRIES))]
     if type(value).__module__.startswith("pandas") and hasattr(value, "iloc"):
-        return [len(value), value.iloc[_spread(len(value), _MOST_ENTRIES)].to_numpy()]
+        return [len(value), value.iloc[spread(len(value), _MOST_ENTRIES)].to_numpy()]
     if not isinstance(value, Mapping):  # private attributes hold caches and handles
         value = {name: entry for name, entry in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
     return [part for pair in islice(value.items(), _MOST_ENTRIES) for part in pair]
@@ -118,11 +118,4 @@ def _entries_of_function(function: FunctionType) -> list[Any]:
     entries: list[Any] = [function.__name__, function.__defaults__]
     if function.__name__ == "<lambda>":
         entries += [function.__code__.co_names, function.__code__.co_consts]
-    for cell in function.__closure__ or ():
-        with suppress(ValueError):  # its variable has no value yet
-            entries.append(cell.cell_contents)
-    return entries
-
-
-def _spread(length: int, most: int) -> np.ndarray:
-    return np.linspace(0, length - 1, min(length, most)).astype(np.int64)
+    return [*entries, *closure_of(function).values()]

@@ -26,7 +26,7 @@ import numpy as np
 
 from hpctrain.arrays.library import on_host
 from hpctrain.base.own_modules import is_of_script
-from hpctrain.base.user_objects import attributes_of, is_array, is_generator, package_of_class
+from hpctrain.base.user_objects import attributes_of, closure_of, is_array, is_generator, package_of_class, walk
 from hpctrain.run.comparing.source_names import key_name
 from hpctrain.run.following.script_stack import variables_of
 from hpctrain.run.saving.stateful import stateful
@@ -164,9 +164,7 @@ class Fingerprints:
     def _parts_of(self, path: str, thing: Any) -> dict[str, Any]:
         kind = type(thing)
         if kind is FunctionType:
-            cells = zip(thing.__code__.co_freevars, thing.__closure__ or (), strict=True)
-            is_own = is_of_script(str(thing.__module__))
-            return {name: value for name, cell in cells if is_own for value in gc.get_referents(cell)}
+            return closure_of(thing) if is_of_script(str(thing.__module__)) else {}
         if issubclass(kind, type):
             variables = vars(thing) if is_of_script(str(thing.__module__)) else {}
             return {f".{name}": value for name, value in variables.items() if not name.startswith("_")}
@@ -200,16 +198,17 @@ def weights_in(module: Any) -> Iterator[Any]:
         yield from weights_in(layer)
 
 
-def is_fed_by_run(thing: Any, depth: int = 8) -> bool:
-    """Return whether this iterator reads a `run.loader`, whose position the run restores in a way of its own."""
-    kind = type(thing)
-    if kind.__name__ == "RunLoader" or (kind is GeneratorType and thing.__qualname__.startswith("RunLoader.")):
-        return True
-    if not depth or not issubclass(kind, Iterator | dict | tuple | list | CellType):
-        return False
-    if kind in (dict, tuple, list) and len(thing) > _MOST_PARTS:
-        return False
-    return any(is_fed_by_run(part, depth - 1) for part in gc.get_referents(thing))
+def is_fed_by_run(iterator: Any) -> bool:
+    """Return whether it reads a `run.loader`, whose position the run restores in a way of its own."""
+
+    def sources_of(thing: Any) -> list[Any]:
+        if type(thing) in (dict, tuple, list) and len(thing) > _MOST_PARTS:
+            return []
+        return gc.get_referents(thing) if issubclass(type(thing), Iterator | dict | tuple | list | CellType) else []
+
+    sources = walk([iterator], sources_of, depth=8)
+    names = (source.__qualname__ if type(source) is GeneratorType else type(source).__name__ for source in sources)
+    return any(name.partition(".")[0] == "RunLoader" for name in names)
 
 
 def has_state_dict(kind: type) -> bool:

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from copy import copy, deepcopy
+from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 
+from hpctrain.base.user_objects import copy_with
 from hpctrain.collectives.group import Group
 from hpctrain.errors import DataError
 from hpctrain.run.loading.torch_sample_digest import NUM_READS, SampleDigest, indices_checksum, read_fields
@@ -59,19 +61,14 @@ def _trial_copy(value: Any, depth: int, copies: dict[int, Any]) -> Any:
         return deepcopy(value)
     if id(value) in copies or not depth or isinstance(value, type | np.ndarray | torch.Tensor):
         return copies.get(id(value), value)
-    copied = value
+    inner = partial(_trial_copy, depth=depth - 1, copies=copies)
     if type(value) in (list, tuple, dict) and len(value) > _LONGEST_COPIED:
-        copied = copy(value)
-    elif type(value) in (list, tuple):
-        copied = type(value)(_trial_copy(item, depth - 1, copies) for item in value)
-    elif isinstance(value, dict):
-        copied = copy(value)
-        for key, item in value.items():
-            copied[key] = _trial_copy(item, depth - 1, copies)
+        copies[id(value)] = copy(value)
+    elif type(value) in (list, tuple) or isinstance(value, dict):
+        copies[id(value)] = copy_with(value, inner)
     elif hasattr(value, "__dict__") and type(value).__new__ is object.__new__:  # type: ignore[comparison-overlap]
         if hasattr(type(value), "__del__"):
             raise TypeError("a copy would close the files of the original")
-        copied = copies[id(value)] = object.__new__(type(value))
-        vars(copied).update({name: _trial_copy(item, depth - 1, copies) for name, item in vars(value).items()})
-    copies[id(value)] = copied
-    return copied
+        copies[id(value)] = object.__new__(type(value))  # first, because its parts may refer to it
+        copy_with(value, inner, into=copies[id(value)])
+    return copies.get(id(value), value)

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch.utils.data import ConcatDataset, Subset
 
+from hpctrain.arrays.excerpts import excerpt, spread
 from hpctrain.run.loading.torch_checksum import checksum
 from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
 
@@ -52,7 +53,7 @@ def indices_checksum(dataset: Any) -> int:
     if isinstance(dataset, ConcatDataset):
         return checksum([indices_checksum(part) for part in dataset.datasets])
     if isinstance(dataset, Subset) and isinstance(dataset.indices, list | tuple | range | np.ndarray | torch.Tensor):
-        indices = [dataset.indices[place] for place in _spread(len(dataset.indices), _NUM_INDICES).tolist()]
+        indices = [dataset.indices[place] for place in spread(len(dataset.indices), _NUM_INDICES)]
         return checksum(indices, indices_checksum(dataset.dataset))
     wrapped = [value for value in getattr(dataset, "__dict__", {}).values() if isinstance(value, Subset)]
     return checksum([indices_checksum(subset) for subset in wrapped if subset.dataset is not dataset])
@@ -64,16 +65,13 @@ def read_fields(dataset: Any, options: Mapping[str, Any], num_reads: int) -> lis
     if options.get("num_workers"):  # files that this process opened would be shared by all later workers
         in_worker = {**options, "num_workers": 1, "persistent_workers": False, "pin_memory": False}
     reader = SampleReader(dataset, _fields_of_samples, seed=0, rank=0, **in_worker)
-    ((first, *others),) = reader.read([SampleRequest([_spread(len(dataset), _NUM_SAMPLES)] * num_reads, 0)])
+    indices = np.array(spread(len(dataset), _NUM_SAMPLES), np.int64)
+    ((first, *others),) = reader.read([SampleRequest([indices] * num_reads, 0)])
     random_fields = set()
     for other in others:
         for sample, again in zip(first, other, strict=True):
             random_fields |= {name for name in sample if sample[name] != again.get(name)}
     return [{name: sample[name] for name in sample if name not in random_fields} for sample in first]
-
-
-def _spread(length: int, number: int) -> np.ndarray:
-    return np.linspace(0, length - 1, min(length, number), dtype=np.int64)
 
 
 def _fields_of_samples(samples: list[Any]) -> list[Fields]:
@@ -82,13 +80,12 @@ def _fields_of_samples(samples: list[Any]) -> list[Fields]:
 
 def _fields(value: Any, path: str) -> Iterator[tuple[str, list[float]]]:
     if isinstance(value, torch.Tensor):
-        value = np.array(value.detach().reshape(-1)[_spread(value.numel(), _NUM_VALUES)].tolist())
+        value = np.array(excerpt(value.detach(), _NUM_VALUES).tolist())
     if isinstance(value, int | float) or hasattr(value, "__array_interface__"):
-        array = np.asarray(value)
-        some = array.flat[_spread(array.size, _NUM_VALUES)]
-        if array.dtype.kind in "biu":
+        some = excerpt(np.asarray(value), _NUM_VALUES)
+        if some.dtype.kind in "biu":
             yield path, [0, checksum(some.tolist())]
-        elif array.dtype.kind in "fc" and array.size:
+        elif some.dtype.kind in "fc" and some.size:
             some = np.nan_to_num(some.real + some.imag, posinf=0, neginf=0).astype(np.float64).clip(-1e30, 1e30)
             sums = some @ _WEIGHTS[: len(some)] / np.sqrt(len(some))
             yield path, [float(f"{number:.4g}") for number in (1e-6 + _TOLERANCE * np.abs(some).max(), *sums)]

@@ -8,13 +8,10 @@ from __future__ import annotations
 
 import random
 import threading
-from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import chain
-from operator import is_
-from types import BuiltinMethodType, CellType, FunctionType, MethodType, MethodWrapperType, ModuleType
+from types import BuiltinMethodType, FunctionType, MethodType, MethodWrapperType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -22,13 +19,21 @@ import torch
 
 from hpctrain.arrays.global_generators import generator_state
 from hpctrain.base.own_modules import is_library
-from hpctrain.base.user_objects import global_names
+from hpctrain.base.user_objects import (
+    CONTAINERS,
+    closure_of,
+    content_of,
+    dict_of,
+    globals_of,
+    undoing,
+    walk,
+    wrapped_by,
+)
 from hpctrain.run.loading.torch_checksum import checksum
 from hpctrain.run.loading.torch_sampler_state import GENERATORS
 
-_CONTAINERS = OrderedDict, dict, list, deque, set, tuple
 _WRAPPERS = MethodType, BuiltinMethodType, MethodWrapperType, partial, property, staticmethod, classmethod
-_WRAPPED = "__self__", "__func__", "func", "args", "keywords", "fget"
+_SCALARS = {type(None), bool, int, float, str, bytes}
 _LOCKS = type(threading.Lock()), type(threading.RLock())
 _MOST_OBJECTS = 200_000
 _MOST_ITEMS = 100  # the further items of a container are taken for data, and so are larger arrays
@@ -45,7 +50,7 @@ def state_kept(
     any array is read, and returns the one to give. `only_on_error`: changes stay unless an exception ends it.
     """
     snapshot = _Snapshot(seeds)
-    snapshot.walk(objects)
+    walk(objects, snapshot.add)
     try:
         obstacle = agree(snapshot.obstacle)
         yield snapshot.copy_arrays() or obstacle
@@ -61,11 +66,11 @@ class ReachedState:
     """What some objects reach at one moment. Its `marks` differ from those of a later one if any of it has changed."""
 
     def __init__(self, objects: Iterable[Any]) -> None:
-        self._reached = _Snapshot(seeds=False).walk(objects)  # kept, so that no other object gets one of their ids
+        self._reached = walk(objects, _Snapshot(seeds=False).add)  # kept, so that no other object gets one of their ids
         self.marks: list[int] = []
         for value in {id(value): value for value in self._reached}.values():
-            if type(value) in _CONTAINERS:
-                self._reached += _content(type(value), value)
+            if type(value) in CONTAINERS:
+                self._reached += content_of(value)
             elif type(value) is np.ndarray or (type(value) in (torch.Tensor, torch.nn.Parameter) and value.is_cpu):
                 with suppress(Exception):  # such as for a tensor without values
                     stride = 1 + value.nbytes // _MOST_BYTES
@@ -79,25 +84,21 @@ class _Snapshot:
         self._arrays: list[Any] = []
         self.obstacle = ""
         self._seeds = seeds
-        self._num_bytes = 0
-
-    def walk(self, objects: Iterable[Any]) -> list[Any]:
-        """Add all that these objects reach, and return it: each object as often as it is referred to."""
-        reached, seen = [*objects], set[int]()
-        for value in reached:  # it grows
-            if len(seen) == _MOST_OBJECTS:
-                self.obstacle = f"over {_MOST_OBJECTS:,} objects"
-                break
-            if id(value) not in seen:
-                seen.add(id(value))
-                try:
-                    reached.extend(self.add(value))
-                except Exception:  # a proxy or a lazy object may raise anything
-                    self.obstacle = f"a {type(value).__name__}"
-        return reached
+        self._num_bytes = self._num_objects = 0
 
     def add(self, value: Any) -> Iterable[Any]:
         """Note the state of one object, and return those that it refers to."""
+        self._num_objects += 1
+        if self._num_objects > _MOST_OBJECTS:
+            self.obstacle = f"over {_MOST_OBJECTS:,} objects"
+            return ()
+        try:
+            return () if type(value) in _SCALARS else self._add(value)
+        except Exception:  # a proxy or a lazy object may raise anything
+            self.obstacle = f"a {type(value).__name__}"
+            return ()
+
+    def _add(self, value: Any) -> Iterable[Any]:
         kind = type(value)
         if issubclass(kind, GENERATORS) and kind is not random.SystemRandom:
             generator = generator_state(value)
@@ -108,21 +109,31 @@ class _Snapshot:
                 (value.manual_seed if isinstance(value, torch.Generator) else value.seed)(0)
         elif kind in (torch.Tensor, torch.nn.Parameter, np.ndarray):
             self._add_array(value)
-        elif kind is CellType:
-            with suppress(ValueError):  # it is empty
-                self.undo.append(partial(setattr, value, "cell_contents", value.cell_contents))
-                return [value.cell_contents]
-        elif kind is FunctionType:
-            return self._add_function(value)
-        elif issubclass(kind, _WRAPPERS):
-            return [getattr(value, name, None) for name in _WRAPPED]
-        elif issubclass(kind, type | ModuleType):
-            if not is_library(str(value.__name__ if issubclass(kind, ModuleType) else value.__module__)):
-                self.undo.append(partial(_restore_attributes, value, {**vars(value)}))
-                return [*vars(value).values(), *getattr(value, "__bases__", ())]
-        elif not kind.__module__.startswith(("hpctrain.", "logging")):  # other threads use the objects of a run
-            return self._add_instance(value, kind)
+        elif kind is FunctionType and is_library(str(value.__globals__.get("__name__"))):
+            return [vars(value).get("__wrapped__")]  # it may be a decorator
+        elif parts := self._parts_of(value, kind):
+            self.undo += undoing(value)
+            return parts
         return ()
+
+    def _parts_of(self, value: Any, kind: type) -> Sequence[Any]:
+        """Return nothing for an object that is left alone."""
+        if kind is FunctionType:
+            outer = [*globals_of(value).values(), *closure_of(value).values()]
+            return [*outer, value.__defaults__, value.__kwdefaults__, vars(value)]
+        if issubclass(kind, _WRAPPERS):
+            return wrapped_by(value)
+        if issubclass(kind, type | ModuleType):
+            module = value.__name__ if issubclass(kind, ModuleType) else value.__module__
+            return () if is_library(str(module)) else [*vars(value).values(), *getattr(value, "__bases__", ())]
+        if kind.__module__.startswith(("hpctrain.", "logging")):  # other threads use the objects of a run
+            return ()
+        attributes = dict.values(dict_of(value))
+        has_slots = bool(getattr(kind, "__slots__", None)) and not is_library(kind.__module__)
+        if hasattr(kind, "__next__") or has_slots or any(type(part) in _LOCKS for part in attributes):
+            self.obstacle = f"a {kind.__name__}"
+            return ()
+        return [kind, *attributes, *content_of(value, _MOST_ITEMS)]
 
     def _add_array(self, array: Any) -> None:
         if torch.is_tensor(array) and (array.layout != torch.strided or array.is_meta or array.is_nested):
@@ -140,57 +151,6 @@ class _Snapshot:
                 return f"a {type(array).__name__}"
             self.undo.append(partial(_restore_array, array, values))
         return ""
-
-    def _add_function(self, function: FunctionType) -> Iterable[Any]:
-        if is_library(str(function.__globals__.get("__name__"))):
-            return [vars(function).get("__wrapped__")]  # it may be a decorator
-        self.undo.append(partial(_refill, dict, function.__globals__, _content(dict, function.__globals__)))
-        used = map(function.__globals__.get, global_names(function.__code__))
-        return [*used, function.__closure__, function.__defaults__, function.__kwdefaults__, vars(function)]
-
-    def _add_instance(self, value: Any, kind: type) -> Iterable[Any]:
-        attributes = object.__getattribute__(value, "__dict__") if kind.__dictoffset__ else {}
-        has_slots = bool(getattr(kind, "__slots__", None)) and not is_library(kind.__module__)
-        if hasattr(kind, "__next__") or has_slots or any(type(part) in _LOCKS for part in attributes.values()):
-            self.obstacle = f"a {kind.__name__}"
-            return ()
-        parts = [kind, *attributes.values()]
-        if kind.__dictoffset__:
-            self.undo.append(partial(_refill, dict, attributes, _content(dict, attributes)))
-        if base := next((base for base in _CONTAINERS if issubclass(kind, base)), None):
-            content = _content(base, value)
-            self.undo.append(partial(_refill, base, value, content))
-            parts += content[: 2 * _MOST_ITEMS if issubclass(base, dict) else _MOST_ITEMS]
-        return parts
-
-
-def _content(base: Any, container: Any) -> list[Any]:
-    """Its items; of a dict, each key and its value. The methods of a subclass may mean something else."""
-    return [*chain.from_iterable(base.items(container))] if issubclass(base, dict) else [*base.__iter__(container)]
-
-
-def _refill(base: Any, container: Any, content: list[Any]) -> None:
-    present = _content(base, container)
-    if len(present) == len(content) and all(map(is_, present, content)):
-        return
-    if issubclass(base, dict):
-        before = dict(zip(content[::2], content[1::2], strict=True))
-        if present[::2] != content[::2]:
-            for key in present[::2] if base is OrderedDict else {*present[::2]} - before.keys():
-                base.__delitem__(container, key)
-        for key, value in before.items():
-            base.__setitem__(container, key, value)
-    else:
-        base.clear(container)
-        (base.update if base is set else base.extend)(container, content)
-
-
-def _restore_attributes(holder: Any, before: dict[str, Any]) -> None:
-    for name in vars(holder).keys() - before.keys():
-        delattr(holder, name)
-    for name, value in before.items():
-        if vars(holder).get(name) is not value:
-            setattr(holder, name, value)
 
 
 def _restore_array(array: Any, values: Any) -> None:

@@ -19,6 +19,7 @@ from hpctrain.assembly.axes import ModelAxes
 from hpctrain.assembly.divisible import Blocks, Stage
 from hpctrain.assembly.parallelize import checkpoint_activations, split_model
 from hpctrain.assembly.torch_passes import TorchPass
+from hpctrain.base.user_objects import copy_with
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.data.batch import Batch
@@ -100,20 +101,16 @@ def trial_task(task: Task) -> Iterator[Task]:
                 buffers = BufferSnapshot(value)
                 buffers.take()
                 undo.callback(buffers.put_back)
-        yield _trial_copy(task)
+        yield copy_with(task, _for_trial)
 
 
-def _trial_copy(task: Task) -> Task:
-    """A task with its own counters, lists and generators, and the same data."""
-    other = copy(task)
-    for name, value in vars(task).items():
-        if isinstance(value, GENERATORS) or (isinstance(value, np.ndarray) and value.nbytes < _SMALL_BYTES):
-            vars(other)[name] = deepcopy(value)
-        elif torch.is_tensor(value) and value.nbytes < _SMALL_BYTES:
-            vars(other)[name] = value.detach().clone().requires_grad_(value.requires_grad)
-        elif isinstance(value, list | dict | set):
-            vars(other)[name] = copy(value)
-    return other
+def _for_trial(value: Any) -> Any:
+    """A trial has its own counters, lists and generators, and the same data."""
+    if isinstance(value, GENERATORS) or (isinstance(value, np.ndarray) and value.nbytes < _SMALL_BYTES):
+        return deepcopy(value)
+    if torch.is_tensor(value) and value.nbytes < _SMALL_BYTES:
+        return value.detach().clone().requires_grad_(value.requires_grad)
+    return copy(value) if isinstance(value, list | dict | set) else value
 
 
 class TaskWorkload:
