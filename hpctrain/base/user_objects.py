@@ -46,6 +46,8 @@ def dict_of(thing: Any) -> Any:
 def attributes_of(thing: Any, *, inherited: bool = True) -> dict[str, Any]:
     """Return those in its `__dict__` and its slots. `inherited`: also the slots of its base classes."""
     attributes = {name: value for name, value in [*dict.items(dict_of(thing))] if type(name) is str}
+    if not hasattr(type(thing), "__slots__"):
+        return attributes
     for members in map(vars, type(thing).__mro__ if inherited else [type(thing)]):
         for name in members.get("__slots__", ()):
             if type(members.get(name)) is MemberDescriptorType:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from functools import lru_cache, partial
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
+from hpctrain.base.user_objects import closure_of, wrapped_by
 from hpctrain.torch_support import internals
 
 _CONTAINERS = (list, dict, set, deque)
@@ -43,10 +43,8 @@ class FunctionVariables:
                 found |= {id(inner): inner for inner in self._inside(value) if inner is not None}
 
     def _inside(self, value: Any) -> Sequence[Any]:
-        if isinstance(value, partial):
-            return [value.func, *value.args, *value.keywords.values()]
-        if isinstance(value, MethodType):
-            return [value.__func__, value.__self__]
+        if isinstance(value, partial | MethodType):
+            return wrapped_by(value)
         if isinstance(value, FunctionType):
             return [getattr(value, "__wrapped__", None), *(self._of_function(value) if is_users_code(value) else ())]
         if (is_array := hasattr(type(value), "__array__")) or isinstance(value, _CONTAINERS):
@@ -77,9 +75,7 @@ class FunctionVariables:
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             self.places.add(id(cell))
             self.changed.update([id(cell)] * (name in assigned))
-            with suppress(ValueError):  # not assigned yet
-                inside.append(cell.cell_contents)
-        return [*inside, *self._named(function.__globals__, function.__globals__)]
+        return [*inside, *closure_of(function).values(), *self._named(function.__globals__, function.__globals__)]
 
     def _named(self, owner: object, variables: Mapping[str, Any]) -> Sequence[Any]:
         self.places.update((id(owner), name) for name in self.names)

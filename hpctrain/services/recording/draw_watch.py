@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from itertools import islice
 from traceback import walk_stack
 from types import ModuleType
@@ -11,11 +10,11 @@ from typing import Any
 from zlib import crc32
 
 from hpctrain.arrays.global_generators import SEED_WATCHERS, Stateful, global_generators
+from hpctrain.base.user_objects import attributes_of, is_generator
 from hpctrain.run.following.script_stack import variables_of
 from hpctrain.run.saving.state_tree import encode
 from hpctrain.run.saving.stateful import stateful
 
-_GENERATORS = {("torch", "Generator"), ("numpy", "Generator"), ("numpy", "RandomState"), ("random", "Random")}
 _MOST_MEMBERS = 200
 
 
@@ -36,8 +35,7 @@ class DrawWatch:
         generators = {f"the global generator of {name}": state for name, state in global_generators().items()}
         seen = set()
         for name, thing in _with_members(self._variables()):
-            kind = type(thing)
-            if (str(kind.__module__).partition(".")[0], kind.__name__) in _GENERATORS and id(thing) not in seen:
+            if is_generator(thing) and id(thing) not in seen:
                 seen.add(id(thing))
                 generators[f"the generator {name}"] = stateful(name, thing)
         return generators
@@ -80,14 +78,12 @@ def _with_members(variables: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """The variables, and then their items or attributes. No code of the script is called for that."""
     yield from variables.items()
     for name, thing in variables.items():
-        members = thing
-        if not issubclass(type(thing), dict | ModuleType):
-            with suppress(AttributeError):
-                members = object.__getattribute__(thing, "__dict__")
-        if issubclass(type(members), dict):
-            for key, member in list(islice(dict.items(members), _MOST_MEMBERS)):
-                if isinstance(key, str):
-                    yield f"{name}.{key}", member
+        if issubclass(type(thing), ModuleType):
+            continue
+        members = thing if issubclass(type(thing), dict) else attributes_of(thing)
+        for key, member in list(islice(dict.items(members), _MOST_MEMBERS)):
+            if isinstance(key, str):
+                yield f"{name}.{key}", member
 
 
 def _checksum(generator: Stateful) -> int:

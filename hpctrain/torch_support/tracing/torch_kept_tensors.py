@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from hpctrain.base.user_objects import content_of
 from hpctrain.torch_support.tracing.torch_pytree import is_tensor
 
 Container = list[Any] | deque[Any] | dict[Any, Any]
@@ -72,8 +73,7 @@ def _stored_values(holder: Any) -> Any:
     """Read them without the methods of a subclass, which may mean something else: len() of e3nn's Irrep raises."""
     if isinstance(holder, dict):
         return dict.values(holder)
-    base: Any = next(kind for kind in _HOLDERS if isinstance(holder, kind))
-    return holder if type(holder) is base else [*base.__iter__(holder)]
+    return holder if type(holder) in _HOLDERS else content_of(holder)
 
 
 def _items(holder: Any) -> list[tuple[Any, Any]]:
