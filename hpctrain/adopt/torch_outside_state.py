@@ -195,13 +195,16 @@ class OutsideState:
                     del entries[path]
         incomplete = {entries[path]["owner"] for path in lost}
 
-        # The state of an object fits no other class, and the numbers of its owner would tell of the replacement.
+        # The state of an object fits no other class. Numbers in any part of its owner would tell of the replacement,
+        # and so would those of the model, which expects the batches of a new data set.
         classes = classes_in(search)
         others = {path for path, name in own.get("replaced", {}).items() if classes.get(path) != name}
         lost |= others | {path for path in entries if others & enclosing_paths(path)}
+        owners = {"model" for path in others & search.holders.keys() if search.holders[path].data}
         for path, slot in search.slots.items():
             if path in others or (slot.kind == "alias" and slot.value in others):
-                incomplete |= owners_of(slot, search)
+                owners |= owners_of(slot, search)
+        incomplete |= {entry["owner"] for entry in entries.values() if owners & enclosing_paths(entry["owner"])}
         lost |= {path for path, entry in entries.items() if entry["kind"] == "value" and entry["owner"] in incomplete}
         edited = []
         for path, entry in entries.items():

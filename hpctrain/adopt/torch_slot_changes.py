@@ -168,7 +168,8 @@ class SlotChanges:
             mark = Budget().fingerprint(state) or mark
         if slot.holder.data and mark.num_bytes > _MOST_BYTES_OF_DATA:
             return True
-        return mark.num_arrays > MOST_ARRAYS and type(slot.value) is not list
+        may_be_cut = type(slot.value) is list and not issubclass(type(slot.holder.thing), Dataset)  # as a history may
+        return mark.num_arrays > MOST_ARRAYS and not may_be_cut
 
 
 def classes_in(search: SlotSearch) -> dict[str, str]:

@@ -24,12 +24,13 @@ from typing import Any, Concatenate, NamedTuple, ParamSpec
 from hpctrain.base.formatting import listed
 from hpctrain.base.notes import named_note, warning
 from hpctrain.base.own_modules import file_of, is_of_script
-from hpctrain.base.user_objects import is_array, is_generator, package_of_class
+from hpctrain.base.user_objects import attributes_of, is_array, is_generator, package_of_class
 from hpctrain.run.comparing.fingerprints import Fingerprints, LeftOut, digest_of_batch, has_state_dict
 from hpctrain.run.comparing.influence import Influence
 from hpctrain.run.comparing.next_steps import NextSteps
+from hpctrain.run.comparing.origins import Origins
 from hpctrain.run.comparing.signal_flags import names_in_signal_handlers
-from hpctrain.run.comparing.source_files import SourceFiles
+from hpctrain.run.comparing.source_files import SourceFiles, without_large_packages
 from hpctrain.run.comparing.source_names import SourceNames, key_name
 from hpctrain.run.comparing.switches import Switches
 from hpctrain.run.reporters.reporter import StepRecord
@@ -110,6 +111,9 @@ class ResumeCheck(Service):
         self._began = time.monotonic()
         self._names = cache(SourceNames)
         self._influence = cache(Influence)
+        self._origins = cache(Origins)
+        self._judged: set[str] = set()  # the paths that `_unsaved_among` has got
+        self._unsaved: set[str] = set()  # names, for the next save
         self._trainings: dict[str, dict[str, Any]] = {}  # what `record` has got last, by their numbers
         self._of_checkpoint: dict[str, dict[str, Any]] = {}
         self._resumes: list[dict[str, Any]] = []  # that were not exact
@@ -186,10 +190,48 @@ class ResumeCheck(Service):
         kept = {path: changed[path] for path in sorted(changed, key=len)[:_MOST_FINGERPRINTS]}
         facts.update(name=name, step=self.run.num_steps, setting=self._setting(), variables=kept)
         self._trainings[self._number] = {**facts, "switches": self._switches.switched()}
+        new = {path for path, (digest, first) in kept.items() if digest != first} - self._judged
+        if new and not (self.run.is_adopted or self._resumes):  # else `OutsideState` or the resume names them
+            self._judged |= new
+            self._unsaved |= self._unsaved_among(new, present, variables)
         self.run.saver.add_cost(time.monotonic() - began)
+
+    def _unsaved_among(self, paths: set[str], present: Fingerprints, variables: LoopVariables) -> set[str]:
+        """Return the names of what builds on its own past and can reach the weights, and that nothing brings back."""
+        own_files = _own_files(present, variables)
+        origins = self._origins(own_files)
+        tracked = self.run.tracked.objects
+        # Of a model or an optimizer, only arrays are saved. Any other object may save all that it leads to.
+        holders = {
+            name: one for name, one in tracked.items() if not {"_modules", "param_groups"} & {*attributes_of(one)}
+        }
+        held = {id(one) for one in Fingerprints(holders).values.values() if not isinstance(one, int | float)}
+        restored = [_spelled(name) for name, one in variables.values.items() if id(one) in map(id, holders.values())]
+        names = {}  # several paths may lead to one attribute
+        for path in sorted(paths, key=lambda path: (len(path), path), reverse=True):
+            root, parts = path.partition(" ")[0], path.rpartition(":")[2].split(" ")
+            along = [present.values.get(prefix) for prefix in _prefixes(path)]
+            is_whole = self._is_untracked(along[0]) and path in self._baseline
+            if not (is_whole or is_generator(along[-1]) or parts[-1] in origins.accumulated):
+                continue
+            is_in_model = id(along[0]) in map(id, tracked.values())  # its own origin says nothing about its attributes
+            if held.intersection(map(id, along)) or origins.may_be_made_again(parts[is_in_model:], restored):
+                continue
+            sources = self._sources_of(path, variables.modules, present)
+            if any((source.timers | source.caches).intersection(parts) for source in sources):
+                continue
+            if is_generator(along[-1]) or not self._is_without_effect(path, present, own_files, sources):
+                owner = present.values.get(path.rpartition(" ")[0])
+                names[id(owner), parts[-1]] = _spelled(root if is_whole else path)
+        return {*names.values()}
 
     def state(self) -> dict[str, Any]:
         """See `Service`. Checkpoints have that of rank 0."""
+        if self._unsaved:
+            names, self._unsaved = listed(_shortened(sorted(self._unsaved))), set()
+            self._warn(
+                "state-not-saved", f"a resume cannot restore {names}, which training has changed. {self._advice}"
+            )
         trainings = {**self._trainings} if self.is_on else {}
         if trainings.get(self._number, {}).get("step") != self.run.num_steps:  # the script has left its loop
             trainings.pop(self._number, None)
@@ -266,9 +308,7 @@ class ResumeCheck(Service):
         present = _fingerprints(variables)
         paths = [path for path, (digest, _) in self.saved["variables"].items() if present.digests.get(path) != digest]
         paths = [path for path in paths if path.partition(" ")[0] in present.values and _is_read(path, variables)]
-        modules = {str(base.__module__) for kind in {*map(type, present.values.values())} for base in kind.__mro__}
-        modules |= {str(value.__module__) for value in present.values.values() if type(value) is FunctionType}
-        own_files = frozenset(map(file_of, filter(is_of_script, {*modules, *variables.modules})))
+        own_files = _own_files(present, variables)
         wanted = {prefix for path in paths for prefix in _prefixes(path)}
         present.values = {path: value for path, value in present.values.items() if path in wanted}
         self._arrived = _AtArrival(present, paths, variables.modules, is_same_place, own_files)
@@ -314,8 +354,11 @@ class ResumeCheck(Service):
         self._resumes = [*self._resumes, {"step": first_step, "differences": names}][-_MOST_RESUMES:]
         advice = ". ".join(filter(None, dict.fromkeys(differences.values())))
         text = f"the resume from step {first_step:,} is not exact: it differs in {listed(names)}. {advice}"
+        self._warn("resume-not-exact", text)
+
+    def _warn(self, note_id: str, text: str) -> None:
         say = self.run.warn if self.run.world.rank else self.run.note
-        say(warning("resume-not-exact", text))
+        say(warning(note_id, text))
 
     def _lost(self, *, is_strict: bool, has_stepped: bool) -> Iterator[tuple[str, str | None]]:
         """Yield the names of the variables that have not got their values back, with advice if they can matter."""
@@ -385,7 +428,8 @@ class ResumeCheck(Service):
         classes = []
         if isinstance(along[-1], int | float) and not isinstance(owner, type | None):  # objects may share all else
             classes = [kind.__name__ for kind in type(owner).__mro__]
-        return self._influence(own_files).is_only_reported(name, classes)
+        function = path.rpartition(":")[0] if _spelled(path) == name else ""
+        return self._influence(own_files).is_only_reported(name, classes, function)
 
     def _sources_of(self, path: str, of_script: Collection[str], *looks: Fingerprints | None) -> list[SourceNames]:
         """Those of the script, and of the classes along a path."""
@@ -398,12 +442,21 @@ class ResumeCheck(Service):
     def _name_of(self, path: str, arrived: Fingerprints) -> str:
         """An object that could be tracked stands for all its parts."""
         root = path.partition(" ")[0]
-        thing = arrived.values[root]
-        is_trackable = has_state_dict(type(thing)) or is_generator(thing)
-        if is_trackable and self._can_track and id(thing) not in map(id, self.run.tracked.objects.values()):
+        if self._is_untracked(arrived.values[root]):
             path = root
             self.run.untracked.add(root.rpartition(":")[2])
         return _spelled(path)
+
+    def _is_untracked(self, thing: Any) -> bool:
+        is_trackable = has_state_dict(type(thing)) or is_generator(thing)
+        return is_trackable and self._can_track and id(thing) not in map(id, self.run.tracked.objects.values())
+
+
+def _own_files(present: Fingerprints, variables: LoopVariables) -> frozenset[str]:
+    modules = {str(base.__module__) for kind in {*map(type, present.values.values())} for base in kind.__mro__}
+    modules |= {str(value.__module__) for value in present.values.values() if type(value) is FunctionType}
+    modules = without_large_packages({*filter(is_of_script, modules)})
+    return frozenset(map(file_of, filter(is_of_script, {*modules, *variables.modules})))
 
 
 def _shortened(names: list[str]) -> list[str]:

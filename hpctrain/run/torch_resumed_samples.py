@@ -6,15 +6,15 @@ order counts. If an edit has added or removed one, a warning needs a saved one t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
 from torch.utils.data import IterableDataset, Subset, SubsetRandomSampler
 
 from hpctrain.arrays.global_generators import generators_kept
-from hpctrain.base.notes import warning
+from hpctrain.base.notes import named_note, warning
 from hpctrain.run.loading.torch_sample_digest import NUM_READS, SampleDigest, indices_checksum, read_fields
 from hpctrain.run.loading.torch_user_state import state_kept
 from hpctrain.run.run_state import RunState
@@ -36,6 +36,8 @@ class ResumedSamples(Service):
         state = run.checkpoint.state if run.checkpoint else {}
         stored = state.get("sample_digests", {})
         self._trainings: dict[str, list[Any]] = {**stored["trainings"]} if stored.get("format") == FORMAT else {}
+        if stored and stored.get("format") != FORMAT:
+            self._note_not_compared("a newer version of hpctrain has written the checkpoint")
         # An unchanged script may give each rank a data set with only its part.
         self._may_differ_in_length = run.is_adopted and state.get("world_size") != run.world.size
         self._training = ""
@@ -62,7 +64,7 @@ class ResumedSamples(Service):
             self._training = str(training)
             self._saved = [SampleDigest(*digest) for digest in self._trainings.pop(self._training, ())]
         present = self._trainings.setdefault(self._training, [])
-        with suppress(Exception):  # such as for a data set without a length
+        with self._noting_failure(dataset):  # such as for a data set without a length
             if isinstance(options.get("sampler"), SubsetRandomSampler):
                 dataset = Subset(dataset, sorted(map(int, options["sampler"].indices)))
             take = partial(self._digest, dataset, {name: options.get(name) for name in _OF_WORKERS}, reads)
@@ -77,13 +79,23 @@ class ResumedSamples(Service):
             return digest
         alike = [saved for saved in self._saved if not digest.difference(saved)]
         undoing = nullcontext("") if options["num_workers"] else state_kept([dataset])
-        with suppress(Exception), generators_kept(), undoing as obstacle:  # the loader reports unreadable samples
+        with self._noting_failure(dataset), generators_kept(), undoing as obstacle:
             for num_reads in NUM_READS:
                 if not obstacle:
                     digest = digest._replace(samples=read_fields(dataset, options, num_reads))
                 if not (alike and all(map(digest.difference, alike))):
                     break
         return digest
+
+    @contextmanager
+    def _noting_failure(self, dataset: Any) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # training may never ask for the same
+            self._note_not_compared(f"reading {type(dataset).__name__} has failed: {error}")
+
+    def _note_not_compared(self, cause: str) -> None:
+        self._run.note(named_note("samples-not-compared", f"a resume cannot notice other samples, since {cause}"))
 
     def _conclude(self) -> None:
         present = self._trainings.get(self._training, [])

@@ -15,6 +15,7 @@ import numpy as np
 from hpctrain.base.own_modules import file_of, is_of_script
 from hpctrain.base.user_objects import is_array, is_generator
 from hpctrain.run.comparing.fingerprints import Fingerprints, weights_in
+from hpctrain.run.comparing.origins import Origins
 from hpctrain.run.comparing.source_names import SourceNames
 from hpctrain.run.resume_check import LoopVariables, ResumeCheck, harmless
 from hpctrain.run.run_state import RunState
@@ -49,6 +50,7 @@ class TaskCheck(ResumeCheck):
         kinds = {kind for thing in roots.values() for kind in type(thing).__mro__}
         other_tasks = _names_of_subclasses(Task) - {kind.__name__ for kind in kinds}  # they may use the same names
         self._names = cache(partial(SourceNames, unused_classes=other_tasks))
+        self._origins = cache(partial(Origins, unused_classes=other_tasks))
         self._own_modules = sorted(filter(is_of_script, {kind.__module__ for kind in kinds}))
         self.begin(partial(self._variables_of, roots, engine.optimizer))
         self.saved = self.saved or self._saved_by_0_4(roots)

@@ -1,8 +1,8 @@
 """`Influence`: whether the value of a variable can reach anything but the terminal and the logs, by the source.
 
-Names are spelled as in `source_names.py`, and equal names count as one. Each has its effects: the names that are set
-from it or under its condition, `f()` for a call, and `x[]` for a change in place. A call or a change that the source
-does not account for may do anything.
+Names are spelled as in `source_names.py`. Each has its effects: the names that are set from it or under its condition,
+`f()` for a call, and `x[]` for a change in place. A call or a change that the source does not account for may do
+anything. `f:x` is a variable that only `f` sees, `:x` any other, and `x` all of that name, which may share an object.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ _PURE = {
     *("abs", "mean", "fmean", "median", "std", "var", "norm", "sqrt", "exp", "getattr", *CLOCKS, *KEEPING_UNITS),
 }
 _IN_PLACE = {"append", "extend", "add", "update", "setdefault", "pop", "popleft", "clear", "reset"}
+_OTHER_SCOPES = ast.FunctionDef, ast.Lambda, ast.arguments, ast.ListComp, ast.GeneratorExp, ast.DictComp, ast.SetComp
 
 
 class Influence:
@@ -35,14 +36,17 @@ class Influence:
         self._known = {f"{name}()" for name in _IN_PLACE | _REPORTING | _PURE}
         self._class = ""  # whose body is being visited
         self._classes: set[str] = set()
+        self._locals: dict[str, set[str]] = {"": set()}  # by function
         for filename in filenames:
             if module := scope_and_loops_at(filename, 0)[0]:
                 self._visit(module, set(), "")
 
-    def is_only_reported(self, name: str, classes: Collection[str] = ()) -> bool:
+    def is_only_reported(self, name: str, classes: Collection[str] = (), function: str = "") -> bool:
         """Return whether nothing but reports depends on it. `classes`: those of the owner of an attribute."""
         unrelated = {other + name for other in self._classes if classes and other not in classes}
         reached = {name}
+        if name.isidentifier():
+            reached = {f"{function}:{name}" if f"{function}:{name}" in self._effects[name] else f":{name}"}
         while further := {effect for cause in reached for effect in self._effects[cause]} - reached - unrelated:
             reached |= further
         return not any(effect.endswith(("()", "[]")) for effect in reached - self._known - {f"{name}[]"})
@@ -62,6 +66,7 @@ class Influence:
                 self._class = outer
                 return
             case ast.FunctionDef(name=function):
+                self._locals[function] = _locals_of(node)
                 effects = {f"{function}()"}
                 self._known |= effects
                 self._effects[f"{function}()"] |= _all_effects(node, function)
@@ -84,13 +89,32 @@ class Influence:
                 return
             case ast.Attribute(value=ast.Name(id="self"), ctx=ast.Load()):
                 self._effects[spelled(node)].add(self._class + spelled(node))
-                self._effects[self._class + spelled(node)] |= effects
+                self._effects[self._class + spelled(node)] |= self._scoped(effects, function)
             case ast.Name(ctx=ast.Load()) | ast.Attribute(ctx=ast.Load()):
-                self._effects[spelled(node)] |= effects
+                (scoped,) = self._scoped({spelled(node)}, function)
+                self._effects[spelled(node)].add(scoped)
+                self._effects[scoped] |= self._scoped(effects, function)
             case _:
                 effects = effects | _own_effects(node, function)
         for child in ast.iter_child_nodes(node):
             self._visit(child, effects, function)
+
+    def _scoped(self, names: set[str], function: str) -> set[str]:
+        plain = {name for name in names if name.isidentifier() and f"{name}[]" not in names}
+        return (names - plain) | {f"{function if name in self._locals[function] else ''}:{name}" for name in plain}
+
+
+def _locals_of(function: ast.FunctionDef) -> set[str]:
+    own, shared = set[str](), set[str]()
+    for node in ast.walk(function):
+        match node:
+            case ast.arg(arg=name) | ast.Name(id=name, ctx=ast.Store()):
+                own.add(name)
+            case ast.Global(names=names) | ast.Nonlocal(names=names):
+                shared.update(names)
+            case _ if node is not function and isinstance(node, _OTHER_SCOPES):
+                shared.update(map(spelled, ast.walk(node)))
+    return own - shared
 
 
 def _all_effects(node: ast.AST, function: str) -> set[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import sys
 import warnings
+from collections import Counter
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -50,6 +51,15 @@ class SourceFiles:
                 depth = len(name.split(".")) + (parts[-1] == "__init__.py")
                 files.add("/".join(parts[-depth:]))
         return sorted(files)
+
+
+def without_large_packages(modules: set[str]) -> set[str]:
+    """Those count as installed: the analysis of a framework that lies beside the script would take minutes."""
+    sizes: Counter[str] = Counter()
+    for name in modules:
+        with suppress(OSError):
+            sizes[name.partition(".")[0]] += Path(file_of(name)).stat().st_size
+    return {name for name in modules if sizes[name.partition(".")[0]] <= _MOST_PARSED_BYTES}
 
 
 @cache

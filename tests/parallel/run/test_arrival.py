@@ -262,6 +262,7 @@ def test_a_run_that_gets_the_weights_of_another_fold_warns(folder):
             for _ in run.steps(1):
                 run.step()
         assert ("runs-alike" in notes_of(run, "warning")) == (fold == 1)
+        assert fold or '"loops": "42843193785e312c"' in run.run_dir.identity.read_text()  # as stored runs have it
 
 
 def test_ranks_with_different_arguments_agree_on_what_they_load_again(group, folder, monkeypatch):

@@ -110,6 +110,19 @@ def test_digests_keep_their_format_and_leave_generators_alone(group, folder):
     assert NOISE.getstate() == before
 
 
+@pytest.mark.parametrize("cause", ["a newer version", "reading dict has failed"])
+def test_samples_that_are_not_compared_get_a_note(group, folder, monkeypatch, cause):
+    if "newer" in cause:
+        with monkeypatch.context() as patch:
+            patch.setattr("hpctrain.run.torch_resumed_samples.FORMAT", 2)
+            as_loop(folder, [POINTS], 1)
+    with hpctrain.Run("test", *QUIET, dir=folder) as run:
+        run.loader(POINTS, 4)
+        ResumedSamples.of(run).add(POINTS if "newer" in cause else {"oak": 1}, {})
+    texts = [note["text"] for note in run.session.notes.entries() if note["id"] == "samples-not-compared"]
+    assert group.rank or [cause in text for text in texts] == [True]
+
+
 def resizing_loop(folder, max_steps, *, tracks="after"):
     pool, read = [*range(8)], []
     with hpctrain.Run("test", *QUIET, f"training.max_steps={max_steps}", dir=folder) as run:

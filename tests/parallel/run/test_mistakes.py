@@ -46,7 +46,8 @@ MISTAKES = {
     "nan": Row("loss-not-finite"),
     "other samples": Row("resume-other-samples", ways=("task", "loop"), edit=("# as if unseeded", "#")),
     "edited source": Row("resume-edited-code", edit=("*= 0.9", "*= 0.8")),
-    "lost variable": Row("resume-not-exact", ways=("factory", "task", "loop"), edit=("", "")),  # trainers restore it
+    # Trainers restore it.
+    "lost variable": Row("state-not-saved resume-not-exact", ways=("factory", "task", "loop"), edit=("", "")),
 }
 
 

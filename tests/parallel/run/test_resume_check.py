@@ -128,6 +128,17 @@ LOST = {
         "the accumulated gradients",
     ),
 }
+ONLY_AT_RESUME = {
+    "best score",
+    "meter",
+    "history",
+    "plain iterator",
+    "freezing",
+    "mode",
+    "function",
+    "layer",
+    "gradients",
+}
 TRACKED = {"# set-up": "run.track(schedule=schedule, ema=ema)"}
 EXACT = {
     "plain": {},
@@ -138,6 +149,17 @@ EXACT = {
     "average after the step": TRACKED | {"# stepped": AVERAGE, "], result": "], ema.weight.tolist()"},
     "draws after the step": {"# stepped": "torch.rand(())", "(x)": "(x + torch.rand(()))"},
     "own count of steps": {"# set-up": "n = run.num_steps", "# stepped": "n += 1", "(x)": "(x + n)"},
+    "copy of a tracked count": {
+        "# set-up": "n = state['count']",
+        "# updated": "n += 1; state['count'] = n",
+        "(x)": "(x + n)",
+    },
+    "factor of each epoch": {"# epoch begins": "gain = 1.0; gain /= epoch + 1"},
+    "scheduler that catches up": {
+        "# set-up": "optimizer.param_groups[0]['lr'] = 0.05\n    for _ in range(run.num_steps): schedule.step()",
+        **SCHEDULED,
+    },
+    "name of another function": {"# set-up": "index = 0", "# updated": "index += 1; print(index)"},
     "clocks": {
         "# set-up": "t, spent, waits, m = time.time(), 0.0, [], Meter()",
         "# updated": "dt = time.time() - t; t = time.time(); spent += dt; waits.append(dt); m.update(dt)",
@@ -222,7 +244,10 @@ def few(cases, *quick):
 def test_what_is_lost_is_named_once(group, start, capfd, case):
     edits, name = LOST[case]
     expected = start(edits, name="whole").result
-    start(edits, stop=6)
+    warnings = start(edits, "checkpoint.every_steps=3", stop=6).run.session.notes.warnings
+    if group.rank == 0 and case not in ONLY_AT_RESUME:
+        (at_save,) = warnings
+        assert at_save.startswith(f"a resume cannot restore {name}, which")
     resumed = start(edits)
     assert resumed.result != expected
     assert resumed.names == [name]
@@ -239,6 +264,7 @@ def test_stops_and_kills_of_an_exact_loop_raise_no_alarm(start, capfd, case):
     output = "".join(capfd.readouterr())
     assert "exact" not in output.replace("an_exact", "")
     assert "not compared" not in output
+    assert "cannot restore" not in output
 
 
 def test_a_higher_limit_of_steps_finds_the_code_after_the_last_one_done(start):
@@ -313,6 +339,22 @@ def test_format_1_is_compared(group, start, folder):
     name = resumed.run.checkpoint.state["fingerprints"]["trainings"]["0"]["name"]
     stored = NextSteps(RunDir(Path(__file__).parent / "fingerprints_format_1"), name).of_resumed
     assert stored["learning rate"] == pytest.approx(0.05 * 0.9**6)
+
+
+FOLDS = {
+    "for epoch in run.epochs(3):": "for fold in 'ab':\n      for epoch in run.epochs(1):",
+    "# updated": "gain /= 2",
+}
+
+
+def test_stored_files_rounds_and_notes_are_read(group, start, folder):
+    """The checkpoint is that of `FOLDS` on one rank, saved in each step and stopped after step 6."""
+    if group.rank == 0:
+        shutil.copytree(Path(__file__).with_name("optional_keys_checkpoint"), folder / "run" / "checkpoints")
+    with pytest.raises(hpctrain.SettingsError, match="before that with fold=b"):
+        start(FOLDS | {"'ab'": "'b'"})
+    warnings = start(FOLDS | {"gain /= 2": "pass"}).run.session.notes.warnings
+    assert group.rank or {"state-not-saved", "resume-edited-code"} <= {note.id for note in warnings}
 
 
 @pytest.fixture

@@ -101,7 +101,7 @@ def cooling(input_shape, num_outputs):
 
 class Jittered(torch.utils.data.TensorDataset):
     def __init__(self):
-        super().__init__(torch.ones(8, 3))
+        super().__init__(torch.arange(24.0).reshape(8, 3) / 24)
         self.jitter = np.random.default_rng(0)
 
     def __getitem__(self, index):
@@ -171,8 +171,12 @@ def fit(group, folder):
         (Balanced, "model.heat, dataset.jitter and Balanced.factors"),
     ],
 )
-def test_lost_state_is_named_when_a_step_follows(fit, task, names):
-    assert fit(task(), 3) == fit(task(), 3) == ""
+def test_lost_state_is_named_at_the_save_and_when_a_step_follows(fit, task, names):
+    at_save = fit(task(), 3)
+    assert at_save.startswith("a resume cannot restore ")
+    set_by_hooks = {"WarmUp.seen", "Forgetful.warmth"}
+    assert all(name in at_save for name in {*names.replace(" and", ",").split(", ")} - set_by_hooks)
+    assert fit(task(), 3) == at_save
     assert f"is not exact: it differs in {names}. " in fit(task(), 4)
 
 

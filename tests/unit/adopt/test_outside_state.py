@@ -677,10 +677,51 @@ def test_the_state_of_an_object_goes_only_into_its_own_class(is_made_again):
     saved = start.save()
     assert "cannot restore callback.frame (now a Scored):" in start.notes[0]
     assert start.notes[0].level == "warning"
+    assert saved["outside"][1]["replaced"] == {"callback.frame": "Scored"}  # as checkpoints have it
     Replacing.first = Scored if is_made_again else Frame
     resumed = Start(Replacing, saved)
     assert resumed.hooks.frame.number == (7 if is_made_again else 0)
     assert any("given callback.frame another class" in doubt for doubt in resumed.doubts) != is_made_again
+
+
+class Rows(torch.utils.data.Dataset):
+    def __init__(self, value=0.0):
+        self.rows = [torch.tensor(value) for _ in range(8)]
+
+
+def test_no_part_of_the_owner_or_the_model_expects_a_data_set_that_is_not_restored():
+    class ScoredRows(Rows):
+        score = 2.0
+
+    class WarmUp(Hooks):
+        def set_up(self, model):
+            self.data, self.baseline, self.layer = Rows(), SimpleNamespace(share=0), model[0]
+            self.layer.share = 0
+
+        def step(self, model, number):
+            self.data, self.baseline.share, self.layer.share = ScoredRows(), 1, 1
+
+        def factor(self):
+            return self.data.score if self.baseline.share or self.layer.share else 1.0
+
+    resumed = Start(WarmUp, Start(WarmUp).train([0]).save())
+    assert resumed.hooks.factor() == 1.0
+    assert "callback.baseline.share" in resumed.doubts[0]
+
+
+def test_a_data_set_does_not_get_only_the_end_of_its_samples(monkeypatch):
+    class Drawing(Hooks):
+        def set_up(self, model):
+            self.data = Rows()
+
+        def step(self, model, number):
+            self.data = Rows(1.0)
+
+    for module in ("torch_slot_changes", "torch_outside_state"):
+        monkeypatch.setattr(f"hpctrain.adopt.{module}.MOST_ARRAYS", 4)
+    start = Start(Drawing).train([0])
+    assert Start(Drawing, start.save()).hooks.data.rows == Rows().rows
+    assert "cannot restore callback.data.rows" in start.notes[0]
 
 
 def test_an_edited_script_is_told_what_it_lacks():

@@ -1,8 +1,12 @@
 """The source shows whether a variable only serves reports."""
 
+import sys
+from types import ModuleType
+
 import pytest
 
 from hpctrain.run.comparing.influence import Influence
+from hpctrain.run.comparing.source_files import without_large_packages
 from hpctrain.run.comparing.source_names import SourceNames
 
 REPORTED = [
@@ -49,6 +53,36 @@ def test_an_attribute_is_not_that_of_another_class(tmp_path, classes, is_only_re
     source = "class Data:\n def __len__(self): return self.n\nclass Meter:\n def show(self): print(self.n)"
     (tmp_path / "script.py").write_text(source)
     assert Influence([str(tmp_path / "script.py")]).is_only_reported(".n", classes) == is_only_reported
+
+
+@pytest.mark.parametrize(
+    ("source", "function", "is_only_reported"),
+    [
+        ("def main(): n = 0; n = n + 1; print(n)\ndef data(n): make(n)", "main", True),
+        ("def main(): n = 0; print(n)\nmake(n)", "main", True),
+        ("n = n + 1; print(n)\ndef data(n): make(n)", "", True),
+        ("def main(n): x = n / 2; print(x)\ndef data(x): make(x)", "main", True),
+        ("def main(n): data(n)\ndef data(n): make(n)", "main", False),
+        ("def count(n): return n\ndef main(): n = count(0); make(n)", "count", False),
+        ("def add(n, x): x.append(n)\ndef main(): x = []; add(0, x); make(x)", "add", False),
+        ("def main(): global n; n = 1; make(n)", "", False),
+        ("def main(n): make(n); print([n for _ in x])", "", False),
+        ("def main(n):\n def inner(): make(n)", "", False),
+        ("def main(n=n): make(n)", "", False),
+    ],
+)
+def test_a_variable_is_not_that_of_another_function(tmp_path, source, function, is_only_reported):
+    (tmp_path / "script.py").write_text(source)
+    assert Influence([str(tmp_path / "script.py")]).is_only_reported("n", (), function) == is_only_reported
+
+
+def test_a_large_package_is_not_analysed(tmp_path, monkeypatch):
+    names = {"framework.a", "framework.b", "project"}
+    for name in names:
+        (tmp_path / name).write_text("#" * 300_000)
+        monkeypatch.setitem(sys.modules, name, ModuleType(name))
+        sys.modules[name].__file__ = str(tmp_path / name)
+    assert without_large_packages(names) == {"project"}
 
 
 def test_a_data_set_may_fill_its_cache_with_setdefault(tmp_path):
