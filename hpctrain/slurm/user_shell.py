@@ -6,6 +6,7 @@ folder. `user_shell.sbatch.in` has both sides of the exchange.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from pathlib import PurePath
 
@@ -75,4 +76,7 @@ def python_in_path(batch: SlurmResources) -> Iterator[str]:
 def _setup(site: Site) -> Iterator[str]:
     if site.modules:
         yield f"module load {quoted(*site.modules)}"
+    code = "\n".join(site.setup)
+    if re.search(r"\w *\(\)\s*\{|\bfunction ", code) and not re.search(r"\bERR\b", code):
+        yield "set -E # failures in the functions below are logged too"  # a trap of the user would get them as well
     yield from site.setup

@@ -242,6 +242,11 @@ def test_a_job_without_its_modules_fails(account, login, module):
     ("line", "is_named"),
     [
         ("mkdir .", True),
+        ("cat missing | sort", True),
+        ("yes | head -1", False),
+        ("cp missing b && echo ok", True),
+        ("f() { cp missing b; true; }; f", True),
+        ("f() { cp missing b || true; module load cuda; }; f", False),
         ("n=0; ((n++)); let m=0; [[ -e missing ]]", False),
         ("env | grep ^NO_SUCH_NAME", True),
         ("module load cuda; false", True),
@@ -289,7 +294,7 @@ def test_the_message_names_the_way_back_to_a_setup_that_goes_on(account, monkeyp
     account.submit(*(["run.compat=0.2"] if way == "setting" else []), **profile)
     account.start(2, HPCTRAIN_COMPAT="0.3" if way == "job" else "").wait(60)
     assert account.seen
-    assert account.text("log").count("goes on after a failure") == 3
+    assert account.text("log").count("goes on after a failure") == 4
 
 
 def test_conda_activates_where_it_is_only_a_program(account):

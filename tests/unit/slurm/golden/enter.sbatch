@@ -157,8 +157,9 @@ mapfile -t user_script <<'END_OF_SETUP'
 set +aeu; trap : USR1; builtin cd -- "$HPCTRAIN_FOLDER" || exit; unset HPCTRAIN_FOLDER # whatever login files did
 if [ "${HPCTRAIN_CONDA:-$CONDA_PREFIX}" != "$CONDA_PREFIX" ]; then conda activate "$HPCTRAIN_CONDA" 2>/dev/null; fi
 hpctrain_python_at_login=$(command -v python); unset HPCTRAIN_CONDA
-hpctrain_report() { # EVENT STATUS "$_", which thus keeps its value
+hpctrain_report() { # EVENT STATUSES "$_", which thus keeps its value
     [ "$BASHPID" = $$ ] || return 0
+    [[ $1 != failed || ${FUNCNAME[*]: 1} =~ ^(source.?)*(main)?$ ]] || set -- failed_in_function "$2" "$3"
     printf '%s\0' "$1" "$2" "$PWD" "${BASH_SOURCE[1]#"${BASH_SOURCE[0]}"}" "${BASH_LINENO[0]}" "$BASH_COMMAND" "$3" \
         "${HPCTRAIN_COMPAT:-}" >&240
     if [[ $BASH_COMMAND = 'conda activate'* ]] && ! declare -F conda >/dev/null; then # a module may only set PATH
@@ -169,7 +170,7 @@ hpctrain_report() { # EVENT STATUS "$_", which thus keeps its value
     return 1
 }
 trap '{ hpctrain_report failed $? "$_"; } 2>/dev/null || exit 1' ERR
-trap '{ hpctrain_report command $? "$_"; } 2>/dev/null || exit 1' DEBUG
+trap '{ hpctrain_report command "$? ${PIPESTATUS[*]}" "$_"; } 2>/dev/null || exit 1' DEBUG
 
 set -u # a variable that is not set would drop a word
 hpctrain_enter=(singularity run "$SIF")
@@ -208,6 +209,7 @@ run_setup() {
         case $event in
         command) follow_command || break ;;
         failed) may_go_on || break ;;
+        failed_in_function) [ -n "$file" ] || name_failure "$status" "${user_script[number - 1]}" ;;
         ended) break ;;
         esac
         echo >&241
@@ -228,11 +230,16 @@ read_fields() {
     for name; do IFS= read -rd '' -u 240 "${name?}" || return; done
 }
 follow_command() {
+    local of_pipe=${status#* }
+    status=${status%% *}
     [[ -z $file && $number -ge ${first:=$number} ]] || return 0 # else it is part of a trap
     # The ERR trap does not see the first part of `source conda.sh && conda activate`.
     if [[ $status != 0 && $number != "$current" && $line = *'&&'* && ! $line =~ \|\||\$\?|(if|while|until)\  ]]; then
         remedy="this has failed: $(without_secrets "$last_command")"
         loads_environment "$last_command" || misses_path "$last_command" && is_strict && return 1
+        [[ $last_command = @(''|[[\(]*|@(test|grep|command|which|type|source|.)' '*) ]] || name_failure "$status" "$line"
+    elif [[ $status = 0 && $line = *'|'* && $number != "$current" && ${of_pipe//141} =~ [1-9][0-9]* ]]; then
+        name_failure "${BASH_REMATCH[0]}" "$line" # before a |; 141 only means that the reader had enough
     fi
     current=$number line=${user_script[number - 1]} command_before=$last_command last_command=$command remedy=''
 }
@@ -251,7 +258,10 @@ may_go_on() {
     elif [ -n "$file" ]; then
         return 0
     fi
-    echo "train.sbatch: the set-up goes on after a failure, with exit code $status, in: $(without_secrets "$line")" >&2
+    name_failure "$status" "$line"
+}
+name_failure() {
+    echo "train.sbatch: the set-up goes on after a failure, with exit code $1, in: $(without_secrets "$2")" >&2
 }
 is_strict() {
     [[ $compat != 0.[0-3]?(.?) ]] && way_back='. To go on as version 0.3.0 did, submit with HPCTRAIN_COMPAT=0.3'
