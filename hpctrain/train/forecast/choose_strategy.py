@@ -288,7 +288,7 @@ class TimedBlocks:
 
     def num_steps(self, batch_size: int) -> int:
         """See `Costs`."""
-        return num_steps(self._workload, batch_size)
+        return num_steps(self._job, self._workload, batch_size)
 
     def refusal(self, job: Job) -> str:
         """See `Costs`."""

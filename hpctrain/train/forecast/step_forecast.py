@@ -106,7 +106,7 @@ def forecast_run(
     mesh, costs = Plan.fit(job.parallel, workload.group.size), timings.costs
     replicas = mesh.axes["data"] * mesh.axes["experts"]
     schedule = step_schedule(job.training, job.parallel, replicas, mesh.axes["pipeline"])
-    steps = num_steps(workload, job.training.batch_per_rank * replicas or job.training.batch_size)
+    steps = num_steps(job, workload, job.training.batch_per_rank * replicas or job.training.batch_size)
     chunks = chunks or [range(len(costs))]
     step = forecast(job, mesh, timings.nodes, schedule, chunks, costs, timings.overhead, steps)
     return replace(step, shared_bytes=shared_bytes(job, blocks)) if mesh.axes["experts"] > 1 else step
@@ -167,10 +167,10 @@ class JobForecast:
     frozen_bytes: float = 0.0
 
 
-def num_steps(workload: Workload, batch_size: int) -> int:
+def num_steps(job: Job, workload: Workload, batch_size: int) -> int:
     """The number of steps of the whole job."""
     training = workload.training
-    return training.max_steps or training.epochs * num_batches(len(workload.train), batch_size)
+    return training.max_steps or training.epochs * num_batches(len(workload.train), batch_size, job.data.drop_last)
 
 
 def forecast_job(job: Job, workload: Workload, num_ranks: int, nodes: NodeModel) -> JobForecast:
@@ -217,7 +217,7 @@ def _from_shapes(
         cut = job.parallel.cut
         starts = fastest_cut(costs, schedule, lambda num_bytes: 0.0, free) if cut == "auto" else cut
     chunks = chunk_ranges(len(costs), starts, num_chunks)
-    step = forecast(job, mesh, nodes, schedule, chunks, costs, 0.0, num_steps(workload, batch_size))
+    step = forecast(job, mesh, nodes, schedule, chunks, costs, 0.0, num_steps(job, workload, batch_size))
     if blocks and mesh.axes["experts"] > 1:
         step = replace(step, shared_bytes=shared_bytes(job, blocks))
     frozen = model.frozen * np.dtype(job.training.dtype).itemsize / (mesh.axes["pipeline"] * mesh.axes["tensor"])
@@ -231,7 +231,7 @@ def _timed(
 ) -> JobForecast:
     num_ranks, stages, batch_size = mesh.size, mesh.axes["pipeline"], job.training.batch_size
     free = nodes.free_bytes()
-    steps = num_steps(workload, batch_size)
+    steps = num_steps(job, workload, batch_size)
     num_samples = largest_micro_batch(job.training, mesh.axes["data"] * mesh.axes["experts"], schedule)
     if mesh.axes["data"] == num_ranks:
         costs = [measure_model(workload, blocks, num_samples)]

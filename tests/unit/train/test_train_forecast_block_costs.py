@@ -20,10 +20,12 @@ from hpctrain.assembly.parallelize import split_model
 from hpctrain.comm.solo import Solo
 from hpctrain.data.open import OpenedData, open_data
 from hpctrain.job.load import load_job
+from hpctrain.job.settings import Job
 from hpctrain.layout.layer_exchanges import AllToAll, Borders, Sum
 from hpctrain.train.build_model import BuiltInWorkload, create_model, first_samples
 from hpctrain.train.forecast import step_overhead
 from hpctrain.train.forecast.block_costs import measure_blocks, median_seconds
+from hpctrain.train.forecast.step_forecast import num_steps
 from hpctrain.train.forecast.step_overhead import measure_overhead
 from hpctrain.train.tasks.torch_factory_job import factory_workload
 from hpctrain.train.tasks.torch_factory_task import FactoryTask
@@ -189,3 +191,9 @@ def test_times_are_taken_when_the_device_is_ready(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr("hpctrain.train.forecast.block_costs.library_of", lambda like: library)
     median_seconds(lambda: events.append("works"), 2, "the array")
     assert events == ["works", "the array is ready"] * 3
+
+
+@pytest.mark.parametrize(("drop_last", "expected"), [(False, 6), (True, 3)])
+def test_a_forecast_counts_no_dropped_batch(digits, drop_last, expected) -> None:
+    job = Job.model_validate({"data": {"drop_last": drop_last}, "training": {"epochs": 3}})
+    assert num_steps(job, BuiltInWorkload(job, digits, Group(Solo())), len(digits.train) - 1) == expected
