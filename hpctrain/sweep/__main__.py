@@ -6,6 +6,7 @@ import argparse
 import os.path
 import shutil
 import sys
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from importlib.util import find_spec
@@ -27,6 +28,7 @@ from hpctrain.run_dir.trust import check_writers
 from hpctrain.slurm.interpreter_flags import add_interpreter_flags, interpreter_and_launcher
 from hpctrain.slurm.ranks_python import starts_container
 from hpctrain.sweep.changes import is_backup_of_other_job
+from hpctrain.sweep.edited_inputs import edited_inputs
 from hpctrain.sweep.grid import Grid, add_sweep_flags
 from hpctrain.sweep.record import SWEEP, SweepRecord, SweepRun
 from hpctrain.sweep.scheduler import Scheduler
@@ -157,6 +159,10 @@ def _run(grid: Grid, record: SweepRecord, supervisors: dict[RunSlot, list[str]])
     scheduler.run(missing, slots)
     with suppress(OSError):  # the terminal may be closed
         say(f"\n{scheduler.comparison.text()}\n\nthe figures are in {record.folder / 'results.csv'}")
+        completed = [result for result in scheduler.comparison.runs if result.status == "completed"]
+        file = grid.script.file if grid.script else grid.job_file
+        for name, number in Counter(edited_inputs(completed, file.parent if file else Path())).items():
+            say(f"WARNING: {name} has changed since {counted(number, 'run')} began: for new results, use another --out")
     statuses = [run.status for run in runs]
     if "waiting" in statuses or "unfinished" in statuses:
         raise Preempted(

@@ -122,6 +122,8 @@ class Comparison:
         if causes or len(descriptions) > 1:
             evidence = "; ".join(causes or sorted(descriptions))
             yield f"The validation data may differ between these runs ({evidence}): compare their figures with care."
+        elif self._have_other_samples():
+            yield "The validation data may differ between these runs (their checksums do): use evaluate --data."
         if losses := [name for name in differing if name in _OTHER_LOSS]:
             yield f"The runs differ in {formatting.listed(losses)}, so their losses measure different things."
         if "training.positive_class" in differing:
@@ -135,6 +137,12 @@ class Comparison:
         for run in self.runs:
             if run.error:
                 yield f"{self.name(run)} ({run.status}): {one_line(run.error)}"
+
+    def _have_other_samples(self) -> bool:
+        """Only runs that read their data alike are compared: other features give other digests."""
+        names = [name for name in self.settings if name.startswith("data.")]
+        digests = {(tuple(map(run.value, names)), run.validation) for run in self.runs if run.validation}
+        return len(digests) > len(dict(digests))
 
     def _selects_data(self, name: str) -> bool:
         if name.startswith("data."):

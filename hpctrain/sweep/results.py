@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from math import nan
 from pathlib import Path
 from typing import Any
 
 from hpctrain.base.notes import warning_ids
-from hpctrain.errors import InputError
+from hpctrain.base.whole_file import read_json_object
+from hpctrain.checkpoint import manifest
+from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.record import JobRecord, read_record
 from hpctrain.run_dir.identity import RunIdentity
 from hpctrain.run_dir.run_dir import RunDir
@@ -34,6 +37,7 @@ class RunResult:
         data: how the run has described its data.
         steps: those of its "last" and its "best" checkpoint, if its summary has them.
         warnings: their ids.
+        validation, modules: the digests of these samples and files in its last checkpoint, unless that is encrypted.
     """
 
     run_dir: RunDir
@@ -47,6 +51,8 @@ class RunResult:
     steps: dict[str, int] = field(default_factory=dict)
     access: Access = field(default_factory=Access)
     warnings: list[str] = field(default_factory=list)
+    validation: str = ""
+    modules: dict[str, list[int]] = field(default_factory=dict)
 
     def value(self, name: str) -> Any:
         """The value of a setting; empty if the run has none."""
@@ -60,6 +66,8 @@ def read_result(run_dir: RunDir, planned: SweepRun | None = None, *, is_trained_
     result = RunResult(run_dir, error=status.error, data=str(summary.get("data", "")), access=record.access)
     if status.name in ("completed", "failed"):
         result.status = status.name
+    if status.name == "completed":
+        _add_digests(result)
     result.warnings = sorted(warning_ids(summary))
     result.settings = _settings(run_dir, record, planned.script if planned else ())
     if summary.get("batch_size") and (record.script or result.value("training.batch_per_rank")):
@@ -100,6 +108,16 @@ def results_of(record: SweepRecord, run: SweepRun) -> list[RunResult]:
     elif run.status == "unfinished" and last.status == "failed":
         last.status, last.error = "unfinished", ""
     return results
+
+
+def _add_digests(result: RunResult) -> None:
+    with suppress(HpctrainError, OSError, LookupError):
+        name = manifest.newest_first(result.run_dir.storage)[0]
+        state = read_json_object(result.run_dir.checkpoints / name / manifest.STATE) or {}
+        result.modules = state.get("fingerprints", {}).get("files", {})
+        # The data sets of a script have no names; its first is taken for the training set.
+        digest: object = state.get("test_data") or next(iter(state["sample_digests"]["trainings"].values()), [])[1:]
+        result.validation = str(digest or "")
 
 
 def _read_together(run_dir: RunDir) -> tuple[JobRecord, RunStatus]:
