@@ -8,11 +8,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.collectives.group import Group
+from hpctrain.data.loader import Loader
 from hpctrain.data.open import OpenedData
+from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Job
 from hpctrain.layout.mesh import Mesh
 from hpctrain.parallel.distribute import close
 from hpctrain.parallel.plan import schedule_of
+from hpctrain.run.torch_model_notes import needs_two_rows
 from hpctrain.torch_support.torch_uncompiled import leave_compiler_unloaded
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_task import TaskOnRank
@@ -24,6 +27,8 @@ from hpctrain.train.tasks.torch_task_model import optimizer_of
 if TYPE_CHECKING:
     from hpctrain.costs.mesh_step import MeshStep
 
+_CHECKED_EPOCHS = 4
+
 
 def factory_workload(job: Job, data: OpenedData, group: Group) -> AbstractContextManager[Workload]:
     """Context in which forecasts may time the model."""
@@ -32,6 +37,18 @@ def factory_workload(job: Job, data: OpenedData, group: Group) -> AbstractContex
     leave_compiler_unloaded()
     task = FactoryTask(job.model, job.training, job.loss, data)
     return task_workload(task, job, task, group)
+
+
+def _check_last_batches(job: Job, loader: Loader) -> None:
+    """Raise SettingsError if this rank gets a single sample. With a shard of a table, that depends on the epoch."""
+    training, per_epoch = job.training, loader.batches_per_epoch
+    num_epochs = training.max_steps // per_epoch if training.max_steps else training.epochs
+    for epoch in range(min(num_epochs, 1 if training.early_stopping else _CHECKED_EPOCHS)):
+        if [*map(len, loader.epoch(epoch, per_epoch - 1, per_epoch))] == [1]:
+            raise SettingsError(
+                "the last batch of an epoch gives a rank a single sample, on which the model's BatchNorm cannot train: "
+                "set data.drop_last=true, or use another batch size"
+            )
 
 
 class FactoryJob(BuiltInTask):
@@ -61,7 +78,11 @@ class FactoryJob(BuiltInTask):
         engine = FactoryEngine(task, model, seed=job.run.seed)
         if not (model.synchronizer.division.has_stage or run.privacy):  # micro-batches are added as in built-in models
             ranks.each(lambda: engine.prepare_backward(model.synchronizer.plan.num_passes, in_halves=False))
-        return replace(self._with_loaders(job, data, model.synchronizer, engine, state), expected=model.expected)
+        part = self._with_loaders(job, data, model.synchronizer, engine, state)
+        has_rows = len(data.train.sample_shape) == 1 and not data.train.chunks and mesh.size == mesh.axes["data"]
+        if has_rows and not (is_trial or run.checkpoint or run.privacy) and needs_two_rows(model.module):
+            ranks.each(lambda: _check_last_batches(job, part.train_loader))
+        return replace(part, expected=model.expected)
 
     def _with_saved_cut(self, job: Job, num_stages: int) -> tuple[Job, Mapping[str, Any]]:
         """Version 0.1 chose the cut by timing. Its runs keep it, because the state of single ranks depends on it."""
