@@ -2,7 +2,8 @@
 
 Models and replicas are checked after steps 1, 2, 4, ... of each start. Other steps send nothing, and wait for no GPU.
 Replicas have the same batch if their gradients are equal before the average. Equal losses would not show that, because
-a script may average them itself. The weights of a distributed model need no check here: see `OptionAgreement`.
+a script may average them itself. Dropout makes gradients differ, so equal inputs count too, unless they are constant
+as a grid is. The weights of a distributed model need no check here: see `OptionAgreement`.
 """
 
 from __future__ import annotations
@@ -45,7 +46,10 @@ class StepChecks:
         self._gradients: dict[int, Any] = {}  # the `sampled_sum` of each parameter's first one, by its id
         self._in_training: set[Any] = set()  # the layers in that mode during the backward pass
         self._had_same_batch = False
-        self._late_sum: LateRead | None = None
+        self._late_reads: dict[str, LateRead] = {}
+        self._inputs: Any = None  # the `ModelInputs` of this step
+        self._watches_inputs = False  # never in the first step, which compiles
+        self._same_inputs: set[float] = set()  # the checksums that all replicas have had, in checks in a row
 
     @property
     def is_due(self) -> bool:
@@ -56,10 +60,17 @@ class StepChecks:
         """Watch the backward passes of distributed models, if the step is checked."""
         if self.is_due and not self._run.privacy:
             GRADIENT_OBSERVERS.add(self._add_gradient)
+            if self._watches_inputs:
+                from hpctrain.run.torch_model_inputs import ModelInputs
+
+                self._inputs = ModelInputs()
 
     def close(self) -> None:
         """Stop watching."""
         GRADIENT_OBSERVERS.discard(self._add_gradient)
+        if self._inputs:
+            self._inputs.hook.remove()
+            self._inputs = None
 
     def _add_gradient(self, parameter: Any) -> None:
         if not self._gradients:  # a script may evaluate before it ends the step
@@ -88,23 +99,33 @@ class StepChecks:
             return
         of_batch = read_scalars(batch) or [self._sum_of_gradients()]
         of_weights = sum(read_scalars(map(sampled_sum, weights)))
-        ranks = self._run.world.comm.gather_objects((of_batch, of_weights), root=0)
+        of_inputs = self._read("inputs", self._inputs.checksum()) if self._inputs else 0.0
+        ranks = self._run.world.comm.gather_objects((of_batch, of_weights, of_inputs), root=0)
+        self._watches_inputs = bool(self._gradients) and num_replicas == self._run.world.size
 
         # Tiny batches may be equal by chance, but hardly twice in a row.
-        has_same_batch = any(of_batch) and sum(_are_close(of_batch, other) for other, _ in ranks) >= num_replicas > 1
-        if has_same_batch and self._had_same_batch:
+        has_same_batch = any(of_batch) and sum(_are_close(of_batch, other) for other, *_ in ranks) >= num_replicas > 1
+        has_same_inputs = of_inputs and {other for *_, other in ranks} == {of_inputs}
+        self._same_inputs = {*self._same_inputs, of_inputs} if has_same_inputs else set()
+        if (has_same_batch and self._had_same_batch) or len(self._same_inputs) > 1:
             self._note_once(warning("replicas-same-batch", _SAME_BATCH))
         self._had_same_batch = has_same_batch
-        if isfinite(of_weights) and not all(_are_close([of_weights], [other]) for _, other in ranks):
+        if isfinite(of_weights) and not all(_are_close([of_weights], [other]) for _, other, _ in ranks):
             self._note_once(warning("replicas-other-weights", _OTHER_WEIGHTS))
 
     def _sum_of_gradients(self) -> float:
-        """On a GPU it is that of the previous check, so that the host does not wait; 0 if that has not arrived."""
         on_gpu = [total for total in self._gradients.values() if gpu_arrays_of(total)]
         if not on_gpu:
             return sum(read_scalars(self._gradients.values()))
-        arrived = self._late_sum.poll() if self._late_sum else None
-        self._late_sum = LateRead(sys.modules["torch"].stack([total.to(on_gpu[0].device) for total in on_gpu]).sum())
+        stacked = sys.modules["torch"].stack([total.to(on_gpu[0].device) for total in on_gpu])
+        return self._read("gradients", stacked.sum())
+
+    def _read(self, name: str, scalar: Any) -> float:
+        """On a GPU it is that of the previous check, so that the host does not wait; 0 if that has not arrived."""
+        if not gpu_arrays_of(scalar):
+            return float(scalar)
+        arrived = self._late_reads[name].poll() if name in self._late_reads else None
+        self._late_reads[name] = LateRead(scalar)
         return float(arrived or 0.0)
 
     def check_losses(self, means: Mapping[str, float]) -> None:

@@ -73,8 +73,8 @@ STEP_HOOKS = TorchPatch(
 )
 MODULE_HOOK = TorchPatch(
     ("torch.nn.modules.module:register_module_forward_pre_hook",),
-    "A public hook counts the samples of the second and third step.",
-    "unchanged scripts with their own loop, in a study or with a step limit",
+    "A public hook counts the samples of the second and third step, or compares the inputs of replicas.",
+    "unchanged scripts with their own loop, in a study or with a step limit; steps 2, 4, 8, ... on several ranks",
     Undone.AT_ONCE,
 )
 LOADER_WAIT = TorchPatch(
