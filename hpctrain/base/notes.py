@@ -16,6 +16,8 @@ from hpctrain.base.printable import heading_and_rows
 NOTE, WARNING = "note", "warning"
 WARNING_LABEL = re.compile(r" \[WARNING ([\w-]+)\]$", re.MULTILINE)
 _WORDS_IN_ID = 4
+_WORD = re.compile(r"(?<!\S)[a-z]+(?=[,;]?(?:\s|$))")  # no path, setting or class
+_VARYING = re.compile(r'"[^"]*"|\([^)]*\)|(?<=\d )([a-z]{3,})s\b(?<![si]s)')  # names, asides, plurals
 
 
 class Note(str):
@@ -61,8 +63,14 @@ def as_note(text: str) -> Note:
     """A plain text gets its first words as its id, without the names and numbers that differ between runs."""
     if isinstance(text, Note):
         return text
-    words = re.findall(r"(?<!\S)[a-z]+(?=[,;]?(?:\s|$))", re.sub(r'"[^"]*"', "", text.lower()))
+    clauses = [_WORD.findall(clause) for clause in _VARYING.sub(r"\1", text).split(": ")]
+    words = next((words for words in clauses if len(words) > 1), clauses[-1])  # a single word may be a folder
     return named_note("-".join(words[:_WORDS_IN_ID]) or NOTE, text)
+
+
+def note_about(name: object, text: str) -> str:
+    """Return "name: text" with the id and the level of the text."""
+    return as_note(text).with_text(f"{name}: {text}")
 
 
 def stored_notes(content: Mapping[str, Any]) -> list[Note]:

@@ -129,7 +129,8 @@ class SampleChunks:
             )
         reads = self.num_pieces * -(-num_readers // min(self.most_kept, num_chunks))
         problems = []
-        if self.crowding is None and self.most_kept < min(_NOTED_IN_BUFFER, num_chunks):
+        mixes_few = self.crowding is None and self.most_kept < min(_NOTED_IN_BUFFER, num_chunks)
+        if mixes_few:
             problems.append("sorted data would be mixed poorly")
         if reads > _NOTED_READS:
             problems.append(f"an epoch reads the files up to {reads:,} times")
@@ -139,8 +140,8 @@ class SampleChunks:
         if self.most_kept < num_chunks or self.num_pieces > 1:
             cause = f"data.shuffle_bytes holds only {self.most_kept:,} chunks or pieces of chunks"
             advice = f"raise the setting, or {advice}"
-        stored = f"A stored chunk takes {size(self.stored_bytes)}"
-        return [*notes, f"{cause}, so {' and '.join(problems)}. {stored}: {advice}"]
+        text = f"{cause}, so {' and '.join(problems)}. A stored chunk takes {size(self.stored_bytes)}: {advice}"
+        return [*notes, warning("few-chunks-mixed", text) if mixes_few else text]
 
 
 def is_read_in_chunks(source: Source) -> bool:

@@ -54,7 +54,9 @@ class ClassCounts:
         absent = [f'"{self.names[number]}"' for number in np.flatnonzero(self.train == 0).tolist()]
         if split != "random" or not absent:
             return []
-        return [f"only test samples have the class {shown(absent)}, so the model cannot learn it"]
+        return [
+            warning("class-lost", f"only test samples have the class {shown(absent)}, so the model cannot learn it")
+        ]
 
 
 def count_classes(

@@ -8,6 +8,7 @@ from collections.abc import Collection
 
 import numpy as np
 
+from hpctrain.base.notes import warning
 from hpctrain.data.share import Share
 from hpctrain.data.sources.names import shown
 
@@ -31,6 +32,9 @@ def notes_on_ids(share: Share, categories: Collection[str]) -> list[str]:
     if not ids:
         return []
     return [
-        f"{source.name}: the input {ids[0]} looks like an id, which can give the target away and make scores too "
-        f"good; data.ignore = [{shown(ids)}] leaves it out"
+        warning(
+            "input-is-id",
+            f"{source.name}: the input {ids[0]} looks like an id, which can give the target away and make scores too "
+            f"good; data.ignore = [{shown(ids)}] leaves it out",
+        )
     ]

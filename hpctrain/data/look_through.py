@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hpctrain.base.formatting import count
+from hpctrain.base.notes import named_note, note_about, warning
 from hpctrain.base.worker_threads import WorkerThreads
 from hpctrain.data.chunks import SampleChunks, is_read_in_chunks
 from hpctrain.data.clean import TARGET, CleaningReport
@@ -163,13 +164,17 @@ def report_on(parts: list[SurveyedSource], targets: Targets) -> tuple[str, ...]:
         lines += [f"{name}: {cleaning.done()}"] if cleaning.bad_samples else []
         notes = notes_on_replaced(part.replaced)
         if num_empty := len(part.share.source) - len(part.kept) - cleaning.dropped:
-            notes.append(f"{count(num_empty, 'empty row')} skipped")
+            notes.append(named_note("empty-rows", f"{count(num_empty, 'empty row')} skipped"))
         if targets.classes is not None:
             kept_labels = map(str, part.found.targets.labels)
             if lost := not_among(map(str, part.found.dropped_targets.labels), kept_labels):
                 names = ", ".join(f'"{label:.100}"' for label in lost[:_MOST_LOST_CLASSES])
-                notes.append(f"data.missing drops all samples of {count(len(lost), 'class label')}: {names}")
-        lines += [f"{name}: {note}" for note in notes]
+                notes.append(
+                    warning(
+                        "class-lost", f"data.missing drops all samples of {count(len(lost), 'class label')}: {names}"
+                    )
+                )
+        lines += [note_about(name, note) for note in notes]
         lines += part.share.source.notes
     return tuple(lines)
 
@@ -230,7 +235,9 @@ def _select_rows(settings: Data, source: Source, found: Survey) -> Rows:
     )
     if not len(kept):
         first = f"; the first is {source.where(*found.cleaning.first)}" if found.cleaning.first else ""
-        raise DataError(f"{source.name} has no samples left: {found.cleaning.done()}{first}")
+        raise DataError(
+            named_note("missing-values", f"{source.name} has no samples left: {found.cleaning.done()}{first}")
+        )
     return kept
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
+from hpctrain.base.notes import as_note, note_about
 from hpctrain.data.chunks import notes_on_rereading
 from hpctrain.data.class_counts import ClassCounts, has_one_class_each
 from hpctrain.data.dataset import Dataset, OnDemandReader, Preparation, Reconstruction, WithClasses
@@ -185,9 +186,10 @@ def open_data(
         notes = ranks.each(describe) if uses_targets else []
         if not settings.features:
             notes = ranks.once(partial(notes_on_ids, trained, settings.categories)) + notes
-        return [note.removeprefix(f"{trained.source.name}: ") for note in notes]  # the files may move
+        prefix = f"{trained.source.name}: "  # the files may move
+        return [as_note(note).with_text(note.removeprefix(prefix)) for note in notes]
 
-    notes = [f"{trained.source.name}: {note}" for note in findings.get("notes", find_notes)]
+    notes = [note_about(trained.source.name, note) for note in findings.get("notes", find_notes)]
     counts = None
     if uses_targets and has_one_class_each(trained, targets):
         count = partial(class_counts_of, settings, [(trained, train_rows), (tested, test_rows)], targets, ranks)

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import numpy as np
 
 from hpctrain.base.formatting import listed
+from hpctrain.base.notes import WARNING, Note, warning
 from hpctrain.data.file_stamps import FileStamp, stamp_files
 from hpctrain.data.sources.files import Place, place_of
 from hpctrain.layout.rank_group import RankGroup
@@ -194,6 +195,8 @@ def _digest(value: Any) -> str:
 def _encode(value: Any) -> Any:
     if isinstance(value, np.ndarray):
         return {"array": [value.dtype.str, [*value.shape], b64encode(value.tobytes()).decode()]}
+    if isinstance(value, Note) and value.level == WARNING:
+        return {"warning": [value.id, str(value)]}
     if isinstance(value, np.generic):
         return value.item()
     if isinstance(value, np.dtype):
@@ -219,6 +222,8 @@ def _decode(value: Any, types: Mapping[str, type]) -> Any:
     if kind == "array":
         dtype, shape, data = content
         return np.frombuffer(b64decode(data), dtype).reshape(shape).copy()
+    if kind == "warning":
+        return warning(*content)
     if kind == "dtype":
         return np.dtype(content)
     if kind == "tuple":

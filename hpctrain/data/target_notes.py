@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from hpctrain.base.notes import note_about, warning
 from hpctrain.data.rows import Rows
 from hpctrain.data.share import Share
 from hpctrain.data.sources.csv_cells import is_missing
@@ -35,7 +36,7 @@ def notes_on_targets(
     if targets.classes is None:
         notes = _on_values(share, train_rows, targets, predicts, is_normalized)
     elif targets.outputs == 1:
-        notes = [f'all targets are "{targets.classes[0]}": there is nothing to learn']
+        notes = [warning("one-class", f'all targets are "{targets.classes[0]}": there is nothing to learn')]
     elif targets.classes.dtype.kind == "U":
         notes = _on_words(targets.classes.tolist(), num_samples, is_table=share.source.marks is not None)
     else:
@@ -43,7 +44,7 @@ def notes_on_targets(
         are_many = targets.outputs > most or (share.source.labels is None and _are_rare(targets.outputs, num_samples))
         note = f"{targets.outputs:,} different whole numbers as targets, used as classes; for a regression set "
         notes = [f"{note}training.loss=mse"] if are_many and not share.source.is_tokens else []
-    return [f"{share.source.name}: {note}" for note in notes]
+    return [note_about(share.source.name, note) for note in notes]
 
 
 def _are_rare(num_classes: int, num_samples: int) -> bool:
@@ -53,28 +54,34 @@ def _are_rare(num_classes: int, num_samples: int) -> bool:
 
 def _on_words(words: list[str], num_samples: int, *, is_table: bool) -> list[str]:
     alike, gaps = spellings(words), [f'"{word}"' for word in words if is_missing(word)]
-    notes = [f"these classes may be the same, with different spelling: {alike}"] if alike else []
+    notes: list[str] = []
+    if alike:
+        notes.append(warning("classes-alike", f"these classes may be the same, with different spelling: {alike}"))
     if gaps:
         advice = "leave them empty, or set data.missing_marks=everywhere" if is_table else "leave them empty"
-        notes.append(f"a class is called {' and '.join(gaps)}: if this marks missing labels, {advice}")
+        notes.append(
+            warning("class-of-gaps", f"a class is called {' and '.join(gaps)}: if this marks missing labels, {advice}")
+        )
     no_numbers = [word for word in words if not is_number(word)]
     with_unit = [word for word in no_numbers if _WITH_UNIT.fullmatch(word)]
     are_rare = _are_rare(len(words), num_samples)
     count = f"{len(words):,} classes for {num_samples:,} samples"
     if 2 * len(with_unit) > len(words) and (are_rare or len(words) > FEW_VALUES):
-        notes.append(
+        doubt = (
             f'{count}: targets such as "{with_unit[0]}" are words, so each is a class; to predict values, write '
             "numbers without a unit"
         )
     elif 0 < 2 * len(no_numbers) < len(words) - len(no_numbers):
         odd = shown([f'"{word}"' for word in no_numbers])
-        notes.append(f"{count}: all are numbers except {odd}; correct that if the targets are values")
+        doubt = f"{count}: all are numbers except {odd}; correct that if the targets are values"
     elif are_rare:
-        notes.append(
+        doubt = (
             f'{count}, such as "{words[0]}": a model cannot learn a class from one sample; check that data.target is '
             "not a name, a date or free text"
         )
-    return notes
+    else:
+        return notes
+    return [*notes, warning("targets-not-classes", doubt)]
 
 
 def _on_values(share: Share, train_rows: Rows, targets: Targets, predicts: str, is_normalized: bool) -> list[str]:

@@ -9,6 +9,7 @@ from functools import partial
 import numpy as np
 
 from hpctrain.base.formatting import count
+from hpctrain.base.notes import named_note, warning
 from hpctrain.collectives.group import Group
 from hpctrain.comm.object_tree import reduce_objects
 from hpctrain.data.survey_record import UNRECORDED, findings_about
@@ -140,8 +141,9 @@ class FieldReading:
         if is_shared.any():
             shared = f"{count(int(is_shared.sum()), 'time')} of {series.path}, "
             shared += f"{series.axis.times.at(is_shared).span_in_words()}, are also in data.test_path"
-            effect = "this run has trained on them, so its test loss is too low"
-            series.notes.append(f"{shared}: {effect if self.trains_on_test_times else 'they are not trained on'}")
+            leak = warning("test-times-learned", f"{shared}: this run has trained on them, so its test loss is too low")
+            left_out = named_note("test-times-left-out", f"{shared}: they are not trained on")
+            series.notes.append(leak if self.trains_on_test_times else left_out)
         return self._split(series, is_training, ranks), self._split(test, np.zeros(len(test.axis), bool), ranks).rest
 
     def open_whole(self, path: str, trained: FieldSchema) -> FieldPeriod:

@@ -8,6 +8,7 @@ from dataclasses import replace
 import numpy as np
 
 from hpctrain.base.formatting import listed
+from hpctrain.base.notes import named_note, warning
 from hpctrain.errors import SettingsError
 from hpctrain.fields.bounds import bounds_in_words, chosen_bounds
 from hpctrain.fields.climatology import fit_climatology
@@ -51,8 +52,11 @@ def prepare(
         notes.append("the fields are standardised as for training.initial_weights")
     elif initial:
         notes.append(
-            f"training.initial_weights were trained for {initial.inputs_in_words()}, but this job has "
-            f"{trained.inputs_in_words()}"
+            warning(
+                "weights-of-other-inputs",
+                f"training.initial_weights were trained for {initial.inputs_in_words()}, but this job has "
+                f"{trained.inputs_in_words()}",
+            )
         )
         if not training.new_weights and data.changed == "refuse":
             raise SettingsError(f"{notes[-1]}. To take the weights nevertheless, set data.changed=accept")
@@ -75,13 +79,22 @@ def _advice(trained: TrainedFields, reached: np.ndarray, data: Data, model: Mode
     schema, cyclic = trained.schema, trained.climatology.cyclic
     if cyclic and not data.anomalies:
         yield (
-            f"the mean of {_names_of(schema, cyclic)} changes with the {trained.climatology.cycles.in_words()}: at "
-            "long leads, the model may lose to that climatology unless it has data.anomalies=true"
+            named_note(
+                "mean-has-cycle",
+                f"the mean of {_names_of(schema, cyclic)} changes with the {trained.climatology.cycles.in_words()}: at "
+                "long leads, the model may lose to that climatology unless it has data.anomalies=true",
+            )
         )
     if (forcings := [variable.name for variable, _ in schema.channels(FORCING)]) and not data.future_forcings:
-        yield f"a step sees {listed(forcings)} only up to its start: data.future_forcings=true adds the predicted time"
+        yield named_note(
+            "past-forcings",
+            f"a step sees {listed(forcings)} only up to its start: data.future_forcings=true adds the predicted time",
+        )
     if data.bounds == "none" and np.isfinite(reached).any():
-        yield f'the data have {bounds_in_words(schema, reached)}, but forecasts keep that only with data.bounds="auto"'
+        yield named_note(
+            "unbounded",
+            f'the data have {bounds_in_words(schema, reached)}, but forecasts keep that only with data.bounds="auto"',
+        )
     if schema.is_global and not (model.wrap or model.factory):
         yield "the grid is global, but the U-Net joins its eastern and western edge only with model.wrap=true"
 

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.base.formatting import count
+from hpctrain.base.notes import named_note
 from hpctrain.data.decoded_copy import CopyStorage, DecodedCopy
 from hpctrain.fields.areas import with_areas
 from hpctrain.fields.dimensions import time_coordinate
@@ -80,7 +81,10 @@ class FieldSeries:
             row = int(np.flatnonzero(~axis.follows[1:] & (np.diff(axis.series) == 0))[0])
             after = axis.times.in_words(row)
             notes.append(
-                f"{self.path} has {count(num_gaps, 'gap')} in time, the first after {after}: no window crosses one"
+                named_note(
+                    "gaps-in-time",
+                    f"{self.path} has {count(num_gaps, 'gap')} in time, the first after {after}: no window crosses one",
+                )
             )
         return parts, axis, schema, notes
 

@@ -11,6 +11,7 @@ import torch
 from torch.utils.data import default_collate
 
 from hpctrain.base.formatting import count
+from hpctrain.base.notes import named_note
 from hpctrain.checkpoint.best import keep
 from hpctrain.checkpoint.manifest import name_of
 from hpctrain.collectives.group import Group
@@ -172,7 +173,7 @@ class FieldForecast(IncludedTask):
         num_series = f"{len(series.axis.labels):,} series" if len(series.axis.labels) > 1 else "one series"
         layout = f"{num_series} of {schema.grid_in_words()}, in steps of {schema.step.in_words()}"
         self.report += [
-            f"{layout}: {periods}",
+            named_note("fields-layout", f"{layout}: {periods}"),
             *choices_in_words(self.trained, self._job.model),
             *series.notes,
             *advice,

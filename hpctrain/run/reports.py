@@ -238,6 +238,7 @@ class RunReports:
         run = self._run
         if run.summary or not hasattr(run, "session"):
             return
+        run.session.notes.add(self.notes)  # there may have been no header
         run.summary = run.session.write_failure(error)
         try:
             self._report_end()

@@ -96,6 +96,8 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies | None, task: Task 
     survey = survey_of_run(run, staged)
     with nullcontext() if asked.privacy.is_on else survey.in_use():  # its counts and statistics have no noise
         trainer = build_trainer(asked, run, staged, task)
+    of_data = () if asked.privacy.is_on else trainer.data.report
+    run.session.notes.add([*notes, *trainer.notes, *of_data])  # for the summary of a failure before the header
     notes += survey.notes()
     if checkpoint is not None and asked.data.path and not survey.notes():
         notes += notes_on_comparison(checkpoint.state.get("data", {}), trainer.data.fingerprint)
@@ -132,7 +134,7 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies | None, task: Task 
         record_content(job, asked), trainer.data.preparation, b"" if run.world.rank else survey.content()
     )
     staging_notes = staged.notes if staged else ()
-    info = run_info(trainer, (*staging_notes, *trainer.notes, *(() if run.privacy else trainer.data.report), *notes))
+    info = run_info(trainer, (*staging_notes, *trainer.notes, *of_data, *notes))
     run.reports.begin(info)
 
     # Train. TF32 begins after the checks of the model, which compare more digits than it has.

@@ -16,7 +16,9 @@ class Net(nn.Module):
     def __init__(self):
         super().__init__()
         norm = nn.BatchNorm1d(8) if MISTAKE in ("batch norm", "last batch") else nn.Identity()
-        self.backbone = nn.Sequential(nn.Linear(4, 8), norm, nn.Dropout(0.1 if MISTAKE == "eval" else 0.0))
+        self.backbone = nn.Sequential(
+            nn.Linear(4, 8), norm, nn.Dropout(0.3 if MISTAKE == "eval" or "dropout" in MISTAKE else 0.0)
+        )
         self.teacher = nn.Sequential(nn.Linear(4, 2), nn.Dropout()).requires_grad_(False)
         self.head = nn.Linear(8, 2)
         self.register_buffer("passes", torch.tensor(0))
@@ -49,6 +51,8 @@ class Points(torch.utils.data.Dataset):
         return 4 * BATCH_SIZE + 3 * (MISTAKE == "last batch")
 
     def __getitem__(self, index):
+        if MISTAKE == "same batch, dropout":  # the samples of a batch are equal
+            index //= BATCH_SIZE
         point = self.points[0 if MISTAKE == "same batch" else index]
         return {"inputs": point, "labels": int(point[0] > 0)}
 
@@ -86,7 +90,7 @@ def loop(run):
     if MISTAKE != "other weights":
         hpctrain.distribute(model, optimizer, group=run.world)
     run.track(model=model, optimizer=optimizer)
-    loader = run.loader(Points(), BATCH_SIZE)
+    loader = run.loader(Points(), BATCH_SIZE, shuffle=False)
     for _ in run.epochs(3):
         for batch in loader:
             model.train()

@@ -7,6 +7,7 @@ from functools import partial
 
 import numpy as np
 
+from hpctrain.base.notes import warning
 from hpctrain.data.grid import Alignment, Axis, SampleGrid, align
 from hpctrain.data.grid_record import GridRecord
 from hpctrain.data.order import Indices
@@ -109,7 +110,7 @@ class Aligner:
             if self._has_same_units:
                 advice += ". data.other_regions=accept, or HPCTRAIN_COMPAT=0.2, accepts only other coordinates"
             raise DataError(f"{where}: {shown}. {advice}")
-        self.notes = [*dict.fromkeys([*self.notes, shown] if shown else self.notes)]
+        self.notes = [*dict.fromkeys([*self.notes, warning("other-grid", shown)] if shown else self.notes)]
 
     def _aligned(self, name: str, rows: RowArray, trained: SampleGrid) -> RowArray:
         alignment = align(name, grid_of(rows), trained)

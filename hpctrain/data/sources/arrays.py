@@ -11,6 +11,7 @@ from typing import Any, Literal, cast
 
 import numpy as np
 
+from hpctrain.base.notes import note_about
 from hpctrain.data.clean import TARGET
 from hpctrain.data.grid_record import GridRecord
 from hpctrain.data.order import Indices
@@ -316,7 +317,7 @@ def array_source(
     aligner = Aligner(options.trained_grids, options.other_grid)
     features, target = aligner.arrays(features, target)
     aligner.check(names.where)
-    all_notes = tuple(f"{names.where}: {note}" for note in (*notes, *aligner.notes, *chosen.notes))
+    all_notes = tuple(note_about(names.where, note) for note in (*notes, *aligner.notes, *chosen.notes))
     source = ArraySource(
         names.where, features, target, all_notes, has_test_data=has_test, are_values=options.are_values
     )

@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.base.notes import named_note, warning
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices
 from hpctrain.data.rows import chunks_of
@@ -126,12 +127,10 @@ class Csv(Source):
         facts += [*[f'the target is "{chosen.target}"'] * bool(chosen.target), *left_out(index, chosen)]
         if spacers:
             facts.append(f"empty columns without a name are left out ({shown(spacers)})")
-        facts += [
-            *self._find_number_format(options, head),
-            *options.catalog.get("totals", self._on_totals),
-            *chosen.notes,
-        ]
-        self.notes = (*content.notes, f"{path}: {'; '.join(facts)}")
+        facts += self._find_number_format(options, head)
+        totals = options.catalog.get("totals", self._on_totals)
+        note = f"{path}: {'; '.join([*facts, *totals, *chosen.notes])}"
+        self.notes = (*content.notes, warning("row-of-sums", note) if totals else named_note("csv-layout", note))
         if options.empty_rows != "none" and self._index.has_blank_lines:
             catalog, at_end = options.catalog.get("with empty rows", Catalog), options.empty_rows == "all"
             self._index = self._index.with_empty_rows(self._first, self._width, catalog, at_end=at_end)

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.base.notes import warning
 from hpctrain.data.sources.catalog import note_progress
 from hpctrain.data.sources.files import Place
 from hpctrain.data.sources.hdf5_filters import filters_of
@@ -46,7 +47,7 @@ class Unstored:
         """Raises DataError for faults, unless they are accepted, as for a run that has begun with them."""
         if self.faults and not accepts_faults:
             raise DataError("; ".join(_first_of(self.faults)))
-        return _first_of([*self.faults, *self.doubts])
+        return [warning("values-not-stored", text) for text in _first_of([*self.faults, *self.doubts])]
 
     def add_fill(self, lack: str, fill: Any, coding: Coding | None) -> None:
         """Add the doubt about values that are read as `fill`. `coding`: None if they are no numbers."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from hpctrain.base.notes import warning
 from hpctrain.base.printable import shell_line
 from hpctrain.launch.environment import SETTINGS, slurm_array_element, slurm_job_id, slurm_restarts
 from hpctrain.run.start.decision import Start, StartKind
@@ -21,10 +22,10 @@ def notes_on_requeue(start: Start) -> list[str]:
     if start.kind is StartKind.NEW and request.run.resume == "no":
         settings = "run.resume=auto" if request.run.dir else "run.resume=auto and run.dir=runs/$SLURM_JOB_ID"
         where = f", for a script in {SETTINGS}" if request.is_script else ""
-        return [f"{begins}. To resume after a requeue, set {settings}{where}"]
+        return [warning("began-again", f"{begins}. To resume after a requeue, set {settings}{where}")]
     # An unchanged script may resume from its own files, and a later run of a script or a sweep begins in its turn.
     if start.resumes and run and not run.recorded("origin", "script"):
-        return [f"{begins}, because it had no checkpoint: see checkpoint.every_minutes"]
+        return [warning("began-again", f"{begins}, because it had no checkpoint: see checkpoint.every_minutes")]
     return []
 
 

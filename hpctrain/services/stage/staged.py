@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hpctrain.base.notes import as_note
 from hpctrain.job.settings import Data
 
 if TYPE_CHECKING:
@@ -50,10 +51,11 @@ class StagedCopies:
         return next((place for place in found if place is not None), path)
 
     def original(self, text: str) -> str:
-        """`text` with paths of copies replaced by the original paths."""
+        """`text` with paths of copies replaced by the original paths. A note keeps its id and level."""
+        note = as_note(text)
         for each in self.copies:
             text = text.replace(f"{each.copy.path}/", "/")
-        return text
+        return note.with_text(text)
 
     def data(self, data: Data) -> Data:
         """The settings with the paths of copies, if there are any."""

@@ -13,7 +13,6 @@ import numpy as np
 from hpctrain.assembly.divisible import Blocks, Stage
 from hpctrain.assembly.parallelize import parallelize
 from hpctrain.base.formatting import listed
-from hpctrain.base.notes import as_note
 from hpctrain.base.url import is_url
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.collectives.group import Group
@@ -238,7 +237,7 @@ class BuiltInTask:
         with self._retries.in_use():
             node.keep_after_step(data, domain, num_weights, keeps_large=keeps_large)
         for note in node.notes:
-            self._run.note(as_note(note).with_text(self._staged.original(note)) if self._staged else note)
+            self._run.note(self._staged.original(note) if self._staged else note)
 
     def _choose_memory_format(self, module: Any, job: Job, data: OpenedData, mesh: Mesh) -> None:
         if job.model.engine == "torch" and self._run.device.type == "cpu" and not job.privacy.is_on:

@@ -19,7 +19,11 @@ from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.rendezvous import torchrun_variables
 from hpctrain.adopt.trainer_gate import LIBRARIES, TrainerGate
 from hpctrain.base.notes import stored_notes, warning_ids
-from hpctrain.errors import ModelError
+from hpctrain.errors import ModelError, SettingsError
+from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.sweep.comparison import Comparison
+from hpctrain.sweep.edited_inputs import edited_inputs
+from hpctrain.sweep.results import read_result
 from hpctrain.torch_support import patches
 
 pytestmark = pytest.mark.mpi(min_size=2)
@@ -34,6 +38,7 @@ class Row(NamedTuple):
     note: str = ""
     ways: tuple = WAYS
     edit: tuple = ()
+    steps: int = 3
 
 
 MISTAKES = {
@@ -42,6 +47,8 @@ MISTAKES = {
     "eval": Row("learns-in-evaluation-mode"),
     "last batch": Row("last-batch-too-small", ways=("factory", "task", "loop")),
     "same batch": Row("replicas-same-batch", ways=("task", "loop", *ADOPTED)),
+    "dropout": Row(ways=("factory", "task", "loop"), steps=8),
+    "same batch, dropout": Row("replicas-same-batch", ways=("task", "loop"), steps=8),
     "other weights": Row("replicas-other-weights", ways=("loop", *ADOPTED)),  # `distribute` refuses them
     "nan": Row("loss-not-finite"),
     "other samples": Row("resume-other-samples", ways=("task", "loop"), edit=("# as if unseeded", "#")),
@@ -52,7 +59,7 @@ MISTAKES = {
 
 
 def start_job(world, folder, program, way, steps):
-    settings = ["task.factory=program:Classify"]
+    settings = ["task.factory=program:Classify", "data.shuffle=false"]
     if way == "factory":
         rows = [",".join(map(str, [*point, int(point[0] > 0)])) for point in program.Points().points.tolist()]
         write(world, folder / "points.csv", "\n".join(["a,b,c,d,label", *rows]))
@@ -115,7 +122,7 @@ def test_a_mistake_gets_its_warning(world, folder, monkeypatch, mistake, way):
     monkeypatch.syspath_prepend(folder)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     source = Path(mistaken_program.__file__).read_text().replace('MISTAKE = ""', f'MISTAKE = "{mistake}"')
-    summary = start(world, folder, way, source, 3)
+    summary = start(world, folder, way, source, row.steps)
     if row.edit:
         assert row.edit[0] in source
         summary = start(world, folder, way, source.replace(*row.edit), 7)
@@ -156,3 +163,67 @@ def test_lines_and_means_show_a_nan_loss_and_no_total_that_is_passed(world, fold
     assert (isnan(run.final["train_loss"]), run.final["train_ratio"]) == (True, 0.5)
     assert warning_ids(run.summary) == {"loss-not-finite"}
     assert ("\nstep 4  loss nan  ratio 0.5" in capsys.readouterr().out) == (world.group.rank == 0)
+
+
+def plain_network():
+    return torch.nn.Sequential(torch.nn.Linear(1, 4), torch.nn.BatchNorm1d(4), torch.nn.Linear(4, 2))
+
+
+def test_a_last_batch_that_must_fail_is_refused_before_the_first_step(world, folder):
+    write(world, folder / "a.csv", "\n".join(["a,label", *(f"{row / 7},{row % 2}" for row in range(49))]))
+    settings = f"model.factory={__name__}:plain_network data.source=csv data.path={folder}/a.csv data.test_fraction=0"
+    settings += " training.batch_size=48 training.max_steps=3"
+    with pytest.raises(SettingsError, match=r"last batch.*data\.drop_last"):
+        train(world, folder / "refused", *settings.split())
+    assert train(world, folder / "run", *settings.split(), "data.drop_last=true").num_steps == 3
+
+
+@pytest.mark.parametrize("kind", ["same", "grid", "learned", "one-hot", "vmap", "compiled", "in place", "function"])
+def test_only_equal_data_that_change_are_taken_for_the_same_batch(world, folder, kind):
+    graphs, rank = [], world.group.rank
+
+    def backend(graph, _):
+        graphs.append(graph)
+        return graph
+
+    with hpctrain.Run("inputs", "run.curves=false", dir=folder) as run:
+        model = call = torch.nn.Sequential(torch.nn.Linear(16, 16), torch.nn.Tanh())
+        _, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters()), group=run.world)
+        run.track(model=model)
+        if kind == "in place":
+            model.compile(backend=backend)
+        elif kind in ("compiled", "function"):
+            call = torch.compile(model if kind == "compiled" else lambda x: model(x), backend=backend, fullgraph=True)
+        elif kind == "vmap":
+            call = torch.vmap(model)
+        for step in run.steps(5):
+            others = {"grid": torch.eye(16), "learned": 2 * model[0].bias, "one-hot": torch.eye(16)[rank:][: step + 1]}
+            optimizer.zero_grad()
+            (call(others.get(kind, torch.full((2, 16), step / 9))) - rank).square().mean().backward()
+            optimizer.step()
+            run.step()
+    hpctrain.close(model)
+    assert len(graphs) <= 1
+    assert not model._forward_hooks
+    assert not torch.nn.modules.module._global_forward_pre_hooks
+    assert world.ranks.gather("replicas-same-batch" in warning_ids(run.summary))[0] == (kind in ("same", "compiled"))
+
+
+@pytest.mark.outside_core
+def test_doubtful_and_changed_inputs_of_runs_are_named(world, folder, monkeypatch):
+    monkeypatch.syspath_prepend(folder)
+    source, table = Path(mistaken_program.__file__).read_text(), folder / "a.csv"
+    write(world, folder / "program.py", source)
+    settings = f"model.factory=program:network data.source=csv data.path={table} training.max_steps=1".split()
+    for name, scale in ("old", 1), ("new", 2):
+        rows = [f"{row},{scale * row / 7},0.5,0.5,{row % 2}" for row in range(60)]
+        write(world, table, "\n".join(["id,b,c,d,label", *rows]))
+        train(world, folder / name, *settings)
+    if world.group.rank == 0:
+        old, new = (read_result(RunDir(folder / name)) for name in ("old", "new"))
+        assert new.warnings == ["input-is-id"]
+        assert "validation data may differ" in Comparison([old, new]).text()
+        assert "validation data may differ" not in Comparison([new, new]).text()
+        assert [*edited_inputs([old, new], folder)] == [str(table)]
+        (folder / "program.py").write_text(source + "RATE = 1")
+        assert [*edited_inputs([new], folder)] == ["the module program"]

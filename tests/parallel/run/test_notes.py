@@ -4,12 +4,14 @@ import json
 import pickle
 import warnings
 from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 
 import hpctrain
 from hpctrain import compare
-from hpctrain.base.notes import as_note, warn_caller, warning
+from hpctrain.base.notes import as_note, note_about, warn_caller, warning
+from hpctrain.data import survey_record
 from hpctrain.watch.__main__ import main as watch
 
 LOST = warning("lost-rate", "the rate is lost")
@@ -88,3 +90,35 @@ def test_watch_and_compare_mark_the_run(world, folder, capsys):
 
 def test_a_note_keeps_its_level_in_a_message_between_ranks():
     assert as_note(pickle.loads(pickle.dumps(LOST))).entry() == LOST.entry()
+
+
+def test_a_start_that_fails_before_its_first_step_records_its_warnings_but_replaces_no_result(world, folder):
+    def fail(path):
+        with patch("hpctrain.run.lifecycle.end_world_on_exceptions"), pytest.raises(ZeroDivisionError):
+            start(path, 3, at_start=[LOST], in_loop=lambda run: 1 / 0)
+        world.group.barrier()
+        return json.loads((path / "summary.json").read_text())["notes"]
+
+    assert ids_of_warnings(fail(folder / "new")) == ["lost-rate"]
+    assert start(folder / "old", 2) == fail(folder / "old")
+
+
+@pytest.mark.parametrize(
+    ("text", "one", "other"),
+    [
+        ("{}: files that are not read", "my data/a", "b"),
+        ("the {} keeps an iterator", "Mixer", "Balanced"),
+        ("the axes ({}) are read", "x, y, z", "a, b, c"),
+        ("held out: {}", "site north", "year 3"),
+        ("2 ranks share {} of a node", "1 core", "2 cores"),
+    ],
+)
+def test_an_id_does_not_depend_on_names_or_numbers(text, one, other):
+    assert as_note(text.format(one)).id == as_note(text.format(other)).id != "note"
+
+
+def test_a_warning_on_data_keeps_its_id_in_the_record_of_a_survey():
+    note = note_about("a.csv", LOST)
+    stored = {"warning": ["lost-rate", "a.csv: the rate is lost"]}
+    assert survey_record._encode(note) == stored
+    assert survey_record._decode(stored, {}).entry() == note.entry()
