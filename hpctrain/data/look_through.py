@@ -161,7 +161,8 @@ def report_on(parts: list[SurveyedSource], targets: Targets) -> tuple[str, ...]:
     lines = []
     for part in parts:
         name, cleaning = part.share.source.name, part.found.cleaning
-        lines += [f"{name}: {cleaning.done()}"] if cleaning.bad_samples else []
+        if cleaning.bad_samples:
+            lines.append(named_note("missing-values", f"{name}: {cleaning.done()}"))
         notes = notes_on_replaced(part.replaced)
         if num_empty := len(part.share.source) - len(part.kept) - cleaning.dropped:
             notes.append(named_note("empty-rows", f"{count(num_empty, 'empty row')} skipped"))
@@ -235,9 +236,7 @@ def _select_rows(settings: Data, source: Source, found: Survey) -> Rows:
     )
     if not len(kept):
         first = f"; the first is {source.where(*found.cleaning.first)}" if found.cleaning.first else ""
-        raise DataError(
-            named_note("missing-values", f"{source.name} has no samples left: {found.cleaning.done()}{first}")
-        )
+        raise DataError(f"{source.name} has no samples left: {found.cleaning.done()}{first}")
     return kept
 
 
