@@ -114,6 +114,7 @@ class ResumeCheck(Service):
         self._origins = cache(Origins)
         self._judged: set[str] = set()  # the paths that `_unsaved_among` has got
         self._unsaved: set[str] = set()  # names, for the next save
+        self._named: set[str] = set()  # those of all saves
         self._trainings: dict[str, dict[str, Any]] = {}  # what `record` has got last, by their numbers
         self._of_checkpoint: dict[str, dict[str, Any]] = {}
         self._resumes: list[dict[str, Any]] = []  # that were not exact
@@ -193,7 +194,8 @@ class ResumeCheck(Service):
         new = {path for path, (digest, first) in kept.items() if digest != first} - self._judged
         if new and not (self.run.is_adopted or self._resumes):  # else `OutsideState` or the resume names them
             self._judged |= new
-            self._unsaved |= self._unsaved_among(new, present, variables)
+            self._unsaved |= self._unsaved_among(new, present, variables) - self._named
+            self._named |= self._unsaved
         self.run.saver.add_cost(time.monotonic() - began)
 
     def _unsaved_among(self, paths: set[str], present: Fingerprints, variables: LoopVariables) -> set[str]:
@@ -212,7 +214,8 @@ class ResumeCheck(Service):
             root, parts = path.partition(" ")[0], path.rpartition(":")[2].split(" ")
             along = [present.values.get(prefix) for prefix in _prefixes(path)]
             is_whole = self._is_untracked(along[0]) and path in self._baseline
-            if not (is_whole or is_generator(along[-1]) or parts[-1] in origins.accumulated):
+            is_entry = len(parts) > 1 and f"{parts[-2]}[]" in origins.accumulated  # as in `average[name] += x`
+            if not (is_whole or is_entry or is_generator(along[-1]) or parts[-1] in origins.accumulated):
                 continue
             is_in_model = id(along[0]) in map(id, tracked.values())  # its own origin says nothing about its attributes
             if held.intersection(map(id, along)) or origins.may_be_made_again(parts[is_in_model:], restored):

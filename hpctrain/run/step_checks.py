@@ -65,6 +65,11 @@ class StepChecks:
 
                 self._inputs = ModelInputs()
 
+    def on_batch(self, batch: Any) -> None:
+        """A loader has given this rank its part."""
+        if self._inputs:
+            self._inputs.batch = batch
+
     def close(self) -> None:
         """Stop watching."""
         GRADIENT_OBSERVERS.discard(self._add_gradient)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -19,6 +20,7 @@ class ModelInputs:
 
     def __init__(self) -> None:
         self._passes: list[list[torch.Tensor]] = []
+        self.batch: Any = None  # of a loader: its samples may enter only the loss
         self.hook = patches.hook_modules(self._before_pass)
 
     def _before_pass(self, module: torch.nn.Module, _: Any) -> None:
@@ -32,7 +34,7 @@ class ModelInputs:
 
     def _after_pass(self, module: torch.nn.Module, arguments: Any, options: Any, _: Any) -> None:
         self.hook.remove()
-        inputs = [*arrays_in((arguments, options), torch.is_tensor)]
+        inputs = [*arrays_in((arguments, options), _may_hold_samples)]
         if internals.are_transforms_active() or not all(map(_is_data, inputs)):
             self._passes.clear()
             return
@@ -43,7 +45,9 @@ class ModelInputs:
     def checksum(self) -> torch.Tensor:
         """It is on their device, and 0 if they are unknown. Places count, since one-hot rows all have one sum."""
         total = torch.zeros((), dtype=torch.int64, device="cpu")
-        for tensor in arrays_in(self._passes, torch.is_tensor):
+        if not self._passes:
+            return total
+        for tensor in arrays_in((self._passes, self.batch), _is_data):
             sampled = tensor.detach().flatten()[:: tensor.numel() // _MOST_SAMPLED + 1]
             places = torch.arange(1, len(sampled) + 1, device=sampled.device)
             term = (sampled.real.float().view(torch.int32) * places**3).sum()
@@ -51,7 +55,12 @@ class ModelInputs:
         return total
 
 
-def _is_data(tensor: torch.Tensor) -> bool:
+def _may_hold_samples(value: Any) -> bool:
+    """Any object may, as a batch of graphs does."""
+    return not isinstance(value, tuple | list | Mapping | int | float | None)
+
+
+def _is_data(tensor: Any) -> bool:
     """What is learned is equal on all ranks of a right program too."""
     is_dense = type(tensor) is torch.Tensor and tensor.layout == torch.strided
     return is_dense and tensor.is_leaf and not (tensor.is_nested or tensor.is_meta or tensor.is_quantized)

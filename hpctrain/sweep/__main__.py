@@ -162,7 +162,7 @@ def _run(grid: Grid, record: SweepRecord, supervisors: dict[RunSlot, list[str]])
         completed = [result for result in scheduler.comparison.runs if result.status == "completed"]
         file = grid.script.file if grid.script else grid.job_file
         for name, number in Counter(edited_inputs(completed, file.parent if file else Path())).items():
-            say(f"WARNING: {name} has changed since {counted(number, 'run')} began: for new results, use another --out")
+            say(f"WARNING: {name} was written after {counted(number, 'run')} began: if it differs, use another --out")
     statuses = [run.status for run in runs]
     if "waiting" in statuses or "unfinished" in statuses:
         raise Preempted(

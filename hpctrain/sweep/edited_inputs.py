@@ -9,6 +9,7 @@ from functools import cache
 from glob import iglob
 from itertools import chain, islice
 from pathlib import Path
+from stat import S_ISREG
 from zlib import crc32
 
 from hpctrain.sweep.results import RunResult
@@ -26,7 +27,7 @@ def edited_inputs(runs: Sequence[RunResult], folder: Path) -> Iterator[str]:
                 if present and saved not in present and not module.startswith("__"):
                     yield f"the module {module}"
             for path in map(run.value, ("data.path", "data.test_path")):
-                if path and last_change(Path(str(path)).expanduser()) > run.run_dir.job.stat().st_mtime:
+                if path and last_change(Path(str(path)).expanduser()) > run.run_dir.job.stat().st_ctime:
                     yield str(path)
 
 
@@ -38,4 +39,6 @@ def _checksums(module: str, folder: Path) -> set[int]:
 
 def _last_change(path: Path) -> float:
     names = chain(iglob(str(path), recursive=True), iglob(f"{path}/**", recursive=True))
-    return max((Path(name).stat().st_mtime for name in islice(names, _MOST_FILES)), default=0.0)
+    stats = [Path(name).stat() for name in islice(names, _MOST_FILES)]
+    # `cp -p` and rsync keep the modification time of a file, but not the time of its inode.
+    return max((stat.st_ctime if S_ISREG(stat.st_mode) else stat.st_mtime for stat in stats), default=0.0)

@@ -339,6 +339,7 @@ class Trainer:
         self._modes.switch(trains=True)
         if self.engine.task is not None:
             self._checks.begin_step()
+            self._checks.on_batch((batch.inputs, batch.targets))
         agreed = train_step(self.engine, self.synchronizer, batch, rate, self.timer, votes, lambda: run.wants_end)
         if run.privacy:  # its epoch was a secret key
             batch = replace(batch, epoch=self.epoch)

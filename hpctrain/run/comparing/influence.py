@@ -18,6 +18,7 @@ _ANYTHING = "<anything>()"
 _REPORTING = {
     *("print", "say", "info", "debug", "warning", "warn", "set_postfix", "set_postfix_str", "set_description"),
     *("log", "log_dict", "log_metrics", "add_scalar", "add_histogram", "write", "flush", "plot"),
+    *("writerow", "writerows", "writelines", "add_scalars", "add_image", "add_text", "log_metric"),
 }
 _PURE = {
     *("len", "format", "str", "join", "list", "tuple", "dict", "sorted", "zip", "enumerate", "items", "values", "keys"),

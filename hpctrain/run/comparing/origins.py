@@ -47,7 +47,10 @@ class Origins:
             case ast.For(iter=ast.Call(func=ast.Name(id="range"), args=[count])):
                 for name in _names_in(node):  # a loop may catch up with the steps of earlier starts
                     self._inputs[name] |= _names_in(count)
-            case ast.AugAssign(target=target):
+            case (
+                ast.AugAssign(target=target)
+                | ast.Call(func=ast.Attribute(value=target, attr="mul_" | "add_" | "lerp_"))
+            ):
                 self.accumulated.add(spelled(target))
             case ast.Assign(value=value) | ast.AnnAssign(value=ast.expr() as value):
                 inputs = _names_in(value)

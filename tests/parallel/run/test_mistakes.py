@@ -6,6 +6,7 @@ from contextlib import ExitStack, suppress
 from importlib import import_module
 from math import isnan, nan
 from pathlib import Path
+from types import SimpleNamespace
 from typing import NamedTuple
 from unittest.mock import patch
 
@@ -209,6 +210,28 @@ def test_only_equal_data_that_change_are_taken_for_the_same_batch(world, folder,
     assert world.ranks.gather("replicas-same-batch" in warning_ids(run.summary))[0] == (kind in ("same", "compiled"))
 
 
+class OfObject(torch.nn.Linear):
+    def forward(self, shared, batch=None):
+        return super().forward(shared if batch is None else shared + batch.x)
+
+
+@pytest.mark.parametrize("place", ["an object", "the loss"])
+def test_samples_may_lie_beside_inputs_that_all_ranks_share(world, folder, place):
+    with hpctrain.Run("beside", "run.curves=false", dir=folder) as run:
+        model = OfObject(1, 1)
+        _, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters()), group=run.world)
+        run.track(model=model)
+        for x in run.loader(torch.utils.data.TensorDataset(torch.linspace(0, 1, 60)[:, None]), batch_size=12):
+            shared = torch.tensor([[run.num_steps / 9]])
+            optimizer.zero_grad()
+            errors = model(shared) - x[0] if place == "the loss" else model(shared, SimpleNamespace(x=x[0]))
+            run.mean(errors[:, 0].square()).backward()
+            optimizer.step()
+            run.step()
+    hpctrain.close(model)
+    assert (run.num_steps, warning_ids(run.summary)) == (5, set())
+
+
 @pytest.mark.outside_core
 def test_doubtful_and_changed_inputs_of_runs_are_named(world, folder, monkeypatch):
     monkeypatch.syspath_prepend(folder)
@@ -224,6 +247,8 @@ def test_doubtful_and_changed_inputs_of_runs_are_named(world, folder, monkeypatc
         assert new.warnings == ["input-is-id"]
         assert "validation data may differ" in Comparison([old, new]).text()
         assert "validation data may differ" not in Comparison([new, new]).text()
+        os.utime(table, (0, 0))  # as after `cp -p`
+        (folder / "new/job.json").touch()
         assert [*edited_inputs([old, new], folder)] == [str(table)]
         (folder / "program.py").write_text(source + "RATE = 1")
         assert [*edited_inputs([new], folder)] == ["the module program"]

@@ -10,6 +10,7 @@ from hpctrain.run.comparing.source_files import without_large_packages
 from hpctrain.run.comparing.source_names import SourceNames
 
 REPORTED = [
+    "n += 1; table.writerow([n])",
     "n += x.size(0); rate = n / (time.time() - t); print(f'{rate} {evaluate(model)}')",
     "n.append(loss.item())\nif len(n) > 9: n.pop(0)\nlog.info('%f', np.mean(n))",
     "if not n: print(model(x).shape); n = True",
