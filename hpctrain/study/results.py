@@ -203,6 +203,7 @@ class SeriesForecast:
         largest_measured: the ranks of that size.
         pays_up_to, reason: see `forecast.pays_up_to`.
         notes: assumptions, in sentences.
+        link: what the cost model assumes between nodes; empty if it uses the measured network.
     """
 
     mode: Scaling
@@ -212,6 +213,7 @@ class SeriesForecast:
     pays_up_to: int
     reason: str
     notes: tuple[str, ...]
+    link: str = ""
 
     @property
     def methods(self) -> list[Method]:
@@ -248,7 +250,6 @@ class Study:
         runs: all planned runs, in the order of variant, mode, ranks, repeat.
         environment: content of environment.json of a run.
         forecasts: by variant.
-        link: the link between nodes that was asked for.
         notes: remarks for the reader, in sentences.
         storage: counts the files of a completed run.
         own_communication: what an unchanged script communicates with; empty for other studies.
@@ -265,7 +266,6 @@ class Study:
     runs: tuple[StudyRun, ...]
     environment: Mapping[str, Any]
     forecasts: Mapping[str, tuple[SeriesForecast, ...]]
-    link: str = ""
     notes: tuple[str, ...] = ()
     storage: Callable[[StudyRun], StorageUse] = field(default=lambda run: StorageUse(), compare=False)
     own_communication: str = ""

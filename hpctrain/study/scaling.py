@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from itertools import groupby, product, takewhile
 from math import ceil, inf, isfinite
 from typing import Any, NamedTuple
@@ -83,11 +84,9 @@ class ScalingPoint:
         ranks, nodes, ranks_per_core, batch_size: as in `StudyRun`.
         asked, completed: number of runs planned, and completed; the attributes below are of completed runs.
         seconds: time of a step.
-        p90_seconds: 90th percentile of the time of a step; median over runs.
-        samples_per_second, speedup, efficiency: see above.
+        speedup, efficiency: relative to the smallest world. A report shows `Series.gain` and `Series.efficiency`.
         parts: seconds of a step by `PARTS`, mean over ranks, median over runs.
         startup_seconds: median.
-        peak_rss_bytes: largest of any rank in any run.
         sent_bytes: bytes of a mean step, of the rank that sends most.
         node_hours: to the target, of the runs that reached it; None: none did.
         reached: number of runs that reached the target.
@@ -103,13 +102,10 @@ class ScalingPoint:
     asked: int
     completed: int
     seconds: Estimate
-    p90_seconds: float
-    samples_per_second: Estimate
     speedup: Estimate
     efficiency: Estimate
     parts: Mapping[str, float]
     startup_seconds: float
-    peak_rss_bytes: int
     sent_bytes: float
     node_hours: Estimate | None
     reached: int
@@ -127,6 +123,18 @@ class ScalingPoint:
     def most(self, name: str) -> float:
         """The same for the largest value."""
         return max(_values(self.runs, name), default=0)
+
+    @property
+    def samples_per_second(self) -> Estimate:
+        """The batch divided by `seconds`. A run's own rate also counts its first steps, and would disagree."""
+        step, batch = self.seconds, self.batch_size
+        return Estimate(batch / step.value, batch / step.high, batch / step.low, step.num_runs)
+
+    @property
+    def flops_per_second(self) -> float:
+        """The model's operations at `samples_per_second`; 0 if they were not counted."""
+        flops, rate = self.median("model_flops_per_second"), self.median("samples_per_second")
+        return flops * self.samples_per_second.value / rate if rate else flops
 
     def energy(self, name: str) -> float:
         """The median of the runs with `energy_source`: other sources cover other parts of a node."""
@@ -193,7 +201,6 @@ class Series:
         lost: ranks of the worlds of which none did.
         conclusive: the first of `worlds`, and those after it until ranks share cores or repeats differ too much.
         pays_up_to: ranks of the last of `conclusive` that pays; the first always does.
-        reason: why it ends there, as a sentence; empty where it pays to the end.
         unit: of its sizes, "rank" or "node".
     """
 
@@ -203,7 +210,6 @@ class Series:
     lost: tuple[int, ...]
     conclusive: tuple[ScalingPoint, ...]
     pays_up_to: int
-    reason: str
     unit: str = "rank"
 
     def by_nodes(self) -> Series:
@@ -227,9 +233,25 @@ class Series:
         """The same in a sentence: "one node", "8 ranks"."""
         return f"one {self.unit}" if self.count(world) == 1 else formatting.count(self.count(world), self.unit)
 
+    @cached_property
+    def base(self) -> ScalingPoint:
+        """The world to which a report relates all others: the fewest full nodes, or else the fewest ranks."""
+        return self.by_nodes().worlds[0]
+
+    def efficiency(self, world: ScalingPoint) -> Estimate:
+        """The efficiency relative to `base`."""
+        return _efficiency(world.runs, self.base.runs)
+
     def gain(self, world: ScalingPoint) -> Estimate:
-        """The speed-up, if that of the first world is 1."""
-        return world.speedup.times(1 / self.worlds[0].ranks)
+        """The speed-up relative to `base`."""
+        return self.efficiency(world).times(world.ranks / self.base.ranks)
+
+    @property
+    def keeps_batch(self) -> bool:
+        """Whether all worlds have the same global batch in strong scaling, or the same per rank in weak scaling."""
+        if self.mode is Scaling.STRONG:
+            return len({world.batch_size for world in self.worlds}) == 1
+        return len({world.batch_size / world.ranks for world in self.worlds}) == 1
 
     def at(self, ranks: int) -> ScalingPoint:
         """This world; KeyError if it was not measured."""
@@ -302,29 +324,15 @@ def _series(runs: Sequence[StudyRun]) -> Series:
     lost = tuple(group[0].ranks for group in by_ranks if group not in measured)
     conclusive = (worlds[0], *takewhile(lambda world: not (world.is_crowded or world.is_noisy), worlds[1:]))
     shown = ((world.ranks, Range(*world.seconds[:3]), Range(*world.efficiency[:3])) for world in conclusive)
-    last, reason = pays_up_to(shown, mode)
-    if not reason and len(conclusive) < len(worlds):
-        reason = _why_inconclusive(worlds[len(conclusive)])
-    return Series(runs[0].variant, mode, worlds, lost, conclusive, last, reason)
-
-
-def _why_inconclusive(world: ScalingPoint) -> str:
-    if world.is_crowded:
-        return f"With {world.ranks} ranks there were more ranks than cores, which shows nothing about a larger machine."
-    efficiency = world.efficiency.text("{:.0%}".format)
-    return f"With {world.ranks} ranks repeats differ too much: the efficiency is {efficiency}."
+    last, _ = pays_up_to(shown, mode)
+    return Series(runs[0].variant, mode, worlds, lost, conclusive, last)
 
 
 def _world(asked: Sequence[StudyRun], smallest: Sequence[StudyRun]) -> ScalingPoint:
     """The results of runs with one number of ranks, relative to those with the fewest."""
     runs = [run for run in asked if completed(run)]
     ranks, seconds = runs[0].ranks, list(_values(runs, "step_seconds"))
-    efficiency = Estimate(1.0, 1.0, 1.0, len(runs))  # relative to itself
-    if ranks > smallest[0].ranks:
-        first = list(_values([run for run in smallest if completed(run)], "step_seconds"))
-        smaller = next(filter(completed, smallest))
-        times = growth((smaller.ranks, smaller.batch_size), (ranks, runs[0].batch_size))
-        efficiency = estimate(lambda first, own: first / (own * times), first, seconds)
+    efficiency = _efficiency(runs, [run for run in smallest if completed(run)])
     node_hours = list(_values(runs, "node_hours_to_target"))
     sent = [(run.bytes_sent or 0) / (run.steps or 1) for run in runs]
     return ScalingPoint(
@@ -335,13 +343,10 @@ def _world(asked: Sequence[StudyRun], smallest: Sequence[StudyRun]) -> ScalingPo
         len(asked),
         len(runs),
         estimate(lambda own: own, seconds),
-        _median(runs, "step_seconds_p90"),
-        estimate(lambda own: own, list(_values(runs, "samples_per_second"))),
         efficiency.times(ranks),
         efficiency,
         {part: _median(runs, part) for part in PARTS},
         _median(runs, "startup_seconds"),
-        int(max(_values(runs, "peak_rss_bytes"), default=0)),
         float(np.median(sent)),
         estimate(lambda own: own, node_hours) if node_hours else None,
         len(node_hours),
@@ -352,6 +357,15 @@ def _world(asked: Sequence[StudyRun], smallest: Sequence[StudyRun]) -> ScalingPo
         {name: estimate(lambda own: own, values) for name in _metrics(runs) if (values := _last(runs, name))},
         tuple(runs),
     )
+
+
+def _efficiency(runs: Sequence[StudyRun], base: Sequence[StudyRun]) -> Estimate:
+    """The efficiency of the completed runs of one world, relative to those of another."""
+    if runs[0].ranks == base[0].ranks:
+        return Estimate(1.0, 1.0, 1.0, len(runs))
+    times = growth((base[0].ranks, base[0].batch_size), (runs[0].ranks, runs[0].batch_size))
+    base_seconds, seconds = list(_values(base, "step_seconds")), list(_values(runs, "step_seconds"))
+    return estimate(lambda first, own: first / (own * times), base_seconds, seconds)
 
 
 def _metrics(runs: Iterable[StudyRun]) -> list[str]:

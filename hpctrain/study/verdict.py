@@ -37,8 +37,8 @@ def verdict_of(series: Series) -> tuple[Verdict, ScalingPoint]:
     gain = series.gain(fastest)
     if gain.value >= LEAST_GAIN:
         return Verdict.COSTLY if gain.low >= LEAST_GAIN else Verdict.NOISY, fastest
-    if gain.value < _SLOWER:
-        return Verdict.SLOWER if gain.high < 1 else Verdict.NOISY, fastest
+    if gain.value < _SLOWER and gain.high < 1:
+        return Verdict.SLOWER, fastest
     return Verdict.FLAT, fastest
 
 

@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from hpctrain.base import formatting
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.report.findings import Findings
-from hpctrain.study.scaling import ScalingPoint
-from hpctrain.study.verdict import Verdict, job_sizes, verdict_of
+from hpctrain.study.scaling import Series
+from hpctrain.study.verdict import TYPICAL_EFFICIENCY, Verdict, job_sizes, verdict_of
 
 _MOST_NUMBERS = 4
 _ANSWERS = {
-    Verdict.SCALES: "efficient up to {size}",
     Verdict.COSTLY: "more {unit}s make the training faster, but not in proportion to their cost",
     Verdict.FLAT: "more {unit}s bring little or no gain",
     Verdict.SLOWER: "more {unit}s make the training slower",
     Verdict.ONE_SIZE: "unknown, because only one size was measured. Add others with --ranks",
     Verdict.CROWDED: "unknown, because the larger runs had more ranks than cores",
-    Verdict.NOISY: "unknown, because the times vary too much between runs",
+    Verdict.NOISY: "the times vary between runs, so the efficiency on {size} may be from {low:.0%} to {high:.0%}",
 }
 
 
@@ -34,25 +34,39 @@ class KeyNumber(NamedTuple):
 def question(found: Findings) -> str:
     """The study in one phrase: variants, ranks, modes and repeats."""
     runs = found.study.runs
-    repeats = len({run.repeat for run in runs})
+    counts = Counter((run.variant, run.mode, run.ranks) for run in runs).values()
+    repeats = max(counts)
     variants = f"{formatting.count(len(found.names), 'variant')} with " if found.compares else ""
     modes = formatting.listed([mode.value for mode in found.modes])
     each = "once" if repeats == 1 else f"{repeats} times"
+    if min(counts) < repeats:
+        each = f"up to {each}"
     return f"{variants}{ranks_in_words([run.ranks for run in runs])}, {modes} scaling, {each} each"
 
 
 def answer(found: Findings) -> list[str]:
-    """The answer, in sentences without figures: the key numbers and the paragraph have those."""
+    """The answer, in sentences. It leaves most figures to the key numbers and the paragraph."""
     if not found.series:
         return ["No run completed, so there is no answer yet. The errors are listed below."]
     sentences = [f"Of {formatting.count(len(found.names), 'variant')}, {choice(found)}"] if found.compares else []
     for series in found.headline:
-        verdict, world = verdict_of(series)
-        text = _ANSWERS[verdict].format(unit=series.unit, size=series.size(world))
-        end = ", the largest size that was measured" * (verdict is Verdict.SCALES and world is series.worlds[-1])
         of = f" of {found.names[series.variant]}" if found.compares else ""
-        sentences.append(f"{series.mode.value.capitalize()} scaling{of}: {text}{end}.")
+        sentences.append(f"{series.mode.value.capitalize()} scaling{of}: {_how_far(series)}.")
     return sentences
+
+
+def _how_far(series: Series) -> str:
+    verdict, world = verdict_of(series)
+    size, typical = series.size(world), job_sizes(series)["typical"]
+    if verdict is not Verdict.SCALES:
+        _, low, high, _ = world.efficiency
+        return _ANSWERS[verdict].format(unit=series.unit, size=size, low=low, high=high)
+    if world is series.worlds[-1]:
+        size += ", the largest size that was measured"
+    if world is typical:
+        return f"efficient up to {size}"
+    faster = f"faster on {size}, but at an efficiency below {TYPICAL_EFFICIENCY:.0%}"
+    return faster if typical is series.worlds[0] else f"efficient up to {series.size(typical)}. It is {faster}"
 
 
 def key_numbers(found: Findings) -> list[KeyNumber]:
@@ -72,7 +86,7 @@ def key_numbers(found: Findings) -> list[KeyNumber]:
     world = job_sizes(found.main)["typical"]
     where = _where(found, f"typical job: {found.main.size(world)}")
     if found.has_samples:
-        flops = world.median("model_flops_per_second")
+        flops = world.flops_per_second
         what = "samples a second" + f", {formatting.flops(flops)}" * bool(flops)
         shown.append(KeyNumber(world.samples_per_second.text(formatting.number), what, where))
     else:
@@ -127,13 +141,18 @@ def target(found: Findings) -> list[str]:
     ]
 
 
-def batch(mode: Scaling, world: ScalingPoint) -> str:
-    """The constant batch of a mode, as text."""
+def batch(series: Series) -> str:
+    """The batch of a series, as text."""
+    world, batches = series.worlds[0], [each.batch_size for each in series.worlds]
     if not world.batch_size:
         return "steps whose samples are not counted"
-    if mode is Scaling.STRONG:
-        return f"a global batch of {formatting.count(world.batch_size, 'sample')}"
+    if not series.keeps_batch and min(batches) < max(batches):
+        return f"global batches from {min(batches):,} to {max(batches):,} samples"
     sharing = world.runs[0].ranks_per_replica or 1
+    if series.mode is Scaling.STRONG or not series.keeps_batch:
+        return f"a global batch of {formatting.count(world.batch_size, 'sample')}"
+    if world.batch_size * sharing % world.ranks:
+        return f"{formatting.count(world.batch_size, 'sample')} per {world.ranks:,} ranks"
     samples = formatting.count(world.batch_size * sharing // world.ranks, "sample")
     return f"{samples} per {'replica' if sharing > 1 else 'rank'}"
 

@@ -34,6 +34,9 @@ def caveats(found: Findings) -> Iterator[Caveat]:
             "the ranks divide the work of a step; they are too low if each rank adds samples of its own.",
             "The figures assume that a step does the same work at every size.",
         )
+    if changing := [series.mode.value for series in found.lead if not series.keeps_batch]:
+        text = f"The batches are not those of pure {changing[0]} scaling, so speed-ups compare samples per second."
+        yield Caveat(text, text)
     loads = [run.other_load or 0.0 for world in worlds for run in world.runs]
     if loaded := sum(load > _LOADED for load in loads):
         some = "the runs" if loaded == len(loads) else f"{loaded} of the {len(loads)} runs"
@@ -78,7 +81,7 @@ def caveats(found: Findings) -> Iterator[Caveat]:
         )
     if found.study.is_imported:
         yield Caveat(
-            "These times were imported, so why scaling is lost, set-up, memory and files are not known. Hours are "
+            "These times were imported, so they do not show why scaling is lost. Hours are "
             "right only if the times are means: a median misses slow steps."
         )
     if missing := len(found.unfinished):

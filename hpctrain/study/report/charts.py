@@ -56,10 +56,11 @@ class ForecastCurve(NamedTuple):
 
 @dataclass(frozen=True)
 class Bar:
-    """A step: seconds by `PARTS`, under a name."""
+    """A step: seconds by `PARTS`, and its time as in the tables, to which medians of parts need not add up."""
 
     name: str
     parts: Mapping[str, float]
+    step_seconds: float
 
     @property
     def seconds(self) -> float:
@@ -111,7 +112,8 @@ def forecast(title: str, curves: Sequence[ForecastCurve]) -> tuple[Figure, Axes]
 
 def ideal(axes: Axes, ranks: Sequence[int], values: Sequence[float]) -> None:
     """What perfect scaling would be."""
-    axes.plot(ranks, values, color=QUIET, linewidth=1.2, linestyle=(0, (4, 3)), label="ideal", zorder=1.5)
+    name = None if "ideal" in axes.get_legend_handles_labels()[1] else "ideal"
+    axes.plot(ranks, values, color=QUIET, linewidth=1.2, linestyle=(0, (4, 3)), label=name, zorder=1.5)
 
 
 def powers_of_two(axes: Axes) -> None:
@@ -187,7 +189,7 @@ def beside(title: str, bars: Sequence[Bar]) -> Figure:
         axes.barh(range(len(bars)), widths, 0.62, left, label=part, **_filled(part))
         left = [start + width for start, width in zip(left, widths, strict=True)]
     for row, bar in enumerate(bars):
-        axes.text(bar.seconds + 0.015 * longest, row, formatting.seconds(bar.seconds), va="center", fontsize=9)
+        axes.text(bar.seconds + 0.015 * longest, row, formatting.seconds(bar.step_seconds), va="center", fontsize=9)
     axes.set_yticks(range(len(bars)), [label(bar.name, 24) for bar in bars])
     axes.tick_params(axis="y", length=0)
     axes.invert_yaxis()
@@ -214,7 +216,7 @@ def _stack(axes: Axes, places: Sequence[int], bars: Sequence[Bar], parts: Sequen
                 )
         bottom = [start + height for start, height in zip(bottom, heights, strict=True)]
     for place, bar in zip(places, bars, strict=True):
-        axes.text(place, 102, formatting.seconds(bar.seconds), ha="center", va="bottom", fontsize=9)
+        axes.text(place, 102, formatting.seconds(bar.step_seconds), ha="center", va="bottom", fontsize=9)
 
 
 def _parts(bars: Sequence[Bar]) -> list[str]:

@@ -16,16 +16,13 @@ DEFINITIONS: Mapping[str, str] = {
         "The batch per rank is constant, so the global batch grows with the ranks. It shows how many more samples are "
         "processed in the same time. Larger batches do not always need fewer steps: compare node-hours to a target."
     ),
-    "Efficiency": (
-        "With T(p) the time of a step on p ranks and q the smallest world measured: q T(q) / (p T(p)) in strong "
-        "scaling, T(q) / T(p) in weak scaling. Where ranks share one model or only serve, so that the batch does not "
-        "grow with the ranks, it is the ratio of samples a second and rank. 100% is ideal; at 50% half of the "
-        "node-hours are lost."
-    ),
     "Speed-up": (
-        "p times the efficiency; p is ideal. In strong scaling it is the speed relative to one rank; in weak scaling, "
-        "the samples in the same time relative to one rank. If the smallest world has q ranks, its speed-up is q. "
-        "The paragraph and the tables for a form count from 1 at their smallest size: one full node, if possible."
+        "The samples a second of a size, divided by those of the baseline. The baseline is the smallest size with full "
+        "nodes if several such sizes were measured, and otherwise the smallest size."
+    ),
+    "Efficiency": (
+        "The speed-up divided by the ideal one, which is the ratio of the ranks. At 50%, half of the node-hours are "
+        "lost. Sizes below the baseline may exceed 100%."
     ),
     "It pays": (
         f"More ranks stop paying at the first world size at which the efficiency may be below {LEAST_EFFICIENCY:.0%} "
@@ -35,7 +32,7 @@ DEFINITIONS: Mapping[str, str] = {
     ),
     "Step": (
         "The median over runs of the mean step of the slowest rank, without the first quarter of the steps and without "
-        "evaluations. Samples a second count all steps, without the warm-up of the first one."
+        "evaluations. Samples a second are the global batch divided by this time; results.csv counts all steps."
     ),
     "Intervals": (
         f"With {FEWEST_FOR_BOOTSTRAP} runs or more, 90% bootstrap intervals of the median. With fewer runs, the range "

@@ -14,6 +14,7 @@ from hpctrain.study.report import charts
 from hpctrain.study.report.charts import Bar, ForecastCurve, ScalingCurve
 from hpctrain.study.report.findings import MODES, Findings, VariantForecast
 from hpctrain.study.report.style import QUIET, legend
+from hpctrain.study.report.tables import base_of
 from hpctrain.study.results import Method, SeriesForecast
 from hpctrain.study.scaling import Estimate, ScalingPoint, Series
 
@@ -60,7 +61,7 @@ def _for_form(series: Series) -> Drawing:
     """On linear axes, which centres ask for."""
     nodes, mode = [world.nodes for world in series.worlds], series.mode.value
     figure, axes = charts.measured(
-        f"Speed-up, {mode} scaling", [replace(_curve("measured", series, series.gain), ranks=nodes)]
+        f"Speed-up, {mode} scaling", [replace(_curve("measured", series, Series.gain), ranks=nodes)]
     )
     charts.ideal(axes, nodes, [size / nodes[0] for size in nodes])
     charts.from_zero(axes)
@@ -76,7 +77,7 @@ def _for_form(series: Series) -> Drawing:
 def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
     group, scaling = found.of_mode(mode), f"{mode.value} scaling"
 
-    def against_ranks(what: str, of: Callable[[ScalingPoint], Estimate | None]) -> tuple[Figure, Axes]:
+    def against_ranks(what: str, of: Callable[[Series, ScalingPoint], Estimate | None]) -> tuple[Figure, Axes]:
         curves = [_curve(found.names[series.variant], series, of) for series in group]
         crowded = [world.ranks for series in group for world in series.worlds if world.ranks_per_core > 1]
         return charts.measured(f"{what}, {scaling}", [each for each in curves if each.ranks], min(crowded, default=0))
@@ -86,35 +87,37 @@ def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
         return Drawing(mode.value, f"{name}-{mode.value}", caption, figure)
 
     sizes = sorted({world.ranks for series in group for world in series.worlds})
-    figure, axes = against_ranks("Speed-up", lambda world: world.speedup)
-    charts.ideal(axes, sizes, sizes)
+    figure, axes = against_ranks("Speed-up", Series.gain)
+    for base in sorted({series.base.ranks for series in group}):
+        charts.ideal(axes, sizes, [size / base for size in sizes])
     charts.powers_of_two(axes)
-    axes.set_ylabel("times one rank", color=QUIET, fontsize=9)
+    axes.set_ylabel(f"times {base_of(group)}", color=QUIET, fontsize=9)
     yield drawn("speedup", "Speed-up with intervals; dashed: ideal.", figure, axes)
 
-    figure, axes = against_ranks("Efficiency", lambda world: world.efficiency)
+    figure, axes = against_ranks("Efficiency", Series.efficiency)
+    axes.set_ylabel(f"relative to {base_of(group)}", color=QUIET, fontsize=9)
     charts.ideal(axes, sizes, [1.0] * len(sizes))
     _efficiency_axis(axes)
     yield drawn("efficiency", f"Efficiency with intervals; below {LEAST_EFFICIENCY:.0%} it does not pay.", figure, axes)
 
     if found.has_samples:
-        figure, axes = against_ranks("Throughput", lambda world: world.samples_per_second)
+        figure, axes = against_ranks("Throughput", lambda _, world: world.samples_per_second)
         charts.decades(axes, formatting.round_number)
         axes.set_ylabel("samples a second, all ranks", color=QUIET, fontsize=9)
         yield drawn("throughput", "Samples a second of all ranks together.", figure, axes)
 
     if found.study.is_imported:
         return
-    most = max(world.peak_rss_bytes for series in group for world in series.worlds)
+    most = max(world.most("peak_rss_bytes") for series in group for world in series.worlds)
     unit, size = ("GB", 1e9) if most >= 1e9 else ("MB", 1e6)
-    figure, axes = against_ranks("Memory per rank", lambda world: _sure(world.peak_rss_bytes / size))
+    figure, axes = against_ranks("Memory per rank", lambda _, world: _sure(world.most("peak_rss_bytes") / size))
     charts.from_zero(axes)
     axes.set_ylabel(f"{unit}, at the peak", color=QUIET, fontsize=9)
     yield drawn("memory", "Resident memory of the rank that held most, at its peak.", figure, axes)
 
     if any(found.metric in world.learned for series in group for world in series.worlds):
         name, label = found.metric.replace("_", " "), drawable(found.label(found.metric))
-        figure, axes = against_ranks(label[:1].upper() + label[1:], lambda world: world.learned.get(found.metric))
+        figure, axes = against_ranks(label[:1].upper() + label[1:], lambda _, world: world.learned.get(found.metric))
         values = [world.learned.get(found.metric) for series in group for world in series.worlds]
         in_percent = found.metric in SHARES and all(value.high <= 1 for value in values if value)
         charts.levels(
@@ -128,7 +131,7 @@ def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
         largest = max(world.node_hours.high for series in group for world in series.worlds if world.node_hours)
         unit, factor = ("node-hours", 1.0) if largest >= formatting.FEWEST_NODE_HOURS else ("node-seconds", 3600.0)
         figure, axes = against_ranks(
-            "Cost to the target", lambda world: world.node_hours.times(factor) if world.node_hours else None
+            "Cost to the target", lambda _, world: world.node_hours.times(factor) if world.node_hours else None
         )
         charts.from_zero(axes)
         axes.set_ylabel(unit, color=QUIET, fontsize=9)
@@ -137,7 +140,8 @@ def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
     if not found.study.has_parts:
         return
     bars = {
-        found.names[each.variant]: [Bar(f"{world.ranks:,}", world.parts) for world in each.worlds] for each in group
+        found.names[each.variant]: [Bar(f"{world.ranks:,}", world.parts, world.seconds.value) for world in each.worlds]
+        for each in group
     }
     figure = charts.shares(f"Where a step's time goes, {scaling}", bars)
     caption = "Shares of a step, mean over ranks; above each bar the time of the step."
@@ -148,7 +152,7 @@ def _comparison(found: Findings, mode: Scaling) -> Iterator[Drawing]:
     """Steps of all variants, side by side."""
     ranks, group = found.compared(mode)
     if ranks and len(group) > 1 and found.study.has_parts:
-        bars = [Bar(found.names[series.variant], series.at(ranks).parts) for series in group]
+        bars = [Bar(found.names[each.variant], each.at(ranks).parts, each.at(ranks).seconds.value) for each in group]
         figure = charts.beside(f"A step with {formatting.count(ranks, 'rank')}, {mode.value} scaling", bars)
         caption = f"A step of each variant with {formatting.count(ranks, 'rank')}, mean over ranks."
         yield Drawing("comparison", f"comparison-{mode.value}", caption, figure)
@@ -174,8 +178,8 @@ def _efficiency_axis(axes: Axes) -> None:
     axes.yaxis.set_major_formatter(lambda value, _: f"{value:.0%}")
 
 
-def _curve(name: str, series: Series, of: Callable[[ScalingPoint], Estimate | None]) -> ScalingCurve:
-    pairs = [(world.ranks, found) for world in series.worlds if (found := of(world)) is not None]
+def _curve(name: str, series: Series, of: Callable[[Series, ScalingPoint], Estimate | None]) -> ScalingCurve:
+    pairs = [(world.ranks, found) for world in series.worlds if (found := of(series, world)) is not None]
     values, low, high = ([getattr(found, part) for _, found in pairs] for part in ("value", "low", "high"))
     return ScalingCurve(name, [ranks for ranks, _ in pairs], values, low, high)
 

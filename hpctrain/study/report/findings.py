@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
 from hpctrain.base import formatting
-from hpctrain.study.forecast import Scaling
-from hpctrain.study.results import SeriesForecast, Study, StudyRun
+from hpctrain.study.forecast import Range, Scaling, pays_up_to
+from hpctrain.study.results import Method, SeriesForecast, Study, StudyRun
 from hpctrain.study.scaling import ScalingPoint, Series, all_series
 from hpctrain.study.verdict import Verdict, verdict_of
 
@@ -168,11 +168,12 @@ class Findings:
         """Runs that did not complete: they failed, were stopped, or were not run."""
         return tuple(run for run in self.study.runs if run.status != "completed")
 
-    @property
+    @cached_property
     def forecasts(self) -> tuple[VariantForecast, ...]:
-        """All forecasts."""
+        """All forecasts, relative to the same size as the measurements."""
+        measured = {(series.variant, series.mode): series for series in self.series}
         return tuple(
-            VariantForecast(self.names[variant], forecast)
+            VariantForecast(self.names[variant], _from_base(forecast, measured.get((variant, forecast.mode))))
             for variant, forecasts in self.study.forecasts.items()
             for forecast in forecasts
         )
@@ -180,18 +181,29 @@ class Findings:
     @property
     def device(self) -> str:
         """On which the described variant was measured; empty if that is not known. Needs a series."""
-        return formatting.listed(
-            [
-                *dict.fromkeys(
-                    filter(None, (run.device for run in self.study.runs if run.variant == self.choice.variant))
-                )
-            ]
-        )
+        devices = (run.device for run in self.study.runs if run.device and run.variant == self.choice.variant)
+        return formatting.listed([*dict.fromkeys(devices)])
 
     @property
     def node(self) -> str:
         """The hardware of a node, as a part of a sentence; empty if it is not known."""
         return " or ".join(dict.fromkeys(map(_node_in_words, self.study.environment.get("nodes") or [])))
+
+
+def _from_base(forecast: SeriesForecast, series: Series | None) -> SeriesForecast:
+    """The forecast from the base of its series on, with efficiencies relative to that."""
+    if series is None or series.base.is_crowded or forecast.points[-1].ranks < series.base.ranks:
+        return forecast
+    factor = series.efficiency(series.at(forecast.base_ranks)).value
+    points = []
+    for point in forecast.points:
+        efficiency = Range(*(factor * share for share in point.efficiency))
+        if point.method is Method.MEASURED:
+            efficiency = Range(*series.efficiency(series.at(point.ranks))[:3])
+        if point.ranks >= series.base.ranks:
+            points.append(point._replace(efficiency=efficiency))
+    last, reason = pays_up_to(((point.ranks, point.seconds, point.efficiency) for point in points), forecast.mode)
+    return replace(forecast, points=tuple(points), base_ranks=series.base.ranks, pays_up_to=last, reason=reason)
 
 
 def _node_in_words(node: Mapping[str, Any]) -> str:

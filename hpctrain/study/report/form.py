@@ -9,7 +9,7 @@ from hpctrain.base import formatting
 from hpctrain.study.report.answer import batch
 from hpctrain.study.report.exports import as_csv, as_latex
 from hpctrain.study.report.findings import Findings
-from hpctrain.study.report.tables import UNKNOWN, Table, if_known
+from hpctrain.study.report.tables import UNKNOWN, Table, if_known, table_of
 from hpctrain.study.results import FileCount
 from hpctrain.study.scaling import ScalingPoint, Series
 from hpctrain.study.verdict import TYPICAL_EFFICIENCY, job_sizes
@@ -29,7 +29,8 @@ def form_tables(found: Findings) -> dict[str, Table]:
     tables = {f"scaling-{series.mode.value}": _scaling(found, series) for series in found.headline}
     if found.study.is_imported:  # it knows nothing else
         return tables
-    return {**tables, "jobs": _jobs(found), "files": _files(found), "machine": _machine(found)}
+    tables |= {"jobs": _jobs(found), "files": _files(found), "machine": _machine(found)}
+    return {name: table.without_unknown() for name, table in tables.items()}
 
 
 def form_files(found: Findings) -> Iterator[tuple[str, str]]:
@@ -48,8 +49,8 @@ def _numbers(series: Series, world: ScalingPoint) -> dict[str, object]:
     return {
         "nodes": world.nodes,
         "ranks": world.ranks,
-        "cores": world.cores,
-        "gpus": world.gpus,
+        "cores": world.cores or None,
+        "gpus": world.runs[0].gpus,
         "step_seconds": world.seconds.value,
         "speedup": series.gain(world).value,
         "ideal": world.ranks / series.worlds[0].ranks,
@@ -57,39 +58,42 @@ def _numbers(series: Series, world: ScalingPoint) -> dict[str, object]:
         "efficiency_low": world.efficiency.low,
         "efficiency_high": world.efficiency.high,
         "samples_per_second": world.samples_per_second.value or None,
-        "model_flops_per_second": world.median("model_flops_per_second") or None,
+        "model_flops_per_second": world.flops_per_second or None,
         "joules_per_sample": world.energy("joules_per_sample") or None,
         "energy_source": world.energy_source,
-        "setup_seconds": world.setup_seconds,
+        "setup_seconds": world.setup_seconds or None,
         "runs": world.completed,
         "variant": series.variant,
+        "global_batch": world.batch_size or None,
     }
 
 
 def _scaling(found: Findings, series: Series) -> Table:
     first = series.worlds[0]
-    rows = tuple(
-        (
-            f"{world.nodes:,}",
-            f"{world.ranks:,}{'*' * world.is_crowded}",
-            formatting.seconds(world.seconds.value),
-            f"{series.gain(world).value:,.2f}",
-            formatting.round_number(world.ranks / first.ranks),
-            world.efficiency.text(formatting.percent),
-        )
+    rows = [
+        {
+            "nodes": f"{world.nodes:,}",
+            "ranks": f"{world.ranks:,}{'*' * world.is_crowded}",
+            "GPUs": if_known(world.gpus, "{:,}".format),
+            "global batch": UNKNOWN if series.keeps_batch else f"{world.batch_size:,}",
+            "time per step": formatting.seconds(world.seconds.value),
+            "speed-up": formatting.number(series.gain(world).value),
+            "ideal": formatting.round_number(world.ranks / first.ranks),
+            "efficiency": world.efficiency.text(formatting.percent),
+        }
         for world in series.worlds
-    )
+    ]
     title = f"{series.mode.value.capitalize()} scaling of {found.subject}, relative to {series.size(first)}"
     crowded = " * More ranks than cores." * any(world.is_crowded for world in series.worlds)
-    note = f"With {batch(series.mode, first)}. Times are those of a mean step, without set-up.{crowded}"
-    return Table(title, ("nodes", "ranks", "time per step", "speed-up", "ideal", "efficiency"), rows, note)
+    note = f"With {batch(series)}. Times are those of a mean step, without set-up.{crowded}"
+    return table_of(title, rows, note)
 
 
 def _jobs(found: Findings) -> Table:
     series = found.main
     sizes = job_sizes(series)
     columns = [_job(world) for world in sizes.values()]
-    rows = tuple((name, *(column.get(name, UNKNOWN) for column in columns)) for name in columns[-1])
+    rows = tuple((name, *(column[name] for column in columns)) for name in columns[-1])
     note = (
         f"The largest job is the largest measured size that pays; the typical one keeps {TYPICAL_EFFICIENCY:.0%} "
         "efficiency. Memory is the sum of the peaks of the ranks, so what they share counts several times. A full "
@@ -102,20 +106,12 @@ def _job(world: ScalingPoint) -> dict[str, str]:
     memory, joules = world.most("node_memory_bytes"), world.energy("joules_per_sample")
     whole = world.training_seconds
     pauses = world.pause_seconds(world.training_steps, world.seconds.value)
-    of_gpus = {
-        "GPUs per node": formatting.round_number(world.gpus / world.nodes),
-        "memory per GPU": if_known(world.most("peak_gpu_bytes"), formatting.size),
-    }
-    of_energy = {
-        "energy, measured run": if_known(world.energy("joules"), formatting.energy),
-        "energy, full run": if_known(joules * world.batch_size * world.training_steps, formatting.energy),
-        "source of energy": world.energy_source,
-    }
     return {
         "nodes": f"{world.nodes:,}",
         "ranks": f"{world.ranks:,}",
         "cores used per node": if_known(world.cores / world.nodes, formatting.round_number),
-        **(of_gpus if world.gpus else {}),
+        "GPUs per node": if_known(world.gpus / world.nodes, formatting.round_number),
+        "memory per GPU": if_known(world.most("peak_gpu_bytes"), formatting.size),
         "memory per node": if_known(memory, formatting.size),
         "memory of all nodes": if_known(memory * world.nodes, formatting.size),
         "set-up": formatting.duration(world.setup_seconds),
@@ -125,9 +121,11 @@ def _job(world: ScalingPoint) -> dict[str, str]:
         "wall time, full run": if_known(whole, formatting.duration),
         "node-hours, full run": if_known(whole * world.nodes / 3600, formatting.number),
         "samples per second": if_known(world.samples_per_second.value, formatting.number),
-        "model FLOP/s": if_known(world.median("model_flops_per_second"), formatting.flops),
+        "model FLOP/s": if_known(world.flops_per_second, formatting.flops),
         "energy per sample": if_known(joules, formatting.energy),
-        **(of_energy if world.energy_source else {}),
+        "energy, measured run": if_known(world.energy("joules"), formatting.energy),
+        "energy, full run": if_known(joules * world.batch_size * world.training_steps, formatting.energy),
+        "source of energy": world.energy_source or UNKNOWN,
     }
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from hpctrain.base import formatting
-from hpctrain.study.forecast import Scaling
 from hpctrain.study.report.answer import batch, choice, target
 from hpctrain.study.report.caveats import caveats
 from hpctrain.study.report.findings import Findings
@@ -73,7 +72,7 @@ def measured_on(found: Findings) -> str:
 
 def _result(series: Series, earlier: Series) -> str:
     (verdict, world), first = verdict_of(series), series.worlds[0]
-    base, size, gain = series.size(first), series.size(world), series.gain(world)
+    base, size, gain = series.size(first), series.size(world), formatting.number(series.gain(world).value)
     before, after = (formatting.seconds(each.seconds.value) for each in (first, world))
     if verdict in (Verdict.ONE_SIZE, Verdict.CROWDED):
         rate = formatting.number(first.samples_per_second.value)
@@ -81,7 +80,7 @@ def _result(series: Series, earlier: Series) -> str:
         took = f"{step} takes {before}" + f" on {base}" * (verdict is Verdict.CROWDED)
         took += f", and the job processes {rate} samples per second" * bool(first.batch_size)
         return f"{took}. We have not yet measured how it scales{' to more cores' * (verdict is Verdict.CROWDED)}."
-    opening = f"In {series.mode.value} scaling" + f", with {batch(series.mode, first)}" * bool(first.batch_size)
+    opening = f"In {series.mode.value} scaling" + f", with {batch(series)}" * bool(first.batch_size)
     if verdict is Verdict.NOISY:
         return (
             f"{opening}, the times varied too much between runs to draw a conclusion: the parallel efficiency on "
@@ -94,12 +93,12 @@ def _result(series: Series, earlier: Series) -> str:
             return f"The same holds in {series.mode.value} scaling."
         shown = f"a step takes {before} on {base} and {after} on {size}"
         if not is_strong:
-            few, many = (formatting.number(each.batch_size / each.seconds.value) for each in (first, world))
+            few, many = (formatting.number(each.samples_per_second.value) for each in (first, world))
             shown = f"the throughput is {few} samples per second on {base} and {many} on {size}"
         return f"{opening}, adding {series.unit}s {effect}: {shown}."
-    shown = f"{size} process {gain.value:,.1f} times as many samples per second as {base},"
+    shown = f"{size} process {gain} times as many samples per second as {base},"
     if is_strong:
-        shown = f"the time per step falls from {before} on {base} to {after} on {size}, a speed-up of {gain.value:,.1f}"
+        shown = f"the time per step falls from {before} on {base} to {after} on {size}, a speed-up of {gain}"
     return (
         f"{opening}, {shown} at a parallel efficiency of {'only ' * (verdict is Verdict.COSTLY)}{_efficiency(world)}."
     )
@@ -133,8 +132,7 @@ def _plan(found: Findings) -> Iterator[str]:
         yield "We will repeat the measurement before we choose a job size."
         return
     if verdict is Verdict.SCALES:
-        kind = "a fixed global batch" if series.mode is Scaling.STRONG else "a batch that grows with the job"
-        we = f"With {kind}, we" if len(found.headline) > 1 else "We therefore"
+        we = f"With {series.mode.value} scaling, we" if len(found.headline) > 1 else "We therefore"
         most = f", and the largest on {series.size(largest)}" * (largest is not typical)
         yield f"{we} plan to run {'most' if most else 'our'} jobs on {series.size(typical)}{most}."
     elif verdict not in (Verdict.ONE_SIZE, Verdict.CROWDED):
@@ -158,18 +156,23 @@ def _forecasts(found: Findings) -> Iterator[str]:
     """Of the described variant, for each mode the largest size that pays, at most `FARTHEST` times the measured one."""
     if verdict_of(found.main)[0] is Verdict.NOISY:
         return
-    for forecast in found.study.forecasts.get(found.main.variant, ()):
+    has_network = any(series.worlds[-1].nodes > 1 for series in found.lead)
+    for name, forecast in found.forecasts:
         measured = forecast.largest_measured
         beyond = [point for point in forecast.points if measured < point.ranks <= FARTHEST * measured]
-        if not beyond:
+        if not beyond or name != found.names[found.main.variant]:
             continue
         paying = [point for point in beyond if point.ranks <= forecast.pays_up_to]
         point = paying[-1] if paying else beyond[0]
         size = formatting.count(point.nodes, "node") if point.nodes > 1 else formatting.count(point.ranks, "rank")
         assuming = ""
-        if point.method is Method.COST_MODEL and found.study.link and point.nodes > 1:
-            assuming = f", assuming {found.study.link} between nodes,"
-        base = "a single rank" if forecast.base_ranks == 1 else f"{forecast.base_ranks:,} ranks"
+        if point.nodes > 1 and point.method is Method.COST_MODEL and forecast.link:
+            assuming = f", assuming the link {forecast.link} between nodes,"
+        elif point.nodes > 1 and not has_network:
+            assuming = ", assuming that the network adds no time,"
+        base = formatting.count(forecast.base_ranks, "rank")
+        if forecast.base_ranks == found.main.base.ranks:
+            base = found.main.size(found.main.base)
         efficiency = formatting.interval(*point.efficiency, formatting.percent)
         yield (
             f"For {forecast.mode.value} scaling to {size}, a {point.method.value} fitted to these runs{assuming} "

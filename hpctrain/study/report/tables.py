@@ -25,6 +25,18 @@ class Table:
     rows: tuple[tuple[str, ...], ...]
     note: str = ""
 
+    def without_unknown(self) -> Table:
+        """The table without the rows and columns of which no cell is known."""
+        known = [row for row in self.rows if {*row[1:]} != {UNKNOWN}]
+        columns = [column for column in zip(self.head, *known, strict=True) if {*column[1:]} != {UNKNOWN}]
+        head, *rows = zip(*columns, strict=True)
+        return replace(self, head=head, rows=tuple(rows))
+
+
+def table_of(title: str, rows: Sequence[Mapping[str, str]], note: str = "") -> Table:
+    """A table of what is known, from rows that have their cells by the names of the columns."""
+    return Table(title, tuple(rows[0]), tuple(tuple(row.values()) for row in rows), note).without_unknown()
+
 
 def if_known(value: float, write: Callable[[float], str]) -> str:
     """The cell of a figure that is 0 where runs lack it."""
@@ -37,10 +49,8 @@ def of_mode(found: Findings, mode: Scaling) -> list[Table]:
     for series in found.of_mode(mode):
         name = f", {found.names[series.variant]}" if found.compares else ""
         lost = f"No run with {formatting.listed([f'{ranks:,}' for ranks in series.lost])} ranks completed."
-        target = found.study.target
-        rows = tuple(_measured(world, target) for world in series.worlds)
-        table = Table(f"Measured{name}", _head("ranks", target), rows, lost if series.lost else "")
-        tables.append(_without_unknown(table) if found.study.is_imported else table)
+        rows = [_measured(series, world, found.study.target) for world in series.worlds]
+        tables.append(table_of(f"Measured{name}, relative to {base_of([series])}", rows, lost if series.lost else ""))
         if all(world.training_steps and world.steps_per_epoch for world in series.worlds):
             tables.append(_costs(f"What training costs{name}", series))
         if found.study.has_parts:
@@ -51,11 +61,10 @@ def of_mode(found: Findings, mode: Scaling) -> list[Table]:
     return tables
 
 
-def _without_unknown(table: Table) -> Table:
-    """Without the columns of which no cell is known."""
-    columns = [column for column in zip(table.head, *table.rows, strict=True) if {*column[1:]} != {UNKNOWN}]
-    head, *rows = zip(*columns, strict=True)
-    return replace(table, head=head, rows=tuple(rows))
+def base_of(group: Sequence[Series]) -> str:
+    """The size to which the speed-ups and efficiencies of these series are relative."""
+    sizes = {series.by_nodes().size(series.base) for series in group}
+    return sizes.pop() if len(sizes) == 1 else "each variant's own baseline"
 
 
 def comparison(found: Findings, mode: Scaling) -> Table | None:
@@ -64,10 +73,10 @@ def comparison(found: Findings, mode: Scaling) -> Table | None:
     if not ranks or len(group) < 2:
         return None
     target = found.study.target
-    rows = tuple((found.names[series.variant], *_measured(series.at(ranks), target)[1:]) for series in group)
+    rows = [{"variant": found.names[each.variant], **_measured(each, each.at(ranks), target)} for each in group]
     missing = [name for variant, name in found.names.items() if variant not in {series.variant for series in group}]
     note = f"No run of {formatting.listed(missing)} with more than one rank completed." if missing else ""
-    return Table(f"{formatting.count(ranks, 'rank')}, {mode.value} scaling", _head("variant", target), rows, note)
+    return table_of(f"{mode.value.capitalize()} scaling, relative to {base_of(group)}", rows, note)
 
 
 def compared_learning(found: Findings, mode: Scaling) -> list[Table]:
@@ -99,8 +108,9 @@ def forecast(predicted: VariantForecast) -> Table:
         )
         for point in found.points
     )
-    title = ", ".join(filter(None, [name, f"{found.mode.value} scaling"]))
-    return Table(title, ("ranks", "nodes", "step", "efficiency", "samples/s", "method"), rows)
+    title = ", ".join(filter(None, [f"{found.mode.value.capitalize()} scaling", name]))
+    title += f", relative to {formatting.count(found.base_ranks, 'rank')}"
+    return Table(title, ("ranks", "nodes", "step", "efficiency", "samples/s", "method"), rows).without_unknown()
 
 
 def forecast_notes(found: Findings) -> list[str]:
@@ -118,55 +128,38 @@ def unfinished(found: Findings) -> Table:
             ", ".join(filter(None, [found.names[run.variant], run.mode.value, formatting.count(run.ranks, "rank"),
                                     f"repeat {run.repeat + 1}"])),
             run.status,
-            run.error or "unknown",
-            run.directory,
+            run.error or UNKNOWN,
+            run.directory or UNKNOWN,
         )
         for run in found.unfinished
     )  # fmt: skip
-    return Table(f"{len(rows)} of {len(found.study.runs)} runs did not complete", head, rows)
+    return Table(f"{len(rows)} of {len(found.study.runs)} runs did not complete", head, rows).without_unknown()
 
 
 def environment(found: Findings) -> Table:
     """The environment, as recorded by one of the runs."""
-    return Table("Environment", ("what", "value"), tuple(_facts(found.study.environment)))
+    return Table("Environment", ("what", "value"), tuple(_facts(found.study.environment))).without_unknown()
 
 
-def _head(first: str, target: str) -> tuple[str, ...]:
-    return (
-        first,
-        "nodes",
-        "runs",
-        "step",
-        "90% of steps within",
-        "samples/s",
-        "model FLOP/s",
-        "speed-up",
-        "efficiency",
-        "memory per rank",
-        "sent per step",
-        "energy per sample",
-        "start-up",
-        *([f"to {target}"] if target else []),
-    )
-
-
-def _measured(world: ScalingPoint, target: str) -> tuple[str, ...]:
-    cells = (
-        f"{world.ranks:,}{'*' if world.ranks_per_core > 1 else ''}",
-        f"{world.nodes:,}",
-        f"{world.completed} of {world.asked}",
-        world.seconds.text(formatting.seconds),
-        if_known(world.p90_seconds, formatting.seconds),
-        world.samples_per_second.text(formatting.number) if world.batch_size else "not known",
-        if_known(world.median("model_flops_per_second"), formatting.flops),
-        world.speedup.text(formatting.number),
-        world.efficiency.text(formatting.percent),
-        if_known(world.peak_rss_bytes, formatting.size),
-        UNKNOWN if world.runs[0].is_adopted else formatting.binary_size(world.sent_bytes),
-        if_known(world.energy("joules_per_sample"), lambda each: f"{formatting.energy(each)} ({world.energy_source})"),
-        if_known(world.startup_seconds, formatting.seconds),
-    )
-    return (*cells, _cost(world)) if target else cells
+def _measured(series: Series, world: ScalingPoint, target: str) -> dict[str, str]:
+    joules = world.energy("joules_per_sample")
+    return {
+        "ranks": f"{world.ranks:,}{'*' if world.is_crowded else ''}",
+        "nodes": f"{world.nodes:,}",
+        "runs": f"{world.completed} of {world.asked}",
+        "global batch": if_known(world.batch_size, "{:,}".format),
+        "step": world.seconds.text(formatting.seconds),
+        "90% of steps within": if_known(world.median("step_seconds_p90"), formatting.seconds),
+        "samples/s": world.samples_per_second.text(formatting.number) if world.batch_size else UNKNOWN,
+        "model FLOP/s": if_known(world.flops_per_second, formatting.flops),
+        "speed-up": series.gain(world).text(formatting.number),
+        "efficiency": series.efficiency(world).text(formatting.percent),
+        "memory per rank": if_known(world.most("peak_rss_bytes"), formatting.size),
+        "sent per step": UNKNOWN if world.runs[0].bytes_sent is None else formatting.binary_size(world.sent_bytes),
+        "energy per sample": f"{formatting.energy(joules)} ({world.energy_source})" if joules else UNKNOWN,
+        "set-up": if_known(world.setup_seconds, formatting.duration),
+        f"to {target}": _cost(world) if target else UNKNOWN,
+    }
 
 
 def _cost(world: ScalingPoint) -> str:
@@ -215,7 +208,7 @@ def _learned(found: Findings, title: str, first: str, worlds: Sequence[tuple[str
         for label, world in worlds
     )
     head = (first, "global batch", *map(found.label, names))
-    return [Table(title, head, rows)] if names else []
+    return [Table(title, head, rows).without_unknown()] if names else []
 
 
 def _metric(name: str, world: ScalingPoint) -> str:

@@ -52,7 +52,6 @@ def collect(plan: StudyPlan, out: Path, asked: ForecastOptions | None = None, da
         storage=lambda run: storage(run.directory) if run.directory else StorageUse(counted),
         own_communication=communication_of(measured.finished[-1][1]) if measured.finished else "",
         forecasts=forecasts,
-        link=asked.link,
         notes=(*notes_on_adopted(plan, [*finished.values()]), *of_script, *refusals, *_notes_on_machines(measured)),
         remedies=tuple(remedies(plan, out, runs, measured)),
         is_imported=bool(plan.timings),

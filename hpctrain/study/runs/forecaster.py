@@ -34,6 +34,7 @@ class Forecaster:
         series = all_series(run for run in runs if run.variant == variant)
         self._worlds = {each.mode: each.uncrowded for each in series}
         self._largest = max((worlds[-1] for worlds in self._worlds.values()), key=lambda world: world.ranks)
+        self._link = asked.link or (_ASSUMED_LINK if self._largest.nodes == 1 else "")
         self._ranks_per_node = (
             asked.ranks_per_node or self._largest.runs[0].ranks_of_full_node or self._measured_per_node
         )
@@ -64,7 +65,9 @@ class Forecaster:
             points.append(SizeForecast(ranks, nodes, batch_size, seconds, efficiency, method))
         last, reason = pays_up_to(((point.ranks, point.seconds, point.efficiency) for point in points), mode)
         largest = (worlds or [self._largest])[-1].ranks
-        return SeriesForecast(mode, tuple(points), first.ranks, largest, last, reason, tuple(dict.fromkeys(notes)))
+        return SeriesForecast(
+            mode, tuple(points), first.ranks, largest, last, reason, tuple(dict.fromkeys(notes)), self._link
+        )
 
     def _default_sizes(self, mode: Scaling) -> list[int]:
         measured = [world.ranks for world in self._worlds.get(mode, ()) if self._has_asked_nodes(world)]
@@ -151,8 +154,7 @@ class Forecaster:
             for planned, run in self._measured.of_variant(self._variant)
             if planned.directory == anchor.runs[0].directory
         )
-        name = self._asked.link or (_ASSUMED_LINK if self._largest.nodes == 1 else "")
-        link = link_of(name) if name and nodes > 1 else None
+        link = link_of(self._link) if self._link and nodes > 1 else None
         batch = self._constant_batch(mode)
         (point,) = forecast(
             fitted,
@@ -173,7 +175,7 @@ class Forecaster:
         if trend and ranks > anchor.ranks:  # a loss that the model lacks, such as in reading, may go on growing
             by_trend = trend.seconds(ranks)
             high = max(high, value * by_trend.high / by_trend.value)
-        notes += [*left_out, *_on_fit(fitted), *(self._on_link(name) if link else ())]
+        notes += [*left_out, *_on_fit(fitted), *(self._on_link(self._link) if link else ())]
         if self._ranks_per_node > self._measured_per_node and ranks > self._measured_per_node:
             notes.append(
                 f"The forecast for {self._ranks_per_node:,} ranks on a node extrapolates from "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -16,9 +17,9 @@ from hpctrain.study.report import tables
 from hpctrain.study.report.answer import answer, choice, key_numbers, question
 from hpctrain.study.report.caveats import caveats as all_caveats
 from hpctrain.study.report.findings import Findings
-from hpctrain.study.report.form import form_tables
+from hpctrain.study.report.form import form_files, form_tables
 from hpctrain.study.report.proposal import paragraph
-from hpctrain.study.results import StudyRun
+from hpctrain.study.results import Method, StudyRun
 
 STRONG, WEAK = Scaling.STRONG, Scaling.WEAK
 FOUR = {
@@ -49,12 +50,12 @@ def cells(found: Findings, mode: Scaling) -> dict[str, str]:
 CASES = {
     "good": (
         {1: (8, 8.2), 2: (4.2, 4.3), 8: (1.6, 1.7), 16: (1.4, 1.5)},
-        "the time per step falls from 8.10 s on one node to 1.65 s on 8 nodes, a speed-up of 4.9 at a parallel "
+        "the time per step falls from 8.10 s on one node to 1.65 s on 8 nodes, a speed-up of 4.91 at a parallel "
         "efficiency of 61% (range: 59% to 64%). On 16 nodes the efficiency drops to 35%.",
         "We therefore plan to run most jobs on 2 nodes, and the largest on 8 nodes. A full training of 2,000 steps on "
         "2 nodes takes about 2.4 hours and costs 4.72 node-hours.",
     ),
-    "costly": ({1: (8, 8), 8: (4, 4)}, "2.0 at a parallel efficiency of only 25%.", "each training on one node"),
+    "costly": ({1: (8, 8), 8: (4, 4)}, "2.00 at a parallel efficiency of only 25%.", "each training on one node"),
     "none": (
         {1: (8, 8), 2: (7.8, 7.9)},
         "adding nodes brings little or no gain: a step takes 8.00 s on one node and 7.85 s on 2 nodes.",
@@ -137,7 +138,7 @@ def test_ranks_with_other_numbers_of_cores_are_told() -> None:
 
 def test_variants_are_not_told_apart_by_one_rank_by_single_runs_or_where_ranges_overlap() -> None:
     slow_alone = [
-        replace(run, samples_per_second=9e9) if run.ranks == 1 and "central" in run.variant else run
+        replace(run, step_seconds=1e-9) if run.ranks == 1 and "central" in run.variant else run
         for run in noisy([STRONG], variants=FOUR, repeats=2, sizes=(1, 2))
     ]
     assert choice(findings(slow_alone)) == "gossip does the most samples a second with 2 ranks in strong scaling."
@@ -161,7 +162,7 @@ def test_conclusions_obey_their_intervals() -> None:
     seconds = {1: (0.9, 1.0, 1.1), 2: (0.2, 0.6, 4.0), 4: (0.3, 0.3, 0.3)}
     wild = [a_run(STRONG, ranks, i, seconds=each) for ranks, told in seconds.items() for i, each in enumerate(told)]
     wild = [replace(run, nodes=1) for run in wild]
-    assert answer(findings(wild)) == ["Strong scaling: unknown, because the times vary too much between runs."]
+    assert answer(findings(wild))[0].endswith("so the efficiency on 2 ranks may be from 11% to 275%.")
     assert next(caveats(findings(wild))).startswith("Repeated runs differ too much for conclusions")
     seconds = {1: (1.0, 1.0), 2: (0.8, 1.05)}
     unsure = [a_run(STRONG, ranks, i, seconds=each) for ranks, told in seconds.items() for i, each in enumerate(told)]
@@ -206,7 +207,7 @@ def test_variants_are_compared_in_a_world_that_all_have() -> None:
     lost = [failed(run, "no") if run.ranks == 4 and "gossip" in run.variant else run for run in runs]
     table = tables.comparison(findings(lost), STRONG)
     assert table is not None
-    assert table.title == "2 ranks, strong scaling"
+    assert {row[table.head.index("ranks")] for row in table.rows} == {"2"}
     gone = [failed(run, "no") if "gossip" in run.variant else run for run in runs]
     table = tables.comparison(findings(gone), STRONG)
     assert table is not None
@@ -260,3 +261,72 @@ def test_nodes_of_one_machine_are_not_passed_off_as_a_cluster() -> None:
     for boots in ("aa", "ab"):
         found = findings(noisy(repeats=1), environment={"nodes": [{"boot": boot} for boot in boots]})
         assert ("containers on the same machine" in paragraph(found)) == (boots == "aa")
+
+
+def column(table: tables.Table, name: str) -> list[str]:
+    return [row[table.head.index(name)] for row in table.rows]
+
+
+def test_rates_follow_from_the_step_that_is_shown() -> None:
+    own_rates = {"samples_per_second": 50.0, "model_flops_per_second": 50e9}  # with the slow first steps
+    found = findings([a_run(WEAK, ranks, seconds=ranks, **own_rates) for ranks in (1, 2)])
+    assert "the throughput is 64.0 samples per second" in paragraph(found)
+    assert cells(found, WEAK)["samples/s"] == key_numbers(found)[1].value == "64.0"
+    assert cells(found, WEAK)["model FLOP/s"] == "64.0 GFLOP/s"
+    files = dict(form_files(found))
+    assert "samples per second,64.0," in files["jobs.csv"]
+    assert next(csv.DictReader(files["scaling-weak.csv"].splitlines()))["samples_per_second"] == "64.0"
+
+
+@pytest.mark.parametrize("mode", Scaling)
+@pytest.mark.parametrize("repeats", [2, 5])
+def test_measured_and_forecast_sizes_have_one_baseline(mode: Scaling, repeats: int) -> None:
+    runs = noisy([mode], repeats=repeats)  # one rank is half a node
+    found = findings(runs, forecasts=forecasts(runs))
+    form, measured = form_tables(found)[f"scaling-{mode.value}"], tables.of_mode(found, mode)[0]
+    predicted = tables.forecast(found.forecasts[0])
+    assert column(form, "efficiency") == column(measured, "efficiency")[1:] == column(predicted, "efficiency")[:3]
+    assert column(form, "speed-up") == [cell.split()[0] for cell in column(measured, "speed-up")[1:]]
+    base, *_, last = found.forecasts[0].forecast.points
+    rates = [point.batch_size / point.seconds.value / point.ranks for point in (base, last)]
+    assert last.efficiency.value == pytest.approx(rates[1] / rates[0])
+    assert paragraph(found).endswith("relative to one node.")
+
+
+def test_rows_and_columns_without_a_known_cell_are_left_out() -> None:
+    runs = [replace(run, batch_size=0, bytes_sent=None) for run in noisy([STRONG], variants=FOUR, repeats=1)]
+    found = findings(runs, forecasts=forecasts(runs), environment={"python": "3.11", "git": None})
+    shown = [*form_tables(found).values(), *tables.of_mode(found, STRONG), tables.comparison(found, STRONG)]
+    assert tables.UNKNOWN not in str([*shown, tables.environment(found), tables.forecast(found.forecasts[0])])
+    partly = findings([a_run(STRONG, 1, peak_rss_bytes=None), a_run(STRONG, 2, peak_rss_bytes=10**9)])
+    assert column(tables.of_mode(partly, STRONG)[0], "memory per rank") == [tables.UNKNOWN, "1 GB"]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "expected"),
+    [
+        ({1: (1, 1), 2: (0.98, 1.35)}, "more nodes bring little or no gain"),  # 37% to 51%
+        ({1: (1, 1), 2: (0.7, 0.9)}, "the times vary between runs, so the efficiency on 2 nodes may be from 56%"),
+        ({1: (1,), 4: (0.424,)}, "faster on 4 nodes, the largest size that was measured, but at an efficiency below"),
+        ({1: (1,), 2: (0.6,), 4: (0.424,)}, "efficient up to 2 nodes. It is faster on 4 nodes"),
+    ],
+)
+def test_the_answer_agrees_with_the_efficiency(seconds: dict[int, tuple[float, ...]], expected: str) -> None:
+    assert answer(on_nodes(seconds))[0].startswith(f"Strong scaling: {expected}")
+
+
+@pytest.mark.parametrize(("mode", "batches"), [(STRONG, (64, 64, 128)), (WEAK, (64, 128, 192))])
+def test_a_batch_that_changes_is_shown(mode: Scaling, batches: tuple[int, ...]) -> None:
+    found = findings([a_run(mode, ranks, batch_size=batch) for ranks, batch in zip((2, 4, 8), batches, strict=True)])
+    table = form_tables(found)[f"scaling-{mode.value}"]
+    assert column(table, "global batch") == [*map(str, batches)]
+    for text in (paragraph(found), table.note):
+        assert f"global batches from 64 to {batches[-1]} samples" in text
+
+
+def test_a_forecast_from_one_node_says_what_it_assumes_of_the_network() -> None:
+    runs = [a_run(WEAK, ranks) for ranks in (1, 2)]
+    (trend,) = forecasts(runs)[""]
+    assert "assuming that the network adds no time" in paragraph(findings(runs, forecasts={"": (trend,)}))
+    modelled = replace(trend, points=tuple(point._replace(method=Method.COST_MODEL) for point in trend.points))
+    assert "assuming the link hdr200 between nodes" in paragraph(findings(runs, forecasts={"": (modelled,)}))

@@ -75,7 +75,7 @@ def test_the_samples_decide_on_the_mode(options, batches, mode, efficiency):
 def test_no_time_is_attributed():
     findings = study()
     measured, *others = of_mode(findings, findings.modes[0])
-    assert measured.rows[1][measured.head.index("sent per step")] == "not known"
+    assert "sent per step" not in measured.head
     assert "Where a step's time goes" not in [table.title for table in others]
     assert "torch.distributed (gloo)" in paragraph(findings)
     assert "largest loss" not in paragraph(findings)

@@ -124,7 +124,7 @@ def test_what_is_there_is_reported_graded_and_forecast(reports: list[Study], cap
     assert main(["report", "s", "--mode", "weak", "--link", "1gbit"]) == 0
     assert reports[0].forecasts == {}
     assert len(reports[1].forecasts[""]) == 1
-    assert reports[1].link.startswith("1gbit")
+    assert reports[1].forecasts[""][0].link.startswith("1gbit")
     assert main(["report", "s", "--link", "hdr200"]) == 0
     assert len(reports[2].forecasts[""]) == 2  # in the modes of its runs
     assert main(["report", "s"]) == 0
@@ -355,7 +355,7 @@ def test_files_are_counted_and_what_old_summaries_lack_is_not_known(reports: lis
     assert tables["files"].rows[0][1:] == ("1", "3 kB")
     jobs = {row[0]: row[-1] for row in tables["jobs"].rows}
     assert jobs["memory per node"] == "201 bytes"
-    assert jobs["model FLOP/s"] == jobs["energy per sample"] == "not known"
+    assert not {"model FLOP/s", "energy per sample"} & {*jobs}
     with pytest.raises(InputError, match="--data absent: a file or folder does not exist"):
         run("report", "s", "--data", "absent")
 

@@ -75,7 +75,7 @@ def test_the_report_has_what_was_measured_and_nothing_of_a_job(reports: list[Stu
     found = Findings.of(reports[-1])
     assert found.study.description[-1] == "strategy: all_reduce"
     tables = {table.title: table for table in of_mode(found, found.modes[0])}
-    assert [*tables] == ["Measured", "Where a step's time goes", "What runs have learned"]
+    assert [*tables] == ["Measured, relative to one rank", "Where a step's time goes", "What runs have learned"]
     assert tables["What runs have learned"].head == ("ranks", "global batch", "rmse")
     assert "Reaching rmse<=0.6 costs" in paragraph(found)
 

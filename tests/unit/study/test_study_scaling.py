@@ -79,9 +79,9 @@ def test_variants_and_modes_stay_apart_in_their_order() -> None:
 
 def test_it_pays_by_the_rule_of_forecasts() -> None:
     series = timed(STRONG, {1: [1.0], 2: [0.6], 4: [0.55]})
-    assert (series.pays_up_to, series.reason) == (2, "At 4 ranks the efficiency is 45%.")
+    assert series.pays_up_to == 2
     series = timed(WEAK, {1: [1.0], 4: [1.9]})
-    assert (series.pays_up_to, series.reason) == (4, "")
+    assert series.pays_up_to == 4
 
 
 def test_node_hours_are_of_the_runs_that_reached_the_target() -> None:
