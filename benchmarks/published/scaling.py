@@ -3,8 +3,8 @@
     python -m benchmarks.published.scaling [--meshes FILE]
 
 Each series of scaling.csv is known up to four nodes, or else up to its second size, and its larger sizes are forecast.
-The trend has no constant, but its interval has two. They are fitted to all cuts of the series of the other sources,
-by the interval score for 90%, so that no interval has seen the source that it is graded on.
+The drift factor of the intervals is the smallest that holds 90% of the times, at all cuts of the series of the other
+sources. The formula and its other constants were chosen after seeing all sources, so the grade is optimistic.
 """
 
 from __future__ import annotations
@@ -13,19 +13,29 @@ import argparse
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import product
 from pathlib import Path
 
 import numpy as np
 
 from benchmarks.published.ratio_table import Row, markdown, read_rows
 from hpctrain.study.forecast import Range, Scaling, growth
-from hpctrain.study.trend import Margins, MeasuredSize, Trend
+from hpctrain.study.trend import DRIFT_FACTOR, MeasuredSize, Trend
 
 SERIES = Path(__file__).with_name("scaling.csv")
 KNOWN_NODES = 4
-_MISSED = 0.1  # the share of times that an interval should miss
-_CANDIDATES = [Margins(steeper / 4, unseen / 200) for steeper, unseen in product(range(4, 17), range(1, 30))]
+_AIM = 0.9  # the share of times that an interval should hold
+_CANDIDATES = [quarters / 4 for quarters in range(8, 25)]
+
+
+class FixedMargins(Trend):
+    """A baseline: the interval of hpctrain 0.4.0, which ignores scatter and lets gains continue."""
+
+    def _extrapolated(self, ranks: int) -> Range:
+        first, largest = self._fitted_sizes()[0], self.sizes[-1]
+        value, last = super()._extrapolated(ranks).value, self._cost_of(largest).value
+        gain = max(0.0, np.log(self._cost_of(first).value / last) / np.log(largest.ranks / first.ranks))
+        times = ranks / largest.ranks
+        return Range(value, last / times**gain, last + 1.75 * (value - last) + 0.045 * last * self.mode.distance(times))
 
 
 @dataclass(frozen=True)
@@ -37,9 +47,13 @@ class Question:
     known: Sequence[MeasuredSize]
     asked: MeasuredSize
 
-    def forecast(self, margins: Margins) -> Range:
+    def forecast(self, drift_factor: float = DRIFT_FACTOR) -> Range:
         """Return the trend's answer."""
-        return Trend(self.known, self.mode, margins).seconds(self.asked.ranks)
+        return Trend(self.known, self.mode, drift_factor).seconds(self.asked.ranks)
+
+    def is_inside(self, interval: Range) -> bool:
+        """Return whether the interval holds the published time."""
+        return interval.low <= self.asked.seconds.value <= interval.high
 
     def ideal(self, base: MeasuredSize) -> float:
         """Return the time with the efficiency of `base`."""
@@ -52,7 +66,7 @@ class Question:
 
 
 FORECASTS: dict[str, Callable[[Question], float]] = {
-    "the trend": lambda question: question.forecast(Margins()).value,
+    "the trend": lambda question: question.forecast().value,
     "ideal scaling from the largest known size": lambda question: question.ideal(question.known[-1]),
     "a power law": Question.power_law,
 }
@@ -77,52 +91,56 @@ def _size(row: Row) -> MeasuredSize:
     return MeasuredSize(ranks, nodes, int(row["global_batch"]), Range(seconds, seconds, seconds))
 
 
-def fitted_margins(rows: Sequence[Row]) -> dict[str, Margins]:
-    """Return for each source those that the others give, and for "" those of all."""
+def fitted_factors(rows: Sequence[Row]) -> dict[str, float]:
+    """Return for each source the drift factor that the others give, and for "" that of all."""
     asked = [*questions(rows, at_every_cut=True)]
-    scores = np.array([_scores(question) for question in asked])
+    inside = np.array([[each.is_inside(each.forecast(factor)) for factor in _CANDIDATES] for each in asked])
     sources = np.array([question.source for question in asked])
-    return {source: _CANDIDATES[scores[sources != source].mean(axis=0).argmin()] for source in ("", *sources.tolist())}
+    factors = {}
+    for source in dict.fromkeys(["", *sources.tolist()]):
+        shares = inside[sources != source].mean(axis=0)
+        factors[source] = _CANDIDATES[np.flatnonzero(shares >= _AIM)[0]]
+    return factors
 
 
-def _scores(question: Question) -> np.ndarray:
-    """Return the interval score of logarithms for each of `_CANDIDATES`. The upper end is linear in the margins."""
-    _, low, level = question.forecast(Margins(0, 0))
-    slopes = [question.forecast(unit).high - level for unit in (Margins(1, 0), Margins(0, 1))]
-    high, true = level + np.array(_CANDIDATES) @ slopes, question.asked.seconds.value
-    missed = max(0.0, np.log(low / true)) + np.maximum(0.0, np.log(true / high))
-    scores: np.ndarray = np.log(high / low) + 2 / _MISSED * missed
-    return scores
-
-
-def table(groups: dict[str, Sequence[Question]], margins: dict[str, Margins]) -> Iterator[str]:
-    """Yield the lines of a table with a column for each group."""
-    columns = [_column(asked, margins) for asked in groups.values()]
-    names = [
-        "estimated times",
-        *(f"error of {name}" for name in FORECASTS),
-        "inside the interval",
-        "median width of the interval, from end to end",
-    ]
-    return markdown(["", *groups], zip(names, *columns, strict=True))
-
-
-def _column(asked: Sequence[Question], margins: dict[str, Margins]) -> Iterator[str]:
-    yield str(len(asked))
+def grades(asked: Sequence[Question], factors: dict[str, float]) -> dict[str, str]:
+    """Return the cells of a column, by the names of their rows."""
+    cells = {"estimated times": str(len(asked))}
     true = np.array([question.asked.seconds.value for question in asked])
-    for forecast in FORECASTS.values():
+    for name, forecast in FORECASTS.items():
         errors = abs(np.array([*map(forecast, asked)]) / true - 1)
-        yield f"{np.median(errors):.1%} ({np.quantile(errors, 0.9):.0%})"
-    value, low, high = np.array([each.forecast(margins.get(each.source, margins[""])) for each in asked]).T
-    yield f"{np.mean((low <= true) & (true <= high)):.0%}"
-    yield f"{np.median((high - low) / value):.0%}"
+        cells[f"error of {name}"] = f"{np.median(errors):.1%} ({np.quantile(errors, 0.9):.0%})"
+    return cells | _interval_grades(asked, [each.forecast(factors[each.source]) for each in asked])
+
+
+def baseline_grades(asked: Sequence[Question]) -> dict[str, str]:
+    """Return the cells for the intervals of `FixedMargins`."""
+    return _interval_grades(asked, [FixedMargins(each.known, each.mode).seconds(each.asked.ranks) for each in asked])
+
+
+def _interval_grades(asked: Sequence[Question], intervals: Sequence[Range]) -> dict[str, str]:
+    inside = np.array([*map(Question.is_inside, asked, intervals)])
+    sources = np.array([question.source for question in asked])
+    by_source = [inside[sources == source].mean() for source in np.unique(sources)]
+    widths = [(high - low) / value for value, low, high in intervals]
+    return {
+        "inside the interval": f"{inside.mean():.0%}",
+        "inside, mean of sources (worst)": f"{np.mean(by_source):.0%} ({min(by_source):.0%})",
+        "median width, end to end": f"{np.median(widths):.0%}",
+    }
+
+
+def table(columns: dict[str, dict[str, str]]) -> str:
+    """Return the grades of some groups as Markdown."""
+    names = next(iter(columns.values()))
+    rows = ([name, *(cells[name] for cells in columns.values())] for name in names)
+    return "\n".join(markdown(["", *columns], rows))
 
 
 def by_mode(rows: Sequence[Row]) -> dict[str, Sequence[Question]]:
     """Return the groups of the manual's table."""
     asked = [*questions(rows)]
-    groups = {f"{mode.value} scaling": [each for each in asked if each.mode is mode] for mode in reversed(Scaling)}
-    return {**groups, "both": asked}
+    return {f"{mode.value} scaling": [each for each in asked if each.mode is mode] for mode in reversed(Scaling)}
 
 
 def series_of_meshes(path: Path) -> Iterator[Row]:
@@ -134,18 +152,25 @@ def series_of_meshes(path: Path) -> Iterator[Row]:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Print the table, and the margins."""
+    """Print the grades by mode, those of the baseline, and those of each source."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--meshes", type=Path, metavar="FILE", help="also grade the runs of this meshes.csv")
     meshes = parser.parse_args(arguments).meshes
     rows = read_rows(SERIES)
-    margins, groups = fitted_margins(rows), by_mode(rows)
+    factors, groups = fitted_factors(rows), by_mode(rows)
     if meshes:
         groups["a sweep over meshes"] = [*questions(series_of_meshes(meshes))]
     print("Errors: median (90th percentile)\n")
-    print("\n".join(table(groups, margins)), end="\n\n")
-    for source, found in margins.items():
-        print(f"without {source}" if source else "of all sources", found)
+    print(table({name: grades(asked, factors) for name, asked in groups.items()}))
+    print("\nWith the fixed margins of 0.4.0\n")
+    print(table({name: baseline_grades(asked) for name, asked in groups.items()}))
+    for name, asked in by_mode(rows).items():
+        columns = {}
+        for source in dict.fromkeys(each.source for each in asked):
+            columns[source] = grades([each for each in asked if each.source == source], factors)
+            columns[source]["drift factor of the others"] = str(factors[source])
+        print(f"\nSources of {name}\n\n{table(columns)}")
+    print(f"\nThe drift factor of all sources is {factors['']}.")
 
 
 if __name__ == "__main__":

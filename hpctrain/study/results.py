@@ -172,8 +172,8 @@ class Method(enum.Enum):
 _MEANINGS = {
     Method.MEASURED: "Measured sizes have the interval of their repeats.",
     Method.TREND: (
-        "The trend continues the loss of the largest measured sizes. Its interval held 89% of the published times of "
-        "other trainers, which are mostly good runs: a network or a file system that gives in lies outside of it."
+        "The trend continues the loss of the largest measured sizes. A network or a file system that gives in lies "
+        "outside of its interval."
     ),
     Method.COST_MODEL: (
         "The cost model adds computing, reading and communication, for nodes with a core for each rank. No real "

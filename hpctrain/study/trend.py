@@ -4,15 +4,17 @@ The cost of a size is its rank-seconds per sample. Beyond the largest size it gr
 ones: with the logarithm of the ranks in weak scaling, as the depth of a sum does, and with the ranks in strong scaling,
 as a fixed time for each step does. It never falls.
 
-The interval reaches from no further loss, to a steeper slope plus a loss that small runs do not show yet.
-`benchmarks/published` fits these two margins to published runs, and grades them.
+The interval leans to the slow side, because losses set in late and gains do not last. Its upper end adds a loss that
+small runs do not show yet, and lets the cost drift as a random walk, by as much as it changed between the last sizes.
+Its lower end is never below a measured cost. `benchmarks/published` fits `DRIFT_FACTOR`, and grades the intervals.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from math import log2
+from dataclasses import dataclass
+from itertools import pairwise
+from math import exp, log2, sqrt
 from typing import NamedTuple
 
 import numpy as np
@@ -20,6 +22,20 @@ import numpy as np
 from hpctrain.study.forecast import UNSEEN_LOSS, Range, Scaling, growth
 
 _MOST_SIZES = 3  # a loss often sets in late, so smaller ones would flatten the slope
+_UNSEEN_LOSSES = {Scaling.WEAK: 0.06, Scaling.STRONG: 0.015}  # shares of the cost, for each `Scaling.distance`
+_LEAST_SCATTER = 0.02  # a single run has noise that it cannot show
+_MOST_CHANGE = 1.0  # of the logarithm of the cost in a doubling, so that absurd times cannot overflow
+DRIFT_FACTOR = 4.0
+COVERAGE = {Scaling.WEAK: 0.95, Scaling.STRONG: 0.88}
+"""The share of published times inside their intervals, each with a `DRIFT_FACTOR` from the other sources."""
+
+
+def coverage_text(mode: Scaling) -> str:
+    """The sentence that goes with a forecast by the trend."""
+    return (
+        f"In {mode.value} scaling, the trend's interval held {COVERAGE[mode]:.0%} of other trainers' published times, "
+        "forecast from runs on several nodes."
+    )
 
 
 class MeasuredSize(NamedTuple):
@@ -31,20 +47,13 @@ class MeasuredSize(NamedTuple):
     seconds: Range
 
 
-class Margins(NamedTuple):
-    """Of the upper end of an interval: a factor of the slope, and see `UNSEEN_LOSS`."""
-
-    steeper: float = 1.75
-    unseen: float = UNSEEN_LOSS
-
-
 @dataclass(frozen=True)
 class Trend:
     """`sizes` ascend. With a single one, it assumes ideal scaling."""
 
     sizes: Sequence[MeasuredSize]
     mode: Scaling
-    margins: Margins = field(default_factory=Margins)
+    drift_factor: float = DRIFT_FACTOR
 
     def batch_size(self, ranks: int) -> int:
         """The samples of a step."""
@@ -69,7 +78,7 @@ class Trend:
         after = self._cost_of(larger[0])
         if not smaller:  # fewer ranks lose no more, and perhaps less
             doublings = log2(larger[0].ranks / ranks)
-            return Range(after.value, after.low / (1 + 2 * self.margins.unseen * doublings), after.high)
+            return Range(after.value, after.low / (1 + 2 * UNSEEN_LOSS * doublings), after.high)
         before = self._cost_of(smaller[-1])
         start = smaller[-1].ranks
         share = self.mode.distance(ranks / start) / self.mode.distance(larger[0].ranks / start)
@@ -79,25 +88,42 @@ class Trend:
     def _extrapolated(self, ranks: int) -> Range:
         fitted, largest = self._fitted_sizes(), self.sizes[-1]
         last = self._cost_of(largest)
-        slope = gain = 0.0
+        slope = 0.0
         if len(fitted) > 1:
             distances = [self.mode.distance(size.ranks / largest.ranks) for size in fitted]
             costs = [self._cost_of(size).value / last.value for size in fitted]
             slope = max(0.0, float(np.polyfit(distances, costs, 1)[0]))
-            gain = max(0.0, log2(costs[0]) / log2(largest.ranks / fitted[0].ranks))  # as by caches, for each doubling
         distance = self.mode.distance(ranks / largest.ranks)
-        return Range(
-            last.value * (1 + slope * distance),
-            last.low / (ranks / largest.ranks) ** gain,
-            last.high * (1 + (self.margins.steeper * slope + self.margins.unseen) * distance),
-        )
+        expected = 1 + slope * distance
+        slow = (expected + _UNSEEN_LOSSES[self.mode] * distance) * self._drift(ranks)
+        return Range(last.value * expected, self._lowest_cost(), last.high * slow)
 
-    def _fitted_sizes(self) -> Sequence[MeasuredSize]:
-        """The last ones of the same kind: the step to a full node, and in weak scaling to the network, comes once."""
+    def _drift(self, ranks: int) -> float:
+        """A factor of the upper end. Loss, scatter and distance raise it, and more sizes lower it."""
+        sizes = self._full_sizes()
+        recent = sizes[-_MOST_SIZES:]
+        changes = np.diff(np.log([self._cost_of(size).value for size in recent]))
+        measured_doublings = max(1.0, log2(recent[-1].ranks / recent[0].ranks))  # close sizes would magnify noise
+        change = min(np.abs(changes).sum() / measured_doublings, _MOST_CHANGE)
+        return exp(self.drift_factor * change * sqrt(log2(ranks / recent[-1].ranks) / len(sizes)))
+
+    def _lowest_cost(self) -> float:
+        """The largest size may have been slow by chance, by as much as the cost fell between two recent sizes."""
+        costs = [self._cost_of(size) for size in self._full_sizes()[-_MOST_SIZES:]]
+        dip = min([1.0, *(after.value / before.value for before, after in pairwise(costs))])
+        return max(costs[-1].low * dip / (1 + _LEAST_SCATTER), min(cost.low for cost in costs))
+
+    def _full_sizes(self) -> Sequence[MeasuredSize]:
+        """Those that fill a node, if two do: the step to a full node comes once."""
         largest = self.sizes[-1]
         full = [size for size in self.sizes if size.nodes > 1 or size.ranks >= largest.ranks / largest.nodes]
+        return full if len(full) > 1 else self.sizes
+
+    def _fitted_sizes(self) -> Sequence[MeasuredSize]:
+        """The last ones of the same kind: in weak scaling, the step to the network comes once too."""
+        full = self._full_sizes()
         with_network = [size for size in full if size.nodes > 1 or self.mode is Scaling.STRONG]
-        return next((sizes for sizes in (with_network, full) if len(sizes) > 1), self.sizes)[-_MOST_SIZES:]
+        return (with_network if len(with_network) > 1 else full)[-_MOST_SIZES:]
 
     def _cost_of(self, size: MeasuredSize) -> Range:
         factor = self._cost_factor(size.ranks, size.batch_size)

@@ -10,6 +10,7 @@ from hpctrain.study.report.caveats import caveats
 from hpctrain.study.report.findings import Findings
 from hpctrain.study.results import Method
 from hpctrain.study.scaling import FEWEST_FOR_BOOTSTRAP, ScalingPoint, Series
+from hpctrain.study.trend import coverage_text
 from hpctrain.study.verdict import Verdict, job_sizes, verdict_of
 
 _LIMITS = {
@@ -178,3 +179,5 @@ def _forecasts(found: Findings) -> Iterator[str]:
             f"For {forecast.mode.value} scaling to {size}, a {point.method.value} fitted to these runs{assuming} "
             f"forecasts an efficiency of {efficiency} relative to {base}."
         )
+        if point.method is Method.TREND:
+            yield coverage_text(forecast.mode)

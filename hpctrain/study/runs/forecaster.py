@@ -20,7 +20,7 @@ from hpctrain.study.results import Method, SeriesForecast, SizeForecast, StudyRu
 from hpctrain.study.runs.measured_runs import MeasuredRuns
 from hpctrain.study.runs.options import ForecastOptions
 from hpctrain.study.scaling import ScalingPoint, all_series
-from hpctrain.study.trend import MeasuredSize, Trend
+from hpctrain.study.trend import MeasuredSize, Trend, coverage_text
 
 _ASSUMED_LINK = "hdr200"
 _MOST_ERROR_OF_RATE = 0.15  # between a recorded port and a named one, whose rate is without headers
@@ -81,7 +81,11 @@ class Forecaster:
         return world.nodes == -(-world.ranks // self._ranks_per_node)
 
     def _has_samples(self, mode: Scaling, ranks: int) -> bool:
-        return mode is Scaling.WEAK or not 0 < self._constant_batch(mode) < ranks // self._ranks_per_replica
+        if mode is Scaling.WEAK:
+            return True
+        if any(world.ranks // self._ranks_per_replica > world.batch_size for world in self._worlds.get(mode, ())):
+            return True  # the program splits its model, in a way that it did not record
+        return not 0 < self._constant_batch(mode) < ranks // self._ranks_per_replica
 
     def _constant_batch(self, mode: Scaling) -> int:
         """The samples of all ranks in strong scaling, and of a replica in weak scaling."""
@@ -104,7 +108,12 @@ class Forecaster:
         if ranks % self._ranks_per_replica:
             raise InputError(f"{count(ranks, 'rank')} cannot hold replicas of {self._ranks_per_replica} ranks each")
         if not self._has_samples(mode, ranks):
-            raise InputError(f"{ranks:,} ranks cannot share the {self._constant_batch(mode):,} samples of a step")
+            samples = f"the {self._constant_batch(mode):,} samples of a step"
+            if self._measured.finished:  # only imported timings leave open whether the model is split
+                raise InputError(
+                    f"{ranks:,} ranks cannot share {samples}: ask for fewer, or measure a larger batch or --mode weak"
+                )
+            notes.append(f"With more ranks than {samples}, the forecast assumes that the program splits its model.")
         unknown, is_needed = self._beyond_the_trend(trend, ranks, nodes)
         if unknown:
             try:
@@ -116,6 +125,7 @@ class Forecaster:
                     ) from None
                 notes.append(f"The trend knows nothing of {unknown}, so its interval may be too narrow.")
         assert trend
+        notes.append(coverage_text(mode))
         return trend.batch_size(ranks), trend.seconds(ranks), Method.TREND
 
     def _beyond_the_trend(self, trend: Trend | None, ranks: int, nodes: int) -> tuple[str, bool]:

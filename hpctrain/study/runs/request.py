@@ -83,9 +83,9 @@ class _ComputeRequest:
         replicas = ranks // (first.runs[0].ranks_per_replica or 1)
         if main.mode is Scaling.WEAK or not 0 < first.batch_size < replicas or ranks <= main.worlds[-1].ranks:
             return by_mode[main.mode]
-        problem = f"{ranks:,} ranks cannot share the {first.batch_size:,} samples of a step in strong scaling"
         if self._asked.mode or Scaling.WEAK not in by_mode:
-            raise InputError(f"{problem}: ask for fewer nodes, or measure a larger batch or --mode weak")
+            return by_mode[main.mode]  # the forecast refuses it, unless the program may split its model
+        problem = f"{ranks:,} ranks cannot share the {first.batch_size:,} samples of a step in strong scaling"
         self._notes.append(f"The batch grows with the job, at every size, because {problem}.")
         return by_mode[Scaling.WEAK]
 

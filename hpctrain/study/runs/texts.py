@@ -18,6 +18,7 @@ from hpctrain.study.runs.options import ForecastOptions
 from hpctrain.study.runs.run_missing import read_all
 from hpctrain.study.runs.study_plan import StudyPlan
 from hpctrain.study.scaling import all_series
+from hpctrain.study.trend import COVERAGE
 
 Forecasts = Mapping[str, Sequence[SeriesForecast]]
 
@@ -90,6 +91,7 @@ def forecast_json(forecasts: Forecasts) -> str:
             "step_seconds": point.seconds.value,
             "low": point.seconds.low,
             "high": point.seconds.high,
+            "coverage": COVERAGE[forecast.mode] if point.method is Method.TREND else None,
             "nodes": point.nodes,
             "global_batch": point.batch_size or None,
             "efficiency": point.efficiency.value,

@@ -88,7 +88,7 @@ def test_an_imported_study_has_a_forecast_a_grade_and_a_request(capsys):
     ask("forecast s --ranks 16,128 --json")
     measured, forecast = json.loads(capsys.readouterr().out)
     assert (measured["step_seconds"], measured["method"], forecast["method"]) == (1.75, "measured", "trend")
-    assert (forecast["low"], forecast["step_seconds"]) == pytest.approx((2.0, 2.5))
+    assert (forecast["low"], forecast["step_seconds"]) == pytest.approx((2.0 / 1.02, 2.5))
     ask("grade s")
     assert "median error 0.0%, worst 0.0%, of 1 cases; 1 inside" in capsys.readouterr().out
     ask("request s --largest 32 --steps 14400 --gpus-per-node 4")

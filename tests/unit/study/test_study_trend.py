@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 from benchmarks.published import scaling
 from benchmarks.published.ratio_table import read_rows
 from hpctrain.study.forecast import Range, Scaling
-from hpctrain.study.results import Method
-from hpctrain.study.trend import Margins, MeasuredSize, Trend
+from hpctrain.study.trend import COVERAGE, DRIFT_FACTOR, MeasuredSize, Trend
 
 STRONG, WEAK = Scaling.STRONG, Scaling.WEAK
 
@@ -48,11 +47,33 @@ def test_facts_stay_efficiency_never_recovers_and_intervals_widen(mode, steps):
         assert far.high / far.low > near.high / near.low
 
 
-def test_the_margins_the_manual_and_the_report_have_the_grade_of_the_benchmark():
+@pytest.mark.parametrize("mode", Scaling)
+@pytest.mark.parametrize("costs", [{4: 1.0, 8: 1.2, 16: 1.1}, {4: 0.9, 8: 1.0, 16: 1.1}, {8: 1.05, 16: 1.1}])
+def test_scatter_loss_and_fewer_sizes_each_raise_the_upper_end(mode, costs):
+    def margin(costs):
+        seconds = {ranks: cost / ranks if mode is STRONG else cost for ranks, cost in costs.items()}
+        value, _, high = trend(mode, seconds).seconds(64)
+        return high / value
+
+    assert margin(costs) > margin({4: 1.0, 8: 1.05, 16: 1.1})
+
+
+@pytest.mark.parametrize("steps", [(1.0, 1.5, 1.3), (1.5, 1.2, 1.0), (1.0, 0.7, 1.0)])
+def test_a_dip_is_no_lasting_gain(steps):
+    _, low, high = trend(WEAK, dict(zip((4, 8, 16), steps, strict=True))).seconds(128)
+    assert min(steps) <= low <= steps[-1]
+    assert high > max(steps)
+
+
+def test_a_steady_loss_is_not_taken_back():
+    assert trend(WEAK, {4: 1.0, 8: 1.2, 16: 1.4}).seconds(128).low == pytest.approx(1.4 / 1.02)
+
+
+def test_the_constants_and_the_manual_have_the_grade_of_the_benchmark():
     rows = read_rows(scaling.SERIES)
-    margins = scaling.fitted_margins(rows)
-    assert margins[""] == Margins()
-    lines = [*scaling.table(scaling.by_mode(rows), margins)]
-    assert "\n".join(lines) in (Path(__file__).parents[3] / "docs/studies.md").read_text()
-    inside = next(line for line in lines if "inside" in line).split()[-2]
-    assert f"held {inside} " in Method.TREND.meaning
+    factors = scaling.fitted_factors(rows)
+    assert factors[""] == DRIFT_FACTOR
+    grades = {name: scaling.grades(asked, factors) for name, asked in scaling.by_mode(rows).items()}
+    assert scaling.table(grades) in (Path(__file__).parents[3] / "docs/studies.md").read_text()
+    for mode in Scaling:
+        assert grades[f"{mode.value} scaling"]["inside the interval"] == f"{COVERAGE[mode]:.0%}"
