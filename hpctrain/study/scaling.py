@@ -1,10 +1,7 @@
 """Scaling analysis: step times with intervals, speed-up, efficiency, and where the time of larger worlds goes.
 
-The time T(p) of p ranks is the median over runs of the mean step. Efficiency is defined as in `study/forecast.py`:
-the ratio of samples a second and rank to that in the smallest measured world. So it is also right in weak scaling where
-ranks share one model, or only serve, and the batch does not grow with them. Speed-up is p times the efficiency, so the
-ideal is p: in strong scaling the ratio of times for the same batch, in weak scaling (Gustafson, "Reevaluating Amdahl's
-law", 1988) the ratio of samples in the same time.
+The time of a step is the median over runs of the mean step. Efficiency is the ratio of samples a second and rank to
+that of a smaller world. So it is also right where ranks share one model, or only serve, or where the batch changes.
 
 With `FEWEST_FOR_BOOTSTRAP` runs or more an interval is the middle 90% of the medians of resampled runs (bootstrap).
 With fewer runs it is the range from the smallest to the largest value of single runs.
@@ -84,7 +81,7 @@ class ScalingPoint:
         ranks, nodes, ranks_per_core, batch_size: as in `StudyRun`.
         asked, completed: number of runs planned, and completed; the attributes below are of completed runs.
         seconds: time of a step.
-        speedup, efficiency: relative to the smallest world. A report shows `Series.gain` and `Series.efficiency`.
+        efficiency: relative to the smallest world. A report shows `Series.efficiency`.
         parts: seconds of a step by `PARTS`, mean over ranks, median over runs.
         startup_seconds: median.
         sent_bytes: bytes of a mean step, of the rank that sends most.
@@ -102,7 +99,6 @@ class ScalingPoint:
     asked: int
     completed: int
     seconds: Estimate
-    speedup: Estimate
     efficiency: Estimate
     parts: Mapping[str, float]
     startup_seconds: float
@@ -332,7 +328,6 @@ def _world(asked: Sequence[StudyRun], smallest: Sequence[StudyRun]) -> ScalingPo
     """The results of runs with one number of ranks, relative to those with the fewest."""
     runs = [run for run in asked if completed(run)]
     ranks, seconds = runs[0].ranks, list(_values(runs, "step_seconds"))
-    efficiency = _efficiency(runs, [run for run in smallest if completed(run)])
     node_hours = list(_values(runs, "node_hours_to_target"))
     sent = [(run.bytes_sent or 0) / (run.steps or 1) for run in runs]
     return ScalingPoint(
@@ -343,8 +338,7 @@ def _world(asked: Sequence[StudyRun], smallest: Sequence[StudyRun]) -> ScalingPo
         len(asked),
         len(runs),
         estimate(lambda own: own, seconds),
-        efficiency.times(ranks),
-        efficiency,
+        _efficiency(runs, [run for run in smallest if completed(run)]),
         {part: _median(runs, part) for part in PARTS},
         _median(runs, "startup_seconds"),
         float(np.median(sent)),

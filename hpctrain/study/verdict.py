@@ -33,7 +33,7 @@ def verdict_of(series: Series) -> tuple[Verdict, ScalingPoint]:
         return Verdict.CROWDED if larger[0].is_crowded else Verdict.NOISY, larger[0]
     if (largest := job_sizes(series)["largest"]) is not first:
         return Verdict.SCALES, largest
-    fastest = max(series.conclusive[1:], key=lambda world: world.speedup.value)
+    fastest = max(series.conclusive[1:], key=lambda world: series.gain(world).value)
     gain = series.gain(fastest)
     if gain.value >= LEAST_GAIN:
         return Verdict.COSTLY if gain.low >= LEAST_GAIN else Verdict.NOISY, fastest

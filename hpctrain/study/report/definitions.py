@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from hpctrain.study.forecast import LEAST_EFFICIENCY
 from hpctrain.study.scaling import FEWEST_FOR_BOOTSTRAP, MOST_SPREAD
 
-DEFINITIONS: Mapping[str, str] = {
+DEFINITIONS = {
     "Strong scaling": (
         "The global batch is constant and ranks share it, so the work of a rank shrinks. It shows how much faster the "
         "same training becomes."
@@ -30,13 +28,15 @@ DEFINITIONS: Mapping[str, str] = {
         "Worlds with more ranks than cores, and those whose interval has an upper end of more than "
         f"{MOST_SPREAD:g} times the lower one, support no conclusion."
     ),
-    "Step": (
-        "The median over runs of the mean step of the slowest rank, without the first quarter of the steps and without "
-        "evaluations. Samples a second are the global batch divided by this time; results.csv counts all steps."
-    ),
     "Intervals": (
         f"With {FEWEST_FOR_BOOTSTRAP} runs or more, 90% bootstrap intervals of the median. With fewer runs, the range "
         "of single runs. Intervals of forecasts widen with the distance from the measured sizes."
+    ),
+}
+OF_OWN_RUNS = {  # these do not apply to imported timings
+    "Step": (
+        "The median over runs of the mean step of the slowest rank, without the first quarter of the steps and without "
+        "evaluations. Samples a second are the global batch divided by this time; results.csv counts all steps."
     ),
     "Where the time goes": (
         "Seconds of a step, mean over ranks: computing (forward and backward), the optimizer's update, preparing "

@@ -71,7 +71,7 @@ def _for_form(series: Series) -> Drawing:
     axes.set_xlabel("nodes")
     axes.set_ylabel(f"times {series.size(series.worlds[0])}", color=QUIET, fontsize=9)
     legend(figure, axes)
-    return Drawing("form", f"nodes-{mode}", "Speed-up against nodes, with intervals; dashed: ideal.", figure)
+    return Drawing("form", f"nodes-{mode}", "Speed-up against nodes; dashed: ideal.", figure)
 
 
 def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
@@ -92,13 +92,13 @@ def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
         charts.ideal(axes, sizes, [size / base for size in sizes])
     charts.powers_of_two(axes)
     axes.set_ylabel(f"times {base_of(group)}", color=QUIET, fontsize=9)
-    yield drawn("speedup", "Speed-up with intervals; dashed: ideal.", figure, axes)
+    yield drawn("speedup", "Speed-up; dashed: ideal. Repeated runs have intervals.", figure, axes)
 
     figure, axes = against_ranks("Efficiency", Series.efficiency)
     axes.set_ylabel(f"relative to {base_of(group)}", color=QUIET, fontsize=9)
     charts.ideal(axes, sizes, [1.0] * len(sizes))
     _efficiency_axis(axes)
-    yield drawn("efficiency", f"Efficiency with intervals; below {LEAST_EFFICIENCY:.0%} it does not pay.", figure, axes)
+    yield drawn("efficiency", f"Efficiency; dashed: ideal. Below {LEAST_EFFICIENCY:.0%} it does not pay.", figure, axes)
 
     if found.has_samples:
         figure, axes = against_ranks("Throughput", lambda _, world: world.samples_per_second)

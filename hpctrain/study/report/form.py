@@ -134,7 +134,8 @@ def _files(found: Findings) -> Table:
     use = found.study.storage(world.runs[0])
 
     def row(what: str, counted: FileCount | None) -> tuple[str, ...]:
-        return (what, f"{counted.files:,}", formatting.size(counted.size)) if counted else (what, UNKNOWN, UNKNOWN)
+        files, size = counted or (0, 0)
+        return what, if_known(files, "{:,}".format), if_known(size, formatting.size)
 
     def per_hour(counted: FileCount | None, seconds: float) -> FileCount | None:
         return FileCount(*(ceil(3600 * each / seconds) for each in counted)) if counted and seconds else None

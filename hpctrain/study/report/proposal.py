@@ -35,7 +35,7 @@ def paragraph(found: Findings) -> str:
     sentences = [
         _method(found),
         *([f"Of {formatting.count(len(found.names), 'variant')}, {choice(found)}"] if found.compares else []),
-        *(sentence for series in told for sentence in (_result(series, told[0]), *_limit(series, found.main))),
+        *(sentence for series in told for sentence in (_result(series), *_limit(series, found.main))),
         *_plan(found),
         *target(found),
         *_forecasts(found),
@@ -52,6 +52,8 @@ def _method(found: Findings) -> str:
         where = f"{series.count(first):,} {'and' if len(series.worlds) == 2 else 'to'} {where}"
     if series.unit == "rank":
         where += " of a single node" if last.nodes == 1 else f", on up to {last.nodes:,} nodes"
+    else:
+        where += f" with {formatting.count(last.ranks_per_node, 'GPU' if last.gpus == last.ranks else 'rank')} each"
     node = f" ({'per node: ' * (last.nodes > 1)}{found.node})" if found.node else ""
     facts = found.study.environment
     software = f"hpctrain {facts.get('hpctrain', '')}".strip()
@@ -71,7 +73,7 @@ def measured_on(found: Findings) -> str:
     return f" on {found.device}" if found.device else ""
 
 
-def _result(series: Series, earlier: Series) -> str:
+def _result(series: Series) -> str:
     (verdict, world), first = verdict_of(series), series.worlds[0]
     base, size, gain = series.size(first), series.size(world), formatting.number(series.gain(world).value)
     before, after = (formatting.seconds(each.seconds.value) for each in (first, world))
@@ -90,8 +92,6 @@ def _result(series: Series, earlier: Series) -> str:
     is_strong = first.batch_size == world.batch_size
     if verdict in (Verdict.FLAT, Verdict.SLOWER):
         effect = "makes the training slower" if verdict is Verdict.SLOWER else "brings little or no gain"
-        if series is not earlier and verdict is verdict_of(earlier)[0]:
-            return f"The same holds in {series.mode.value} scaling."
         shown = f"a step takes {before} on {base} and {after} on {size}"
         if not is_strong:
             few, many = (formatting.number(each.samples_per_second.value) for each in (first, world))
@@ -157,6 +157,7 @@ def _forecasts(found: Findings) -> Iterator[str]:
     """Of the described variant, for each mode the largest size that pays, at most `FARTHEST` times the measured one."""
     if verdict_of(found.main)[0] is Verdict.NOISY:
         return
+    sizes = {world.ranks: found.main.size(world) for world in found.main.worlds}
     has_network = any(series.worlds[-1].nodes > 1 for series in found.lead)
     for name, forecast in found.forecasts:
         measured = forecast.largest_measured
@@ -171,9 +172,7 @@ def _forecasts(found: Findings) -> Iterator[str]:
             assuming = f", assuming the link {forecast.link} between nodes,"
         elif point.nodes > 1 and not has_network:
             assuming = ", assuming that the network adds no time,"
-        base = formatting.count(forecast.base_ranks, "rank")
-        if forecast.base_ranks == found.main.base.ranks:
-            base = found.main.size(found.main.base)
+        base = sizes.get(forecast.base_ranks, formatting.count(forecast.base_ranks, "rank"))
         efficiency = formatting.interval(*point.efficiency, formatting.percent)
         yield (
             f"For {forecast.mode.value} scaling to {size}, a {point.method.value} fitted to these runs{assuming} "

@@ -63,7 +63,7 @@ def of_mode(found: Findings, mode: Scaling) -> list[Table]:
 
 def base_of(group: Sequence[Series]) -> str:
     """The size to which the speed-ups and efficiencies of these series are relative."""
-    sizes = {series.by_nodes().size(series.base) for series in group}
+    sizes = {formatting.count(series.base.ranks, "rank") for series in group}
     return sizes.pop() if len(sizes) == 1 else "each variant's own baseline"
 
 
@@ -203,12 +203,8 @@ def _breakdown(title: str, series: Series) -> Table:
 def _learned(found: Findings, title: str, first: str, worlds: Sequence[tuple[str, ScalingPoint]]) -> list[Table]:
     """Metrics of test data at the end of runs, a row for each world; no table if none was evaluated."""
     names = [*dict.fromkeys(name for _, world in worlds for name in world.learned)]
-    rows = tuple(
-        (label, f"{world.batch_size:,}" if world.batch_size else "not known", *(_metric(name, world) for name in names))
-        for label, world in worlds
-    )
-    head = (first, "global batch", *map(found.label, names))
-    return [Table(title, head, rows).without_unknown()] if names else []
+    rows = [{first: label} | {found.label(name): _metric(name, world) for name in names} for label, world in worlds]
+    return [table_of(title, rows)] if names else []
 
 
 def _metric(name: str, world: ScalingPoint) -> str:

@@ -23,7 +23,7 @@ from hpctrain.errors import EnvironmentProblem, HpctrainError
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.report import answer, form, markdown, proposal, tables
 from hpctrain.study.report.caveats import caveats
-from hpctrain.study.report.definitions import DEFINITIONS
+from hpctrain.study.report.definitions import DEFINITIONS, OF_OWN_RUNS
 from hpctrain.study.report.figures import Drawing, drawings
 from hpctrain.study.report.findings import Findings
 from hpctrain.study.report.style import COLOURS, RC
@@ -203,6 +203,6 @@ def _content(found: Findings, drawn: list[Drawn]) -> dict[str, Any]:
         "unfinished": tables.unfinished(found) if found.unfinished else None,
         "environment": tables.environment(found) if found.study.environment else None,
         "commands": list(dict.fromkeys(run.command for run in found.study.runs if run.command)),
-        "definitions": DEFINITIONS,
+        "definitions": DEFINITIONS if found.study.is_imported else DEFINITIONS | OF_OWN_RUNS,
         "drawn": drawn,
     }

@@ -95,8 +95,8 @@ def test_numbers_in_words_are_those_of_the_tables(repeats: int, kind: str) -> No
 
 def test_it_says_where_and_how_often() -> None:
     assert paragraph(findings(noisy(repeats=2))).startswith(
-        "We measured the training of digits_cnn on 1 to 4 nodes (per node: AMD EPYC 7763, 4 cores, 24 GiB of memory), "
-        "using hpctrain 0.1.0 and Open MPI 5.0.11. Times are medians of 2 runs."
+        "We measured the training of digits_cnn on 1 to 4 nodes with 2 ranks each (per node: AMD EPYC 7763, 4 cores, "
+        "24 GiB of memory), using hpctrain 0.1.0 and Open MPI 5.0.11. Times are medians of 2 runs."
     )
     assert question(findings(noisy([WEAK], repeats=1))) == "1, 2, 4 and 8 ranks, weak scaling, once each"
 
@@ -290,7 +290,7 @@ def test_measured_and_forecast_sizes_have_one_baseline(mode: Scaling, repeats: i
     base, *_, last = found.forecasts[0].forecast.points
     rates = [point.batch_size / point.seconds.value / point.ranks for point in (base, last)]
     assert last.efficiency.value == pytest.approx(rates[1] / rates[0])
-    assert paragraph(found).endswith("relative to one node.")
+    assert "relative to one node." in paragraph(found)
 
 
 def test_rows_and_columns_without_a_known_cell_are_left_out() -> None:

@@ -75,8 +75,8 @@ def test_the_report_has_what_was_measured_and_nothing_of_a_job(reports: list[Stu
     found = Findings.of(reports[-1])
     assert found.study.description[-1] == "strategy: all_reduce"
     tables = {table.title: table for table in of_mode(found, found.modes[0])}
-    assert [*tables] == ["Measured, relative to one rank", "Where a step's time goes", "What runs have learned"]
-    assert tables["What runs have learned"].head == ("ranks", "global batch", "rmse")
+    assert [*tables] == ["Measured, relative to 1 rank", "Where a step's time goes", "What runs have learned"]
+    assert tables["What runs have learned"].head == ("ranks", "rmse")
     assert "Reaching rmse<=0.6 costs" in paragraph(found)
 
 
@@ -90,7 +90,7 @@ def test_without_a_loader_there_are_no_samples(reports: list[Study]) -> None:
     study(*SMALL, "--", "rain.py", batch=lambda ranks: 0)
     found = Findings.of(reports[-1])
     one, two = found.series[0].worlds
-    assert two.speedup.value == pytest.approx(one.seconds.value / two.seconds.value)
+    assert found.main.gain(two).value == pytest.approx(one.seconds.value / two.seconds.value)
     assert "samples are not known" in next(caveats(found)).warning
     assert "samples a second" not in [number.what for number in key_numbers(found)]
 

@@ -30,24 +30,27 @@ def timed(mode: Scaling, seconds: dict[int, list[float]], **changes: object) -> 
 
 
 def test_strong_scaling_of_known_times() -> None:
-    one, four = timed(STRONG, {4: [0.05, 0.04, 0.06], 1: [0.1, 0.12, 0.11]}).worlds
-    assert (one.ranks, one.seconds.value, one.speedup.value, one.efficiency) == (1, 0.11, 1.0, (1.0, 1.0, 1.0, 3))
+    series = timed(STRONG, {4: [0.05, 0.04, 0.06], 1: [0.1, 0.12, 0.11]})
+    one, four = series.worlds
+    assert (one.ranks, one.seconds.value, series.gain(one).value, one.efficiency) == (1, 0.11, 1.0, (1.0, 1.0, 1.0, 3))
     assert four.efficiency.value == pytest.approx(0.11 / (4 * 0.05))
-    assert four.speedup.value == pytest.approx(0.11 / 0.05)
+    assert series.gain(four).value == pytest.approx(0.11 / 0.05)
     assert four.efficiency.low == pytest.approx(0.1 / (4 * 0.06))  # the range: three runs are few
     assert four.efficiency.high == pytest.approx(0.12 / (4 * 0.04))
 
 
 def test_weak_scaling_of_known_times() -> None:
-    _, four = timed(WEAK, {1: [0.1], 4: [0.125]}).worlds
+    series = timed(WEAK, {1: [0.1], 4: [0.125]})
+    four = series.at(4)
     assert four.efficiency.value == pytest.approx(0.8)
-    assert four.speedup.value == pytest.approx(3.2)
+    assert series.gain(four).value == pytest.approx(3.2)
     assert four.batch_size == 256
 
 
 def test_in_weak_scaling_efficiency_counts_samples_where_the_batch_does_not_grow_with_the_ranks() -> None:
-    _, shared = timed(WEAK, {1: [0.1], 4: [0.05]}, batch_size=64).worlds  # all ranks share one model
-    assert (shared.efficiency.value, shared.speedup.value) == pytest.approx((0.5, 2))
+    series = timed(WEAK, {1: [0.1], 4: [0.05]}, batch_size=64)  # all ranks share one model
+    shared = series.at(4)
+    assert (shared.efficiency.value, series.gain(shared).value) == pytest.approx((0.5, 2))
     runs = [a_run(WEAK, 2, seconds=0.1, batch_size=64), a_run(WEAK, 4, seconds=0.1, batch_size=192)]
     (served,) = all_series(runs)  # one rank of each world only serves
     assert served.worlds[-1].efficiency.value == pytest.approx(1.5)
@@ -59,7 +62,7 @@ def test_efficiency_is_relative_to_the_smallest_world_that_completed() -> None:
     assert series.lost == (1,)
     assert [world.ranks for world in series.worlds] == [2, 8]
     assert series.worlds[-1].efficiency.value == pytest.approx(2 * 0.1 / (8 * 0.05))
-    assert series.worlds[-1].speedup.value == pytest.approx(4)  # two ranks count as two
+    assert series.gain(series.at(8)).value == pytest.approx(2)
 
 
 def test_runs_that_did_not_complete_count_for_nothing_but_their_number() -> None:
