@@ -22,8 +22,8 @@ from hpctrain.slurm.site import add_site_flags, site_of
 from hpctrain.study.forecast import LARGEST_WORLD, Scaling
 from hpctrain.study.runs.options import ForecastOptions, RequestOptions, StudyOptions
 from hpctrain.study.runs.slurm_jobs import SlurmOptions
+from hpctrain.study.runs.table_columns import TableOptions
 from hpctrain.study.runs.target import Target
-from hpctrain.study.runs.timings import COLUMNS
 from hpctrain.study.runs.variants import variants_of
 
 _PROGRAM = "python -m hpctrain.study"
@@ -52,6 +52,7 @@ _EPILOG = """\
 Exit codes: 0 all runs completed; 1 some did not; 2 bad input; 75 stopped on request, and can be continued.
 See docs/studies.md."""
 _OF_SITE = ("site", "partition", "account", "enter", "python", "option")
+_LACKING_IN_TABLES = ("ranks_per_node", "global_batch", "batch_per_rank", "tokens_per_sample", "samples_per_epoch")
 _FOR_SUBMIT = ("time", "nodes", *_OF_SITE, "cores_per_rank", "gpus_per_node", "mail")
 
 
@@ -94,6 +95,7 @@ class ImportedStudy:
     name: str
     device: str
     command: str
+    options: TableOptions
 
 
 def parse(arguments: Sequence[str]) -> NewStudy | ExistingStudy | ImportedStudy:
@@ -202,14 +204,32 @@ def _new_parser() -> Parser:
 
 def _imported(arguments: Sequence[str]) -> ImportedStudy:
     parser = Parser(f"{_PROGRAM} import", description="Make a study of the step times of any program.")
-    parser.add_argument("table", type=Path, metavar="TABLE.csv", help=f"with the columns {', '.join(COLUMNS)}")
+    parser.add_argument("table", type=Path, metavar="TABLE", help="CSV, Markdown or aligned columns")
     parser.add_argument("--out", type=Path, metavar="DIR", help="default: runs/<name>/study")
     parser.add_argument("--name", default="", help="of the program, for the report (default: that of the file)")
     parser.add_argument("--device", default="", help='on which it ran, e.g. "A100" (default: the column device)')
+    parser.add_argument("--ranks-per-node", type=positive, metavar="N", help="GPUs or processes of a full node")
+    parser.add_argument("--global-batch", type=positive, metavar="N", help="samples of a step, on all ranks together")
+    parser.add_argument("--batch-per-rank", type=positive, metavar="N", help="those of one rank, with accumulation")
+    parser.add_argument("--tokens-per-sample", type=positive, metavar="N", help="for rates of tokens")
+    parser.add_argument("--samples-per-epoch", type=positive, metavar="N", help="for times of epochs")
+    parser.add_argument("--column", action="append", default=[], metavar="OURS=THEIRS", help="what a header means")
+    parser.add_argument("--table", dest="number", type=positive, default=0, metavar="N", help="of several in the file")
+    parser.add_argument("--decimal", choices=("point", "comma"), help="the decimal mark, if 1,234 is ambiguous")
+    parser.add_argument("--mode", choices=("strong", "weak"), help="a series for each global batch, or batch per rank")
     given = parser.parse_args(arguments[1:])
+    if not all("=" in pair for pair in given.column):
+        parser.error("--column takes OURS=THEIRS, such as global_batch=batch_size")
+    options = TableOptions(
+        counts={name: getattr(given, name) for name in _LACKING_IN_TABLES if getattr(given, name)},
+        columns=tuple(tuple(pair.split("=", 1)) for pair in given.column),
+        table=given.number,
+        decimal={"point": ".", "comma": ","}.get(given.decimal, ""),
+        mode=Scaling(given.mode) if given.mode else None,
+    )
     name = given.name or given.table.stem
     out = given.out or Path("runs") / name_from(name) / "study"
-    return ImportedStudy(given.table, out, name, given.device, f"{_PROGRAM} {shell_line(arguments)}")
+    return ImportedStudy(given.table, out, name, given.device, f"{_PROGRAM} {shell_line(arguments)}", options)
 
 
 def _old(what: str, arguments: Sequence[str]) -> ExistingStudy:

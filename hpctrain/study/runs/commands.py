@@ -44,8 +44,9 @@ from hpctrain.study.runs.slurm_jobs import (
     submit,
 )
 from hpctrain.study.runs.study_plan import STUDY, StudyPlan, keep_plan, make_plan, read_plan
+from hpctrain.study.runs.table_import import read_timings
 from hpctrain.study.runs.texts import forecast_json, forecast_text, forecasts_of, grade_text
-from hpctrain.study.runs.timings import read_timings, runs_of
+from hpctrain.study.runs.timings import runs_of
 
 _SUBMITTED_FILES = ".submitted-files"
 _STOPPING = (signal.SIGTERM, signal.SIGUSR1)  # sent by Slurm some time before the limit
@@ -170,7 +171,8 @@ def ask_old(old: ExistingStudy, start: Launch = launch) -> int:
 
 def import_timings(asked: ImportedStudy) -> int:
     """Make a study of a table. It may replace one that was imported, and nothing else."""
-    timings = tuple(replace(timing, device=asked.device or timing.device) for timing in read_timings(asked.table))
+    rows = read_timings(asked.table, asked.options, say)
+    timings = tuple(replace(timing, device=asked.device or timing.device) for timing in rows)
     out, runs = asked.out, [*runs_of(timings)]
     is_replaceable = read_plan(out).timings if (out / STUDY).exists() else not _has_other_files(out, asked.table)
     if not is_replaceable:

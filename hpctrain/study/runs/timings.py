@@ -1,29 +1,18 @@
-"""Timings of any program, read from a table for `study import`."""
+"""Timings of any program, and the series of strong and weak scaling that they form."""
 
 from __future__ import annotations
 
-import csv
-import io
-import re
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from math import sqrt
 from pathlib import Path
 
-from hpctrain.base.formatting import listed
-from hpctrain.base.text import read_text
 from hpctrain.errors import DataError
-from hpctrain.job.limits import RANKS, RUNS, check_count
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.results import StudyRun
 
-COLUMNS = ("ranks", "ranks_per_node", "global_batch", "step_seconds")
-_NAMING_COLUMNS = ("variant", "series", "device")  # rows that differ in these are no repeats
-_MOST_BYTES = 2**24
-_SHORTEST, _LONGEST = 1e-9, 1e9  # seconds
-_NUMBER = re.compile(r"\+?(\d+\.?\d*|\.\d+)([eE][-+]?\d{1,3})?", re.ASCII)
-_GROUPED = re.compile(r"[1-9]\d{0,2}([,.' \u00a0\u202f])\d{3}(\1\d{3})*", re.ASCII)  # 65,536 or 65.536
+_ROUNDING = 1.1  # the largest over the smallest of batches that count as one
 
 
 @dataclass(frozen=True)
@@ -38,100 +27,39 @@ class Timing:
     device: str = ""
 
 
-def read_timings(path: Path) -> tuple[Timing, ...]:
-    """Raises InputError, which names the row."""
-    rows = _rows(path)
-    varying = [name for name in _NAMING_COLUMNS if len({cells.get(name, "") for cells in rows.values()}) > 1]
-    timings = {}
-    for number, cells in rows.items():
-        try:
-            ranks, per_node, batch = (_whole_number(name, cells[name]) for name in COLUMNS[:-1])
-            check_count(ranks, RANKS, "ranks")
-            seconds = _seconds(cells["step_seconds"])
-        except (ValueError, DataError) as error:
-            raise DataError(f"{path}, row {number}: {error}") from None
-        variant = ", ".join(filter(None, (cells[name] for name in varying)))
-        timings[number] = Timing(ranks, per_node, batch, seconds, variant, cells.get("device", ""))
-    for variant in dict.fromkeys(timing.variant for timing in timings.values()):
-        _check_series(path, {number: timing for number, timing in timings.items() if timing.variant == variant})
-    return tuple(timings.values())
+def named_by_batch(timing: Timing, mode: Scaling) -> Timing:
+    """The timing in a series of its own batch: the global one in strong scaling, else that of a rank."""
+    name = f"batch {timing.global_batch}"
+    if mode is Scaling.WEAK:
+        name = f"batch {timing.global_batch / timing.ranks:g} per rank"
+    return replace(timing, variant=", ".join(filter(None, [timing.variant, name])))
 
 
-def _rows(path: Path) -> dict[int, dict[str, str]]:
-    """The cells by column, for each row that has any, by its number in a spreadsheet."""
-    try:
-        if path.stat().st_size > _MOST_BYTES:
-            raise DataError(f"{path} has more than {_MOST_BYTES:,} bytes: give one row for each run, not for each step")
-        if path.is_file() and path.read_bytes().startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
-            raise DataError(f"{path} is a spreadsheet or an archive: save the table as CSV")
-        text = read_text(path)
-        # Titles and comments may precede the header, whose separator is that of the table.
-        found = re.search(r"(?im)(?:^|\r)[^#\r\n]*?\branks\b[\" ]*([,;\t|])|([,;\t|])[\" ]*ranks[\" ]*\r?$", text)
-        separator = (found[1] or found[2]) if found else ","
-        table = [*csv.reader(io.StringIO(text, newline=""), delimiter=separator, skipinitialspace=True)]
-    except OSError as error:
-        raise DataError(f"{path} cannot be read: {error.strerror}") from None
-    except (ValueError, csv.Error) as error:
-        raise DataError(f"{path} is no table of text: {error}") from None
-    lines = {number: [cell.strip() for cell in cells] for number, cells in enumerate(table, 1)}
-    lines = {number: cells for number, cells in lines.items() if any(cells) and not cells[0].startswith("#")}
-    names = {number: [re.sub(r"[\s-]+", "_", cell.lower()) for cell in cells] for number, cells in lines.items()}
-    start = max(names, key=lambda number: len({*names[number]} & {*COLUMNS}), default=0)
-    header = names.get(start, [])
-    if missing := [name for name in COLUMNS if name not in header]:
-        raise DataError(f"{path} lacks {listed(missing)}: its header must name the columns {', '.join(COLUMNS)}")
-    if twice := [name for name in (*COLUMNS, *_NAMING_COLUMNS) if header.count(name) > 1]:
-        raise DataError(f"{path}, row {start}: two columns are called {twice[0]}: remove one")
-    rows = {}
-    for number, cells in lines.items():
-        if number <= start or names[number] == header:  # joined files repeat the header
-            continue
-        if any(cells[len(header) :]):
-            raise DataError(
-                f"{path}, row {number}: it has {len(cells)} cells, and the header {len(header)}: write numbers with a "
-                "decimal point, and without commas"
-            )
-        rows[number] = dict(zip(header, [*cells, *[""] * len(header)], strict=False))
-    if not rows:
-        raise DataError(f"{path} has no row below its header")
-    check_count(len(rows), RUNS, f"rows in {path}")
-    return rows
+def check_series(path: Path, timings: Mapping[int, Timing]) -> None:
+    """Raise DataError for a row that does not fit the others of its variant. The keys are the numbers of rows."""
+    numbers = {timing: number for number, timing in timings.items()}
+    for rows in _by_variant(timings.values()):
+        per_node = max(timing.ranks_per_node for timing in rows)
+        for timing, modes in _modes(rows).items():
+            if min(timing.ranks, timing.ranks_per_node) != min(timing.ranks, per_node):
+                raise DataError(
+                    f"{path}, row {numbers[timing]}: ranks_per_node is {timing.ranks_per_node}, but other rows have "
+                    f"{per_node}. Give each series its own name, in a column called variant. If a column counts the "
+                    "ranks of one node, add --column ranks_per_node=HEADER --column variant=HEADER"
+                )
+            if not modes:
+                raise DataError(
+                    f"{path}, row {numbers[timing]}: a batch of {timing.global_batch:,} on {timing.ranks:,} ranks has "
+                    "neither the global batch of the other sizes, nor their batch per rank. Add --mode strong for a "
+                    "series of each global batch, or --mode weak for one of each batch per rank"
+                )
 
 
-def _whole_number(name: str, text: str) -> int:
-    digits = (
-        re.sub(r"\D", "", text) if _GROUPED.fullmatch(text) and name != "ranks_per_node" else text.replace(",", ".")
-    )
-    if re.fullmatch(r"\d+[.,]000", text):
-        raise ValueError(f'{name} is "{text}", which may be thousands or not: write it without a separator')
-    if not (_NUMBER.fullmatch(digits) and 1 <= float(digits) < 2**53 and float(digits).is_integer()):
-        raise ValueError(f'{name} is "{text:.40}", but must be a whole number of at least 1')
-    return int(float(digits))
-
-
-def _seconds(text: str) -> float:
-    digits = text.replace(",", ".")  # a step takes no thousands of seconds, so a comma is a decimal one
-    if not (_NUMBER.fullmatch(digits) and _SHORTEST <= float(digits) <= _LONGEST):
-        raise ValueError(f'step_seconds is "{text:.40}", but must be a number of seconds above 0, without a unit')
-    return float(digits)
-
-
-def _check_series(path: Path, timings: Mapping[int, Timing]) -> None:
-    """Of the rows of one variant."""
-    several = "Give each series its own name, in a column called variant"
-    per_node = max(timing.ranks_per_node for timing in timings.values())
-    modes = _modes([*timings.values()])
-    for number, timing in timings.items():
-        if min(timing.ranks, timing.ranks_per_node) != min(timing.ranks, per_node):
-            raise DataError(
-                f"{path}, row {number}: ranks_per_node is {timing.ranks_per_node}, but other rows have {per_node}. "
-                + several
-            )
-        if not modes[timing]:
-            raise DataError(
-                f"{path}, row {number}: a batch of {timing.global_batch:,} on {timing.ranks:,} ranks has neither the "
-                f"global batch of the smallest size, nor its batch per rank. {several}"
-            )
+def _by_variant(timings: Iterable[Timing]) -> list[list[Timing]]:
+    variants: dict[str, list[Timing]] = {}
+    for timing in timings:
+        variants.setdefault(timing.variant, []).append(timing)
+    return [sorted(rows, key=lambda timing: timing.ranks) for rows in variants.values()]
 
 
 def _modes(timings: Sequence[Timing]) -> dict[Timing, list[Scaling]]:
@@ -141,7 +69,9 @@ def _modes(timings: Sequence[Timing]) -> dict[Timing, list[Scaling]]:
     if len({(timing.ranks, timing.global_batch) for timing in timings}) == len({timing.ranks for timing in timings}):
         # One batch for each size is one series, even if its batches were rounded.
         is_weak = last.global_batch / first.global_batch > sqrt(last.ranks / first.ranks)
-        return {timing: [Scaling.WEAK if is_weak else Scaling.STRONG] for timing in timings}
+        batches = [timing.global_batch / (timing.ranks if is_weak else 1) for timing in timings]
+        if max(batches) <= _ROUNDING * min(batches):
+            return {timing: [Scaling.WEAK if is_weak else Scaling.STRONG] for timing in timings}
     # The two series meet at some size, which need not be the smallest.
     sizes = {(timing.ranks, timing.global_batch) for timing in timings}
     batch, num_strong = Counter(batch for _, batch in sorted(sizes)).most_common(1)[0]
@@ -157,14 +87,16 @@ def _modes(timings: Sequence[Timing]) -> dict[Timing, list[Scaling]]:
 
 def runs_of(timings: Sequence[Timing]) -> Iterator[StudyRun]:
     """A run for each row, and for each mode that it belongs to."""
-    for variant in dict.fromkeys(timing.variant for timing in timings):
-        rows = sorted((timing for timing in timings if timing.variant == variant), key=lambda timing: timing.ranks)
+    for rows in _by_variant(timings):
         modes, per_node = _modes(rows), max(timing.ranks_per_node for timing in rows)
+        if not all(modes.values()):  # 0.4.0 has stored series whose batch changes freely
+            yield from runs_of([named_by_batch(timing, Scaling.STRONG) for timing in rows])
+            continue
         for mode in Scaling:
             repeats: Counter[int] = Counter()
             for timing in (timing for timing in rows if mode in modes[timing]):
                 yield StudyRun(
-                    variant=variant,
+                    variant=timing.variant,
                     mode=mode,
                     ranks=timing.ranks,
                     nodes=-(-timing.ranks // per_node),

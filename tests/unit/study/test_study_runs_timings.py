@@ -1,6 +1,8 @@
 """`study import`, and the commands that read its result."""
 
 import json
+import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -12,7 +14,7 @@ from hpctrain.study.report import write
 from hpctrain.study.runs import commands
 from hpctrain.study.runs.arguments import parse
 from hpctrain.study.runs.study_plan import read_plan
-from hpctrain.study.runs.timings import Timing, read_timings, runs_of
+from hpctrain.study.runs.timings import Timing, runs_of
 
 HEADER = "ranks,ranks_per_node,global_batch,step_seconds\n"
 CLEAN = f"{HEADER}8,4,512,1.5\n16,4,1024,1.75\n"
@@ -37,6 +39,11 @@ def imported(text, *options):
     return commands.import_timings(parse(["import", str(table(text)), "--out", "s", *options]))
 
 
+def read_timings(path, flags=""):
+    commands.import_timings(parse(["import", str(path), "--out", "s", *shlex.split(flags)]))
+    return read_plan(Path("s")).timings
+
+
 def ask(line):
     return commands.ask_old(parse(line.split()))
 
@@ -58,10 +65,10 @@ def test_a_table_as_people_save_it_gives_the_clean_result(text, encoding):
 @pytest.mark.parametrize(
     ("row", "message"),
     [
-        ("32,4,2048,nan", 'step_seconds is "nan"'),
-        ("32,4,2048,12 ms", "without a unit"),
+        ("32,4,2048,inf", 'step_seconds is "inf"'),
+        ("32,4,2048,12 GB", "must be a number"),
         ("32,4,2048,0", "above 0"),
-        ("32,4,2048", 'step_seconds is ""'),
+        ("32,4,,1", 'global_batch is ""'),
         ("32,4,2048,1,5", "it has 5 cells"),
         ("2.5,4,2048,1", "whole number"),
         ("32,2,2048,1", "other rows have 4"),
@@ -72,6 +79,142 @@ def test_a_bad_row_is_named_and_nothing_is_written(row, message):
     with pytest.raises(InputError, match=f"row 4: .*{message}"):
         imported(CLEAN + row)
     assert not Path("s").exists()
+
+
+README = """# Results, on nodes | GPUs
+
+| option | meaning |
+| --- | --- |
+| `--fast` | skips checks |
+
+| **Nodes** | # GPUs | GBS | Step time[^1] | MFU |
+|--:|--:|:-:|---|---|
+| 1 | 4 | - | OOM | - |
+| [2](logs/2.txt) | 8 | 512 | **1.50s** | 41% |
+| 4 | 16 | 1,024 | 1,750 ms<sup>2</sup> | 35% |
+
+Measured in 2 days.
+"""
+WEAK = "--ranks-per-node 4 --batch-per-rank 64"
+
+
+@pytest.mark.parametrize(
+    ("text", "flags"),
+    [
+        (README, ""),
+        (CLEAN.replace("512", "512 and 512") + "Total,8,1536,3.25", ""),
+        (README.replace("1.50", "9") + README, "--table 4"),
+        ("Our GPUs and nodes\n\n# GPUs  time per step\n------  ---\n     8  1.5 s\n    16  1.75 s\n\nThe end", WEAK),
+        ("a | b\n-|-\nc | d\n```\nnodes ViT-H\n2 1.5\n4 1.75\n```\nIn 2 days.", f"{WEAK} --column step_seconds=ViT-H"),
+        ("nodes s/it\n2 1.5\n4 1.75\n8 N/A\n", WEAK),
+        ("nodes,GPUs/node,batch size per GPU,step_s,status\n2,4,64,1.5,ok\n4,4,64,1.75,ok\n8,4,64,9,FAILED", ""),
+        ("cards,t (ms)\n8,1500\n16,1750", f"{WEAK} --column gpus=cards --column 'step_seconds=t (ms)'"),
+        ("|| 8x H100 GPUs (GBS=512) | 16 GPUs (GBS=1024)\n|-|-|-\n| step time (s) | 1.5 | 1.75", "--ranks-per-node 4"),
+    ],
+)
+def test_a_table_as_people_publish_it_gives_the_clean_result(text, flags):
+    assert read_timings(table(text), flags) == (Timing(8, 4, 512, 1.5), Timing(16, 4, 1024, 1.75))
+
+
+@pytest.mark.parametrize(
+    ("header", "cell", "seconds"),
+    [
+        ("samples_per_second", "2,048", 0.25),
+        ("Throughput (images/sec)", "1.024k", 0.5),
+        ("Throughput", "1 024 img/s", 0.5),
+        ("samples/s", "1.024,0", 0.5),
+        ("img/s/GPU", "32 ± 2*", 2),
+        ("TPS/GPU", "3,200+/-33", 2),
+        ("k tokens/s", "25.6 (1.9x)", 2),
+        ("it/s", "4", 0.25),
+        ("it_s", "4", 0.25),
+        ("step_seconds", "1,250", 1.25),
+        ("ms/iter", "1,250", 1.25),
+        ("step time", "1.25 s ± 30 ms", 1.25),
+        ("epoch time", "1:00:10", 361),
+        ("epoch time", "2m 10s", 13),
+        ("epoch time (h:mm)", "1:30", 540),
+        ("Time per epoch (min)", "1.5", 9),
+    ],
+)
+def test_rates_and_units_become_the_seconds_of_a_step(header, cell, seconds):
+    flags = f"{WEAK} --tokens-per-sample 100 --samples-per-epoch 5120"
+    (timing,) = read_timings(table(f"gpus\t{header}\n8\t{cell}\n"), flags)
+    assert timing.step_seconds == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize(
+    ("header", "row", "readings"),
+    [
+        ("batch size;step_s", "64;2", [(64, 2), (512, 2), (16, 2), (128, 2)]),
+        ("batch/GPU;grad accum;step_s", "4;4;2", [(4, 2), (32, 2), (16, 2), (128, 2)]),
+        ("gbs;step time", "64;500", [(64, 500), (64, 0.5)]),
+        ("gbs;img/s;avg img/s", "64;32;16", [(64, 2), (64, 4)]),
+        ("gbs;img/s", "64;1,280", [(64, 0.05), (64, 50)]),
+        ("gbs;tokens/s", "64;512", [(64, 2)]),
+        ("gbs;epoch_seconds", "8;6", [(8, 3)]),
+    ],
+)
+def test_each_flag_that_a_refusal_offers_settles_it(header, row, readings):
+    path = table(f"nodes;gpus;{header}\n2;8;{row}\n")
+    with pytest.raises(InputError) as refusal:
+        read_timings(path)
+    offers = re.findall(r"--[\w-]+ (?:'.*?'|[^\s,]+)", str(refusal.value))
+    timings = [read_timings(path, flag.replace(" N", " 16"))[0] for flag in offers]
+    assert [(timing.global_batch, timing.step_seconds) for timing in timings] == readings
+
+
+@pytest.mark.parametrize(
+    ("text", "flags", "message"),
+    [
+        (CLEAN, "--global-batch 512", "row 3: global_batch is 1024, not 512"),
+        (CLEAN.replace("global_batch", "batch"), "--global-batch 512", "ambiguous"),
+        (CLEAN.replace("step_seconds", "TFLOP/s"), "", "lacks a known time or rate"),
+        (CLEAN, "--column ranks=cards", 'called "cards"'),
+        (README, "--ranks-per-node 8", "8 ranks are not 2 nodes of 8"),
+        (README.replace("| 8 |", "| 2*4 |"), "", "whole number"),
+        (README * 2, "", r"--table 2 \(line 7\).*\n  --table 4"),
+        ("gpus  step_s  loss\n8  1.5  3\n16       2\n", WEAK, "row 3: it has 2 cells"),
+    ],
+)
+def test_contradictions_and_doubts_are_refused(text, flags, message):
+    with pytest.raises(InputError, match=message):
+        read_timings(table(text), flags)
+
+
+@pytest.mark.parametrize(
+    ("header", "cells", "flags", "variants"),
+    [
+        ("precision", "a a b b", "", "a,a,b,b"),
+        ("kernel", "a  b ", "", "a,a,b,b"),
+        ("zero", "1 1 3 3", "", "zero 1,zero 1,zero 3,zero 3"),
+        ("precision", "a a b b", "--column ignore=precision", ",,,"),
+        ("size", "1B 1B 7B 7B", "", "1B,1B,7B,7B"),
+        ("run", "1 1 2 2", "", ",,,"),
+        ("seed", "1 1 2 2", "", ",,,"),
+        ("log", "a b c d", "", ",,,"),
+        ("note", "a a b b", "--column variant=note", "a,a,b,b"),
+    ],
+)
+def test_settings_tell_series_apart_and_each_column_is_named(header, cells, flags, variants, capsys):
+    rows = "|{}|4|1|\n|{}|8|2|\n|{}|4|3|\n|{}|8|4|\n".format(*cells.split(" "))
+    timings = read_timings(table(f"|{header}|gpus|s/it|\n|-|-|-|\n{rows}"), f"{WEAK} {flags}")
+    assert ",".join(timing.variant for timing in timings) == variants
+    said = capsys.readouterr().out
+    assert header in said
+    assert '"s/it" is read as step_seconds' in said
+
+
+def test_a_series_has_one_batch():
+    def series(*batches):
+        runs = runs_of([Timing(4 * 2**index, 4, batch, 1.0) for index, batch in enumerate(batches)])
+        return [(run.variant or run.mode.value, run.ranks) for run in runs]
+
+    assert series(100, 104) == [("strong", 4), ("strong", 8)]
+    assert series(64, 64, 128) == [("strong", 4), ("strong", 8), ("weak", 8), ("weak", 16)]
+    assert series(64, 64, 96) == [("batch 64", 4), ("batch 64", 8), ("batch 96", 16)]
+    timings = read_timings(table(f"{CLEAN}32,4,1536,2"), "--mode weak")
+    assert [timing.variant for timing in timings] == ["batch 64 per rank", "batch 64 per rank", "batch 48 per rank"]
 
 
 def test_the_batch_tells_the_mode_and_equal_rows_are_repeats():

@@ -1,0 +1,193 @@
+"""Turns the rows of a table into series of timings, for `study import`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from itertools import pairwise
+from pathlib import Path
+
+from hpctrain.base.printable import one_line
+from hpctrain.errors import DataError
+from hpctrain.job.limits import RANKS, RUNS, check_count
+from hpctrain.study.runs.table_columns import Columns, TableOptions, plain_name
+from hpctrain.study.runs.table_text import Rows, TextTable, read_tables
+from hpctrain.study.runs.table_words import MEANINGS, SPEEDS, decimal_mark, meaning_of, speed_of, whole_number, words_of
+from hpctrain.study.runs.timings import Timing, check_series, named_by_batch
+
+_SHORTEST, _LONGEST = 1e-9, 1e9  # seconds
+_FAILED = re.compile(r"(?i)\b(oom|out.of.mem|fail|error|crash|time[d ]*out|h[au]ng|cancel|diverge|pending|dnf)")
+_NO_VALUE = re.compile(r"(?i)(#?n[/.]?a|nan|null|none|tb[ad]|x)?\W*")
+_NAMES_SERIES = re.compile(r"variant|series|model( name)?|precision|dtype|system|cluster|dataset|param(eter)?s")
+_NAMES_NO_SERIES = re.compile(  # repeats differ in these
+    r"\b(rep|repeat|repetition|trial|attempt|seed|id|date|day|user|host(name)?s?|nodelist"
+    r"|notes?|comments?|remarks?|status|time|s|ms|loss|accuracy|mem|memory|[mh]fu|tflops?|efficiency|speedup)\b"
+)
+_MAY_COUNT_REPEATS = ("", "run", "job", "step", "epoch", "index", "round", "try", "sample", "measurement")
+
+
+def read_timings(path: Path, options: TableOptions, tell: Callable[[str], None]) -> tuple[Timing, ...]:
+    """`tell` gets lines that say how the table is read. Raises InputError, which names the row or a flag."""
+    table = _chosen_table(path, options)
+    check_count(len(table.rows), RUNS, f"rows in {path}")
+    table = replace(table, header=[*table.header, "(subheading)"], rows=_rows_of_runs(path, table))
+    try:
+        columns = Columns(table, options)
+    except ValueError as error:
+        raise DataError(f"{path}: {error}") from None
+    speed = columns.used[columns.speed]
+    decimal = options.decimal or decimal_mark(columns.cells(speed)) or ("" if table.separator == ";" else ".")
+    outcomes = [speed, *(column for column, name in enumerate(table.header) if name.lower() in ("status", "state"))]
+    timings = {}
+    for number, cells in table.rows.items():
+        if _NO_VALUE.fullmatch(cells[speed]) or any(_FAILED.search(cells[column]) for column in outcomes):
+            tell(one_line(f"row {number} is left out as a failed run: {', '.join(filter(None, cells)):.80}"))
+            continue
+        try:
+            timings[number] = _timing(cells, columns, options.counts, decimal)
+        except ValueError as error:
+            raise DataError(f"{path}, row {number}: {error}") from None
+    if not timings:
+        raise DataError(f'{path} has no completed run in "{table.header[speed]}": name another column with --column')
+    naming = _name_series(timings, table, columns)
+    if options.mode:
+        timings = {number: named_by_batch(timing, options.mode) for number, timing in timings.items()}
+    check_series(path, timings)
+    for line in _readings(columns, naming):
+        tell(one_line(line))
+    number, first = next(iter(timings.items()))
+    tell(f"so row {number} is a step of {first.global_batch:,} samples in {first.step_seconds:.4g} s")
+    return tuple(timings.values())
+
+
+def _chosen_table(path: Path, options: TableOptions) -> TextTable:
+    named = {plain_name(theirs) for _, theirs in options.columns}
+    tables = dict(enumerate(read_tables(path, lambda name: plain_name(name) in named or bool(meaning_of(name))), 1))
+    if not tables:
+        raise DataError(f"{path} has no table: it needs a header such as gpus,global_batch,step_seconds, and rows")
+    if options.table in tables:
+        return tables[options.table]
+    fitting = [number for number, table in tables.items() if named <= {*map(plain_name, table.header)}] or [*tables]
+    sized = [number for number in fitting if {"ranks", "nodes"} & {*map(meaning_of, tables[number].header)}] or fitting
+    if len(sized) == 1 and not options.table:
+        return tables[sized[0]]
+    choices = (f"--table {n} (line {tables[n].line}): {', '.join(tables[n].header):.120}" for n in sized)
+    raise DataError("\n  ".join([f"{path}: choose one of its tables", *choices]))
+
+
+def _rows_of_runs(path: Path, table: TextTable) -> Rows:
+    """The rows with a cell for each column, and a last one for the nearest line of text above them."""
+    rows, subheading, width = {}, "", len(table.header)
+    for number, cells in table.rows.items():
+        filled = [*filter(None, cells)]
+        is_header = [*map(plain_name, cells)] == [*map(plain_name, table.header)]  # joined files repeat it
+        is_total = cells[0].lower() == "total" and number == next(reversed(table.rows))
+        if is_header or is_total or not filled:
+            continue
+        if not any(re.match(r"\W?\d", cell) for cell in filled) and (len(filled) == 1 or len(cells) != width):
+            subheading = " ".join(filled)
+        elif any(cells[width:]) or (len(cells) < width and not table.separator and not _FAILED.search(cells[-1])):
+            raise DataError(
+                f"{path}, row {number}: it has {len(cells)} cells, and the header {width}: write numbers with a "
+                "decimal point and without commas, and - for an empty cell"
+            )
+        else:
+            rows[number] = [*cells[:width], *[""] * (width - len(cells)), subheading]
+    if not rows:
+        raise DataError(f"{path} has no row below its header")
+    return rows
+
+
+def _timing(row: list[str], columns: Columns, flags: Mapping[str, int], decimal: str) -> Timing:
+    cells = {name: row[column] for name, column in columns.used.items()}
+    counts = {name: whole_number(name, cell) for name, cell in cells.items() if name in MEANINGS.keys() - SPEEDS}
+    counts = {**flags, **counts}
+    ranks = counts.get("ranks") or counts["nodes"] * counts["ranks_per_node"]
+    check_count(ranks, RANKS, "ranks")
+    per_node = counts.get("ranks_per_node") or -(-ranks // counts["nodes"])
+    if "nodes" in counts and counts["nodes"] != -(-ranks // per_node):
+        raise ValueError(
+            f"{ranks} ranks are not {counts['nodes']} nodes of {per_node}. If a column counts the ranks of one node, "
+            "add --column ranks_per_node=HEADER"
+        )
+    batch = counts.get("global_batch") or counts["batch_per_rank"] * ranks
+    for name, value in {**counts, "batch_per_rank": batch / ranks}.items():
+        if flags.get(name, value) != value:
+            raise ValueError(f"{name} is {value:g}, not {flags[name]}: omit --{name.replace('_', '-')}")
+    kind = columns.speed
+    speed = speed_of(kind, cells[kind], columns.unit, decimal)
+    if kind.endswith("_per_rank"):
+        speed *= ranks
+    elif kind.startswith(("samples", "tokens")) and "per node" in words_of(columns.unit):
+        speed *= -(-ranks // per_node)
+    if kind.startswith("tokens"):
+        speed /= counts["tokens_per_sample"]
+    if kind == "step_seconds" or not speed:
+        seconds = speed
+    elif kind == "epoch_seconds":
+        seconds = speed * batch / counts["samples_per_epoch"]
+    elif kind == "steps_per_second":
+        seconds = 1 / speed
+    else:
+        seconds = batch / speed
+    if not _SHORTEST <= seconds <= _LONGEST:
+        raise ValueError(f'{kind} is "{cells[kind]:.40}", but must be a number above 0, or - for a failed run')
+    return Timing(ranks, per_node, batch, seconds, device=cells.get("device", ""))
+
+
+def _name_series(timings: dict[int, Timing], table: TextTable, columns: Columns) -> list[int]:
+    """Set the variants of `timings`, and return the columns that name them."""
+    words = [*map(words_of, table.header)]
+    asked = columns.named.get("variant", [])
+    certain = [column for column, name in enumerate(words) if _NAMES_SERIES.fullmatch(name)]
+    certain.sort(key=lambda column: words[column] != "variant")
+    certain += [column for column, name in enumerate(words) if meaning_of(name) == "tokens_per_sample"]
+    certain += [*asked, *(column for name, column in columns.used.items() if name == "device")]
+    possible = [column for column, name in enumerate(words) if not _NAMES_NO_SERIES.search(name)]
+    naming = []
+    for column in dict.fromkeys([*certain, *possible]):
+        cells = {number: row[column] for number, row in table.rows.items()}
+        if table.separator == "|" and words[column] != "variant":  # Markdown cannot merge cells
+            for above, number in pairwise(table.rows):
+                cells[number] = cells[number] or cells[above]
+        if column in columns.named.get("ignore", ()) or len({cells[number] for number in timings}) == 1:
+            continue
+        if column not in certain and (
+            column in columns.used.values() or not _is_setting(words[column], cells, timings)
+        ):
+            continue
+        naming.append(column)
+        for number, timing in timings.items():
+            label = cells[number]
+            is_name = plain_name(table.header[column]) in ("variant", "series", "device")
+            if not is_name and re.fullmatch(r"(?i)[\d.]+|true|false|yes|no|on|off", label):
+                label = f"{table.header[column]} {label}"
+            timings[number] = replace(timing, variant=", ".join(filter(None, [timing.variant, label])))
+    return naming
+
+
+def _is_setting(words: str, cells: Mapping[int, str], timings: Mapping[int, Timing]) -> bool:
+    """Whether a column differs between rows that would count as repeats, and its values recur, unlike results."""
+    values = {cells[number].lower() for number in timings}
+    if values <= {"strong", "weak", "both", ""}:
+        return False
+    if words in _MAY_COUNT_REPEATS and all(re.fullmatch(r"(r|run)?[\W_]?[\d.]+|.?", value) for value in values):
+        return False
+    is_text = any(value[:1].isalpha() for value in values)  # numbers may recur by chance, or follow from the batch
+    if len(values) == len(timings) or (not is_text and 2 * len(values) > len(timings) + 1):
+        return False
+    cases = {n: (timing.variant, timing.ranks, is_text or timing.global_batch) for n, timing in timings.items()}
+    return len({(case, cells[number]) for number, case in cases.items()}) > len({*cases.values()})
+
+
+def _readings(columns: Columns, naming: list[int]) -> Iterator[str]:
+    meanings = {column: name for name, column in columns.used.items()}
+    for column, header in enumerate(columns.header):
+        if column in naming:
+            yield f'"{header}" tells series apart'
+        if column in meanings:
+            yield f'"{header}" is read as {meanings[column]}'
+    unused = [name for column, name in enumerate(columns.header[:-1]) if name and column not in (*naming, *meanings)]
+    if unused:
+        yield f"not used: {', '.join(unused)}. If one tells series apart, add --column variant=HEADER"
