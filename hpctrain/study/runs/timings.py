@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -13,6 +14,7 @@ from hpctrain.study.forecast import Scaling
 from hpctrain.study.results import StudyRun
 
 _ROUNDING = 1.1  # the largest over the smallest of batches that count as one
+_GPU = re.compile(r"(?i)gpu|tesla|[rg]tx|radeon|instinct|pvc|max 1\d{3}|(?<![a-z])(g?[abhlpv]\d+0|mi ?\d+|[lt]4|k80)")
 
 
 @dataclass(frozen=True)
@@ -108,6 +110,7 @@ def runs_of(timings: Sequence[Timing]) -> Iterator[StudyRun]:
                     directory="",
                     step_seconds=timing.step_seconds,
                     samples_per_second=timing.global_batch / timing.step_seconds,
+                    gpus=timing.ranks if _GPU.search(timing.device) else None,
                     device=timing.device,
                     ranks_of_full_node=per_node,
                 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 from dataclasses import replace
 
+import pytest
 from studies import a_report, a_run
 
 from hpctrain.study.forecast import Scaling
@@ -12,6 +13,7 @@ from hpctrain.study.report.exports import as_csv, as_latex
 from hpctrain.study.report.figures import drawings
 from hpctrain.study.report.findings import Findings
 from hpctrain.study.report.form import form_files, form_tables
+from hpctrain.study.runs.timings import Timing, runs_of
 
 SECONDS = {1: 9.0, 2: 8.0, 3: 7.0, 4: 5.0, 8: 3.2, 16: 3.0}  # by ranks, two of which fill a node
 RUNS = [a_run(Scaling.STRONG, ranks, seconds=step, node_memory_bytes=10**9) for ranks, step in SECONDS.items()]
@@ -50,3 +52,19 @@ def test_text_stays_text() -> None:
     odd = "[\\input{a}%^^5c_&\n"
     escaped = r"{[}\textbackslash{}input\{a\}\%\textasciicircum{}\textasciicircum{}5c\_\&\textbackslash{}n"
     assert as_latex(odd, [[odd, odd], [odd, odd]]).count(escaped) == 5
+
+
+@pytest.mark.parametrize(
+    ("devices", "gpus"),
+    [
+        (["A100", "NVIDIA H100-SXM5", "GH200", "v100", "MI250X", "L40S", "RTX 4090", "our GPUs"], "8"),
+        (["", "CPUs", "A64FX", "AMD EPYC 7763", "Xeon E5-2680 v4", "NVIDIA Grace", "TPU v4"], ""),
+    ],
+)
+def test_an_import_counts_its_gpus_and_has_no_zero_for_what_it_lacks(devices: list[str], gpus: str) -> None:
+    for device in devices:
+        runs = [*runs_of([Timing(ranks, 4, 64, 1 / ranks, device=device) for ranks in (4, 8)])]
+        files = dict(form_files(Findings.of(a_report(runs, is_imported=True))))
+        _, row = csv.DictReader(files["scaling-strong.csv"].splitlines())
+        assert (row["gpus"], row["cores"], row["setup_seconds"]) == (gpus, "", ""), device
+        assert ("& GPUs &" in files["scaling-strong.tex"]) == bool(gpus)
