@@ -102,7 +102,7 @@ def choice(found: Findings) -> str:
     """The variant that the report describes, and why, as the end of a sentence. Needs a series."""
     chosen, name = found.choice, found.names[found.choice.variant]
     if not chosen.ranks:
-        return f"none can be compared: no number of ranks above 1 has runs of all. The following is about {name}."
+        return f"{name} is described here. They share no size above one rank, so they are not compared."
     where = f"with {formatting.count(chosen.ranks, 'rank')} in {chosen.mode.value} scaling"
     worlds = {series.variant: series.at(chosen.ranks) for series in found.compared(chosen.mode)[1]}
     if len(worlds) == 1:

@@ -88,8 +88,9 @@ def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
 
     sizes = sorted({world.ranks for series in group for world in series.worlds})
     figure, axes = against_ranks("Speed-up", Series.gain)
-    for base in sorted({series.base.ranks for series in group}):
-        charts.ideal(axes, sizes, [size / base for size in sizes])
+    for series in group:
+        ranks = [world.ranks for world in series.worlds]
+        charts.ideal(axes, ranks, [size / series.base.ranks for size in ranks])
     charts.powers_of_two(axes)
     axes.set_ylabel(f"times {base_of(group)}", color=QUIET, fontsize=9)
     yield drawn("speedup", "Speed-up; dashed: ideal. Repeated runs have intervals.", figure, axes)

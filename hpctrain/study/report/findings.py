@@ -110,7 +110,8 @@ class Findings:
                 rivals = [variant for variant, rate in rates.items() if not rate.is_apart_from(rates[best])]
             others = tuple(variant for variant in rivals if variant != best)
             return BestVariant(best, mode, ranks, others, bool(by_cost))
-        return BestVariant(self.series[0].variant, self.series[0].mode)
+        longest = max(self.series, key=lambda series: len(series.worlds))
+        return BestVariant(longest.variant, longest.mode)
 
     @cached_property
     def lead(self) -> tuple[Series, ...]:

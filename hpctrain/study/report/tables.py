@@ -64,7 +64,7 @@ def of_mode(found: Findings, mode: Scaling) -> list[Table]:
 def base_of(group: Sequence[Series]) -> str:
     """The size to which the speed-ups and efficiencies of these series are relative."""
     sizes = {formatting.count(series.base.ranks, "rank") for series in group}
-    return sizes.pop() if len(sizes) == 1 else "each variant's own baseline"
+    return sizes.pop() if len(sizes) == 1 else "their baselines"
 
 
 def comparison(found: Findings, mode: Scaling) -> Table | None:

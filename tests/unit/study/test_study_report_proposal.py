@@ -149,7 +149,9 @@ def test_variants_are_not_told_apart_by_one_rank_by_single_runs_or_where_ranges_
         findings(noisy([STRONG], variants=alike, noise=0.1))
     )
     only_one_rank = findings(noisy([STRONG], variants=FOUR, repeats=3, sizes=(1,)))
-    assert choice(only_one_rank).startswith("none can be compared")
+    assert choice(only_one_rank).endswith("so they are not compared.")
+    apart = [a_run(STRONG, ranks, variant=name) for name, ranks in (("short", 2), ("long", 4), ("long", 8))]
+    assert choice(findings(apart, is_imported=True)).startswith("long is described here.")
 
 
 def test_numbers_are_said_to_be_of_their_variant() -> None:
