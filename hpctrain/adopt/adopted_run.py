@@ -21,6 +21,7 @@ from hpctrain.adopt.library_folders import LibraryFolders
 from hpctrain.adopt.signals import SharedStopRequest
 from hpctrain.adopt.stack_watch import StackWatch
 from hpctrain.adopt.step_meter import StepMeter
+from hpctrain.adopt.step_parts import StepParts
 from hpctrain.adopt.trainer_checks import TrainerChecks
 from hpctrain.base.formatting import listed
 from hpctrain.base.notes import warning
@@ -74,6 +75,8 @@ class AdoptedRun(Run):
         self.stop_request = SharedStopRequest()
         self.metric_objects.is_wanted = False
         self.meter = StepMeter(self)
+        self._parts = StepParts(self)
+        self.at_end(self._parts.close)
         self._doubts: set[str] = set()
         self._note_once = cache(self.note)
         self.checks: TrainerChecks | None = None  # during a training
@@ -152,6 +155,8 @@ class AdoptedRun(Run):
             checkpoints="" if self.trainer else "nothing: the script resumes only from its own files",
             **facts_of_world(self.session.world, None),
         )
+        if self.settings.run.count_flops and not self.settings.run.profile:  # as in a study
+            self._parts.choose_steps(info.total_steps, may_end_sooner=not total_steps, on_gpu=bool(gpu))
         self.reports.begin(info)
         self.timer.restart()
 
@@ -174,6 +179,7 @@ class AdoptedRun(Run):
             seconds=self.meter.end_step(samples),
         )
         self.step_end.finish_step(record, must_save=False, may_save=False, is_last=False)
+        self._parts.after_step(record.seconds["data"])
 
     # For the adapter of a trainer. All ranks.
 
@@ -238,7 +244,8 @@ class AdoptedRun(Run):
         self._agree(MetricSums.zero(()))
 
     def _agree(self, sums: MetricSums) -> MetricSums:
-        agreed = agree(Synchronous(self.world, self.world), sums, self.step_end.votes())
+        with self._parts.communicating():
+            agreed = agree(Synchronous(self.world, self.world), sums, self.step_end.votes())
         self.step_end.accept(agreed.votes)
         return agreed.sums
 
@@ -317,6 +324,7 @@ class AdoptedRun(Run):
             "strategy": "",
             "trainer": self.trainer or "torch",
             **self.meter.summary(),
+            **self._parts.summary(),
         }
         self.reports.end("preempted" if is_stopped else "completed", facts)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import signal
 import sys
 import threading
@@ -28,9 +29,9 @@ from hpctrain.adopt.signals import BackendConnections
 from hpctrain.adopt.trainer_gate import LIBRARIES, TrainerGate
 from hpctrain.base.import_hooks import after_import, before_import_statement, hide_until_imported
 from hpctrain.errors import HpctrainError, Preempted
-from hpctrain.launch.environment import set_variables, thread_variables
+from hpctrain.launch.environment import given_settings, set_variables, thread_variables
 from hpctrain.launch.preload import run_program
-from hpctrain.launch.user_script import UserScript
+from hpctrain.launch.user_script import BACKEND_MODULE, UserScript
 from hpctrain.launch.world import World
 from hpctrain.torch_support import patches
 
@@ -54,6 +55,9 @@ class Adoption:
         self._prepare()
         try:
             script = self._loop.begin()
+            if any(re.match(r"run\.profile=\W?1:", setting) for setting in given_settings()):
+                # Without a process group, the run would open only after the first step.
+                after_import("torch", lambda _: self.open_run())
         except HpctrainError as refusal:
             end_after_failure(refusal, self._world, None)
         notice = DeathNotice(self._world)
@@ -164,8 +168,11 @@ def _has_imported_hpctrain() -> bool:
     package = sys.modules["hpctrain"]
     fit = getattr(sys.modules.get("hpctrain.train.fit"), "fit", package)
     entrances = {id(package), id(package.Run), id(fit)}
+    ignored = {"hpctrain"}
+    if BACKEND_MODULE in sys.modules:  # its import binds the package; see `UserScript.is_studied`
+        ignored |= {"__main__", "__mp_main__"}
     return any(
         not entrances.isdisjoint(map(id, [*vars(module).values()]))
         for name, module in [*sys.modules.items()]
-        if type(module) is ModuleType and name.partition(".")[0] != "hpctrain"
+        if type(module) is ModuleType and name.partition(".")[0] not in ignored
     )

@@ -1,4 +1,4 @@
-"""Times how long an unchanged script waits for torch's DataLoader. It is the only part of its step that is known."""
+"""Times how long an unchanged script waits for torch's DataLoader."""
 
 from __future__ import annotations
 

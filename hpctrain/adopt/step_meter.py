@@ -1,4 +1,4 @@
-"""`StepMeter`: what can be measured of the steps of an unchanged script, of whose parts only the loader's is known."""
+"""`StepMeter`: times the steps of an unchanged script, and the wait for its loader in them."""
 
 from __future__ import annotations
 

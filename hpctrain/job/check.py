@@ -144,6 +144,9 @@ def _model(job: Job) -> Iterator[Problem]:
     if model.factory and model.engine != "torch":
         text = f'model.factory returns a torch model, but model.engine is "{model.engine}": omit one of them'
         yield Problem(("model.engine", "model.factory"), text)
+    if job.run.profile and model.engine != "torch":
+        text = f'run.profile needs torch, but model.engine is "{model.engine}": use run.trace=true'
+        yield Problem(("run.profile", "model.engine"), text)
     if model.options and not model.factory:
         text = "model.options are passed to model.factory, which is not set: set it, or omit the options"
         yield Problem(("model.options", "model.factory"), text)

@@ -15,7 +15,7 @@ from hpctrain.job.unused import REPLACES, default_of, missing_kind
 
 OF_ONE_START = frozenset(
     {"run.dir", "run.resume", "run.trust_dir", "data.changed", "parallel.error_feedback", "checkpoint.key_command"}
-    | {"run.count_flops", "data.other_regions"}
+    | {"run.count_flops", "run.profile", "data.other_regions"}
 )
 """Settings that say how to start or continue this time. They are never inherited."""
 

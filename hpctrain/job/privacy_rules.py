@@ -67,6 +67,7 @@ RESTRICTED: Mapping[str, SafeValues] = {
     "run.forecast": SafeValues(
         (False,), "its report has the sizes of a task's first samples; omit it", lambda job: not job.has_task
     ),
+    "run.profile": SafeValues(("",), "its trace would reveal the sizes of batches; omit it"),
     "model.sync_batch_norm": SafeValues((False,), f"{_STATISTICS}; omit it"),
     "task.kind": SafeValues(
         (

@@ -29,6 +29,7 @@ _RUN_BY_PYTHON = re.compile(rb"#!(.*\n'''exec')?.*python")  # pip writes two lin
 _ENTRANCES = {"Run", "fit"}
 _LAUNCHERS = {"torchrun", "accelerate", "deepspeed", "torch.distributed.run", "torch.distributed.launch"}
 ADOPT = ("-m", "hpctrain.adopt")
+BACKEND_MODULE = "hpctrain.compat.torch_distributed"
 _MOST_FILES = 200  # the ranks notice an import that is missed here
 
 
@@ -41,12 +42,14 @@ class UserScript:
         arguments: its own.
         is_module: whether Python runs it with -m.
         options: of Python, such as -u.
+        is_studied: a study needs a run, so it also adopts a script that imports only `BACKEND_MODULE`.
     """
 
     target: str
     arguments: tuple[str, ...] = ()
     is_module: bool = False
     options: tuple[str, ...] = ()
+    is_studied: bool = False
 
     @classmethod
     def of(cls, words: Sequence[str]) -> UserScript:
@@ -81,7 +84,7 @@ class UserScript:
             return True
         file = self.file.resolve()
         depth = self.target.count(".") + (file.stem == "__main__") if self.is_module else 0
-        return not imports_hpctrain(file, file.parents[depth])
+        return not imports_hpctrain(file, file.parents[depth], ignores_backend=self.is_studied and not self.entrances)
 
     @property
     def name(self) -> str:
@@ -253,7 +256,7 @@ def _names_from_hpctrain(syntax: ast.Module) -> Iterator[str]:
             yield node.attr
 
 
-def imports_hpctrain(script: Path, root: Path) -> bool:
+def imports_hpctrain(script: Path, root: Path, *, ignores_backend: bool = False) -> bool:
     """Whether a script or the modules beside it import hpctrain, found by reading them.
 
     `root`: the folder in which Python looks for the script's own modules.
@@ -261,6 +264,8 @@ def imports_hpctrain(script: Path, root: Path) -> bool:
     files = [script]
     for file in files:
         for folder, names in _imports(file, root):
+            if ignores_backend and file is script and ".".join(names) == BACKEND_MODULE:
+                continue
             if names[:1] == ["hpctrain"]:
                 return True
             for name in names:

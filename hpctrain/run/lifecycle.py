@@ -134,6 +134,8 @@ class RunLifecycle(RunState):
         self.startup.end("resume")
         if self._is_script:
             self._begin_script()
+            for service in self.services:
+                service.before_steps()
 
     def _close(self, error: BaseException | None) -> None:
         with self._until_the_end:
@@ -171,8 +173,9 @@ class RunLifecycle(RunState):
         self.reports.trace = Trace() if settings.run.trace else None
         self.timer = StepTimer(world.group.traffic, self.reports.trace)
         self.reports.usage = UsageMeter(world.group)
-        # A count would reveal the size of a private batch.
-        self.flops = ModelFlops(self.timer, counts=settings.run.count_flops and not settings.privacy.is_on)
+        # A count would reveal the size of a private batch, and would take the profiler from run.profile.
+        counts = settings.run.count_flops and not (settings.privacy.is_on or settings.run.profile)
+        self.flops = ModelFlops(self.timer, counts=counts)
 
     def _use(self, run_dir: RunDir) -> None:
         world, self.run_dir = self.world, run_dir

@@ -33,6 +33,9 @@ class Service:
         """Return these reporters and its own. `settings` has a table for each section. Rank 0."""
         return reporters
 
+    def before_steps(self) -> None:
+        """The loop of a job begins, or a script has opened its run. All ranks."""
+
     def on_batch(self, data: Any, num_samples: int) -> None:
         """The loop gets this rank's part of a batch."""
 

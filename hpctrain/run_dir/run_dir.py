@@ -19,6 +19,7 @@
       curves.png        loss and accuracy
       pipeline.png      which stage of a pipeline computed what at which time
       trace.json        a timeline of every rank, with run.trace
+      profile/rank-0.json     torch's trace of some steps, with run.profile
       metrics.prom, tensorboard/, mlflow/, wandb/   metrics for other programs, with run.metrics_to
       logs/rank-0000.log
       logs/rank-0000.flight   the last calls of a rank; on a cluster node-0000.flight, those of a node's ranks
@@ -111,7 +112,7 @@ class RunDir:
         yield from (self.job, self.identity, self.backup, *self.backed_up, self.path / ".lock")
         yield from (self.steps, self.curves, self.pipeline, self.trace, self.prometheus)
         yield from (self.checkpoints, self.stalls.parent, self.tensorboard, self.mlflow, self.wandb, self.set_aside)
-        yield from (self.own_saves, self.resume_advice, self.survey)
+        yield from (self.own_saves, self.resume_advice, self.survey, self.profile)
         yield from self.kept_bases()
 
     def kept_bases(self) -> list[Path]:
@@ -255,6 +256,11 @@ class RunDir:
     def trace(self) -> Path:
         """A timeline of every rank."""
         return self.path / "trace.json"
+
+    @property
+    def profile(self) -> Path:
+        """The folder of the traces of torch's profiler."""
+        return self.path / "profile"
 
     @property
     def prometheus(self) -> Path:

@@ -117,8 +117,8 @@ class StudyRun:
 
     @property
     def is_adopted(self) -> bool:
-        """Whether it is a timed run of an unchanged script, or an imported one: only these lack the parts of a step."""
-        return self.step_seconds is not None and self.compute is None
+        """Whether it is a timed run of an unchanged script, or an imported one: only these time no optimizer."""
+        return self.step_seconds is not None and None in (self.compute, self.optimizer)
 
 
 class FileCount(NamedTuple):
@@ -225,7 +225,7 @@ class Remedy(NamedTuple):
     """Why a series loses efficiency, and what to try.
 
     Attributes:
-        cause: "reading", "communication", "a slow rank" or "too small a batch"; empty for any other.
+        cause: "reading", "communication", "a slow rank", "too small a batch" or "contention"; empty if not known.
         text: the evidence and the advice.
         command: of a study that shows whether the advice helps; empty without advice.
     """
@@ -274,5 +274,5 @@ class Study:
 
     @property
     def has_parts(self) -> bool:
-        """Whether all parts of its steps were timed."""
-        return not (self.own_communication or self.is_imported)
+        """Whether the parts of a step are known in all timed runs."""
+        return all(run.compute is not None for run in self.runs if run.step_seconds is not None)

@@ -27,7 +27,7 @@ from hpctrain.study.results import StudyRun
 
 PARTS = ("compute", "optimizer", "data", "communication", "waiting", "other")
 """The parts of a step, as fields of `StudyRun`."""
-_WORK = ("compute", "optimizer", "other")
+WORK = ("compute", "optimizer", "other")
 FEWEST_FOR_BOOTSTRAP = 5
 MOST_SPREAD = 2.0
 """Upper over lower end of an interval, above which runs are too noisy for conclusions."""
@@ -263,7 +263,7 @@ class Series:
         if not total:
             return None
         # A rank's own work has several parts, none of which may be the largest by itself.
-        work = {part: lost.pop(part) for part in _WORK}
+        work = {part: lost.pop(part) for part in WORK}
         lost[max(work, key=work.__getitem__)] = sum(work.values())
         part = max(lost, key=lost.__getitem__)
         return Limit(world.ranks, part, lost[part] / total)

@@ -107,6 +107,7 @@ NAMES = {
     "profiler_enabled": PrivateName(
         "torch._C._autograd:_profiler_enabled", (BACKEND,), lambda: True, "the operations of a step are not counted"
     ),
+    "prepare_trace": PrivateName("torch.autograd.profiler:profile._prepare_trace", effect="no steps are profiled"),
     "apply_function": PrivateName("torch.autograd.function:_SingleLevelFunction.apply", (DOMAIN,)),
     "set_creation_meta": PrivateName("torch._C._autograd:_set_creation_meta", (DOMAIN,)),
     "CreationMeta": PrivateName("torch._C._autograd:CreationMeta", (DOMAIN,)),

@@ -83,6 +83,12 @@ LOADER_WAIT = TorchPatch(
     "unchanged scripts in a study",
     Undone.NEVER,
 )
+PROFILERS = TorchPatch(
+    ("torch.autograd.profiler:profile._prepare_trace", "torch.autograd.profiler:emit_nvtx.__enter__"),
+    "A process can run only one profiler, so that of hpctrain stops when the script starts its own.",
+    "the steps that a study, `run.count_flops` or `run.profile` profiles",
+    Undone.AT_ONCE,
+)
 PROCESS_GROUP = TorchPatch(
     ("torch.distributed:init_process_group", "torch.distributed.device_mesh:init_process_group"),
     "It is the first call that all ranks make together, so the run is opened there.",

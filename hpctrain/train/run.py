@@ -136,6 +136,8 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies | None, task: Task 
     staging_notes = staged.notes if staged else ()
     info = run_info(trainer, (*staging_notes, *trainer.notes, *of_data, *notes))
     run.reports.begin(info)
+    for service in run.services:
+        service.before_steps()
 
     # Train. TF32 begins after the checks of the model, which compare more digits than it has.
     sets_tf32 = job.training.tf32 != "auto" and job.model.engine == "torch" and trainer.engine.device != "cpu"

@@ -226,7 +226,7 @@ FEATURES = {
         (
             "commands/test_study.py::test_a_study_runs_and_is_graded",
             "commands/test_study_causes.py::test_a_planted_cause_is_named_with_a_command_that_works[a slow rank]",
-            "adopt/test_study_and_watch.py::test_a_study_finds_the_samples_and_attributes_no_time",
+            "adopt/test_study_and_watch.py::test_a_study_finds_the_samples_and_a_slow_rank",
         ),
         "study",
     ),

@@ -37,7 +37,7 @@ names the cause of | system/commands/test_study_causes.py | a_planted_cause_is_n
 paragraph for a proposal | unit/study/test_study_report_proposal.py | numbers_in_words_are_those_of_the_tables
 estimates the hours | unit/study/test_study_runs_commands.py | a_request_shows_its_arithmetic_and_marks_forecasts
 submitted and | system/slurm/test_first_day.py | a_lightning_script_ends_as_without_hpctrain
-studied [unchanged] | system/adopt/test_study_and_watch.py | a_study_finds_the_samples_and_attributes_no_time
+studied [unchanged] | system/adopt/test_study_and_watch.py | a_study_finds_the_samples_and_a_slow_rank
 [Lightning or | system/slurm/test_first_day.py | a_lightning_script_ends_as_without_hpctrain
 transformers' Trainer] | system/adopt/test_transformers_scripts.py | a_kill_and_the_loss_of_output_dir_lose_nothing
 does it resume correctly | system/adopt/test_rehearsals.py | the_rows_of_a_script

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import AfterValidator, Field
 
 from hpctrain.job.sections.section import FilePath, Section, Words
 from hpctrain.security.access import Access
@@ -16,6 +16,25 @@ JobName = Annotated[
     str,
     Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$"),
     Words('text of letters, digits, ".", "_" and "-" that starts with a letter or a digit'),
+]
+
+
+def _steps(text: str) -> range:
+    first, _, last = text.partition(":")
+    return range(int(first), int(last) + 1) if text else range(0)
+
+
+def _with_steps(text: str) -> str:
+    if text and not _steps(text):
+        raise ValueError("the last step comes before the first")
+    return text
+
+
+_StepRange = Annotated[
+    str,
+    Field(pattern=r"^([1-9][0-9]*:[0-9]+)?$"),
+    AfterValidator(_with_steps),
+    Words('a text FIRST:LAST such as "10:12", with 1 <= FIRST <= LAST'),
 ]
 
 
@@ -64,6 +83,7 @@ class Run(Section):
     )
     curves: bool = Field(True, description="draw curves.png and pipeline.png at the end; takes a second")
     trace: bool = Field(False, description="write trace.json, a timeline of every rank, to open in a browser")
+    profile: _StepRange = Field("", description="write the trace of torch's profiler for these steps to profile/")
     forecast: bool = Field(
         False,
         description="time the model before training, for a forecast of a step in summary.json; a pipeline of a "
@@ -71,8 +91,8 @@ class Run(Section):
     )
     count_flops: bool = Field(
         False,
-        description="count the FLOPs of your own torch model in the second step, with torch's profiler; a study does "
-        "so, and those of built-in models are always known",
+        description="count the FLOPs of your own torch model in the second step, with torch's profiler, and split "
+        "the steps of an unchanged script; a study does so, and the FLOPs of built-in models are always known",
     )
     stage: Literal["none", "node"] = Field(
         "none",
@@ -94,6 +114,11 @@ class Run(Section):
     def has_old_meanings(self) -> bool:
         """Whether the program is to do what it did with version 0.1.0; see `old_meanings.py`."""
         return self.compat == OLD_RELEASE
+
+    @property
+    def profiled_steps(self) -> range:
+        """Those of `profile`."""
+        return _steps(self.profile)
 
     @property
     def access(self) -> Access:

@@ -80,6 +80,10 @@ def services_after_checkpoint(run: RunState) -> Iterator[Service]:
         from hpctrain.services.exporters.exports import Exporters
 
         yield Exporters(run)
+    if run.settings.run.profile:
+        from hpctrain.services.profile import Profile
+
+        yield Profile(run)
 
 
 def services_of_script(loop: ScriptLoop) -> Iterator[Service]:

@@ -21,9 +21,14 @@ _WARM_UP_STEPS = 3
 
 
 class StepStatistics:
-    """Adds up the steps of this rank."""
+    """Adds up the steps of this rank.
+
+    Attributes:
+        is_disturbed: whether a profiler slows the present step, which then counts only in the sums.
+    """
 
     def __init__(self) -> None:
+        self.is_disturbed = False
         self._num_steps = 0
         # seconds of the first step, which includes warm-up, and of all steps
         self._first_seconds = self._all_seconds = 0.0
@@ -37,13 +42,14 @@ class StepStatistics:
     def add(self, seconds: Mapping[str, float], samples: int) -> None:
         """Add one step: the seconds of its sections, and this rank's samples."""
         of_step = sum(seconds.values())
-        if self._num_steps:
-            self._step_seconds.append(of_step)
-        else:
+        if not self._num_steps:
             self._first_seconds = of_step
+        elif not self.is_disturbed:
+            self._step_seconds.append(of_step)
         self._num_steps += 1
         self._all_seconds += of_step
-        self._newest.append([seconds.get(name, 0.0) for name in SECTIONS])
+        if not self.is_disturbed:
+            self._newest.append([seconds.get(name, 0.0) for name in SECTIONS])
         for name, elapsed in seconds.items():
             self._section_seconds[name] += elapsed
         self._samples += samples
@@ -95,7 +101,7 @@ class StepStatistics:
         At most `KEPT_STEPS`, fewer in very large worlds; the same number for each rank; and without the first steps,
         which are slower, if there are more.
         """
-        cold = max(0, _WARM_UP_STEPS - (self._num_steps - len(self._newest)))
+        cold = max(0, _WARM_UP_STEPS - (1 + len(self._step_seconds) - len(self._newest)))
         mine = np.array(self._newest, np.float32).reshape(-1, len(SECTIONS))
         mine = mine[min(cold, max(len(mine) - 1, 0)) :]
         length = min([*group.comm.gather_objects(len(mine)), max(1, _MOST_ROWS // group.size)])

@@ -83,12 +83,14 @@ class StepTimer:
         """Count the time of a block as `name`, without the part that is communication."""
         run_queue, helper = self.run_queue if name in _HELPERS else None, _HELPERS.get(name, "")
         delayed = run_queue.seconds(helper) if run_queue else 0.0
+        seconds, before = self._seconds, self._seconds[name]
         start, communication = time.perf_counter(), self._traffic.seconds
         with self._gpu_clock.section(name) if self._gpu_clock else nullcontext():
             yield
         elapsed = time.perf_counter() - start
         inside = self._traffic.seconds - communication
-        self._seconds[name] += elapsed - inside
+        nested = seconds[name] - before  # such as the wait for torch's loader, inside of that for a trainer's
+        self._seconds[name] += elapsed - inside - nested
         if run_queue:
             self.delayed_seconds[name] += max(0.0, min(run_queue.seconds(helper) - delayed, elapsed - inside))
         if self._trace is not None:

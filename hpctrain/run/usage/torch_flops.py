@@ -10,9 +10,7 @@ import re
 from math import nan, prod
 from typing import Any
 
-import torch
-
-from hpctrain.torch_support import internals
+from hpctrain.run.usage.torch_profiler import GuestProfiler
 from hpctrain.torch_support.torch_autograd import PROFILED_ATTENTION, PROFILED_MATMUL
 
 _PRODUCT = re.compile(r"aten::(add|badd)?(mm|bmm|mv)_?$")
@@ -23,28 +21,16 @@ _UNKNOWN = re.compile(  # compiled code, extensions, and products that are not c
 )
 
 
-class FlopCounter:
-    """Watches this thread and its backward passes, from its creation until `stop`."""
+class FlopCounter(GuestProfiler):
+    """Counts from its creation until `stop`."""
 
     def __init__(self) -> None:
-        self._profile: Any = None
-        self._is_running = not internals.profiler_enabled()  # there can only be one
-        if self._is_running:
-            profile: Any = torch.autograd.profiler.profile
-            self._profile = profile(record_shapes=True).__enter__()
-
-    def stop(self) -> None:
-        """It may be called again."""
-        if self._is_running and internals.profiler_enabled():
-            self._profile.__exit__(None, None, None)
-        elif self._is_running:  # a profiler of the script has replaced it
-            self._profile = None
-        self._is_running = False
+        super().__init__(with_shapes=True)
 
     def flops(self) -> float:
         """Without the optimizer and recomputed activations; NaN if some are not known."""
         try:
-            return sum(_count(event) for event in self._profile.function_events if event.cpu_parent is None)
+            return sum(_count(event) for event in self.profile.function_events if event.cpu_parent is None)
         except (AttributeError, LookupError, TypeError, ValueError):  # no profile, or tensors without plain shapes
             return nan
 

@@ -118,7 +118,7 @@ def _limit(series: Series, main: Series) -> Iterator[str]:
         verb = "drops to" if share < world.efficiency.value else "is less certain, at about"
         yield f"On {series.size(beyond[0])} the efficiency {verb} {formatting.percent(share)}."
     limit = series.limit() if series is main and verdict is not Verdict.NOISY else None
-    if limit and limit.part != "data" and world.runs[0].is_adopted:  # its other parts are not told apart
+    if limit and limit.part != "data" and world.runs[0].compute is None:  # its other parts are not told apart
         return
     if limit and series.at(limit.ranks).efficiency.value < _NEARLY_IDEAL:
         has_waiting = limit.part == "communication" and not any(each.parts["waiting"] for each in series.worlds)

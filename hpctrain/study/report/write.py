@@ -74,7 +74,7 @@ def write_report(study: Study, out: Path) -> None:
 def _remove_other_mode(study: Study, out: Path) -> None:
     """A script's mode shows only at its second size, so an earlier report may have had the other."""
     modes = {run.mode for run in study.runs}
-    if study.has_parts or len(modes) != 1:
+    if not (study.own_communication or study.is_imported) or len(modes) != 1:
         return
     (mode,), (other,) = modes, {*Scaling} - modes
     for folder in ("figures", "tables"):

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 from hpctrain.base.formatting import count, listed
+from hpctrain.study.results import StudyRun
 from hpctrain.study.runs.finished import FinishedRun
 from hpctrain.study.runs.study_plan import StudyPlan
 
@@ -46,7 +48,9 @@ def adopted_columns(plan: StudyPlan, run: FinishedRun) -> dict[str, Any]:
         "joules_per_sample": watts * seconds / batch_size if watts and batch_size else None,
         "steps_per_epoch": None,
     }
-    if run.seconds:
+    if run.has_parts:
+        columns |= run.breakdown()
+    elif run.seconds:
         waiting = run.breakdown()["data"]
         columns |= {"data": waiting, "other": seconds - waiting}
     if summary.get("planned_steps", 0) > summary["steps"]:
@@ -54,6 +58,19 @@ def adopted_columns(plan: StudyPlan, run: FinishedRun) -> dict[str, Any]:
     if run.trainer == "torch":  # its evaluations and saves lie inside steps
         columns["other_seconds"] = None
     return columns
+
+
+def with_same_parts(runs: list[StudyRun]) -> list[StudyRun]:
+    """If the steps of one run are not split, those of none are: their parts could not be compared."""
+    if not any(run.is_adopted and run.compute is None for run in runs):
+        return runs
+    return [_unsplit(run) for run in runs]
+
+
+def _unsplit(run: StudyRun) -> StudyRun:
+    if run.step_seconds is None or run.data is None:
+        return run
+    return replace(run, compute=None, communication=None, waiting=None, other=run.step_seconds - run.data)
 
 
 def notes_on_adopted(plan: StudyPlan, runs: Sequence[FinishedRun]) -> Iterator[str]:
@@ -74,6 +91,12 @@ def notes_on_adopted(plan: StudyPlan, runs: Sequence[FinishedRun]) -> Iterator[s
         yield (
             f"In {count(len(short), 'run')} the script ended before --steps, after as few as "
             f"{min(run.summary['steps'] for run in short)}: it has reached its own limit, or resumed from its files."
+        )
+    if unsplit := sum(not run.has_parts for run in runs):
+        yield (
+            f"Steps are not split into computing, communication and waiting, because no profile was made in "
+            f"{count(unsplit, 'run')}. That needs --steps of 6 or more, which all ranks reach, no other profiler in "
+            "the last of them, and on GPUs the permission to profile."
         )
     if resumed := sum(bool(run.summary["earlier_steps"]) for run in runs):
         yield (

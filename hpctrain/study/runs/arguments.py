@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -105,6 +105,7 @@ def parse(arguments: Sequence[str]) -> NewStudy | ExistingStudy | ImportedStudy:
     if arguments and arguments[0] in _OLD:
         return _old(arguments[0], arguments[1:])
     own, script = split_script(arguments, fills_others=True)
+    script = replace(script, is_studied=True) if script else None
     given = _new_parser().parse_intermixed_args(own)
     for name in _FOR_SUBMIT:
         if getattr(given, name) and not given.submit:

@@ -12,7 +12,7 @@ from hpctrain.base.printable import shell_line
 from hpctrain.errors import InputError
 from hpctrain.run_dir.run_log import RunLog
 from hpctrain.study.results import FileCount, SeriesForecast, StorageUse, Study, StudyRun
-from hpctrain.study.runs.adopted_runs import communication_of, notes_on_adopted
+from hpctrain.study.runs.adopted_runs import communication_of, notes_on_adopted, with_same_parts
 from hpctrain.study.runs.file_sizes import count_data, count_files, total_bytes
 from hpctrain.study.runs.finished import FinishedRun
 from hpctrain.study.runs.forecaster import Forecaster
@@ -32,7 +32,7 @@ def collect(plan: StudyPlan, out: Path, asked: ForecastOptions | None = None, da
     the job names. Raises SettingsError for a link that there is not.
     """
     asked = asked or plan.forecast
-    measured, runs = MeasuredRuns.of(plan, out), read_all(plan, out)
+    measured, runs = MeasuredRuns.of(plan, out), with_same_parts(read_all(plan, out))
     forecasts, refusals = forecast_all(runs, measured, asked) if asked.modes or plan.timings else ({}, [])
     of_script = notes_on_batches(runs) if plan.script else ()
     finished = {planned.directory: run for planned, run in measured.finished}

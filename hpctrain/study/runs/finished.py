@@ -29,6 +29,7 @@ from hpctrain.study.measurement import Measurement
 from hpctrain.study.mesh_model import TimedRun
 
 _MOST_SAMPLES = 200  # maximum number of samples of a run: more make a fit slower, but hardly better
+_UNUSUAL = 1.5  # times the longest timed step: such a profiled step has an evaluation or a save
 
 
 @dataclass(frozen=True)
@@ -147,7 +148,7 @@ class FinishedRun:
         recorded no steps, or had ranks without work.
         """
         if self.trainer:
-            raise SettingsError("the parts of a step are not measured in an unchanged script")
+            raise SettingsError("it needs the settings of a job, which an unchanged script lacks")
         if self.is_own_loop:
             raise SettingsError("it needs the settings of a job, which a script with hpctrain.Run lacks")
         timed = self._timed()
@@ -219,6 +220,25 @@ class FinishedRun:
         kept = kept // (window or 1) * window or length
         return {name: seconds[length - kept :] for name, seconds in self.seconds.items()}
 
+    @property
+    def has_parts(self) -> bool:
+        """Whether its communication is told apart from computing."""
+        return bool(self.seconds) and (not self.trainer or "profiled_steps" in self.summary)
+
+    @cached_property
+    def _parts(self) -> Mapping[str, np.ndarray]:
+        """`_steady`. In an unchanged script, the time outside of the loader is divided as in its profiled steps."""
+        if not (self.trainer and self.has_parts):
+            return self._steady
+        steps = self.summary["profiled_steps"]
+        rest = self._steady["other"].mean(axis=0) + np.finfo(float).eps  # on a GPU, reading may be all
+        usual = max(self._steady["other"].max(), np.median([step["seconds"] for step in steps]))
+        steps = [step for step in steps if step["seconds"] <= _UNUSUAL * usual]
+        slowdown = np.mean([step["seconds"] for step in steps]) / rest.mean()
+        communication = np.array([step["communication"] for step in steps]) / slowdown
+        communication /= np.maximum(1.0, communication.mean(axis=0) / rest)
+        return {"data": self._steady["data"], "communication": communication, "compute": rest - communication}
+
     def step_seconds(self) -> float | None:
         """The mean step of the slowest rank after the warm-up; None if none was timed.
 
@@ -236,9 +256,9 @@ class FinishedRun:
         """The rank with the most work of its own, its most unusual part, and the seconds by which a step of it exceeds
         that of a typical rank. None if ranks have unlike work, or are not timed.
         """
-        if not self.seconds or self.trainer or self.mesh or self.summary["world_size"] == 1:
+        if not self.has_parts or self.mesh or self.summary["world_size"] == 1:
             return None
-        own = {name: seconds.mean(axis=0) for name, seconds in self._steady.items() if name != "communication"}
+        own = {name: seconds.mean(axis=0) for name, seconds in self._parts.items() if name != "communication"}
         order = np.argsort(sum(own.values(), np.zeros(1)))
         slowest, typical = int(order[-1]), order[(len(order) - 1) // 2]
         excess = {name: float(seconds[slowest] - seconds[typical]) for name, seconds in own.items()}
@@ -260,12 +280,12 @@ class FinishedRun:
         """
         if not self.seconds:
             return {**self.summary["breakdown_seconds"], "waiting": 0.0}
-        parts = {name: float(seconds.mean()) for name, seconds in self._steady.items()}
+        parts = {name: max(0.0, float(seconds.mean())) for name, seconds in self._parts.items()}
         waiting = 0.0
         parallel = self.job.parallel
         is_synchronous = STRATEGY_FACTS[parallel.strategy].is_exact and parallel.consistency == "synchronous"
         if self.is_own_loop or is_synchronous:  # ranks meet in each run.step
-            communication = self._steady["communication"]
+            communication = self._parts["communication"]
             waiting = float((communication - communication.min(axis=1, keepdims=True)).mean())
         return {**parts, "communication": parts["communication"] - waiting, "waiting": waiting}
 

@@ -20,28 +20,32 @@ from hpctrain.study.runs.finished import FinishedRun
 from hpctrain.study.runs.measured_runs import MeasuredRuns
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
 from hpctrain.study.runs.variants import settings_of, variants_of
-from hpctrain.study.scaling import ScalingPoint, Series, all_series
+from hpctrain.study.scaling import WORK, ScalingPoint, Series, all_series
 
 _NEARLY_IDEAL = 0.95
 _MUCH_READING = 0.25  # of a step: worth a remedy even if it scales
+_CLEARLY_LONGER = 1.15
 _REPLACED_OPTIONS = ("--ranks", "--out", "--mode", "--compare", "--forecast", "--link")
 _ADVICE_FOR_SCRIPTS = {
     "reading": "Give the loader more workers, or copy the data to each node's local disk",
     "communication": "Give each rank more samples in a step, or compress the gradients",
     "a slow rank": "Check that rank's node and its share of the work",
     "too small a batch": "Raise the global batch, or use fewer ranks",
+    "contention": "Give each rank cores of its own, also for its loader, or put fewer ranks on a node",
 }
 
 
 def remedies(plan: StudyPlan, out: Path, runs: Sequence[StudyRun], measured: MeasuredRuns) -> Iterator[Remedy]:
     """One for each series that loses efficiency, or that mostly waits for its data."""
     by_directory = {planned.directory: (planned, run) for planned, run in measured.finished}
-    for series in all_series(runs):
+    every_series = all_series(runs)
+    weak = {series.variant: series for series in every_series if series.mode is Scaling.WEAK}
+    for series in every_series:
         world = series.conclusive[-1]
         if world.runs[0].directory not in by_directory:  # it was imported
             continue
         planned, run = by_directory[world.runs[0].directory]
-        cause, finding = _cause(series, world, run)
+        cause, finding = _cause(series, world, run, weak.get(series.variant))
         if not finding:
             continue
         advice = _ADVICE_FOR_SCRIPTS.get(cause, "")
@@ -54,8 +58,8 @@ def remedies(plan: StudyPlan, out: Path, runs: Sequence[StudyRun], measured: Mea
         yield Remedy(series.variant, series.mode, cause, finding, command)
 
 
-def _cause(series: Series, world: ScalingPoint, run: FinishedRun) -> tuple[str, str]:
-    """Its name, which is empty if it is none of the four, and the evidence in sentences."""
+def _cause(series: Series, world: ScalingPoint, run: FinishedRun, weak: Series | None) -> tuple[str, str]:
+    """Its name, which is empty if it is not known, and the evidence in sentences."""
     first, limit = series.worlds[0], series.limit()
     size = count(world.ranks, "rank")
     if limit is None or world.efficiency.value >= _NEARLY_IDEAL:
@@ -71,9 +75,9 @@ def _cause(series: Series, world: ScalingPoint, run: FinishedRun) -> tuple[str, 
 
     if limit.part == "data":
         return "reading", f"{lost} reading: ranks wait for data for {change('data')}."
-    if run.trainer:
+    if world.runs[0].compute is None:
         reading = "Its loader was not timed" if world.runs[0].data is None else f"The loader takes {change('data')}"
-        return "", f"{lost} outside of the loader, where an unchanged script's parts are not timed. {reading}."
+        return "", f"{lost} outside of the loader, in steps that could not be split. {reading}."
     if limit.part == "communication":
         return "communication", f"{lost} communication, which takes {change('communication')}."
     if limit.part == "waiting":
@@ -86,11 +90,35 @@ def _cause(series: Series, world: ScalingPoint, run: FinishedRun) -> tuple[str, 
                 f"Rank {slowest} on {node} spends {in_seconds(world.median('slowest_excess'))} more {what} than others"
             )
         return "a slow rank", f"{lost} waiting for a slow rank. {who}."
-    work = change("compute", "optimizer", "other")
-    if series.mode is Scaling.STRONG and world.batch_size:
-        samples = count(-(-world.batch_size // world.ranks), "sample")
-        return "too small a batch", f"{lost} work that does not shrink with a batch of {samples} on a rank: {work}."
-    return "", f"{lost} slower computing, as when ranks share memory bandwidth or cores: it takes {work}."
+    work = change(*WORK)
+    is_contention = _is_contention(series, world, weak)
+    if is_contention:
+        return "contention", f"{lost} slower computing, as when ranks share memory bandwidth or cores: it takes {work}."
+    samples = count(-(-world.batch_size // world.ranks), "sample")
+    finding = f"{lost} work that does not shrink with a batch of {samples} on a rank: {work}."
+    if is_contention is None:
+        finding += " If a larger batch does not help, the ranks slow each other: weak scaling would show that."
+    return "too small a batch", finding
+
+
+def _is_contention(series: Series, world: ScalingPoint, weak: Series | None) -> bool | None:
+    """Whether computing is lost because ranks slow each other, rather than to a smaller batch; None if either fits."""
+    first = series.worlds[0]
+    if series.mode is Scaling.WEAK or not world.batch_size:
+        return True
+    # In weak scaling a rank keeps its batch, so its slowdown is contention alone.
+    of_weak = {each.ranks: _work(each) for each in weak.conclusive} if weak else {}
+    if of_weak.get(first.ranks) and of_weak.get(world.ranks):
+        alone = _work(world) * of_weak[first.ranks] / of_weak[world.ranks]
+        ideal = _work(first) * first.ranks / world.ranks
+        return _work(world) - alone > alone - ideal
+    if _work(world) > _CLEARLY_LONGER * min(map(_work, series.conclusive)):  # although a rank has fewer samples
+        return True
+    return None
+
+
+def _work(world: ScalingPoint) -> float:
+    return sum(world.parts[part] for part in WORK)
 
 
 def _for_job(plan: StudyPlan, planned: PlannedRun, run: FinishedRun, cause: str) -> tuple[str, list[str]] | None:
@@ -119,7 +147,7 @@ def _for_job(plan: StudyPlan, planned: PlannedRun, run: FinishedRun, cause: str)
         ],
         "too small a batch": [larger_batch],
     }
-    for advice, values in candidates[cause]:
+    for advice, values in candidates.get(cause, []):
         with suppress(InputError, OSError), chdir(plan.folder):
             for variant in variants_of([values]):
                 plan.load_job(replace(planned, settings=(*planned.settings, *variant)))

@@ -19,8 +19,8 @@ if os.path.exists("last.pt"):
     optimizer.load_state_dict(torch.load("last.pt"))
 for step in range(10_000):
     for _ in range(4 // int(os.environ["WORLD_SIZE"])):
+        time.sleep(0.2 if os.environ["RANK"] == "1" else 0.02)
         model(torch.ones(6, 3)).sum().backward()
-        time.sleep(0.02)
     optimizer.step()
     print("iteration", step)
     if step == 4 and os.environ["RANK"] == "0":
@@ -28,7 +28,7 @@ for step in range(10_000):
 """
 
 
-def test_a_study_finds_the_samples_and_attributes_no_time(launch, tmp_path):
+def test_a_study_finds_the_samples_and_a_slow_rank(launch, tmp_path):
     (tmp_path / "loop.py").write_text(LOOP)
     line = "hpctrain study --ranks 1,2 --repeats 1 --steps 12 --mode weak --out out -- loop.py"
     done = launch(*line.split(), cwd=tmp_path, timeout=SECONDS)
@@ -36,10 +36,10 @@ def test_a_study_finds_the_samples_and_attributes_no_time(launch, tmp_path):
     assert "24 on 1 rank (4 forward passes on a rank) and 24 on 2 ranks (2 forward" in done.stdout
     assert "In 1 run the script resumed" in done.stdout
     rows = csv.DictReader((tmp_path / "out/results.csv").read_text().splitlines())
-    names = ("mode", "steps", "compute", "communication", "bytes_sent")
-    assert [[row[name] for name in names] for row in rows] == [["strong", "12", "", "", ""]] * 2
+    names = ("mode", "steps", "slowest_rank", "bytes_sent")
+    assert [[row[name] for name in names] for row in rows] == [["strong", "12", "", ""], ["strong", "12", "1", ""]]
     assert "a global batch of 24 samples" in (tmp_path / "out/tables/scaling-strong.tex").read_text()
-    assert not [*tmp_path.glob("out/figures/breakdown*")]
+    assert [*tmp_path.glob("out/figures/breakdown*")]
     assert "parts of steps not measured" in (tmp_path / "out/logs/weak-2-ranks-1.log").read_text()
 
 
@@ -66,7 +66,7 @@ def test_a_study_times_the_wait_for_a_loader(launch, tmp_path):
     done = launch(*line.split(), cwd=tmp_path, timeout=SECONDS)
     assert "waiting for data takes" in done.stdout
     (row,) = csv.DictReader((tmp_path / "out/results.csv").read_text().splitlines())
-    assert min(float(row["data"]), float(row["other"])) >= 0.1
+    assert min(float(row["data"]), float(row["compute"])) >= 0.1
 
 
 def test_watch_follows_a_script_through_stops(start, launch, tmp_path):

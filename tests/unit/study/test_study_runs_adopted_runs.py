@@ -5,6 +5,7 @@ import shlex
 import signal
 from pathlib import Path
 
+import numpy as np
 import pytest
 from made_runs import with_steps_of, write_run
 
@@ -37,7 +38,18 @@ def folder(tmp_path, monkeypatch):
     Path("train.py").touch()
 
 
-def study(options="", batches=(8, 16), **facts):
+def plant(folder, parts):
+    """`parts`: each rank's seconds of reading, computing and communicating. Returns the profiled steps."""
+    data, compute, communication = np.array(parts, float).T
+    sections = dict.fromkeys(("compute", "communication", "optimizer"), 0 * data)
+    sections |= {"data": data, "other": compute + communication}
+    np.savez(folder / "steps.npz", **{name: np.tile(seconds, (8, 1)) for name, seconds in sections.items()})
+    slowed = {"seconds": 1.2 * sections["other"].mean(), "communication": [*(1.2 * communication)]}
+    with_save = {"seconds": 100, "communication": [0, 99][: len(parts)]}
+    return [{"step": 38, **slowed}, {"step": 39, **with_save}, {"step": 40, **slowed}]
+
+
+def study(options="", batches=(8, 16), planted=(), **facts):
     """A step takes 0.1 s on one rank and 0.125 s on two."""
 
     def start(command, log):
@@ -48,6 +60,8 @@ def study(options="", batches=(8, 16), **facts):
         summary |= {"trainer": "torch", "backend": "gloo", "earlier_steps": 0, "bytes_sent": []}
         summary |= {"batch_size": batches[int(ranks) - 1], **facts}
         with_steps_of(0.1 if ranks == "1" else 0.125, Path(given.run.dir))
+        if planted and (parts := planted[int(ranks) - 1]):
+            summary["profiled_steps"] = plant(Path(given.run.dir), parts)
         Path(given.run.dir, "job.json").write_text(json.dumps(script_record(given.tables(), ["train.py"])))
         Path(given.run.dir, "summary.json").write_text(json.dumps(summary))
         return launch("true", log)
@@ -72,8 +86,35 @@ def test_the_samples_decide_on_the_mode(options, batches, mode, efficiency):
     assert series.at(2).efficiency.value == pytest.approx(efficiency)
 
 
-def test_no_time_is_attributed():
-    findings = study()
+ALONE = [(0, 4, 0)]
+
+
+@pytest.mark.parametrize(
+    ("batch", "ranks", "parts", "cause", "words"),
+    [
+        (16, [(3, 4, 1)] * 2, (3, 4, 1, 0), "reading", "more workers"),
+        (16, [(0, 4, 3)] * 2, (0, 4, 3, 0), "communication", "compress"),
+        (16, [(0, 4, 5), (0, 8, 1)], (0, 6, 1, 2), "a slow rank", "Rank 1 on n0"),
+        (16, [(4, 4, 1), (0, 4, 5)], (2, 4, 1, 2), "a slow rank", "more waiting for data"),
+        (16, [(0, 7, 1)] * 2, (0, 7, 1, 0), "contention", "cores of its own"),
+        (8, [(0, 6, 1)] * 2, (0, 6, 1, 0), "contention", "cores of its own"),
+        (8, [(0, 4, 1)] * 2, (0, 4, 1, 0), "too small a batch", "weak scaling would show"),
+    ],
+)
+def test_a_planted_cause_is_named(batch, ranks, parts, cause, words):
+    findings = study(batches=(8, batch), planted=(ALONE, ranks))
+    run, (remedy,) = findings.study.runs[1], findings.study.remedies
+    assert (run.data, run.compute, run.communication, run.waiting) == pytest.approx(parts)
+    assert remedy.cause == cause
+    assert words in remedy.text
+    assert "Where a step's time goes" in [table.title for table in of_mode(findings, findings.modes[0])]
+
+
+@pytest.mark.parametrize("planted", [(), ([(0, 0.1, 0)], None)])
+def test_no_time_is_attributed_if_a_run_has_no_profile(planted):
+    findings = study(planted=planted)
+    assert [run.compute for run in findings.study.runs] == [None, None]
+    assert "Steps are not split" in " ".join(findings.study.notes)
     measured, *others = of_mode(findings, findings.modes[0])
     assert "sent per step" not in measured.head
     assert "Where a step's time goes" not in [table.title for table in others]
@@ -121,6 +162,13 @@ def test_arguments_get_the_size_of_their_run(capsys):
     lines = capsys.readouterr().out
     assert "train.py 2x3=6 " in lines
     assert "a=${nodes}" in lines
+
+
+@pytest.mark.parametrize(("more", "is_adopted"), [("", True), ("hpctrain.Run('a')", False)])
+def test_the_backend_alone_leaves_a_script_unchanged(capsys, more, is_adopted):
+    Path("train.py").write_text(f"import hpctrain.compat.torch_distributed\n{more}")
+    commands.run_new(parse(["--ranks", "1", "--dry-run", "--", "train.py"]))
+    assert ("hpctrain.adopt" in capsys.readouterr().out) == is_adopted
 
 
 def test_a_plan_of_format_3():
