@@ -168,6 +168,12 @@ class AdoptedRun(Run):
         unused = listed(names or ["checkpoint.encryption"])
         return (f"no effect of {unused}: hpctrain does not write, back up or encrypt the script's own files",)
 
+    def set_epoch(self, epoch: int, epochs_done: float) -> None:
+        """Before `count_step`; see `agree_on_step`. Any rank."""
+        if epoch != self._epoch and self.meter.gpu:
+            self.timer.num_restarts += 1  # else the meter would give the end of the epoch to a later step
+        self._epoch, self._epochs_done = epoch, epochs_done
+
     def count_step(self, values: Mapping[str, float], *, samples: int = 0) -> None:
         """Record a step with so many `samples` on all ranks. Any rank."""
         self.num_steps += 1
@@ -180,6 +186,7 @@ class AdoptedRun(Run):
         )
         self.step_end.finish_step(record, must_save=False, may_save=False, is_last=False)
         self._parts.after_step(record.seconds["data"])
+        self.statistics.epoch_ends.begin_step()  # starting a profiler is no part of an epoch
 
     # For the adapter of a trainer. All ranks.
 
@@ -228,7 +235,7 @@ class AdoptedRun(Run):
 
         `epoch` is that of the step. `epochs_done` includes the fraction of it that is done, if that is known.
         """
-        self._epoch, self._epochs_done = epoch, epochs_done
+        self.set_epoch(epoch, epochs_done)
         weight = local_samples or 1
         sums = self._agree(MetricSums({"loss": values.get("loss", 0.0) * weight, "weight": weight}, local_samples))
         local_loss = values.get("loss", nan)

@@ -6,11 +6,12 @@ It never communicates, because the ranks of such a script need not make the same
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from hpctrain.adopt.adopted_run import AdoptedRun
-from hpctrain.adopt.loader_wait import time_loaders
+from hpctrain.adopt.loader_wait import LoaderEpochs, time_loaders
 from hpctrain.adopt.own_resume import earlier_steps
 from hpctrain.adopt.plain_loop import PlainLoop
 from hpctrain.torch_support import patches
@@ -38,6 +39,7 @@ class OptimizerSteps:
         self._last_steps: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # in which each optimizer has updated
         self._is_updating = False
         self._has_updated = False
+        self._epochs = LoaderEpochs()
         self._sample_count: SampleCount | None = None
 
     def install(self) -> None:
@@ -56,7 +58,7 @@ class OptimizerSteps:
             self._on_first_update(run)
             run.meter.earlier_steps = earlier_steps(optimizer)
             if run.settings.run.count_flops:  # as in every study
-                time_loaders(run.timer)
+                time_loaders(run.timer, self._epochs)
         if run and run.trainer:
             run.stepped_optimizers.add(optimizer)
         if run is None or run.trainer or run.checkpoint or not was_updating:
@@ -81,6 +83,8 @@ class OptimizerSteps:
             # Reading a whole DTensor would communicate.
             parts = (array.to_local() if hasattr(array, "to_local") else array for array in _weights(optimizer))
             run.trained = {"model": [array.detach() for array in parts]}
+        self._epochs.end_step()
+        run.set_epoch(self._epochs.epoch, self._num_steps / (self._epochs.steps_per_epoch or inf))
         rate = optimizer.param_groups[0].get("lr") if optimizer.param_groups else None
         run.count_step({"learning_rate": rate} if isinstance(rate, float) else {})
         if run.wants_end or 0 < run.settings.max_steps <= self._num_steps:

@@ -432,6 +432,8 @@ class ScriptLoop:
             self.run.saver.only_as_told()
         if passes and passes[0].length:
             self._steps_per_epoch = ceil(passes[0].length / max(used[passes[0]].num_batches, 1))
+        if not self.position.is_inside:
+            self.run.statistics.epoch_ends.fixed_steps = self._steps_per_epoch
         self._reports.begin(self.info())
 
     def _vote(self, values: Mapping[str, float], weight: int, read: Sequence[LoaderPass] = ()) -> dict[str, float]:

@@ -110,6 +110,7 @@ class StepEnd:
         `means`, `samples` and `tokens` are those of the global batch. The `local_samples` of all ranks add up to it.
         """
         run = self._run
+        run.statistics.epoch_ends.end_step(epoch, is_disturbed=run.statistics.is_disturbed)
         self.add_step(seconds, local_samples)
         run.statistics.tokens += tokens
         more = dict(means)
@@ -131,6 +132,7 @@ class StepEnd:
         self._reports.report(lambda reporter: reporter.keep_step(record))
         for service in run.services:
             service.after_step(record, self._loop.snapshots)
+        run.statistics.epoch_ends.begin_step()
         return record
 
     def add_step(self, seconds: Mapping[str, float], samples: int) -> None:

@@ -56,6 +56,7 @@ class StudyRun:
             it exceeds the others most, and the seconds by which it does in all parts.
         device: on which ranks computed: "CPUs", or the name of a GPU; empty if it is not known.
         ranks_of_full_node: of imported timings, which may not fill one.
+        epoch_end_seconds: what an epoch takes besides ordinary steps and `evaluation_seconds`; None if none has ended.
         command: to run it again, as one line of shell.
         directory: its run directory, relative to the study's.
     """
@@ -114,6 +115,7 @@ class StudyRun:
     slowest_excess: float | None = None
     device: str = ""
     ranks_of_full_node: int | None = None
+    epoch_end_seconds: float | None = None
 
     @property
     def is_adopted(self) -> bool:
@@ -237,6 +239,14 @@ class Remedy(NamedTuple):
     command: str
 
 
+class RequestedHours(NamedTuple):
+    """The hours to apply for: the `text` with all arithmetic, its `paragraph`, and a table whose head comes first."""
+
+    text: str
+    paragraph: str
+    rows: tuple[tuple[str, ...], ...]
+
+
 @dataclass(frozen=True)
 class Study:
     """A study: its runs, and the results computed from them.
@@ -255,6 +265,7 @@ class Study:
         own_communication: what an unchanged script communicates with; empty for other studies.
         remedies: of the series that lose efficiency.
         is_imported: whether it has only the step times of another program.
+        request: the last that was made.
     """
 
     name: str
@@ -271,6 +282,7 @@ class Study:
     own_communication: str = ""
     remedies: tuple[Remedy, ...] = ()
     is_imported: bool = False
+    request: RequestedHours | None = None
 
     @property
     def has_parts(self) -> bool:

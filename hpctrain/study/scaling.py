@@ -147,13 +147,15 @@ class ScalingPoint:
         """Start-up, and the warm-up in the first step."""
         return self.startup_seconds + self.median("warm_up_seconds")
 
-    def pause_seconds(self, steps: float, step_seconds: float) -> dict[str, float]:
-        """Of the "evaluations" and "saves" in a run of so many such steps, as far as they were measured."""
+    def pause_seconds(self, steps: float, step_seconds: float, steps_per_epoch: float = 0) -> dict[str, float]:
+        """Of the "evaluations", "saves" and "epoch ends" in a run of so many such steps, as far as they were timed."""
         pauses, seconds = {}, steps * step_seconds
         if each := self.median("evaluation_seconds"):
             pauses["evaluations"] = max(each, self.median("evaluation_share") * seconds)
         if each := self.median("save_seconds"):
             pauses["saves"] = each * self.num_saves(steps, step_seconds)
+        if each := self.median("epoch_end_seconds"):
+            pauses["epoch ends"] = each * (round(steps) // round(steps_per_epoch or self.steps_per_epoch))
         return pauses
 
     def num_saves(self, steps: float, step_seconds: float) -> int:
@@ -162,10 +164,19 @@ class ScalingPoint:
         return max(1, ceil(max(by_steps, steps * step_seconds / (self.median("save_every_seconds") or inf))))
 
     @property
-    def training_seconds(self) -> float:
-        """Of the whole training, with set-up, evaluations and saves; 0 if its steps are not known."""
-        steps, step = self.training_steps, self.seconds.value
-        return steps and self.setup_seconds + steps * step + sum(self.pause_seconds(steps, step).values())
+    def training_seconds(self) -> Estimate:
+        """Of the whole training, with set-up and all pauses; 0 if its steps are not known."""
+        steps = self.training_steps
+        value, low, high = (
+            steps and self.setup_seconds + steps * step + sum(self.pause_seconds(steps, step).values())
+            for step in self.seconds[:3]
+        )
+        return Estimate(value, low, high, self.seconds.num_runs)
+
+    @property
+    def is_within_first_epoch(self) -> bool:
+        """Whether its runs are known to have ended before a second epoch began."""
+        return 0 < self.most("steps") <= round(self.steps_per_epoch)
 
     @property
     def ranks_per_node(self) -> int:

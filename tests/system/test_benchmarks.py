@@ -24,6 +24,7 @@ TINY = {
     "host_overhead": "--meshes replicas --layers 2",
     "hosts_all_reduce": "--links 1gbit --ranks-per-host 1 --sizes 4KiB --programs openmpi,hpctrain",
     "hosts_step_time": "--links 1gbit --ranks-per-host 1 --models cnn --contenders ddp,hpctrain",
+    "hours": "--ranks 1 --seconds 1",
     "input": "--samples 256",
     "main_step": "--ranks 2 --steps 3",
     "manifest": "--ranks 4",

@@ -11,6 +11,7 @@ import numpy as np
 
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
+from hpctrain.run.timing.epoch_ends import EpochEnds
 from hpctrain.run.timing.step_timer import SECTIONS
 
 KEPT_STEPS = 1000
@@ -38,6 +39,7 @@ class StepStatistics:
         self.tokens = 0  # of all ranks; if they do not step together, only rank 0 knows all
         self._newest: deque[list[float]] = deque(maxlen=KEPT_STEPS)  # seconds of each section
         self._pauses: dict[str, dict[str, float]] = {}
+        self.epoch_ends = EpochEnds(KEPT_STEPS)
 
     def add(self, seconds: Mapping[str, float], samples: int) -> None:
         """Add one step: the seconds of its sections, and this rank's samples."""
@@ -60,6 +62,7 @@ class StepStatistics:
         pauses["count"] += step != pauses["last_step"]
         pauses["seconds"] += seconds
         pauses["last_step"] = step
+        self.epoch_ends.pauses[kind] = self.epoch_ends.pauses.get(kind, 0.0) + seconds
 
     def warm_up_seconds(self, group: Group) -> float:
         """Time of the first step minus that of a median one, the largest over ranks; never below 0. All ranks.
@@ -81,7 +84,8 @@ class StepStatistics:
         sections = np.array([self._section_seconds[name] for name in SECTIONS]) / max(self._num_steps, 1)
         group.all_reduce(sections, Op.MEAN)
         per_rank = group.comm.gather_objects((peak_rss_bytes(), group.traffic.bytes_sent))
-        pauses = group.comm.gather_objects(None if group.rank else self._pauses)[0]
+        own_pauses = {**self._pauses, "epoch_ends": self.epoch_ends.summary()}
+        pauses = group.comm.gather_objects(None if group.rank else own_pauses)[0]
         samples = int(group.all_reduce(np.array([self._samples], np.int64))[0])
         seconds, tokens = group.all_reduce(np.array([self._all_seconds, self.tokens]), Op.MAX).tolist()
         return {

@@ -49,8 +49,8 @@ OF_OWN_RUNS = {  # these do not apply to imported timings
     ),
     "Node-hours": "Hours times the number of nodes. Those to a target end when an evaluation first reaches it.",
     "What training costs": (
-        "The mean step times the steps of an epoch, and of the whole training (training.epochs or "
-        "training.max_steps). Start-up, evaluations and checkpoints are not included. Node-hours count whole nodes; "
+        "An epoch is the mean step times its steps. The whole training (training.epochs or training.max_steps) also "
+        "has set-up, and the evaluations, saves and ends of epochs that were timed. Node-hours count whole nodes; "
         "core-hours and GPU-hours count the cores and GPUs that ranks use."
     ),
     "Model FLOP/s": (

@@ -10,7 +10,7 @@ from hpctrain.study.report.answer import batch
 from hpctrain.study.report.exports import as_csv, as_latex
 from hpctrain.study.report.findings import Findings
 from hpctrain.study.report.tables import UNKNOWN, Table, if_known, table_of
-from hpctrain.study.results import FileCount
+from hpctrain.study.results import FileCount, RequestedHours
 from hpctrain.study.scaling import ScalingPoint, Series
 from hpctrain.study.verdict import TYPICAL_EFFICIENCY, job_sizes
 
@@ -33,8 +33,17 @@ def form_tables(found: Findings) -> dict[str, Table]:
     return {name: table.without_unknown() for name, table in tables.items()}
 
 
+def request_table(request: RequestedHours) -> Table:
+    """The hours of the planned jobs."""
+    note = "Times are means of the repeats, since slow runs are charged too."
+    return Table("Requested compute time", request.rows[0], request.rows[1:], note)
+
+
 def form_files(found: Findings) -> Iterator[tuple[str, str]]:
     """Names and contents. The CSV files of scaling have plain numbers, for a plot."""
+    if request := found.study.request:
+        yield "request.tex", as_latex(request_table(request).title, request.rows)
+        yield "request.csv", as_csv([cell.replace(",", "") for cell in row] for row in request.rows)
     for name, table in form_tables(found).items():
         yield f"{name}.tex", as_latex(f"{table.title}. {table.note}".strip(), [table.head, *table.rows])
         series = next((each for each in found.headline if name == f"scaling-{each.mode.value}"), None)
@@ -104,7 +113,7 @@ def _jobs(found: Findings) -> Table:
 
 def _job(world: ScalingPoint) -> dict[str, str]:
     memory, joules = world.most("node_memory_bytes"), world.energy("joules_per_sample")
-    whole = world.training_seconds
+    whole = world.training_seconds.value
     pauses = world.pause_seconds(world.training_steps, world.seconds.value)
     return {
         "nodes": f"{world.nodes:,}",

@@ -139,11 +139,13 @@ def _plan(found: Findings) -> Iterator[str]:
     elif verdict not in (Verdict.ONE_SIZE, Verdict.CROWDED):
         yield f"We therefore plan to run each training on {series.size(typical)}, several of them side by side."
     if typical.training_steps and not found.study.target:
-        seconds = typical.training_seconds
+        seconds = typical.training_seconds.value
         hours = seconds * typical.nodes / 3600
         cost = f" and costs {formatting.node_hours(hours)}" * (hours >= 0.1 and typical.nodes > 1)
         where = f" on {series.size(typical)}" * (largest is not typical)
         yield f"A full training of {typical.training_steps:,.0f} steps{where} takes about {roughly(seconds)}{cost}."
+        if typical.is_within_first_epoch and round(typical.training_steps) > round(typical.steps_per_epoch):
+            yield "No epoch ended in the measured runs, so this may lack work that is done once an epoch."
 
 
 def roughly(seconds: float) -> str:

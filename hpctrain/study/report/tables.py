@@ -175,7 +175,7 @@ def _costs(title: str, series: Series) -> Table:
     has_gpus = any(world.gpus for world in series.worlds)
     rows = []
     for world in series.worlds:
-        whole = world.seconds.times(world.training_steps)
+        whole = world.training_seconds
         rows.append(
             (
                 f"{world.ranks:,}{'*' if world.is_crowded else ''}",

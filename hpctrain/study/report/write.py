@@ -61,6 +61,9 @@ def write_report(study: Study, out: Path) -> None:
         with plain_matplotlib(RC):
             drawn = _write_figures(found, out / "figures")
         (out / "tables").mkdir(exist_ok=True)
+        if not study.request:
+            for name in ("request.csv", "request.tex"):
+                (out / "tables" / name).unlink(missing_ok=True)
         for name, text in form.form_files(found):
             write_whole(out / "tables" / name, text.encode())
         content = _content(found, drawn)
@@ -192,6 +195,7 @@ def _content(found: Findings, drawn: list[Drawn]) -> dict[str, Any]:
         "answer": answer.answer(found),
         "caveats": [caveat.warning for caveat in caveats(found)],
         "form": list(form.form_tables(found).values()),
+        "request": found.study.request and form.request_table(found.study.request),
         "key_numbers": answer.key_numbers(found),
         "paragraph": proposal.paragraph(found),
         "modes": [(mode.value, tables.of_mode(found, mode)) for mode in found.modes],

@@ -46,7 +46,6 @@ def adopted_columns(plan: StudyPlan, run: FinishedRun) -> dict[str, Any]:
         "samples_per_second": batch_size / seconds,
         "model_flops_per_second": flops and flops * summary["batch_size"] / seconds,
         "joules_per_sample": watts * seconds / batch_size if watts and batch_size else None,
-        "steps_per_epoch": None,
     }
     if run.has_parts:
         columns |= run.breakdown()

@@ -84,6 +84,7 @@ class ExistingStudy:
     data: tuple[Path, ...] = ()
     trust_dir: bool = False
     as_json: bool = False
+    arguments: Sequence[str] = field(default=(), compare=False)
 
 
 @dataclass(frozen=True)
@@ -103,7 +104,7 @@ def parse(arguments: Sequence[str]) -> NewStudy | ExistingStudy | ImportedStudy:
     if arguments and arguments[0] == "import":
         return _imported(arguments)
     if arguments and arguments[0] in _OLD:
-        return _old(arguments[0], arguments[1:])
+        return replace(parse_existing(arguments[0], arguments[1:]), arguments=arguments[1:])
     own, script = split_script(arguments, fills_others=True)
     script = replace(script, is_studied=True) if script else None
     given = _new_parser().parse_intermixed_args(own)
@@ -233,7 +234,8 @@ def _imported(arguments: Sequence[str]) -> ImportedStudy:
     return ImportedStudy(given.table, out, name, given.device, f"{_PROGRAM} {shell_line(arguments)}", options)
 
 
-def _old(what: str, arguments: Sequence[str]) -> ExistingStudy:
+def parse_existing(what: str, arguments: Sequence[str]) -> ExistingStudy:
+    """Parse the arguments of the command `what`. Raises InputError."""
     parser = Parser(f"{_PROGRAM} {what}", description=_OLD[what])
     parser.add_argument("out", type=Path, metavar="DIR", help="directory of a study")
     parser.set_defaults(ranks=(), data=(), trust_dir=False, json=False)
@@ -273,9 +275,13 @@ def _request(parser: Parser, arguments: Sequence[str]) -> ExistingStudy:
     parser.add_argument(
         "--runs", type=_counts, default=(1,), metavar="N", help="runs of each size; or 50,20,2, the smallest first"
     )
-    parser.add_argument(
+    length = parser.add_mutually_exclusive_group()
+    length.add_argument(
         "--steps", type=_whole, default=0, metavar="N", help="steps of a run, e.g. 1e6 (default: as in the job)"
     )
+    length.add_argument("--samples", type=_whole, default=0, metavar="N", help="or its samples, in all epochs together")
+    length.add_argument("--epochs", type=_whole, default=0, metavar="N", help="or its epochs")
+    parser.add_argument("--samples-per-epoch", type=_whole, default=0, metavar="N", help="default: as measured")
     parser.add_argument("--margin", type=count, default=10, metavar="PERCENT", help="added to the hours (default: 10)")
     parser.add_argument(
         "--hours-per-job", type=positive, default=24, metavar="N", help="the centre's time limit (default: 24)"

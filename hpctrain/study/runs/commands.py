@@ -25,14 +25,15 @@ from hpctrain.slurm.resources import this_python
 from hpctrain.slurm.sizing import show_account, with_gpu_needs
 from hpctrain.slurm.submission import record_unfrozen
 from hpctrain.study.report.answer import ranks_in_words
-from hpctrain.study.results import StudyRun
+from hpctrain.study.results import Study, StudyRun
 from hpctrain.study.runs.adopted_runs import OPENING
-from hpctrain.study.runs.arguments import ExistingStudy, ImportedStudy, NewStudy
+from hpctrain.study.runs.arguments import ExistingStudy, ImportedStudy, NewStudy, parse_existing
 from hpctrain.study.runs.collect import collect
 from hpctrain.study.runs.continuation import as_it_is_here, continued
 from hpctrain.study.runs.launch import command_of, find_launcher, launch, settings_of_launch
 from hpctrain.study.runs.options import ForecastOptions, StudyOptions
-from hpctrain.study.runs.request import request_text
+from hpctrain.study.runs.report_arguments import keep_arguments, last_arguments
+from hpctrain.study.runs.request import compute_request
 from hpctrain.study.runs.run_missing import Launch, read_all, run_missing, write_table
 from hpctrain.study.runs.slurm_jobs import (
     base_batch,
@@ -132,12 +133,17 @@ def _check_script(asked: StudyOptions, *, has_this_python: bool) -> None:
 def ask_old(old: ExistingStudy, start: Launch = launch) -> int:
     """Do something with a study that is there."""
     plan = read_plan(old.out)
-    asked = replace(plan.forecast, **old.forecast)
-    if not asked.modes and old.forecast:  # its options request one
-        asked = replace(asked, modes=tuple(dict.fromkeys(run.mode for run in read_all(plan, old.out))))
+    asked = _forecast_options(plan, old)
     match old.what:
         case "request" if old.request:
-            say(request_text(plan, old.out, old.request))
+            say(compute_request(plan, old.out, old.request).text)
+            try:
+                keep_arguments(old.out, "request", old.arguments)
+                last = parse_existing("report", last_arguments(old.out).get("report", ["."]))
+                _write_report(plan, old.out, _forecast_options(plan, replace(last, out=old.out)), last.data)
+                say(f"- The request is also in {old.out}/report.html and {old.out}/tables/request.csv.")
+            except HpctrainError as problem:  # the study may be somebody else's
+                say(f"hpctrain: the request is not in the report: {problem}", file=sys.stderr)
         case "continue" if plan.timings:
             raise DataError(f"{old.out} holds imported timings, so it has no runs to continue: import a longer table")
         case "continue":
@@ -159,6 +165,7 @@ def ask_old(old: ExistingStudy, start: Launch = launch) -> int:
                     return _run(plan, out, start, old.ranks)
         case "report":
             _report(plan, old.out, asked, old.data)
+            keep_arguments(old.out, "report", old.arguments)
         case "grade":
             say(grade_text(plan, old.out, old.ranks), end="")
         case _:
@@ -167,6 +174,13 @@ def ask_old(old: ExistingStudy, start: Launch = launch) -> int:
                 say(refusal, file=sys.stderr if old.as_json else sys.stdout)
             say(forecast_json(forecasts) if old.as_json else forecast_text(forecasts))
     return 0
+
+
+def _forecast_options(plan: StudyPlan, old: ExistingStudy) -> ForecastOptions:
+    asked = replace(plan.forecast, **old.forecast)
+    if not asked.modes and old.forecast:  # its options request one
+        asked = replace(asked, modes=tuple(dict.fromkeys(run.mode for run in read_all(plan, old.out))))
+    return asked
 
 
 def import_timings(asked: ImportedStudy) -> int:
@@ -238,11 +252,23 @@ def _try_to_report(plan: StudyPlan, out: Path, rows: Sequence[StudyRun]) -> None
         say(f"no report: {problem}")
 
 
-def _report(plan: StudyPlan, out: Path, asked: ForecastOptions, data: Sequence[Path] = ()) -> None:
+def _write_report(plan: StudyPlan, out: Path, asked: ForecastOptions, data: Sequence[Path]) -> Study:
+    """The last request is computed again, from the runs that are there now."""
     from hpctrain.study.report.write import write_report  # uses matplotlib, whose import is slow
 
     study = collect(plan, out, asked, data)
+    try:
+        arguments = last_arguments(out).get("request")
+        if arguments and (options := parse_existing("request", arguments).request):
+            study = replace(study, request=compute_request(plan, out, options))
+    except HpctrainError as problem:
+        study = replace(study, notes=(*study.notes, f"The last request is left out: {problem}."))
     write_report(study, out)
+    return study
+
+
+def _report(plan: StudyPlan, out: Path, asked: ForecastOptions, data: Sequence[Path] = ()) -> None:
+    study = _write_report(plan, out, asked, data)
     for remedy in study.remedies:
         title = ", ".join(filter(None, [remedy.variant, f"{remedy.mode.value} scaling"]))
         say(f"{title}: {remedy.text}" + (f"\n  {remedy.command}" if remedy.command else ""))

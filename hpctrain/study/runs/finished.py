@@ -211,6 +211,11 @@ class FinishedRun:
             raise DataError(f"none of the last {num_kept} steps had an average of the ranks: run more steps")
         return max(1, round(len(averaged) * parallel.fragments / sum(averaged)))
 
+    @property
+    def epoch_ends(self) -> Mapping[str, Any]:
+        """The summary of `EpochEnds`; empty for the runs of earlier versions."""
+        return dict(self.summary.get("pauses", {}).get("epoch_ends", {}))
+
     @cached_property
     def _steady(self) -> Mapping[str, np.ndarray]:
         """`seconds` without the first quarter, in which batches come from buffers that the warm-up has filled."""
@@ -218,7 +223,12 @@ class FinishedRun:
         kept = length - length // 4
         window = self._window or length  # only its last step communicates
         kept = kept // (window or 1) * window or length
-        return {name: seconds[length - kept :] for name, seconds in self.seconds.items()}
+        rows = np.arange(-kept, 0)
+        # The first step of an epoch is timed with the end of the last: a short run has too many or too few of them.
+        ordinary = np.setdiff1d(rows, self.epoch_ends.get("rows", ()))
+        if len(ordinary) and window == 1:
+            rows = ordinary
+        return {name: seconds[rows] for name, seconds in self.seconds.items()}
 
     @property
     def has_parts(self) -> bool:

@@ -52,6 +52,9 @@ class RequestOptions:
     ranks_per_node: int
     cores_per_node: int
     gpus_per_node: int
+    samples: int = 0
+    epochs: int = 0
+    samples_per_epoch: int = 0
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from math import prod
+from math import inf, prod
 from pathlib import Path
 from typing import Any, cast, get_args
 
@@ -97,6 +97,7 @@ def _row(plan: StudyPlan, planned: PlannedRun, finished: FinishedRun) -> dict[st
     nodes = summary["num_nodes"]
     if plan.script:  # its length is only known if nothing has limited it
         steps_per_epoch = summary["steps"] / summary["epochs"] if summary["epochs"] else None
+        steps_per_epoch = finished.epoch_ends.get("steps_per_epoch", steps_per_epoch)
         is_limited = any(setting.startswith("training.max_steps=") for setting in planned.settings)
         training_steps = None if is_limited else summary["steps"]
     else:
@@ -152,14 +153,22 @@ def _usage(finished: FinishedRun) -> dict[str, Any]:
 
 
 def _pauses(finished: FinishedRun, steps_per_epoch: float | None) -> dict[str, Any]:
-    """Evaluations and saves as a long run will have them. Summaries of earlier versions have not timed them."""
+    """Evaluations, saves and ends of epochs as a long run will have them. Earlier versions have not timed them."""
     summary, step = finished.summary, finished.step_seconds()
     columns: dict[str, Any] = {}
+    ends = finished.epoch_ends
+    if ends.get("count") and step:
+        seconds = ends["seconds"]
+        if not (finished.trainer or finished.job.checkpoint.every_steps or finished.job.checkpoint.every_minutes):
+            seconds += ends["save_seconds"]  # by run.save() or checkpoint.keep_best
+        columns["epoch_end_seconds"] = max(0.0, seconds / ends["count"] - step)
     if (evaluations := summary.get("pauses", {}).get("evaluations")) and step:
         seconds = evaluations["seconds"] / evaluations["count"]
         # Of a script only the past is known, and its last evaluation may be its only one.
         is_only_final = evaluations["count"] == 1 and evaluations["last_step"] == summary["steps"]
         per_step = 0.0 if is_only_final else evaluations["count"] / summary["steps"]
+        if ends:
+            per_step = 1 / ends.get("steps_per_evaluation", inf)
         if not finished.is_own_loop:
             training = finished.job.training
             every = training.evaluate_every_steps or training.evaluate_every * (steps_per_epoch or 0)

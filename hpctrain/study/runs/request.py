@@ -16,7 +16,7 @@ from hpctrain.study.forecast import LEAST_EFFICIENCY, Scaling, growth
 from hpctrain.study.report.caveats import caveats
 from hpctrain.study.report.findings import Findings
 from hpctrain.study.report.proposal import FARTHEST, measured_on, roughly
-from hpctrain.study.results import Method
+from hpctrain.study.results import Method, RequestedHours
 from hpctrain.study.runs.collect import collect
 from hpctrain.study.runs.forecaster import Forecaster
 from hpctrain.study.runs.measured_runs import MeasuredRuns
@@ -24,6 +24,8 @@ from hpctrain.study.runs.options import ForecastOptions, RequestOptions
 from hpctrain.study.runs.study_plan import StudyPlan
 from hpctrain.study.scaling import Estimate, ScalingPoint, Series
 from hpctrain.study.verdict import job_sizes
+
+_SPARE_STEPS = 10  # after the end of an epoch, because a profiler slows the last steps of a script
 
 
 @dataclass(frozen=True)
@@ -42,7 +44,7 @@ class _RequestedJob:
         return self.method is not Method.MEASURED
 
 
-def request_text(plan: StudyPlan, out: Path, asked: RequestOptions) -> str:
+def compute_request(plan: StudyPlan, out: Path, asked: RequestOptions) -> RequestedHours:
     """Only reads `out`. Raises InputError for a job that was not measured and cannot be forecast."""
     study = collect(plan, out, ForecastOptions())
     if asked.variant:
@@ -54,7 +56,7 @@ def request_text(plan: StudyPlan, out: Path, asked: RequestOptions) -> str:
     found = Findings.of(study)
     if not found.series:
         raise DataError(f"{out} has no completed run")
-    return "\n".join(_ComputeRequest(found, plan, out, asked).lines())
+    return _ComputeRequest(found, plan, out, asked).request()
 
 
 class _ComputeRequest:
@@ -62,6 +64,8 @@ class _ComputeRequest:
         self._found, self._plan, self._out, self._asked = found, plan, out, asked
         self._notes: list[str] = []
         self._totals: dict[str, list[float]] = {}
+        self._table: list[tuple[str, ...]] = []
+        self._reserve = 0.0  # node-hours from the forecasts to the upper ends of their intervals
         self._planned: list[str] = []  # parts of a sentence
         self._node_hours_range = (0.0, 0.0)
         main = next((series for series in found.headline if series.mode is asked.mode), found.main)
@@ -74,7 +78,6 @@ class _ComputeRequest:
         full = full or max((world.ranks_per_node for world in main.worlds if not world.is_crowded), default=0)
         self._per_node = asked.ranks_per_node or (full if most > 1 else 0) or advised.ranks_per_node
         check_count(most * self._per_node, RANKS, f"ranks ({most:,} nodes x {self._per_node:,} ranks per node)")
-        self._unmeasured = ["evaluations", "checkpoints"]  # what the margin has to cover
         self._series = self._series_for(main, most * self._per_node)
 
     def _series_for(self, main: Series, ranks: int) -> Series:
@@ -89,18 +92,32 @@ class _ComputeRequest:
         self._notes.append(f"The batch grows with the job, at every size, because {problem}.")
         return by_mode[Scaling.WEAK]
 
-    def lines(self) -> Iterator[str]:
-        yield f"Compute time for {self._found.subject}, {self._series.mode.value} scaling"
+    def request(self) -> RequestedHours:
         jobs = {name: self._job(nodes) for name, nodes in self._nodes.items()}
+        factor = 1 + self._asked.margin / 100
+        lines = [*self._arithmetic(jobs, factor)]
+        paragraph = self._paragraph([*jobs.values()], factor) + self._omissions([*jobs.values()])
+        lines.append("\nFor the proposal, in place of the plan in the report's paragraph")
+        lines.append(textwrap.fill(paragraph, 100, break_on_hyphens=False) + "\n")
+        for note in dict.fromkeys([*self._notes, *(caveat.warning for caveat in caveats(self._found))]):
+            lines.append(textwrap.fill(note, 100, initial_indent="- ", subsequent_indent="  ", break_on_hyphens=False))
+        head = ("job", "nodes", "runs", "steps per run", "hours per run", *self._totals)
+        totals = (_written(sum(hours) * factor) for hours in self._totals.values())
+        total = (f"total with {self._asked.margin}% margin", "", "", "", "", *totals)
+        return RequestedHours("\n".join(lines), paragraph, (head, *self._table, total))
+
+    def _arithmetic(self, jobs: Mapping[str, _RequestedJob], factor: float) -> Iterator[str]:
+        yield f"Compute time for {self._found.subject}, {self._series.mode.value} scaling"
         for (name, job), runs in zip(jobs.items(), self._asked.runs * len(jobs), strict=False):
             size = f"{formatting.count(job.nodes, 'node')}, {formatting.count(job.ranks, 'rank')}"
             size += f", {formatting.count(job.batch, 'sample')} a step" * bool(job.batch)
             yield f"\n{name.capitalize()} job: {size} ({'FORECAST' if job.is_forecast else 'measured'})"
-            yield from (f"  {what:<12}{text}" for what, text in self._rows(job, runs))
+            yield from (f"  {what:<12}{text}" for what, text in self._rows(name, job, runs))
+        if self._reserve:
+            self._add_hours(("reserve for forecasts", "", "", "", ""), self._reserve, job.nearest)
         yield (
             f"\nRequest, with {self._margin}" + " (rests on a FORECAST)" * any(job.is_forecast for job in jobs.values())
         )
-        factor = 1 + self._asked.margin / 100
         for unit, hours in self._totals.items():
             terms = " + ".join(map(_written, hours))
             terms = f"({terms})" if len(hours) > 1 else terms
@@ -108,15 +125,40 @@ class _ComputeRequest:
         low, high = (_written(hours * factor) for hours in self._node_hours_range)
         if low != high:
             yield f"  {'range':<12}{low} to {high} node-hours, by the intervals of the steps"
-        yield "\nFor the proposal, in place of the plan in the report's paragraph"
-        yield textwrap.fill(self._paragraph([*jobs.values()], factor), 100, break_on_hyphens=False)
-        yield ""
-        for note in dict.fromkeys([*self._notes, *(caveat.warning for caveat in caveats(self._found))]):
-            yield textwrap.fill(note, 100, initial_indent="- ", subsequent_indent="  ", break_on_hyphens=False)
+
+    def _add_hours(self, cells: Sequence[str], node_hours: float, world: ScalingPoint) -> None:
+        """Add them to the totals, and to the table in a row that begins with `cells`."""
+        for unit, number in {"node": 1, **self._charged(world)}.items():
+            self._totals.setdefault(f"{unit}-hours", []).append(_rounded(node_hours * number))
+        self._table.append((*cells, *(_written(hours[-1]) for hours in self._totals.values())))
 
     @property
     def _margin(self) -> str:
-        return f"{self._asked.margin}% for {formatting.listed([*self._unmeasured, 'failed runs'])}"
+        margin = f"{self._asked.margin}% for failed runs"
+        if self._reserve:
+            return f"{_written(self._reserve)} node-hours for the upper end of the forecast and {margin}"
+        return margin
+
+    def _omissions(self, jobs: Sequence[_RequestedJob]) -> str:
+        """The end of the paragraph, on what was not timed. The notes get the advice."""
+        if self._found.study.is_imported:
+            self._notes.append("Raise --margin by the share of validation and saves, unless the table's times hold it.")
+            return " Work that is done once an epoch, such as validation and saves, was not timed separately."
+        worlds = [job.nearest for job in jobs if self._steps(job) > self._steps_per_epoch(job)]
+        worlds = [world for world in worlds if world.runs[0].epoch_end_seconds is None]
+        if not worlds:
+            if self._plan.script:
+                steps = min(job.nearest.most("steps") for job in jobs)
+                self._notes.append(f"The hours lack what the script does less often than once in {steps:,} steps.")
+            return ""
+        fact = "No end of an epoch was timed"
+        advice = "enough --steps for several epochs or validations"
+        if all(world.is_within_first_epoch for world in worlds):
+            fact = "No epoch ended in the measured runs"
+            advice = f"--steps {max(round(world.steps_per_epoch) for world in worlds) + _SPARE_STEPS} or more"
+        self._notes.insert(0, f"{fact}: repeat the study in a new directory, with {advice}.")
+        work = "restarting the loader" if worlds[0].median("evaluation_share") else "validation and saves"
+        return f" {fact}, so these hours may lack work that is done once an epoch, such as {work}."
 
     def _paragraph(self, jobs: Sequence[_RequestedJob], factor: float) -> str:
         amounts = [f"{_written(sum(hours) * factor)} {unit}" for unit, hours in self._totals.items()]
@@ -158,8 +200,8 @@ class _ComputeRequest:
             seconds = _around(mean, nearest.seconds)
             return _RequestedJob(nodes, ranks, nearest.batch_size, seconds, nearest, point.method)
         self._notes += [
-            f"FORECAST marks what comes from the {point.method.value}. {point.method.meaning} Set-up, memory, power "
-            "and files are based on the next smaller measured size.",
+            f"FORECAST marks what comes from the {point.method.value}. {point.method.meaning} Set-up, memory, power, "
+            "ends of epochs and files are based on the next smaller measured size.",
             *forecast.notes,
         ]
         if point.batch_size > (most := nearest.steps_per_epoch * nearest.batch_size) > 0:
@@ -170,20 +212,45 @@ class _ComputeRequest:
         seconds = _around(point.seconds.value * mean / nearest.seconds.value, Estimate(*point.seconds, 0))
         return _RequestedJob(nodes, ranks, point.batch_size, seconds, nearest, point.method)
 
-    def _rows(self, job: _RequestedJob, runs: int) -> Iterator[tuple[str, str]]:
+    def _steps_per_epoch(self, job: _RequestedJob) -> int:
+        """0 if they are not known."""
+        if self._asked.samples_per_epoch:
+            return _steps_for(self._asked.samples_per_epoch, job)
+        world, first = job.nearest, self._series.worlds[0]
+        steps = round(world.steps_per_epoch)
+        # Without a DistributedSampler, more ranks do not shorten an epoch.
+        is_fixed = first.batch_size != world.batch_size and round(first.steps_per_epoch) == steps
+        if is_fixed or job.batch == world.batch_size:
+            return steps
+        return _steps_for(steps * world.batch_size, job)
+
+    def _steps(self, job: _RequestedJob) -> int:
+        asked = self._asked
+        if asked.samples:
+            return _steps_for(asked.samples, job)
+        if asked.epochs:
+            if not self._steps_per_epoch(job):
+                raise InputError("--epochs: the study does not know how long an epoch is: add --samples-per-epoch N")
+            return asked.epochs * self._steps_per_epoch(job)
+        if not asked.steps and (job.batch != job.nearest.batch_size or not job.nearest.training_steps):
+            raise InputError("the study does not know how long such a run is: add --steps, --samples or --epochs")
+        return asked.steps or round(job.nearest.training_steps)
+
+    def _rows(self, name: str, job: _RequestedJob, runs: int) -> Iterator[tuple[str, str]]:
         """Each line computes with the rounded numbers that those before it show."""
         world, mark = job.nearest, "  FORECAST" * job.is_forecast
-        steps = self._asked.steps or round(world.training_steps)
-        if not steps or (job.batch != world.batch_size and not self._asked.steps):
-            raise InputError("the study does not know how many steps such a run makes: add --steps")
+        steps, per_epoch = self._steps(job), self._steps_per_epoch(job)
         step, setup = _rounded(job.seconds.value), _rounded(world.setup_seconds)
-        pauses = {name: _rounded(seconds) for name, seconds in world.pause_seconds(steps, step).items()}
+        pauses = {kind: _rounded(seconds) for kind, seconds in world.pause_seconds(steps, step, per_epoch).items()}
         besides = setup + sum(pauses.values())
         wall = _rounded((besides + steps * step) / 3600)
         hours = _rounded(runs * job.nodes * wall)
         yield "step", f"{job.seconds.text(formatting.seconds)}{self._efficiency(job)}{mark}"
         yield from self._pause_rows(world, pauses, steps, step)
-        terms = [f"{steps:,} steps x {_written(step)} s", *(f"{_written(pauses[name])} s {name}" for name in pauses)]
+        if "epoch ends" in pauses:
+            each = formatting.seconds(world.median("epoch_end_seconds"))
+            yield "epoch ends", f"{steps // per_epoch:,} x {each}, one in {formatting.count(per_epoch, 'step')}{mark}"
+        terms = [f"{steps:,} steps x {_written(step)} s", *(f"{_written(pauses[kind])} s {kind}" for kind in pauses)]
         if setup:
             terms.insert(0, f"{_written(setup)} s set-up")
         yield "wall time", f"{' + '.join(terms)} = {_written(wall)} h{mark}"
@@ -191,17 +258,25 @@ class _ComputeRequest:
         each_run = ceil(wall / limit)
         of_run = f"{formatting.count(each_run, 'job')} of at most {limit} h"
         yield "jobs", f"{formatting.count(runs, 'run')} x {of_run} = {runs * each_run:,}{mark}"
+        length = f"{steps:,} steps"
+        if self._asked.epochs:
+            length = f"{formatting.count(self._asked.epochs, 'epoch')} ({length})"
+        elif self._asked.samples:
+            length = f"{self._asked.samples:,} samples ({length})"
         self._planned.append(
-            f"{formatting.count(runs, 'run')} of {steps:,} steps on {formatting.count(job.nodes, 'node')} "
+            f"{formatting.count(runs, 'run')} of {length} on {formatting.count(job.nodes, 'node')} "
             f"(about {roughly(wall * 3600)}{' each' * (runs > 1)})"
         )
         low, high = (runs * job.nodes * (besides + steps * end) / 3600 for end in (job.seconds.low, job.seconds.high))
         self._node_hours_range = self._node_hours_range[0] + low, self._node_hours_range[1] + high
         counts = f"{formatting.count(runs, 'run')} x {formatting.count(job.nodes, 'node')}"
         yield "node-hours", f"{counts} x {_written(wall)} h = {_written(hours)}{mark}"
-        self._totals.setdefault("node-hours", []).append(hours)
+        if job.is_forecast:
+            name += " (forecast)"
+            if self._asked.margin:
+                self._reserve = _rounded(self._reserve + max(0.0, high - hours))
+        self._add_hours((name, f"{job.nodes:,}", f"{runs:,}", f"{steps:,}", _written(wall)), hours, world)
         for unit, number in self._charged(world).items():
-            self._totals.setdefault(f"{unit}-hours", []).append(_rounded(hours * number))
             product = f"{_written(hours)} node-hours x {formatting.count(number, unit)}"
             yield f"{unit}-hours", f"{product} = {_written(hours * number)}{mark}"
         if memory := world.most("node_memory_bytes") * self._per_node / world.ranks_per_node:
@@ -229,11 +304,6 @@ class _ComputeRequest:
             )
         if "saves" in pauses:
             yield "saves", f"{world.num_saves(steps, step):,} x {formatting.seconds(world.median('save_seconds'))}"
-        has_all_evaluations = "evaluations" in pauses and bool(
-            world.median("evaluation_share") or not self._plan.script
-        )
-        measured = {"evaluations": has_all_evaluations, "checkpoints": "saves" in pauses}
-        self._unmeasured = [name for name, is_measured in measured.items() if not is_measured]
         if not (pauses or self._plan.script or self._plan.timings):
             self._notes.append(
                 "These runs have not timed evaluations and saves, which may take more than the margin: repeat the "
@@ -274,6 +344,12 @@ class _ComputeRequest:
             )
         units = {"core": cores or node.get("cores", 0), "GPU": gpus or (world.gpus and len(node.get("gpus", ())))}
         return {unit: number for unit, number in units.items() if number}
+
+
+def _steps_for(samples: int, job: _RequestedJob) -> int:
+    if not job.batch:
+        raise InputError("the study does not know the samples of a step: give the length of a run with --steps")
+    return ceil(samples / job.batch)
 
 
 def _around(value: float, interval: Estimate) -> Estimate:

@@ -69,6 +69,71 @@ def test_a_study_times_the_wait_for_a_loader(launch, tmp_path):
     assert min(float(row["data"]), float(row["compute"])) >= 0.1
 
 
+# Each has epochs of 6 steps, and sleeps at their ends.
+BEFORE_EPOCHS = """
+import time, torch
+data = [{"input": torch.ones(3)}] * 12
+loader = torch.utils.data.DataLoader(data, 2, num_workers=1, persistent_workers=True)
+model = torch.nn.Linear(3, 1)
+optimizer = torch.optim.SGD(model.parameters())
+"""
+EPOCHS = {
+    "plain": """
+for epoch in range(9):
+    for batch in loader:
+        model(**batch).sum().backward()
+        optimizer.step()
+    time.sleep(1)
+""",
+    "run": """
+import hpctrain
+with hpctrain.Run("loop") as run:
+    run.track(model=model, optimizer=optimizer)
+    loader = run.loader(data, batch_size=2)
+    for epoch in run.epochs(9):
+        for batch in loader:
+            model(**batch).sum().backward()
+            optimizer.step()
+            run.step()
+        time.sleep(1)
+""",
+    "lightning": """
+import lightning
+class Module(lightning.LightningModule):
+    def training_step(self, batch):
+        return self.model(**batch).sum()
+    def configure_optimizers(self):
+        return optimizer
+    def on_train_epoch_end(self):
+        time.sleep(1)
+module = Module()
+module.model = model
+lightning.Trainer(max_epochs=9, logger=False, accelerator="cpu").fit(module, loader)
+""",
+    "transformers": """
+import transformers
+class Trainer(transformers.Trainer):
+    def compute_loss(self, model, batch, **_):
+        return model(**batch).sum()
+    def save_model(self, *args, **kwargs):
+        time.sleep(1)
+        super().save_model(*args, **kwargs)
+options = dict(per_device_train_batch_size=2, num_train_epochs=9, save_strategy="epoch", report_to=[], use_cpu=True)
+Trainer(model, transformers.TrainingArguments("saves", **options), train_dataset=data).train()
+""",
+}
+
+
+@pytest.mark.parametrize("kind", EPOCHS)
+def test_a_study_finds_the_ends_of_epochs(launch, tmp_path, kind):
+    (tmp_path / "loop.py").write_text(BEFORE_EPOCHS + EPOCHS[kind])
+    line = "hpctrain study --ranks 1 --repeats 1 --steps 16 --out out -- loop.py"
+    assert launch(*line.split(), cwd=tmp_path, timeout=SECONDS).returncode == 0
+    ends = json.loads((tmp_path / "out/runs/strong-1-ranks-1/summary.json").read_text())["pauses"]["epoch_ends"]
+    assert (ends["count"], ends["steps_per_epoch"], ends["rows"]) == (1, 6, [-5])  # steps 12 to 16 are profiled
+    assert ends["seconds"] >= 1
+
+
 def test_watch_follows_a_script_through_stops(start, launch, tmp_path):
     (tmp_path / "loop.py").write_text(LOOP)
     line = "hpctrain supervise --ranks 2 run.dir=run run.resume=auto run.log_every=7 -- loop.py"

@@ -6,6 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from hpctrain.adopt.loader_wait import LoaderEpochs  # noqa: E402
 from hpctrain.adopt.step_meter import StepMeter  # noqa: E402
 from hpctrain.adopt.torch_sample_count import SampleCount  # noqa: E402
 
@@ -88,3 +89,26 @@ def test_steps_have_the_time_of_a_gpu_that_lags_behind_the_host(monkeypatch):
             timer.num_restarts += 1
         seconds.append(meter.end_step(0)["other"])
     assert seconds == [3] * 6 + [2] * 8
+
+
+@pytest.mark.parametrize("validates_with_gradients", [False, True])
+def test_passes_over_the_training_loader_are_epochs(validates_with_gradients):
+    epochs, seen = LoaderEpochs(), []
+
+    def batches_of(length):
+        batches = iter(torch.utils.data.DataLoader(range(length)))
+        if seen:  # loaders are followed from the first step on
+            epochs.on_pass(None, batches)
+        for batch in batches:
+            epochs.on_batch(batches, batch)
+            yield int(batch)
+
+    for _ in range(3):
+        for index in batches_of(6):
+            if index % 2:
+                epochs.end_step()
+                seen.append(epochs.epoch)
+                with torch.set_grad_enabled(validates_with_gradients):
+                    list(batches_of(5))
+    assert seen == [0, 0, 0, 1, 1, 1, 2, 2, 2]
+    assert epochs.steps_per_epoch == 3

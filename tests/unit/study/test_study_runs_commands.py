@@ -294,13 +294,18 @@ def test_a_request_shows_its_arithmetic_and_marks_forecasts(capsys: pytest.Captu
     assert all("FORECAST" in line for line in large.splitlines())
     ((wall, hours),) = re.findall(r"20 runs x 64 nodes x (\S+) h = (\d+)", large.replace(",", ""))
     assert int(hours) == round(20 * 64 * float(wall))
-    assert f"(5,000 + {int(hours):,}) x 1.1 = {round((5000 + int(hours)) * 1.1):,}" in total
+    ((reserve, highest),) = re.findall(
+        r"(?s)with (\d+) node-hours for the upper end.* to (\d+)", total.replace(",", "")
+    )
+    requested = round((5000 + int(hours) + int(reserve)) * 1.1)
+    assert f"(5,000 + {int(hours):,} + {int(reserve):,}) x 1.1 = {requested:,}" in total
+    assert requested == pytest.approx(int(highest), abs=1)
     assert "50 runs x 5 jobs of at most 24 h = 250" in small
     assert "We plan 50 runs of 1,000,000 steps on 1 node (about 100 hours each) and 20 runs" in paragraph
     assert "We measured the time of a step on CPUs" in paragraph
     assert "too few for a forecast of 64 nodes" in paragraph
     assert "GPU-hours charge for idle GPUs" in notes
-    assert f"we request {round((5000 + int(hours)) * 1.1):,} node-hours" in paragraph
+    assert f"we request {requested:,} node-hours" in paragraph
     assert "assumes 1 port of hdr200" in notes
     assert "use 2 of the 128 cores" in notes
     assert "A step of 8,192 samples needs more data" in notes

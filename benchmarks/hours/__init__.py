@@ -1,0 +1,1 @@
+"""The hours of a request beside those of whole runs."""

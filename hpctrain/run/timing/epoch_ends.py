@@ -1,0 +1,63 @@
+"""`EpochEnds`: times what a run does once an epoch, whether that lies between its steps or inside of one.
+
+An end lasts from the last step of an epoch to the end of the next step, which may wait for new workers of its loader.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict, deque
+from typing import Any
+
+_PROFILED_STEP = 2  # in which a study counts FLOPs
+
+
+class EpochEnds:
+    """Steps are those of this start, from 1.
+
+    Attributes:
+        pauses: the seconds of "evaluations" and "saves" since the last step.
+        fixed_steps: those of an epoch, for a loop that does not tell its epochs.
+    """
+
+    def __init__(self, kept_steps: int) -> None:
+        self.pauses: dict[str, float] = {}
+        self.fixed_steps = 0
+        self._began = 0.0
+        self._step = self._epoch = self._num_evaluations = 0
+        self._first_step = 1  # of the current epoch
+        self._is_first: deque[bool] = deque(maxlen=kept_steps)
+        self._intervals: dict[str, float] = {}
+        self._totals: dict[str, float] = defaultdict(int)
+        self._disturbed_totals: dict[str, float] = defaultdict(int)  # which count only if there are no others
+
+    def begin_step(self) -> None:
+        """Call it when the last step is recorded."""
+        self._began = time.perf_counter()
+        self.pauses = {}
+
+    def end_step(self, epoch: int, *, is_disturbed: bool = False) -> None:
+        """Call it before a step of this epoch is recorded. `is_disturbed`: see `StepStatistics`."""
+        if self.fixed_steps:
+            epoch = self._step // self.fixed_steps
+        # Evaluations around the first step and after the last say nothing about how often they come.
+        if "evaluations" in self.pauses and self._step > 1:
+            self._num_evaluations += 1
+            self._intervals["steps_per_evaluation"] = self._step / self._num_evaluations
+        self._step += 1
+        is_first = epoch != self._epoch
+        if is_first and self._step > _PROFILED_STEP:
+            totals = self._disturbed_totals if is_disturbed else self._totals
+            totals["count"] += 1
+            totals["seconds"] += time.perf_counter() - self._began - sum(self.pauses.values())
+            totals["save_seconds"] += self.pauses.get("saves", 0.0)
+            self._intervals["steps_per_epoch"] = self._step - self._first_step
+        if is_first:
+            self._epoch, self._first_step = epoch, self._step
+        if not is_disturbed:
+            self._is_first.append(is_first)
+
+    def summary(self) -> dict[str, Any]:
+        """Its entry in summary.json. "rows" are the first steps of epochs, as negative indices into steps.npz."""
+        rows = [row for row, is_first in enumerate(self._is_first, -len(self._is_first)) if is_first]
+        return {**(self._totals or self._disturbed_totals), **self._intervals, "rows": rows}
