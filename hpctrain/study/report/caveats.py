@@ -74,7 +74,7 @@ def caveats(found: Findings) -> Iterator[Caveat]:
             f"{which} numbers rest on a single run, so their variation is unknown: {advice}.",
             f"{which} times come from single runs.",
         )
-    if found.study.own_communication:
+    if found.study.own_communication and not found.study.has_parts:
         yield Caveat(
             "Only whole steps of the script and the wait for its loader were timed, so the shares of computation and "
             "communication are not known."

@@ -134,6 +134,7 @@ def decades(axes: Axes, in_words: Callable[[float], str]) -> None:
     axes.set_yscale("log")
     low, high = axes.get_ylim()
     if high < 5 * low:  # such a range may hold one of those ticks, or none, and then has no scale
+        axes.set_ylim(min(low, high / 1.5), 1.05 * high)  # a few percent must not fill the plot
         axes.yaxis.set_major_locator(MaxNLocator(5))
     else:
         axes.yaxis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0) if high < 300 * low else (1.0,)))

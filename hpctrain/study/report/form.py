@@ -105,10 +105,11 @@ def _jobs(found: Findings) -> Table:
     rows = tuple((name, *(column[name] for column in columns)) for name in columns[-1])
     note = (
         f"The largest job is the largest measured size that pays; the typical one keeps {TYPICAL_EFFICIENCY:.0%} "
-        "efficiency. Memory is the sum of the peaks of the ranks, so what they share counts several times. A full "
-        "run is set-up and all steps of the job, with the evaluations and saves that were timed."
+        "efficiency. Memory is the sum of the peaks of the ranks, so what they share counts several times."
     )
-    return Table(f"Jobs of {found.subject}, {series.mode.value} scaling", ("job", *sizes), rows, note)
+    if sizes["typical"].training_steps:
+        note += " A full run is set-up and all steps of the job, with the pauses that were timed."
+    return Table(f"Measured jobs of {found.subject}, {series.mode.value} scaling", ("job", *sizes), rows, note)
 
 
 def _job(world: ScalingPoint) -> dict[str, str]:
@@ -127,7 +128,7 @@ def _job(world: ScalingPoint) -> dict[str, str]:
         "time per step": formatting.seconds(world.seconds.value),
         "evaluations and saves": if_known(sum(pauses.values()) or world.median("other_seconds"), formatting.duration),
         "steps, full run": if_known(world.training_steps, "{:,.0f}".format),
-        "wall time, full run": if_known(whole, formatting.duration),
+        "wall time, full run": if_known(whole, formatting.hours),
         "node-hours, full run": if_known(whole * world.nodes / 3600, formatting.number),
         "samples per second": if_known(world.samples_per_second.value, formatting.number),
         "model FLOP/s": if_known(world.flops_per_second, formatting.flops),

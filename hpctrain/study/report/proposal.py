@@ -127,6 +127,8 @@ def _limit(series: Series, main: Series) -> Iterator[str]:
 
 def _plan(found: Findings) -> Iterator[str]:
     """The size of production runs and the cost of one, as far as the runs justify them."""
+    if found.study.request:  # its own paragraph has the user's plan
+        return
     series = found.main
     verdict, (_, typical, largest) = verdict_of(series)[0], job_sizes(series).values()
     if verdict is Verdict.NOISY:

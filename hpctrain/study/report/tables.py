@@ -193,11 +193,12 @@ def _costs(title: str, series: Series) -> Table:
 
 
 def _breakdown(title: str, series: Series) -> Table:
+    timed = [part for part in PARTS if any(world.parts[part] for world in series.worlds)]
     rows = tuple(
-        (f"{world.ranks:,}", *(f"{formatting.seconds(world.parts[part])} ({_share(world, part)})" for part in PARTS))
+        (f"{world.ranks:,}", *(f"{formatting.seconds(world.parts[part])} ({_share(world, part)})" for part in timed))
         for world in series.worlds
     )
-    return Table(title, ("ranks", *PARTS), rows)
+    return Table(title, ("ranks", *timed), rows)
 
 
 def _learned(found: Findings, title: str, first: str, worlds: Sequence[tuple[str, ScalingPoint]]) -> list[Table]:

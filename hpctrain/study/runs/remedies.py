@@ -68,6 +68,8 @@ def _cause(series: Series, world: ScalingPoint, run: FinishedRun, weak: Series |
             return "", ""
         return "reading", f"On {size}, waiting for data takes {percent(share)} of a step."
     lost = f"On {size} the efficiency is {percent(world.efficiency.value)}, and {percent(limit.share)} of the loss is"
+    if series.base.ranks != first.ranks:  # the report's efficiency leaves out the loss inside a node
+        lost = f"From {count(first.ranks, 'rank')} to {size}, {percent(limit.share)} of the loss is"
 
     def change(*parts: str) -> str:
         before, after = (in_seconds(sum(each.parts[part] for part in parts)) for each in (first, world))

@@ -19,7 +19,7 @@ from hpctrain.study.report.caveats import caveats as all_caveats
 from hpctrain.study.report.findings import Findings
 from hpctrain.study.report.form import form_files, form_tables
 from hpctrain.study.report.proposal import paragraph
-from hpctrain.study.results import Method, StudyRun
+from hpctrain.study.results import Method, RequestedHours, StudyRun
 
 STRONG, WEAK = Scaling.STRONG, Scaling.WEAK
 FOUR = {
@@ -332,3 +332,16 @@ def test_a_forecast_from_one_node_says_what_it_assumes_of_the_network() -> None:
     assert "assuming that the network adds no time" in paragraph(findings(runs, forecasts={"": (trend,)}))
     modelled = replace(trend, points=tuple(point._replace(method=Method.COST_MODEL) for point in trend.points))
     assert "assuming the link hdr200 between nodes" in paragraph(findings(runs, forecasts={"": (modelled,)}))
+
+
+def test_a_request_replaces_the_plan_of_the_paragraph() -> None:
+    assert "plan to" in paragraph(findings(noisy(repeats=1)))
+    assert "plan to" not in paragraph(findings(noisy(repeats=1), request=RequestedHours("", "", ())))
+
+
+def test_a_script_shows_only_the_parts_that_were_timed() -> None:
+    runs = [a_run(WEAK, ranks, optimizer=0.0, other=0.0) for ranks in (1, 2)]
+    found = findings(runs, own_communication="gloo")
+    (parts,) = (table for table in tables.of_mode(found, WEAK) if "compute" in table.head)
+    assert parts.head == ("ranks", "compute", "data", "communication", "waiting")
+    assert "Only whole steps" not in " ".join(caveats(found))
