@@ -9,7 +9,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-Hook = Callable[[ModuleType], None]
+Hook = Callable[[ModuleType], object]
 
 
 def after_import(name: str, hook: Hook) -> None:

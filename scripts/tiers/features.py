@@ -269,6 +269,7 @@ FEATURES = {
 FURTHER_STORIES = ("test_lost_names.py::test_closing_the_last_model_restores_torch",)
 
 NOT_IN_CI = {
+    "adopt/test_study_parts.py": "a story of studies splits the steps of DDP, and unit tests profile a loop",
     "adopt/test_scripts_on_emulated_gpus.py": "each test has three launches, which import a trainer on every rank",
     "commands/test_report.py": "needs Chromium",
     "compat/test_horovod_suite.py": "needs a clone of Horovod, or Horovod itself",

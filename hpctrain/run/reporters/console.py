@@ -92,7 +92,7 @@ class Console(Reporter):
         here = {**summary, "startup_seconds": self._info.startup_seconds}  # the summary may be that of an earlier start
         seconds = division(here, self._steps, self._evaluation_seconds, wall)
         if self._info.is_adopted:
-            self._table([("parts of steps", UNDIVIDED)])
+            self._table([("parts of steps", "profiled for a study" if "profiled_steps" in summary else UNDIVIDED)])
         elif seconds:
             self.say("where the time went", "bold")
             self._table(shares(seconds))

@@ -27,7 +27,7 @@ class GuestProfiler:
         self._running = ExitStack()
         if not internals.has("prepare_trace") or internals.profiler_enabled() or _is_another_warming_up():
             return
-        with_gpu = with_gpu and ProfilerActivity.CUDA in torch.profiler.supported_activities()
+        with_gpu = with_gpu and ProfilerActivity.CUDA in torch.profiler.supported_activities()  # type: ignore[no-untyped-call]
         create: Any = torch.autograd.profiler.profile
         profile = create(record_shapes=with_shapes, use_kineto=True, use_device="cuda" if with_gpu else None)
         self.profile = self._running.enter_context(profile)

@@ -39,8 +39,8 @@ def test_a_study_finds_the_samples_and_a_slow_rank(launch, tmp_path):
     names = ("mode", "steps", "slowest_rank", "bytes_sent")
     assert [[row[name] for name in names] for row in rows] == [["strong", "12", "", ""], ["strong", "12", "1", ""]]
     assert "a global batch of 24 samples" in (tmp_path / "out/tables/scaling-strong.tex").read_text()
-    assert [*tmp_path.glob("out/figures/breakdown*")]
-    assert "parts of steps not measured" in (tmp_path / "out/logs/weak-2-ranks-1.log").read_text()
+    assert any(tmp_path.glob("out/figures/breakdown*"))
+    assert "parts of steps profiled" in (tmp_path / "out/logs/weak-2-ranks-1.log").read_text()
 
 
 LOADING = """
