@@ -158,7 +158,7 @@ def target_encoding(parts: list[SurveyedSource], dtype: np.dtype, regression: bo
 
 def report_on(parts: list[SurveyedSource], targets: Targets) -> tuple[str, ...]:
     """What the user should know about these sources, one message per line."""
-    lines = []
+    lines: list[str] = []
     for part in parts:
         name, cleaning = part.share.source.name, part.found.cleaning
         if cleaning.bad_samples:

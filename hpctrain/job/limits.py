@@ -166,6 +166,8 @@ FLAGS: Mapping[str, float] = {
     "--batch-per-rank": ANY,
     "--tokens-per-sample": ANY,
     "--samples-per-epoch": ANY,
+    "--samples": ANY,
+    "--epochs": ANY,
     "--table": ANY,
     "--sizes": ANY,
     "--keep": inf,

@@ -60,4 +60,4 @@ class EpochEnds:
     def summary(self) -> dict[str, Any]:
         """Its entry in summary.json. "rows" are the first steps of epochs, as negative indices into steps.npz."""
         rows = [row for row, is_first in enumerate(self._is_first, -len(self._is_first)) if is_first]
-        return {**(self._totals or self._disturbed_totals), **self._intervals, "rows": rows}
+        return {"count": 0, "seconds": 0.0, **(self._totals or self._disturbed_totals), **self._intervals, "rows": rows}
