@@ -10,6 +10,7 @@ from hpctrain.study.report.findings import Findings
 from hpctrain.study.scaling import completed, estimate
 from hpctrain.study.verdict import Verdict, verdict_of
 
+_IMPLAUSIBLE_EFFICIENCY = 1.25
 _LOADED = 0.1  # share of the cores; launchers and the kernel take a little
 
 
@@ -37,6 +38,11 @@ def caveats(found: Findings) -> Iterator[Caveat]:
     if changing := [series.mode.value for series in found.lead if not series.keeps_batch]:
         text = f"The batches are not those of pure {changing[0]} scaling, so speed-ups compare samples per second."
         yield Caveat(text, text)
+    if found.study.is_imported and max(world.efficiency.value for world in worlds) > _IMPLAUSIBLE_EFFICIENCY:
+        yield Caveat(
+            "An efficiency is far above 100%. Check that all rows have the same model and hardware, and that their "
+            "batches include gradient accumulation."
+        )
     loads = [run.other_load or 0.0 for world in worlds for run in world.runs]
     if loaded := sum(load > _LOADED for load in loads):
         some = "the runs" if loaded == len(loads) else f"{loaded} of the {len(loads)} runs"

@@ -41,7 +41,8 @@ OF_OWN_RUNS = {  # these do not apply to imported timings
     "Where the time goes": (
         "Seconds of a step, mean over ranks: computing (forward and backward), the optimizer's update, preparing "
         "batches, communication, waiting for slower ranks, and the rest. If waiting could not be measured separately, "
-        "communication includes it. In an unchanged script, computing includes the update and the rest."
+        "communication includes it. In an unchanged script, computing includes the update and the rest. "
+        "A slow rank's extra work raises the mean of computing, but counts as a loss by waiting."
     ),
     "What runs have learned": (
         "Metrics of the last evaluation, on data that was not trained on, after the steps that a run has made. In weak "

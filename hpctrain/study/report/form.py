@@ -12,7 +12,7 @@ from hpctrain.study.report.findings import Findings
 from hpctrain.study.report.tables import UNKNOWN, Table, if_known, table_of
 from hpctrain.study.results import FileCount, RequestedHours
 from hpctrain.study.scaling import ScalingPoint, Series
-from hpctrain.study.verdict import TYPICAL_EFFICIENCY, job_sizes
+from hpctrain.study.verdict import LEAST_GAIN, TYPICAL_EFFICIENCY, job_sizes
 
 _SOURCES = {
     "RAPL": "RAPL (processors, memory)",
@@ -104,7 +104,8 @@ def _jobs(found: Findings) -> Table:
     columns = [_job(world) for world in sizes.values()]
     rows = tuple((name, *(column[name] for column in columns)) for name in columns[-1])
     note = (
-        f"The largest job is the largest measured size that pays; the typical one keeps {TYPICAL_EFFICIENCY:.0%} "
+        f"The largest job is the largest measured size that pays and has a speed-up of {LEAST_GAIN} or more; "
+        f"the typical one keeps {TYPICAL_EFFICIENCY:.0%} "
         "efficiency. Memory is the sum of the peaks of the ranks, so what they share counts several times."
     )
     if sizes["typical"].training_steps:

@@ -204,6 +204,10 @@ class _ComputeRequest:
             "ends of epochs and files are based on the next smaller measured size.",
             *forecast.notes,
         ]
+        if ranks < nearest.ranks:
+            self._notes.append(f"No run has completed on fewer than {nearest.ranks:,} ranks: it may not fit there.")
+        if point.seconds.high > 2 * point.seconds.value:
+            self._notes.insert(0, "A step may take over twice its forecast: measure larger sizes before you apply.")
         if point.batch_size > (most := nearest.steps_per_epoch * nearest.batch_size) > 0:
             self._notes.append(
                 f"A step of {point.batch_size:,} samples needs more data: the training set of the study has at most "
@@ -324,6 +328,8 @@ class _ComputeRequest:
         """The cores and GPUs of a whole node."""
         node = (self._found.study.environment.get("nodes") or [{}])[0]
         cores, gpus = self._asked.cores_per_node, self._asked.gpus_per_node
+        if self._found.study.is_imported and world.gpus:
+            gpus = gpus or self._per_node
         if gpus and world.runs[0].device == "CPUs":
             self._notes.append(
                 "The runs computed on CPUs, so these GPU-hours charge for idle GPUs, and say nothing about the speed "

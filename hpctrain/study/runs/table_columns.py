@@ -12,7 +12,7 @@ from hpctrain.study.runs.table_text import TextTable
 from hpctrain.study.runs.table_words import MEANINGS, SECONDS, SPEEDS, meaning_of, number_and_unit, words_of
 
 _LABELS = ("variant", "device", "ignore")
-_CHANGES_BATCH = re.compile(r"accum|\b(gas?|[tpcm]p|tensor|pipeline)\b")
+_CHANGES_BATCH = re.compile(r"accum|grad acc|\b(gas?|[tpcm]p|tensor|pipeline)\b")
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class Columns:
         self._meanings = [self._guess(column) for column in range(len(self.header))]
         for ours, theirs in options.columns:
             self._name(ours, theirs)
-        if problems := [*self._choose_size(), *self._choose_speed(), *self._choose_batch()]:
+        if problems := [*self._choose_size(), *self._choose_speed(), *self._choose_batch(), *self._check_tokens()]:
             raise ValueError("\n  ".join([f"its columns are {self._listed}.", *problems]))
 
     def cells(self, column: int) -> list[str]:
@@ -59,7 +59,7 @@ class Columns:
 
     def _guess(self, column: int) -> str:
         header, cells = self.header[column], self.cells(column)
-        if plain_name(header) in ("device", "gpu_type", "gpu_model"):
+        if plain_name(header) in ("device", "gpu_type", "gpu_model", "hardware", "accelerator"):
             return "device"
         if plain_name(header) == "gpu" and not any(cell[:1].isdecimal() for cell in cells):
             return "device"
@@ -117,19 +117,31 @@ class Columns:
         elif not self.unit and any(digits and not unit for digits, unit in map(number_and_unit, self.cells(column))):
             other = "step_ms" if self.speed == "step_seconds" else "epoch_minutes"
             yield f"Its times lack a unit: add {self._flag(self.speed, column)} or {self._flag(other, column)}"
-        if self.speed.startswith("tokens") and not self._take("tokens_per_sample"):
-            yield "Its rates count tokens: add --tokens-per-sample N, the sequence length"
         if self.speed == "epoch_seconds" and not self._take("samples_per_epoch"):
             yield "Its times are those of epochs: add --samples-per-epoch N"
 
+    @property
+    def has_batch_of_tokens(self) -> bool:
+        """Whether the column of the batch counts tokens, not samples."""
+        return any("token" in words_of(self.header[column]) for name, column in self.used.items() if "batch" in name)
+
+    def _check_tokens(self) -> Iterator[str]:
+        if (self.speed.startswith("tokens") or self.has_batch_of_tokens) and not self._take("tokens_per_sample"):
+            yield "It counts tokens: add --tokens-per-sample N, the sequence length"
+
     def _choose_batch(self) -> Iterator[str]:
+        if "micro_batch" in self.named and self._take("micro_batch"):
+            if not self._take("accumulation"):
+                yield "It lacks the passes of a step: add --column accumulation=HEADER"
+            return
         if "batch_per_rank" not in self.named and self._take("global_batch") and "global_batch" in self.used:
             return
         known = [*self.used.values(), *self.named.get("ignore", ())]
         others = {column: words_of(name) for column, name in enumerate(self.header) if column not in known}
         # With accumulation or a split model, a step does not have the batch of a GPU times the GPUs.
-        is_product = all({*self.cells(column)} == {"1"} for column in others if _CHANGES_BATCH.search(others[column]))
-        if "batch_per_rank" in self.named or (is_product and "global_batch" not in self._counts):
+        factors = [column for column in others if _CHANGES_BATCH.search(others[column])]
+        factors = [column for column in factors if {*self.cells(column)} != {"1"}]
+        if "batch_per_rank" in self.named or (not factors and "global_batch" not in self._counts):
             self._take("batch_per_rank")
         if "batch_per_rank" in self.used:
             return
@@ -142,7 +154,9 @@ class Columns:
         elif not batches:
             yield f"It lacks global_batch, the samples of a step: add {flags}, or --column global_batch=HEADER"
         for column in batches:
-            yield (
-                f'"{self.header[column]}" is ambiguous: add {self._flag("global_batch", column)} if it has all samples '
-                f"of a step, {self._flag('batch_per_rank', column)} if those of one rank, and otherwise {flags}"
-            )
+            offers = [f"{self._flag('global_batch', column)} if it has all samples of a step"]
+            if [self._meanings[factor] for factor in factors] == ["accumulation"]:
+                offers.append(f"{self._flag('micro_batch', column)} if those of one pass on one rank")
+            offers.append(f"{self._flag('batch_per_rank', column)} if those of a step divided by the ranks")
+            beside = "".join(f' beside "{self.header[factor]}"' for factor in factors[:1])
+            yield f'"{self.header[column]}" is ambiguous{beside}: add {", ".join(offers)}, and otherwise {flags}'

@@ -56,6 +56,9 @@ def read_timings(path: Path, options: TableOptions, tell: Callable[[str], None])
     check_series(path, timings)
     for line in _readings(columns, naming):
         tell(one_line(line))
+    sizes = {(timing.variant, timing.ranks) for timing in timings.values()}
+    if naming and len(sizes) == len(dict(sizes)):
+        tell("no series has two sizes, so none shows scaling. If the rows are one series, add --column ignore=HEADER")
     number, first = next(iter(timings.items()))
     tell(f"so row {number} is a step of {first.global_batch:,} samples in {first.step_seconds:.4g} s")
     return tuple(timings.values())
@@ -111,16 +114,22 @@ def _timing(row: list[str], columns: Columns, flags: Mapping[str, int], decimal:
             f"{ranks} ranks are not {counts['nodes']} nodes of {per_node}. If a column counts the ranks of one node, "
             "add --column ranks_per_node=HEADER"
         )
+    if "micro_batch" in counts:
+        counts["batch_per_rank"] = counts["micro_batch"] * counts["accumulation"]
     batch = counts.get("global_batch") or counts["batch_per_rank"] * ranks
+    if columns.has_batch_of_tokens:
+        batch = max(1, round(batch / counts["tokens_per_sample"]))
     for name, value in {**counts, "batch_per_rank": batch / ranks}.items():
         if flags.get(name, value) != value:
             raise ValueError(f"{name} is {value:g}, not {flags[name]}: omit --{name.replace('_', '-')}")
-    kind = columns.speed
+    kind, header = columns.speed, columns.header[columns.used[columns.speed]]
     speed = speed_of(kind, cells[kind], columns.unit, decimal)
     if kind.endswith("_per_rank"):
         speed *= ranks
     elif kind.startswith(("samples", "tokens")) and "per node" in words_of(columns.unit):
         speed *= -(-ranks // per_node)
+    if kind.endswith("_seconds") and (span := re.search(r"\b([1-9][\d ]*) (step|batch|epoch)", words_of(header))):
+        speed /= int(span[1].replace(" ", ""))  # as in "time per 100 iterations"
     if kind.startswith("tokens"):
         speed /= counts["tokens_per_sample"]
     if kind == "step_seconds" or not speed:

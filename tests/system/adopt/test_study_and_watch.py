@@ -130,8 +130,9 @@ def test_a_study_finds_the_ends_of_epochs(launch, tmp_path, kind):
     line = "hpctrain study --ranks 1 --repeats 1 --steps 16 --out out -- loop.py"
     assert launch(*line.split(), cwd=tmp_path, timeout=SECONDS).returncode == 0
     ends = json.loads((tmp_path / "out/runs/strong-1-ranks-1/summary.json").read_text())["pauses"]["epoch_ends"]
-    assert (ends["count"], ends["steps_per_epoch"], ends["rows"]) == (1, 6, [-5])  # steps 12 to 16 are profiled
-    assert ends["seconds"] >= 1
+    rows = [-10, -4] if kind == "run" else [-5]  # of an unchanged script, steps 12 to 16 are profiled
+    assert (ends["count"], ends["steps_per_epoch"], ends["rows"]) == (len(rows), 6, rows)
+    assert ends["seconds"] >= len(rows)
 
 
 def test_watch_follows_a_script_through_stops(start, launch, tmp_path):
@@ -147,7 +148,7 @@ def test_watch_follows_a_script_through_stops(start, launch, tmp_path):
         screen = watch()
         assert "loop  running" in screen
         assert "not measured" in screen
-        assert not any(word in screen for word in ("0%", "nan", "samples/s", "has sent"))
+        assert not any(word in screen for word in (" 0%", "100%", "nan", "samples/s", "has sent"))
         running.process.send_signal(signal.SIGUSR1)
         assert running.finish(SECONDS).returncode == 75
         assert f"preempted  step {json.loads((tmp_path / 'run/summary.json').read_text())['steps']:,}" in watch()

@@ -70,4 +70,4 @@ def test_a_forecast_quotes_the_coverage_of_its_mode(ask, mode):
     assert quoted in ask("forecast s")
     assert quoted in ask("request s --largest 16 --steps 1e5")
     page = Path("s/report.html").read_text()
-    assert page.count(quoted) == page.count("interval held") == 2  # in the paragraph, and below the forecasts
+    assert page.count(quoted) == page.count("interval held") == 3  # in the paragraph, the request and the forecasts

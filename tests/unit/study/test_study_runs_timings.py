@@ -102,6 +102,11 @@ WEAK = "--ranks-per-node 4 --batch-per-rank 64"
     ("text", "flags"),
     [
         (README, ""),
+        ("gpus,s per 1000 steps\n8,1500\n16,1750", f"{WEAK} --column step_seconds=s_per_1000_steps"),
+        (
+            "gpus,nodes,tokens,s/it\n8,2,5120,1.5\n16,4,10240,1.75",
+            "--column global_batch=tokens --tokens-per-sample 10",
+        ),
         (CLEAN.replace("512", "512 and 512") + "Total,8,1536,3.25", ""),
         (README.replace("1.50", "9") + README, "--table 4"),
         ("Our GPUs and nodes\n\n# GPUs  time per step\n------  ---\n     8  1.5 s\n    16  1.75 s\n\nThe end", WEAK),
@@ -127,6 +132,7 @@ def test_a_table_as_people_publish_it_gives_the_clean_result(text, flags):
         ("TPS/GPU", "3,200+/-33", 2),
         ("k tokens/s", "25.6 (1.9x)", 2),
         ("it/s", "4", 0.25),
+        ("Samples/s per node", "128", 2),
         ("it_s", "4", 0.25),
         ("step_seconds", "1,250", 1.25),
         ("ms/iter", "1,250", 1.25),
@@ -147,7 +153,8 @@ def test_rates_and_units_become_the_seconds_of_a_step(header, cell, seconds):
     ("header", "row", "readings"),
     [
         ("batch size;step_s", "64;2", [(64, 2), (512, 2), (16, 2), (128, 2)]),
-        ("batch/GPU;grad accum;step_s", "4;4;2", [(4, 2), (32, 2), (16, 2), (128, 2)]),
+        ("batch/GPU;grad accum;step_s", "4;4;2", [(4, 2), (128, 2), (32, 2), (16, 2), (128, 2)]),
+        ("batch/GPU;update_freq;step_s", "4;2;2", [(4, 2), (64, 2), (32, 2), (16, 2), (128, 2)]),
         ("gbs;step time", "64;500", [(64, 500), (64, 0.5)]),
         ("gbs;img/s;avg img/s", "64;32;16", [(64, 2), (64, 4)]),
         ("gbs;img/s", "64;1,280", [(64, 0.05), (64, 50)]),
@@ -203,6 +210,20 @@ def test_settings_tell_series_apart_and_each_column_is_named(header, cells, flag
     said = capsys.readouterr().out
     assert header in said
     assert '"s/it" is read as step_seconds' in said
+
+
+def test_other_hardware_is_another_series(capsys):
+    timings = read_timings(table("gpus,s/it,Hardware\n4,2,V100\n8,1,A100"), WEAK)
+    assert [timing.variant for timing in timings] == ["V100", "A100"]
+    assert "no series has two sizes" in capsys.readouterr().out
+
+
+def test_a_request_names_what_its_table_does_not_support(capsys):
+    read_timings(table("gpus,s/it\n4,OOM\n8,2\n16,1"), f"{WEAK} --device A100")
+    ask("request s --smallest 1 --largest 64 --steps 1e6")
+    said = " ".join(capsys.readouterr().out.split())
+    for words in "fewer than 8 ranks", "far above 100%", "over twice its forecast", "node-hours x 4 GPUs":
+        assert words in said
 
 
 def test_a_series_has_one_batch():
