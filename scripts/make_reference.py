@@ -10,7 +10,8 @@ import json
 import os
 import re
 import textwrap
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,8 @@ from hpctrain.torch_support import internals, patches, torch_probes
 
 FOLDER = Path(__file__).parents[1] / "docs" / "reference"
 WIDTH = 100
+# The words about a setting's values that its default already shows.
+TYPE_OF_DEFAULT = re.compile(r"^(true or false|text|a table, e\.g\. \{width = 64\})$|^a (whole )?number, ")
 
 TOPICS = {
     "Runs": ["Run", "stream_part"],
@@ -66,17 +69,31 @@ def text(words: str) -> str:
     return re.sub(r"\bdocs/([\w/]+)\.md\b", r"[\1](../\1.md)", escaped)
 
 
+def _merged_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """A table in which rows that differ only in their first cell are one row."""
+    names_by_cells: dict[tuple[str, ...], list[str]] = {}
+    for name, *cells in rows:
+        names_by_cells.setdefault(tuple(cells), []).append(name)
+    lines = [header, ["---"] * len(header)]
+    lines += [[", ".join(names), *cells] for cells, names in names_by_cells.items()]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
 def settings() -> Iterator[str]:
     yield "# Settings"
     yield (
         "A job file has a table for each section. On the command line, write `section.key=value`. "
-        "Numbers have [upper limits](limits.md)."
+        "Unless its row says otherwise, a setting has the type of its default: `0` stands for a whole number, and "
+        "`0.0` for a real one. Numbers have [upper limits](limits.md)."
     )
     for name, section in sections().items():
         rows = ["| setting | default | meaning |", "| --- | --- | --- |"]
         for key, field in section.model_fields.items():
             default = written(field.get_default(call_default_factory=True))
-            rows.append(f"| `{name}.{key}` | `{default}` | {text(f'{field.description} ({expected(field)})')} |")
+            meaning = field.description or ""
+            if allowed := TYPE_OF_DEFAULT.sub("", expected(field)):
+                meaning += f" ({allowed})"
+            rows.append(f"| `{name}.{key}` | `{default}` | {text(meaning)} |")
         yield from (f"## {name}", text(inspect.getdoc(section) or ""), "\n".join(rows))
 
 
@@ -94,7 +111,7 @@ def api() -> Iterator[str]:
             if isinstance(public[name], type):
                 for key in METHODS.get(name, [key for key in vars(public[name]) if not key.startswith("_")]):
                     member = getattr(public[name], key)
-                    if inspect.isfunction(member) or isinstance(member, property):
+                    if inspect.isroutine(member) or isinstance(member, property | cached_property):
                         yield from _entry("####", f"{name}.{key}", member)
     rows = ["| class | base | exit code | meaning |", "| --- | --- | --- | --- |"]
     for name in errors:
@@ -107,7 +124,7 @@ def api() -> Iterator[str]:
 def _entry(level: str, name: str, value: Any) -> Iterator[str]:
     yield f"{level} {name}"
     function = value.__init__ if name == "Run" else value
-    if inspect.isroutine(function):
+    if inspect.isfunction(function) or inspect.ismethod(function):
         yield f"```python\n{_signature(name, function)}\n```"
     yield from _docstring(value)
     if function is not value:
@@ -141,15 +158,30 @@ def _docstring(value: object) -> Iterator[str]:
 
 def commands() -> Iterator[str]:
     yield "# Commands"
-    yield "`hpctrain train` is the same as `python -m hpctrain.train`, and so on. These are the texts of `--help`."
+    yield (
+        "`hpctrain train` is the same as `python -m hpctrain.train`, and so on. Each command prints its text with `-h` "
+        "or `--help`. `JOB.toml section.key=value` stands for a job file and its [settings](settings.md)."
+    )
     for command in _COMMANDS:
         shown = _help(command).partition("\n\nAll settings")[0]
-        yield from (f"## {command}", f"```text\n{shown}\n```")
-        if command == "train":
-            yield "See the [settings](settings.md)."
+        yield from (f"## {command}", f"```text\n{_shortened(shown)}\n```")
         for action in _actions(command, shown):
             if (more := _help(command, action)) not in ("", shown):
-                yield from (f"### {command} {action}", f"```text\n{more}\n```")
+                yield from (f"### {command} {action}", f"```text\n{_shortened(more)}\n```")
+
+
+def _shortened(help_text: str) -> str:
+    """Leave out what the top of the page says, and the options in the usage line, which are listed below it."""
+    usage, _, body = help_text.partition("\n\n")
+    if "[-h]" in usage:
+        usage = " ".join(usage.split()).replace("[-h]", "[options]")
+        for option in re.findall(r" \[--[^\[\]]*(?:\[[^\]]*\])?\]", usage):
+            if " | " not in option:  # only the usage shows which options exclude each other
+                usage = usage.replace(option, "")
+    body = re.sub(r"\n  -h, --help +show this help message and exit", "", body)
+    body = re.sub(r"\n  JOB.toml section.key=value\s+as for python -m hpctrain.train(?=\n\n)", "", body)
+    paragraphs = [part for part in body.split("\n\n") if part not in ("options:", "positional arguments:")]
+    return "\n\n".join([usage, *paragraphs])
 
 
 def _actions(command: str, shown: str) -> list[str]:
@@ -173,8 +205,11 @@ def _help(command: str, *action: str) -> str:
 
 def combinations() -> Iterator[str]:
     yield "# What composes with what"
-    yield 'A combination with "no" is refused at the start, with the reason.'
-    yield from ("## Strategies and options", table(), "## Meshes and models", mesh_table())
+    yield 'A row holds for each of its entries. A combination with "no" is refused at the start, with the reason.'
+    for title, markdown in (("Strategies and options", table()), ("Meshes and models", mesh_table())):
+        header, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in markdown.splitlines())
+        yield f"## {title}"
+        yield _merged_table(header, ([f"`{name}`", *cells] for name, *cells in rows))
 
 
 def architectures() -> Iterator[str]:
@@ -191,20 +226,20 @@ def architectures() -> Iterator[str]:
         'A "yes" does not promise a gain. Stages repeat what a model computes outside its list of layers, such as the '
         "encoder before a decoder, and `domain` gathers the inputs of operations that it cannot divide."
     )
-    rows = [f"| model | library | {' | '.join(meshes)} |", "| --- " * (2 + len(meshes)) + "|"]
-    refused: dict[str, list[str]] = {}
+    rows = []
+    refused: dict[tuple[str, str], list[str]] = {}
     for name, row in outcomes.items():
         cells = []
         for mesh in meshes:
             outcome = row["meshes"][mesh]
             cells.append("yes" if outcome == "yes" else "**no**")
             if outcome != "yes":
-                refused.setdefault(outcome, []).append(f"{name} with {mesh}")
-        rows.append(f"| {name} | {row['library']} | {' | '.join(cells)} |")
-    yield "\n".join(rows)
+                refused.setdefault((mesh, outcome), []).append(name)
+        rows.append([name, row["library"], *cells])
+    yield _merged_table(["models", "library", *meshes], rows)
     yield "## Refusals"
-    for message, cells in refused.items():
-        yield f"{', '.join(cells)}:"
+    for (mesh, message), names in refused.items():
+        yield f"With `{mesh}`, for {', '.join(names)}:"
         yield f"```text\n{textwrap.fill(message, 100)}\n```"
 
 
@@ -220,24 +255,24 @@ def torch() -> Iterator[str]:
     yield (
         "Plain replicas in a script get only the first of these. If another library replaces a function after "
         "hpctrain has, `hpctrain.close()` leaves that library's function in place. A part of a tensor outlives "
-        "`close()` if the program keeps an earlier `p.grad` or `state_dict()` of a divided model, or if a rank keeps "
-        "only its stage. The changes that guard parts then stay until a later `close()` finds none. The last rows "
-        "change libraries that build on torch."
+        "`close()` if the program keeps an earlier `p.grad` or `state_dict()` of a split model, or if a rank keeps "
+        "only its stage. The changes that guard parts then stay until a later `close()` finds none. The tables "
+        "include libraries that build on torch."
     )
-    rows = ["| Changed | Why | Who gets it | Undone |", "| --- | --- | --- | --- |"]
-    for change in vars(patches).values():
-        if isinstance(change, patches.TorchPatch):
-            rows.append(f"| {_dotted(*change.targets)} | {change.reason} | {change.who} | {change.undone.value} |")
-    yield "\n".join(rows)
+    changes = [change for change in vars(patches).values() if isinstance(change, patches.TorchPatch)]
+    for undone in patches.Undone:
+        rows = [[_dotted(*change.targets), change.reason, change.who] for change in changes if change.undone is undone]
+        yield f"**Undone {undone.value}:**"
+        yield _merged_table(["Changed", "Why", "Who gets it"], rows)
     yield "## Private names"
     yield "Each name is looked up once. It also counts as missing if it fails the probe in the last column."
-    rows = ["| Name | Refused without it | Other features without it | Probe |", "| --- | --- | --- | --- |"]
+    rows = []
     for entry in internals.NAMES.values():
         is_optional = entry.substitute is not None or entry.effect != internals.PrivateName.effect
         effect = entry.effect if is_optional else ""
         probe = getattr(torch_probes, entry.probe).__doc__ if entry.probe else ""
-        rows.append(f"| {_dotted(entry.path)} | {', '.join(entry.needed_by)} | {effect} | {probe} |")
-    yield "\n".join(rows)
+        rows.append([_dotted(entry.path), ", ".join(entry.needed_by), effect, probe])
+    yield _merged_table(["Names", "Refused without one", "Other features without one", "Probe"], rows)
     yield "## Names that are not probed"
     yield "These begin with an underscore, but do not count as risky."
     rows = [f"| {_dotted(*names)} | {reason} |" for reason, names in internals.NOT_RISKY.items()]

@@ -34,13 +34,13 @@ TEXT = """\
 # Tested meshes
 
 A small GPT with {layers} layers, in float64 with dropout, AdamW and gradient clipping, trains {steps} steps on each
-mesh of data, pipeline and tensor, with each way to store weights and state, and with these schedules:
-{schedules}.
-Meshes with domain are tested on up to 4 ranks, with one schedule. Each cell shows the largest relative difference of
-all losses, gradient norms and weights from one process with the same batches. Combinations that are not supported are
-refused before the first step, with an alternative.
+mesh. Each row has the largest relative difference of all losses, gradient norms and weights from one process with the
+same batches, over these variants:
 
-There are {num_cells} cells, of which {num_refused} are refused; the largest difference is {largest:.0e}.
+- Weights and state: {states}.
+- Schedules of a pipeline: {schedules}. With `domain`, only `gpipe` is tested.
+
+There are {num_cells} combinations, of which {num_refused} are refused; the largest difference is {largest:.0e}.
 """
 
 
@@ -72,23 +72,22 @@ def tried(ranks: int, results: Path) -> list[dict[str, Any]]:
 
 
 def page(cells: Sequence[Mapping[str, Any]]) -> str:
-    """The text, a table for each number of ranks, and the reasons of what is refused."""
-    refusals = list(dict.fromkeys(_reason(cell) for cell in cells if "refusal" in cell))
+    """The text, the table of meshes, and the reasons of what is refused."""
     parts = [
         TEXT.format(
             layers=LAYERS,
             steps=STEPS,
+            states=", ".join(f"`{state}`" for state in STATES),
             schedules=", ".join(f"`{schedule}`" for schedule in SCHEDULES),
             num_cells=len(cells),
             num_refused=sum("refusal" in cell for cell in cells),
             largest=max(cell.get("difference", 0.0) for cell in cells),
         )
     ]
-    for ranks, its in groupby(cells, lambda cell: prod(cell[axis] for axis in AXES)):
-        parts.append(f"\n## {ranks} rank{'s' * (ranks > 1)}\n\n" + "\n".join(_table(list(its), refusals)) + "\n")
-    if refusals:
-        reasons = "\n".join(f"{number}. {text}" for number, text in enumerate(refusals, 1))
-        parts.append(f"\n## Why some are refused\n\n{reasons}\n")
+    parts.append("\n" + "\n".join(_table(cells)) + "\n")
+    if refused := [cell for cell in cells if "refusal" in cell]:
+        parts.append("\n## Why some are refused\n\n")
+        parts += [f"- {_mesh(cell)} {cell['schedule']} with {cell['state']}: {_reason(cell)}\n" for cell in refused]
     return "".join(parts)
 
 
@@ -97,20 +96,19 @@ def _reason(cell: Mapping[str, Any]) -> str:
     return str(cell["refusal"]).rpartition("do not go together: ")[2]
 
 
-def _table(cells: Sequence[Mapping[str, Any]], refusals: Sequence[str]) -> Iterator[str]:
-    """A row for each mesh and schedule."""
-    yield f"| mesh | schedule | {' | '.join(STATES)} |"
-    yield f"| --- | --- {'| --- ' * len(STATES)}|"
-    for (schedule, *degrees), row in groupby(cells, itemgetter("schedule", *AXES)):
-        axes = zip(AXES, degrees, strict=True)
-        mesh = " x ".join(f"{axis}({degree})" for axis, degree in axes if degree > 1) or "one rank"
-        yield f"| {mesh} | {schedule} | {' | '.join(_shown(cell, refusals) for cell in row)} |"
+def _table(cells: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """A row for each mesh that has trained."""
+    yield "| ranks | mesh | largest difference |"
+    yield "| --- | --- | --- |"
+    trained = [cell for cell in cells if "refusal" not in cell]
+    for degrees, variants in groupby(trained, itemgetter(*AXES)):
+        worst = max(variants, key=itemgetter("difference"))
+        difference = f"{worst['difference']:.0e}" if worst["difference"] else "0"
+        yield f"| {prod(degrees)} | {_mesh(worst)} | {difference} |"
 
 
-def _shown(cell: Mapping[str, Any], refusals: Sequence[str]) -> str:
-    if "refusal" in cell:
-        return f"refused ({refusals.index(_reason(cell)) + 1})"
-    return f"{cell['difference']:.0e}" if cell["difference"] else "0"
+def _mesh(cell: Mapping[str, Any]) -> str:
+    return " x ".join(f"{axis}({cell[axis]})" for axis in AXES if cell[axis] > 1) or "one rank"
 
 
 if __name__ == "__main__":

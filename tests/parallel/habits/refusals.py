@@ -1,4 +1,4 @@
-"""The record of the meshes that refuse a habit, in refused.txt, and its table in docs/reference/habits.md.
+"""The record of the meshes that refuse a habit, in refused.txt, and its lists in docs/reference/habits.md.
 
 A mesh in the record refuses the habit on two nodes, at both widths. On one node, where ranks share their weights, it
 may also work.
@@ -21,7 +21,7 @@ Pairs = set[tuple[str, str]]
 REFUSED = Path(__file__).with_name("refused.txt")
 ON_SOME_RANKS = Path(__file__).with_name("refused_on_some_ranks.txt")
 PAGE = Path(__file__).parents[3] / "docs" / "reference" / "habits.md"
-_HEAD = "| habit | refused with |\n| --- | --- |\n"
+_HEAD = "<!-- The lists are written by: python tests/parallel/habits NAME --record -->\n"
 
 
 def read(path: Path) -> Pairs:
@@ -35,14 +35,18 @@ def write(path: Path, pairs: Pairs) -> None:
 
 
 def page() -> str:
-    """The text of the page, with the table of the record at its end."""
-    habits, titles = all_habits(), defaultdict(list)
+    """The text of the page, with the lists of the record at its end."""
+    habits = all_habits()
+    refused: dict[str, dict[str, list[str]]] = defaultdict(dict)  # names of habits, by meshes and title
     on_all, on_some = _by_habit(read(REFUSED)), _by_habit(read(ON_SOME_RANKS))
     for name in sorted(on_all.keys() | on_some.keys()):
         meshes = [*_in_short(on_all.get(name, [])), *(f"({mesh})" for mesh in _in_short(on_some.get(name, [])))]
-        titles[", ".join(meshes)].append(f"{habits[name].title} (`{name}`)")
-    rows = (f"| {title} | {meshes} |\n" for meshes in sorted(titles) for title in titles[meshes])
-    return PAGE.read_text().partition(_HEAD)[0] + _HEAD + "".join(rows)
+        refused[", ".join(meshes)].setdefault(habits[name].title, []).append(f"`{name}`")
+    lines = [PAGE.read_text().partition(_HEAD)[0], _HEAD]
+    for heading in sorted(refused):
+        lines.append(f"\n**With {heading}:**\n\n")
+        lines += [f"- {title} ({', '.join(names)})\n" for title, names in refused[heading].items()]
+    return "".join(lines)
 
 
 def _by_habit(pairs: Pairs) -> dict[str, list[str]]:
