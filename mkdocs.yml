@@ -57,6 +57,7 @@ nav:
       - reference/runs.md
       - reference/parallelism.md
       - reference/protection.md
+      - reference/silent_errors.md
       - reference/formats.md
       - reference/combinations.md
       - reference/meshes.md

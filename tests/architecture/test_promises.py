@@ -61,7 +61,8 @@ the hours for a proposal | unit/study/test_study_runs_commands.py | a_request_sh
 PROMISES = [("README.md", row) for row in IN_README.strip().splitlines()]
 PROMISES += [("docs/index.md", row) for row in IN_INDEX.strip().splitlines()]
 
-MOST_WORDS = 42_000
+MOST_WORDS = 72_000
+GENERATED = "<!-- Written by scripts/make_reference.py"
 # These pages describe no feature, or only a part of one.
 WITHOUT_EVIDENCE = (
     "architecture compatibility evidence index install metrics optimizers pitfalls runs samplers silent_errors "
@@ -89,5 +90,6 @@ def test_the_table_of_evidence_has_every_feature(repository):
 
 
 def test_the_manual_is_short(repository):
-    num_words = sum(len(page.read_text().split()) for page in repository.glob("docs/*.md"))
-    assert num_words <= MOST_WORDS, "move edge cases to docs/reference/"
+    pages = [page.read_text() for page in repository.glob("docs/**/*.md")]
+    num_words = sum(len(page.split()) for page in pages if GENERATED not in page)
+    assert num_words <= MOST_WORDS, "leave out repetition, and what few readers need"

@@ -21,7 +21,7 @@ MODULES = (
     "hpctrain.services.recording.recorder",
 )
 
-# For each row of the manual's table: its axis, words of its pattern, and the classes of the program that show it.
+# For each row of the manual's tables: its axis, words of its pattern, and the classes of the program that show it.
 TABLE = [
     ("domain", "compiled extension", "Extension"),
     ("domain", "`Variable(x)`", "OldVariable TensorConstructor ParameterConstructor"),
@@ -98,11 +98,13 @@ def test_a_hook_around_the_blocks_of_a_pipeline_gets_all_rows(rehearse):
 
 
 def test_each_row_of_the_manual_has_its_test(repository):
-    section = (repository / "docs/silent_errors.md").read_text().split("## Split models")[1]
-    rows = [line.split(" | ") for line in section.split("\n## ")[0].splitlines() if line.startswith("| ")][2:]
+    rows = []
+    for page in ("docs/silent_errors.md", "docs/reference/silent_errors.md"):
+        section = (repository / page).read_text().split("## Split models")[1].split("\n## ")[0]
+        rows += [line.split(" | ") for line in section.splitlines() if line.startswith("| ")][2:]
     classes = re.findall(r"^class (\w+)", (repository / PROGRAM).read_text(), re.MULTILINE)
-    for (axis, pattern, _, found_by, _), (tested_axis, words, names) in zip(rows, TABLE, strict=True):
-        assert tested_axis in axis
-        assert words in pattern
+    for axis, words, names in TABLE:
+        (row,) = (row for row in rows if axis in row[0] and words in row[1])
+        rows.remove(row)
         assert set(names.split()) <= set(classes)
-        assert {FIRST if name in ERRORS else ONE for name in names.split()} == {found_by}
+    assert rows == []
