@@ -2,9 +2,9 @@
 
 The job trains a small CNN on 64 digits a step, with Adam. Its arithmetic takes little time, so this shows what hooks,
 checks, metrics and meetings cost. The loops have the same layers, channels_last and fused Adam, and random data:
-with DistributedDataParallel over Gloo and gradient_as_bucket_view (ddp), also with static_graph (ddp_tuned); without
-any communication (alone); and with nothing but the four barriers in which the ranks of the job meet (barriers). All
-keep freed memory. Losses are not compared.
+with DistributedDataParallel over Gloo and gradient_as_bucket_view (ddp), also with static_graph (ddp_tuned), and with
+ZeroRedundancyOptimizer on top (ddp_zero); without any communication (alone); and with nothing but the four barriers in
+which the ranks of the job meet (barriers). All keep freed memory. Losses are not compared.
 
 Milliseconds. A sample is the median step of a new model, for the job that of its summary; alone, the mean step.
 Contenders take turns in the same processes, with one thread each.
@@ -29,7 +29,7 @@ def main() -> None:
     options.add_argument("--ranks", type=positive_numbers, default="1,8", help="world sizes, comma-separated")
     options.add_argument("--steps", type=positive, default=100, help="of each sample")
     asked = options.parse_args()
-    comparisons = {"times ddp": {name: ["ddp", "ddp_tuned"] for name in ("hpctrain", "barriers", "alone")}}
+    comparisons = {"times ddp": {name: ["ddp", "ddp_tuned", "ddp_zero"] for name in ("hpctrain", "barriers", "alone")}}
     samples = (sample for ranks in asked.ranks for sample in measure(ranks, asked.steps, asked.repeats))
     publish(samples, Report("main_step", (__doc__ or "").strip(), "ms", comparisons), asked)
 

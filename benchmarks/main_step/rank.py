@@ -11,6 +11,7 @@ from statistics import median
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.optim import ZeroRedundancyOptimizer
 
 import hpctrain
 from benchmarks.harness.measure import in_turns
@@ -44,9 +45,13 @@ def loop_seconds(world: Group, steps: int, contender: str) -> float:
     """The median step of a plain loop."""
     model = plain_model()
     if contender.startswith("ddp"):
-        is_static = contender == "ddp_tuned"
+        is_static = contender != "ddp"
         model = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True, static_graph=is_static)
-    optimizer = torch.optim.Adam(model.parameters(), 0.005, fused=True)
+    optimizer: torch.optim.Optimizer
+    if contender == "ddp_zero":
+        optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam, lr=0.005, fused=True)
+    else:
+        optimizer = torch.optim.Adam(model.parameters(), 0.005, fused=True)
     inputs, labels = torch.rand(NUM_SAMPLES, 1, 8, 8), torch.randint(10, (NUM_SAMPLES,))
     meet = world.nodes.barrier if contender == "barriers" else lambda: None
     seconds = []
@@ -72,7 +77,7 @@ def main(steps: str, repeats: str, folder: str) -> None:
     """Rank 0 writes the samples."""
     world = hpctrain.init()
     dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=world.rank, world_size=world.size)
-    for repeat, contender in in_turns(["hpctrain", "ddp", "ddp_tuned", "barriers", "alone"], int(repeats)):
+    for repeat, contender in in_turns(["hpctrain", "ddp", "ddp_tuned", "ddp_zero", "barriers", "alone"], int(repeats)):
         if contender == "hpctrain":
             seconds = job_seconds(world, int(steps), Path(folder, f"run-{repeat}"))
         else:

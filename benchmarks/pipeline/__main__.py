@@ -5,7 +5,8 @@ machine and on hosts made of network namespaces with links of 1 Gbit/s or 100 Mb
 torch's DistributedDataParallel over Gloo with gradient_as_bucket_view and static_graph (ddp),
 torch.distributed.pipelining over Gloo, which neither scales gradients nor keeps outputs (torch_1f1b), and hpctrain with
 the same cut and the same 8 micro-batches: 1F1B (hpctrain_1f1b), 1F1B that runs ahead (hpctrain_ahead), and ZB-H1
-(hpctrain_zero_bubble). All keep freed memory.
+(hpctrain_zero_bubble). All keep freed memory, and on AMD's processors multiply with OpenBLAS. All pipelines add the
+gradients of micro-batches in place.
 
 Ranks share the cores of this machine, so that one that waits leaves its core to others, and nobody's bubble costs much
 where there are more ranks than cores. With --cores each has so much of a core to itself (root), as where there is one

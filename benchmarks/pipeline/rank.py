@@ -19,6 +19,7 @@ from benchmarks.harness.models import CHAINS, Workload, sgd
 from benchmarks.harness.same_loss import check_losses
 from benchmarks.harness.samples import Sample, append_samples
 from hpctrain.arrays.freed_memory import keep_freed_memory
+from hpctrain.assembly.torch_weight_gradients import WeightGradients
 
 MICRO_BATCHES = 8
 WARM_UP = 2  # turns: DDP makes its buckets anew after the first
@@ -37,8 +38,15 @@ def mean_loss(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     return cross_entropy(outputs.flatten(0, -2), targets.flatten())
 
 
+def use_layers_of_stages(model: torch.nn.Module, *, add_in_place: bool = False) -> None:
+    """Let a peer's layers compute as those of hpctrain's stages do, which use OpenBLAS where that is faster."""
+    gradients = WeightGradients(model, in_halves=False)
+    gradients.add_in_place = add_in_place
+
+
 def serial(workload: Workload, cut: list[int]) -> Step:
     """Rank 0 has the model and the whole batch; the others wait."""
+    use_layers_of_stages(workload.model)
     optimizer = workload.optimizer()
 
     def step() -> float:
@@ -57,6 +65,7 @@ def ddp(workload: Workload, cut: list[int]) -> Step:
     """Every rank has the model, and its part of the batch."""
     comm = MPI.COMM_WORLD
     inputs, targets = (its[comm.rank :: comm.size] for its in (workload.inputs, workload.targets))
+    use_layers_of_stages(workload.model)
     training = ddp_tuned(workload)
     model, optimizer = training.model, training.optimizer
 
@@ -76,6 +85,7 @@ def torch_1f1b(workload: Workload, cut: list[int]) -> Step:
     comm = MPI.COMM_WORLD
     edges = [0, *cut, len(workload.model)]  # type: ignore[arg-type]
     own = workload.model[edges[comm.rank] : edges[comm.rank + 1]]  # type: ignore[index]
+    use_layers_of_stages(own, add_in_place=True)
     stage = pipelining.PipelineStage(own, comm.rank, comm.size, torch.device("cpu"))
 
     def share_of_loss(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:

@@ -32,7 +32,7 @@ PAUSE = """How long does a save in the background hold up training, beside a pla
 A loop over `run.epochs` and `run.loader` saves a torch model and its Adam ({size}) to the disk: all time in `run.step`
 and in the loader until the checkpoint is published (background). For the others, each rank has an equal part of as many
 bytes. It copies them into arrays that it has used before (copy), or calls `torch.distributed.checkpoint.async_save`,
-with its defaults or with `cache_staged_state_dict`.
+with its defaults, or with `cache_staged_state_dict` and as many writing threads as hpctrain has.
 
 Milliseconds on the slowest rank, after a turn that is not counted. No step is computed while files are written, so the
 cores that the writing takes are not in these times."""

@@ -18,6 +18,7 @@ from benchmarks.harness.contenders import gloo
 from benchmarks.harness.measure import slowest_rank_seconds
 from benchmarks.harness.samples import Sample, append_samples
 from benchmarks.saving.rank import KINDS, WIDTH
+from hpctrain.checkpoint.snapshot import file_threads
 
 SETTINGS = (
     "checkpoint.background=true",
@@ -73,7 +74,7 @@ def peers(folder: Path, layers: int) -> dict[str, Callable[[], float]]:
     names = [f"{kind}{layer}.{comm.rank}" for kind in KINDS for layer in range(layers)]
     share = {name: torch.ones(WIDTH // comm.size, WIDTH) for name in names}
     copies = {name: tensor.clone() for name, tensor in share.items()}
-    cached = checkpoint.FileSystemWriter(folder / "cached", cache_staged_state_dict=True)
+    cached = checkpoint.FileSystemWriter(folder / "cached", cache_staged_state_dict=True, thread_count=file_threads())
     cached.state_dict_cache = copies  # its own is pinned, by CUDA
     return {
         "copy": lambda: seconds(lambda: [np.copyto(copies[name].numpy(), share[name].numpy()) for name in names]),

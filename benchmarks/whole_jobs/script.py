@@ -18,12 +18,11 @@ def main() -> None:
     parser.add_argument("--prepare-once", action="store_true")
     asked = parser.parse_args()
 
-    if asked.prepare_once:  # this contender also imports as hpctrain does, without collecting garbage
-        gc.disable()
-        import torch._dynamo  # noqa: F401  (DDP would import it later)
+    gc.disable()  # hpctrain too imports without collecting garbage
+    import torch._dynamo  # noqa: F401  (DDP would import it later)
 
-        gc.freeze()
-        gc.enable()
+    gc.freeze()
+    gc.enable()
     from benchmarks.whole_jobs.script_training import train
 
     train(CASES[asked.case], asked.data, asked.folder, workers=asked.workers, prepare_once=asked.prepare_once)
