@@ -10,11 +10,10 @@ from statistics import mode
 
 from benchmarks.all_reduce import __main__ as all_reduce
 from benchmarks.campaign.parts import PARTS
-from benchmarks.goodput import lost_time
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.page import SCALES, digits, markdown
 from benchmarks.harness.peers import MPIS
-from benchmarks.harness.result_files import KEPT, read_environment, read_measurements
+from benchmarks.harness.result_files import KEPT, read_environment
 from benchmarks.harness.samples import read_samples
 from benchmarks.harness.summary import Spread, summarise
 from benchmarks.harness.verdict import MEMORY, TIME, verdict
@@ -22,7 +21,7 @@ from benchmarks.reproduce import summary as reproduced
 
 PAGES = [ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "reproduced.md"]
 BLOCK = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
-HEADER = ["case", "hpctrain", "peer", "hpctrain against the peer (turns)"]
+HEADER = ["case", "hpctrain", "baseline", "verdict"]
 # How the pages call the cases and peers of the results.
 NAMES = {
     "cnn": "CNN",
@@ -36,6 +35,10 @@ NAMES = {
     "jpeg-later": "later epochs",
     "jpeg-shrunk-first": "first epoch, `data.shrink_to=256`",
     "jpeg-shrunk-later": "later epochs, `data.shrink_to=256`",
+    "jpeg": "JPEGs",
+    "table-light": "table",
+    "maps-light": "HDF5",
+    "script_prepared": "prepared script",
     "memory": "one node",
     "1gbit": "1 Gbit/s",
     "100mbit": "100 Mbit/s",
@@ -64,14 +67,18 @@ NAMES = {
     "opacus_ghost": "Opacus",
     "native": "its own MPI",
     "dcp": "DCP",
-    "sha256": "SHA-256 alone",
     "barriers": "only its barriers",
-    "hpctrain_4": "`--batch-size 4`",
     "transformers_64": "`generate`, batches of 64",
     "async_save": "`async_save`",
     "async_save_cached": "`async_save`",
 }
 NAMES |= {f"{mpi} {form}": mpi for mpi in MPIS.values() for form in all_reduce.PEER_FORMS.values()}
+# Results, with their commits, whose peers lacked one of our optimisations. A new measurement ends the mark.
+WITH_WEAKER_PEER = {
+    ("whole_jobs/result", "7037d9643cee"): "The plain script of whole jobs collected garbage during its imports.",
+    ("main_step/result", "daa41cac30f2"): "Beside `make train`, DDP was not tried with ZeRO.",
+    ("pipeline/result", "e0ad8623577a"): "Only our pipeline multiplied with OpenBLAS and added gradients in place.",
+}
 
 
 @dataclass(frozen=True)
@@ -85,6 +92,12 @@ class Pair:
     ours: str = "hpctrain"
     unit: str = "ms"
 
+    @property
+    def weakness(self) -> str:
+        """What the peer lacked when the kept result was measured, if anything."""
+        commit = read_environment(KEPT / f"{self.result}.jsonl").get("git")
+        return WITH_WEAKER_PEER.get((self.result, str(commit)), "")
+
     def lines(self, *, with_quartiles: bool = True) -> Iterator[list[str]]:
         samples = read_samples(KEPT / f"{self.result}.jsonl")
         chosen = (sample for sample in samples if all(sample.case[key] in self.only[key] for key in self.only))
@@ -93,6 +106,7 @@ class Pair:
         if not compared:
             raise SystemExit(f'{self.result} has no samples for "{self.title}": see benchmarks/campaign/parts.py')
         words = MEMORY if self.unit == "MiB" else TIME
+        mark = "†" if self.weakness else ""
         for row in compared:
             peers = (other for other in rows if other.case == row.case and other.contender in self.peers)
             peer = min(peers, key=lambda other: other.value.median)
@@ -102,7 +116,7 @@ class Pair:
             yield [
                 self.title.format(**case),
                 self._cell(row.value, with_quartiles),
-                f"{NAMES.get(peer.contender, peer.contender)}: {self._cell(peer.value, with_quartiles)}",
+                f"{NAMES.get(peer.contender, peer.contender)}{mark}: {self._cell(peer.value, with_quartiles)}",
                 verdict(row.turns["peer"], words),
             ]
 
@@ -114,9 +128,16 @@ class Pair:
         return cell
 
 
+def table(pairs: Collection[Pair], *, with_quartiles: bool) -> str:
+    lines = [line for pair in pairs for line in pair.lines(with_quartiles=with_quartiles)]
+    text = markdown([HEADER, *lines])
+    if weaknesses := dict.fromkeys(pair.weakness for pair in pairs if pair.weakness):
+        text += "\n\n† This may flatter hpctrain. " + "\n".join(weaknesses)
+    return text
+
+
 def compare(*pairs: Pair) -> str:
-    lines = [line for pair in pairs for line in pair.lines()]
-    return f"{markdown([HEADER, *lines])}\n\n{commands(*(pair.result for pair in pairs))}"
+    return f"{table(pairs, with_quartiles=True)}\n\n{commands(*(pair.result for pair in pairs))}"
 
 
 def commands(*results: str) -> str:
@@ -131,13 +152,12 @@ def commands(*results: str) -> str:
 
 
 def machine() -> str:
-    return f"Figures are of {usual_place()}, unless their table in the manual names another commit."
+    return f"Figures are of {usual_place()}, unless their table says otherwise."
 
 
 def readme_machine() -> str:
     """Its rows may be of several commits."""
-    pairs = START, INPUT, MAIN_STEP, STEP, TUNING, SHARDED, HOST, HOSTS, RING, PIPELINE, PAUSE, RESUME
-    machines = dict.fromkeys(measured_on(pair.result).partition(", ")[2] for pair in pairs)
+    machines = dict.fromkeys(measured_on(pair.result).partition(", ")[2] for pair in HEADLINES)
     return f"Measured {'; and '.join(machines)}. The manual names the commit of each figure."
 
 
@@ -149,6 +169,11 @@ def usual_place() -> str:
 def reproduced_place() -> str:
     places = dict.fromkeys(measured_on(part.paths[0]) for part in PARTS if part.benchmark == "reproduce")
     return f"Ours are of {'; '.join(places)}."
+
+
+def readme_reproduced() -> str:
+    comparisons = reproduced.read_comparisons(KEPT / "reproduce")
+    return markdown(reproduced.table_of(reproduced.worst_layouts(comparisons)))
 
 
 def measured_on(result: str) -> str:
@@ -168,101 +193,84 @@ def _rows(result: str, heading: str) -> list[dict[str, str]]:
     return [dict(zip(header, row, strict=True)) for row in rows]
 
 
-def excerpt(result: str, heading: str, columns: Mapping[str, str], **only: str) -> str:
+def excerpt(result: str, heading: str, columns: Mapping[str, str], **only: Collection[str]) -> str:
     """Some columns of a table on the page of a result; `columns` gives them their titles."""
-    rows = [row for row in _rows(result, heading) if only.items() <= row.items()]
+    rows = [row for row in _rows(result, heading) if all(row[name] in only[name] for name in only)]
     lines = [[row[name] for name in columns] for row in rows]
     return f"{markdown([[*columns.values()], *lines])}\n\n{commands(result)}"
-
-
-KILLED = {"goodput/result": "a loop with `Run`", "goodput/result-lightning": "unchanged Lightning"}
-
-
-def _lost_seconds(result: str) -> list[dict[str, float]]:
-    """By cause: of hpctrain, and of torchrun."""
-    runs = {run["contender"].removeprefix("lightning_"): run for run in read_measurements(KEPT / f"{result}.jsonl")}
-    return [runs[name]["lost"] for name in ("hpctrain", "torchrun")]
-
-
-def _lost_line(result: str, title: str) -> list[str]:
-    ours, theirs = (sum(lost.values()) for lost in _lost_seconds(result))
-    against = verdict([ours / theirs], ("less time lost", "more time lost"))
-    return [title, f"{ours:.0f} s", f"torchrun: {theirs:.0f} s", against]
-
-
-def goodput() -> str:
-    totals = [_lost_line(result, title) for result, title in KILLED.items()]
-    causes = [["seconds lost to", *lost_time.PARTS]]
-    for result, title in KILLED.items():
-        for launcher, lost in zip(("hpctrain", "torchrun"), _lost_seconds(result), strict=True):
-            causes.append([f"{title}, {launcher}", *(f"{lost[part]:.1f}" for part in lost_time.PARTS)])
-    return f"{markdown([HEADER, *totals])}\n\n{markdown(causes)}\n\n{commands(*KILLED)}"
 
 
 DDP = ["ddp", "ddp_tuned", "ddp_zero"]
 TRL = ["trl", "trl_returning"]
 DATA_LOADERS = ["DataLoader", "DataLoader, all chunks cached", "DataLoader, in memory", "DataLoader, cached"]
+SCRIPTS = ["script", "script_prepared"]
+JOB = Pair("whole_jobs/result", "{case}", SCRIPTS, {"case": ["table", "jpeg"], "measured": ["job"]}, unit="s")
+LIGHT_STEP = Pair(
+    "whole_jobs/result-light",
+    "{case}, light step",
+    SCRIPTS,
+    {"case": ["table-light", "maps-light"], "measured": ["step"]},
+)
 STEP = Pair("step_time/result", "{model}", DDP)
-MAIN_STEP = Pair("main_step/result", "{ranks}", DDP)
+MAIN_STEP = Pair("main_step/result", "`make train`, {ranks}", DDP)
 INPUT = Pair("input/result", "{data}", DATA_LOADERS, unit="s")
 TUNING = Pair("finetune/result", "distilgpt2", TRL)
 SHARDED = Pair("sharded_parameters/result", "sharded {model}", ["fully_shard"], {"clock": ["wall"]})
 HOST = Pair("host_overhead/result", "{mesh}", ["ddp", "fully_shard", "dtensor", "torch_1f1b"])
 ALL_REDUCE = Pair("all_reduce/result", "{size}", all_reduce.PEERS, ours="hpctrain auto", unit="us")
-RING = Pair("hosts_all_reduce/result", "{size}, {link}", ["Open MPI", "Open MPI ring", "Gloo"], ours="hpctrain auto")
-HOSTS = Pair("hosts_step_time/result", "{link}", DDP)
-PIPELINE = Pair("pipeline/result", "GPT in a pipeline, {link}", ["torch_1f1b"], ours="hpctrain_1f1b")
+RING = Pair(
+    "hosts_all_reduce/result", "ring, {size}, {link}", ["Open MPI", "Open MPI ring", "Gloo"], ours="hpctrain auto"
+)
+HOSTS = Pair("hosts_step_time/result", "GPT, {link}", DDP)
+PIPELINE = Pair("pipeline/result", "pipeline, {link}", ["torch_1f1b"], ours="hpctrain_1f1b")
 START = Pair("startup/result", "torch, `mpirun`", ["mpi4py + torch"], ours="torch job", unit="s")
-RESUME = Pair("saving/result-load", "replicas", ["dcp"], ours="replicas")
-LONG_SIZES = ["64 KiB", "1 MiB", "16 MiB"]
-PAUSE = Pair("saving/result-pause", "pause of training", ["async_save", "async_save_cached"], ours="background")
+RESUME = Pair("saving/result-load", "resume", ["dcp"], ours="node_shared")
+PAUSE = Pair("saving/result-pause", "pause", ["async_save", "async_save_cached"], ours="background")
 
 
-def headlines() -> str:
-    """Rows of the manual's tables, for README: what most users do, in the order of a job. The outcome has no say."""
+def headline(pair: Pair, title: str, section: str, **case: str) -> Pair:
+    """One row of a table in the manual, with a link to its section."""
+    only = {**pair.only, **{key: [value] for key, value in case.items()}}
+    return replace(pair, title=f"[{title}](docs/performance.md#{section})", only=only)
 
-    def line(pair: Pair, title: str, section: str, **case: str) -> list[str]:
-        only = {**pair.only, **{key: [value] for key, value in case.items()}}
-        linked = replace(pair, title=f"[{title}](docs/performance.md#{section})", only=only)
-        (only_line,) = linked.lines(with_quartiles=False)
-        return only_line
 
-    lines = [
-        line(START, "start of a job on 4 ranks", "start-up"),
-        line(INPUT, "reading two epochs of chunked HDF5, in one process", "reading-data", data="hdf5-chunks"),
-        line(MAIN_STEP, "step of the job of `make train`, on 8 ranks", "steps-on-one-node"),
-        line(STEP, "step of a CNN", "steps-on-one-node", model="cnn"),
-        line(STEP, "step of an MLP with Adam", "steps-on-one-node", model="mlp_adam"),
-        line(STEP, "step of a GPT", "steps-on-one-node", model="gpt"),
-        line(TUNING, "step of tuning distilgpt2 on chats", "tuning-a-language-model"),
-        line(SHARDED, "step of a sharded GPT", "large-models", model="gpt"),
-        line(SHARDED, "step of a sharded MLP", "large-models", model="mlp"),
-        line(HOST, "CPU time of a data-parallel step for GPUs", "the-code-for-gpus", mesh="replicas"),
-        line(HOSTS, "step of a GPT on 4 hosts, 1 Gbit/s", "between-nodes", link="1gbit"),
-        line(RING, "ring all-reduce of 16 MiB on 4 hosts, 1 Gbit/s", "between-nodes"),
-        line(PIPELINE, "step of a pipeline between 2 hosts, 100 Mbit/s", "large-models", link="100mbit"),
-        line(PAUSE, "pause for a checkpoint of 2 GB", "saves-and-failures"),
-        line(RESUME, "resume of 2 replicas from 2 GB", "saves-and-failures"),
-    ]
-    return markdown([HEADER, *lines])
-
+# README's rows are what most users do. The outcome has no say.
+HEADLINES = [
+    headline(JOB, "whole job: an MLP on {samples:,} rows of Parquet", "whole-jobs", case="table"),
+    headline(JOB, "whole job: a CNN on {samples:,} JPEGs", "whole-jobs", case="jpeg"),
+    headline(LIGHT_STEP, "step of a model that costs almost nothing, on Parquet", "whole-jobs", case="table-light"),
+    headline(LIGHT_STEP, "the same on large arrays in HDF5", "whole-jobs", case="maps-light"),
+    headline(MAIN_STEP, "step of `make train`, on 8 ranks", "steps-on-one-node"),
+    headline(RING, "ring all-reduce of 16 MiB on 4 hosts, 1 Gbit/s", "between-nodes"),
+    headline(PIPELINE, "step of a pipeline between 2 hosts, 100 Mbit/s", "large-models", link="100mbit"),
+    headline(SHARDED, "step of a sharded GPT", "large-models", model="gpt"),
+    headline(PAUSE, "pause for a background save of 2 GB", "saves-and-failures"),
+    headline(RESUME, "resume from 2 GB; only hpctrain verifies checksums", "saves-and-failures"),
+]
 
 TABLES: Mapping[str, Callable[[], str]] = {
     "machine": machine,
     "readme_machine": readme_machine,
-    "headlines": headlines,
+    "headlines": partial(table, HEADLINES, with_quartiles=False),
+    "readme_reproduced": readme_reproduced,
     "reproduced": lambda: markdown(reproduced.table(KEPT / "reproduce")),
     "reproduced_place": reproduced_place,
     "steps": partial(
         compare,
         STEP,
         Pair("step_time/result", "{model}", ["mpi_flat"]),
+        MAIN_STEP,
+        replace(MAIN_STEP, peers=["barriers"]),
         Pair(
             "memory/result", "{model}, memory per rank, {ranks}", DDP, {"measured": ["all, between steps"]}, unit="MiB"
         ),
     ),
-    "whole_jobs": partial(commands, "whole_jobs/result"),
-    "main_step": partial(compare, MAIN_STEP, Pair("main_step/result", "{ranks}", ["barriers"])),
+    "whole_jobs": partial(
+        compare,
+        JOB,
+        replace(JOB, title="{case}, memory", only={**JOB.only, "measured": ["memory"]}, unit="MiB"),
+        LIGHT_STEP,
+    ),
     "tuning": partial(compare, TUNING, Pair("finetune/result-memory", "memory of both ranks", TRL, unit="MiB")),
     "unchanged": partial(
         compare,
@@ -270,9 +278,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         Pair("drop_ins/result", "MLP, DDP on hpctrain's backend", ["ddp_gloo"], ours="ddp_hpctrain"),
         Pair("drop_ins/result", "MLP, FSDP2 on hpctrain's backend", ["fsdp2_gloo"], ours="fsdp2_hpctrain"),
     ),
-    "hosts": partial(compare, HOSTS),
-    "ring": partial(compare, RING),
-    "without_mpi": partial(compare, Pair("hosts_step_time/result-without-mpi", "{model}", DDP)),
+    "hosts": partial(compare, RING, HOSTS, Pair("hosts_step_time/result-without-mpi", "{model} without MPI", DDP)),
     "large": partial(
         compare,
         SHARDED,
@@ -286,7 +292,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         "sharded_memory/result",
         "Memory",
         {"shard": "`parallel.shard`", "formula MiB": "MiB by the formula", "measured": "MiB measured"},
-        precision="full",
+        precision=["full"],
     ),
     "host": partial(compare, HOST),
     "gpu_memory": partial(
@@ -299,24 +305,9 @@ TABLES: Mapping[str, Callable[[], str]] = {
         compare,
         replace(ALL_REDUCE, only={"size": ["4 B", "64 KiB", "1 MiB", "16 MiB"]}),
         replace(ALL_REDUCE, title="{size} in a `shared_array`", ours="hpctrain window out", only={"size": ["16 MiB"]}),
-    ),
-    "own_mpi": partial(
-        compare,
-        Pair("all_reduce/result", "{size}, {ranks}", ["native"], {"size": LONG_SIZES}, "hpctrain auto", "us"),
         Pair("all_reduce/result-crowded", "{size}, {ranks}", ["native"], {"ranks": [8]}, "hpctrain auto", "us"),
     ),
     "jpeg": partial(compare, Pair("input/result-jpeg", "{data}", DATA_LOADERS, unit="s")),
-    "loading": partial(
-        compare,
-        RESUME,
-        Pair("saving/result-load", "one copy for the node", ["dcp"], ours="node_shared"),
-        Pair("saving/result-load", "replicas", ["sha256"], ours="replicas"),
-    ),
-    "generate": partial(
-        compare,
-        Pair("predict/result-generate", "a token", ["transformers_64"]),
-        Pair("predict/result-generate", "a token", ["hpctrain_4"]),
-    ),
     "startup": partial(
         compare,
         START,
@@ -324,26 +315,36 @@ TABLES: Mapping[str, Callable[[], str]] = {
         Pair("startup/result", "NumPy, `mpirun`", ["mpi4py + imports"], ours="numpy job", unit="s"),
     ),
     "saving": partial(
-        compare, PAUSE, Pair("saving/result", "whole save, encrypted", ["together"], {"place": ["disk"]}, "encrypted")
+        compare,
+        PAUSE,
+        Pair("saving/result", "encrypted save, 302 MB", ["together"], {"place": ["disk"]}, "encrypted"),
+        RESUME,
+        replace(RESUME, title="resume, `parallel.gradient_sync=replicated`", ours="replicas"),
     ),
     "input": partial(
         compare,
         INPUT,
-        replace(INPUT, peers=["DataLoader, all chunks cached"], only={"data": ["hdf5-chunks", "hdf5-gzip"]}),
         replace(
             INPUT, title='{data}, `data.order="chunks"`', only={"data": ["hdf5-gzip"]}, ours="hpctrain, order=chunks"
         ),
     ),
     "order": partial(
-        excerpt, "order/result", "Means", {name: name for name in ("data", "order", "test loss", "test accuracy in %")}
+        excerpt,
+        "order/result",
+        "Means",
+        {name: name for name in ("data", "order", "test accuracy in %")},
+        data=["fashion-mnist", "1000-classes"],
     ),
     "fields": partial(
         compare,
         Pair("fields/result", "a step", ["loop"]),
         Pair("fields/result-memory", "memory for ten times the series", ["short"], ours="ten times", unit="MiB"),
     ),
-    "goodput": goodput,
-    "predict": partial(compare, Pair("predict/result", "{rows:,} rows of Parquet", ["bare"], unit="s")),
+    "predict": partial(
+        compare,
+        Pair("predict/result", "{rows:,} rows of Parquet", ["bare"], unit="s"),
+        Pair("predict/result-generate", "a token", ["transformers_64"]),
+    ),
     "privacy": partial(compare, Pair("privacy/result", "{model}", ["opacus", "opacus_ghost"])),
 }
 

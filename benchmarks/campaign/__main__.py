@@ -1,7 +1,8 @@
 """Measures every figure of README and the manual on one clean commit, and replaces the kept results with them.
 
 The machine must be idle. The same command resumes a campaign that was interrupted, or in which a part failed. The kept
-results change only when all parts are complete; `make docs` then copies them into the pages.
+results change only when all parts are complete; `make docs` then copies them into the pages. A timed part whose
+quartiles lie far apart is measured a second time: benchmarks/README.md has the rule.
 """
 
 from __future__ import annotations
@@ -16,13 +17,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
+from benchmarks.campaign.attempts import SECOND_ATTEMPT, keep_steadier_attempt, needs_second_attempt
 from benchmarks.campaign.load import IDLE_CORES, Load
 from benchmarks.campaign.needs import missing
 from benchmarks.campaign.parts import PARTS, Part
 from benchmarks.campaign.progress import Progress
 from benchmarks.campaign.stamps import fault_of
 from benchmarks.harness.machine import ROOT, describe_machine
-from benchmarks.harness.result_files import KEPT, LATEST, copy_result
+from benchmarks.harness.result_files import KEPT, LATEST, Environment
 from benchmarks.reproduce import __main__ as reproduce
 
 LOOK_SECONDS = 2.0
@@ -53,6 +55,18 @@ def run_campaign(parts: Sequence[Part], data_options: Sequence[str]) -> None:
     if fault := fault_of(str(machine["git"]), ROOT):
         refuse(f"{fault}: commit your changes, so that the results can name what they measured")
     folder = LATEST / f"campaign-{machine['git']}"
+    seconds = complete(parts, folder, machine, data_options)
+    # Second attempts come last, when whatever disturbed the first is most likely over.
+    if unsteady := [part for part in parts if needs_second_attempt(part, folder)]:
+        print("second attempts, of the parts whose quartiles lie far apart:", flush=True)
+        seconds += complete(unsteady, folder / SECOND_ATTEMPT, machine, data_options)
+    for part in parts:
+        keep_steadier_attempt(part, folder, KEPT)
+    print(f"kept the results of {machine['git']}, which took {seconds / 60:.0f} minutes")
+
+
+def complete(parts: Sequence[Part], folder: Path, machine: Environment, data_options: Sequence[str]) -> float:
+    """Measure the parts that the folder lacks, and return the seconds that all took. Exits if any does not count."""
     folder.mkdir(parents=True, exist_ok=True)
     progress = Progress(folder, machine)
     if differences := progress.differences(machine):
@@ -77,8 +91,7 @@ def run_campaign(parts: Sequence[Part], data_options: Sequence[str]) -> None:
 
     if num_lacking := sum(not progress.has(part) for part in parts):
         sys.exit(f"{num_lacking} of {len(parts)} parts do not count. The same command measures only those again")
-    keep(parts, folder)
-    print(f"kept the results of {machine['git']}, which took {sum(progress.seconds.values()) / 60:.0f} minutes")
+    return sum(progress.seconds.values())
 
 
 def wait_until_idle() -> None:
@@ -111,12 +124,6 @@ def measure(part: Part, folder: Path, data_options: Sequence[str]) -> str | None
     if is_accepted and all(page.exists() for page in pages):
         return None
     return f"it ended with exit code {code}, see {log}"
-
-
-def keep(parts: Sequence[Part], folder: Path) -> None:
-    for part in parts:
-        for path in part.paths:
-            copy_result(folder / path, KEPT / part.benchmark)
 
 
 def refuse(message: str) -> NoReturn:

@@ -20,7 +20,7 @@ def verdict(ratios: Sequence[float], words: tuple[str, str] = TIME) -> str:
     else:
         said, wins = f"{ratio:.2f}\N{MULTIPLICATION SIGN} {worse}", sum(turn > 1 for turn in ratios)
     if chance_of(num_turns, num_turns) > CHANCE:
-        return f"too few turns ({said}, {wins} of {num_turns})"
+        return f"too few repeats ({said}, {wins} of {num_turns})"
     if chance_of(wins, num_turns) > CHANCE:
         return f"within noise ({said}, {wins} of {num_turns})"
     if not is_better:

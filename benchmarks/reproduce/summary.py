@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.harness.page import Table
@@ -16,8 +17,26 @@ HEADER = ("what", "our layout", "published", "ours", "largest difference", "tole
 
 def table(folder: Path) -> Table:
     """The results of those parts that have a file in the folder."""
+    return table_of(read_comparisons(folder))
+
+
+def read_comparisons(folder: Path) -> list[Comparison]:
     files = [folder / f"result-{part}.jsonl" for part in PARTS]
-    return table_of(Comparison(**line) for file in files if file.exists() for line in read_measurements(file))
+    return [Comparison(**line) for file in files if file.exists() for line in read_measurements(file)]
+
+
+def worst_layouts(comparisons: Iterable[Comparison]) -> list[Comparison]:
+    """One comparison for each published result: the one that is furthest from it, so that no miss is hidden."""
+    by_result: dict[str, list[Comparison]] = {}
+    for comparison in comparisons:
+        by_result.setdefault(comparison.what, []).append(comparison)
+    chosen = []
+    for layouts in by_result.values():
+        worst = max(layouts, key=lambda comparison: comparison.difference)
+        if len(layouts) > 1:
+            worst = replace(worst, layout=f"{worst.layout}, the worst of {len(layouts)} layouts")
+        chosen.append(worst)
+    return chosen
 
 
 def table_of(comparisons: Iterable[Comparison]) -> Table:

@@ -1,5 +1,6 @@
 """A campaign keeps results only when all are of one clean commit and an idle machine, and it can be resumed."""
 
+import re
 import shlex
 import subprocess
 import sys
@@ -12,6 +13,9 @@ from benchmarks.campaign import load
 from benchmarks.campaign.parts import PARTS, Part
 from benchmarks.campaign.stamps import fault_of, stamps_of
 from benchmarks.harness.machine import ROOT
+from benchmarks.harness.result_files import read_environment
+from benchmarks.harness.samples import Sample, append_samples, read_samples
+from benchmarks.harness.verdict import CHANCE, chance_of
 
 # Like the real ones, it writes its page also if it fails.
 BENCHMARK = """
@@ -22,10 +26,21 @@ with open("launches", "a") as launches:
 folder = pathlib.Path(sys.argv[sys.argv.index("--results") + 1], name)
 folder.mkdir(exist_ok=True)
 (folder / "result.md").write_text("new")
+attempt = "again" if folder.parent.name == "second-attempt" else "samples"
+(folder / "result.jsonl").write_text(pathlib.Path(f"{name}-{attempt}").read_text())
 code = pathlib.Path(f"{name}-fails")
 sys.exit(int(code.read_text() or 1) if code.exists() else 0)
 """
 NAMES = ["first", "second", "reproduce"]
+STEADY, WIDE, WIDER = [1, 4, 4, 5, 99], [4, 4, 5, 6, 6], [3, 3, 5, 6, 6]
+
+
+def plant(file, **values):
+    """Write the samples that a benchmark will report, and return them."""
+    samples = [Sample({}, name, repeat, value) for name in values for repeat, value in enumerate(values[name])]
+    file.unlink(missing_ok=True)
+    append_samples(file, samples)
+    return samples
 
 
 def git(folder, *words):
@@ -47,6 +62,7 @@ def checkout(tmp_path, monkeypatch):
         (tmp_path / "benchmarks" / name).mkdir(parents=True)
         (tmp_path / "benchmarks" / name / "__main__.py").write_text(BENCHMARK)
         (tmp_path / "benchmarks" / name / "result.md").write_text("old")
+        plant(tmp_path / f"{name}-samples", hpctrain=STEADY)
     (tmp_path / "benchmarks" / "__init__.py").touch()
     state = SimpleNamespace(root=tmp_path, machine={"git": commit(tmp_path), "cores": 2}, loads=[])
     others = SimpleNamespace(cores=lambda: state.loads.pop(0) if state.loads else 0.0)
@@ -149,6 +165,47 @@ def test_a_part_that_was_disturbed_does_not_count(checkout, capsys):
         run()
     assert "other programs used 0.50 cores meanwhile" in capsys.readouterr().out
     assert kept(checkout) == {"old"}
+
+
+@pytest.mark.parametrize(("unsteady", "other"), [("hpctrain", "ddp"), ("ddp", "hpctrain")])
+@pytest.mark.parametrize(("before", "after"), [(1, 100), (100, 1)])
+def test_wide_quartiles_get_a_second_attempt_whoever_wins(checkout, unsteady, other, before, after):
+    plant(checkout.root / "first-samples", **{unsteady: WIDE, other: [before] * 5})
+    again = plant(checkout.root / "first-again", **{unsteady: STEADY, other: [after] * 5})
+    run()
+    assert launches(checkout) == [*NAMES, "first"]
+    data = checkout.root / "benchmarks/first/result.jsonl"
+    assert [*read_samples(data)] == again
+    assert read_environment(data)["attempts"].endswith("1.50 and 1.25 times apart. This is the second")
+
+
+def test_a_second_attempt_is_resumed_and_there_is_never_a_third(checkout):
+    first = plant(checkout.root / "first-samples", hpctrain=WIDE)
+    with pytest.raises(SystemExit, match="1 of 1 parts do not count"):
+        run()  # the second attempt crashes, since it finds no samples
+    assert kept(checkout) == {"old"}
+    plant(checkout.root / "first-again", hpctrain=WIDER)
+    run()
+    run()
+    assert launches(checkout) == [*NAMES, "first", "first"]
+    data = checkout.root / "benchmarks/first/result.jsonl"
+    assert [*read_samples(data)] == first
+    assert data.with_suffix(".md").read_text().count("1.50 and 2.00 times apart. This is the first") == 1
+
+
+def test_a_part_that_is_not_timed_has_one_attempt(checkout):
+    plant(checkout.root / "first-samples", hpctrain=WIDE)
+    campaign.run_campaign([Part("first", is_timed=False)], [])
+    assert launches(checkout) == ["first"]
+
+
+@pytest.mark.parametrize("part", [part for part in PARTS if part.is_timed], ids=lambda part: part.paths[0])
+def test_a_timed_part_has_enough_repeats_for_a_verdict(part):
+    given = re.findall(r"--repeats (\d+)", part.command)
+    sources = "".join(file.read_text() for file in (ROOT / "benchmarks" / part.benchmark).glob("*.py"))
+    defaults = re.findall(r"parser\(__doc__, repeats=(\d+)", sources)
+    repeats = min(map(int, given or defaults))
+    assert chance_of(repeats, repeats) <= CHANCE
 
 
 def test_the_load_counts_others_and_their_ended_children(tmp_path, monkeypatch):

@@ -1,5 +1,6 @@
 """README and the manual agree with the results of the benchmarks, and say who is ahead."""
 
+import json
 import re
 import runpy
 
@@ -40,7 +41,7 @@ def pair_of(tmp_path, ours, theirs=None, **options):
     [
         ([1] * 5, f"2.00{TIMES} faster (5 of 5)"),
         ([3] * 5, f"**1.50{TIMES} slower** (5 of 5)"),
-        ([1] * 4, f"too few turns (2.00{TIMES} faster, 4 of 4)"),
+        ([1] * 4, f"too few repeats (2.00{TIMES} faster, 4 of 4)"),
         ([1] * 6 + [3], f"within noise (2.00{TIMES} faster, 6 of 7)"),
         ([3] * 6 + [1], f"within noise (1.50{TIMES} slower, 6 of 7)"),
         ([1] * 7 + [3], f"2.00{TIMES} faster (7 of 8)"),
@@ -70,6 +71,16 @@ def test_memory_is_larger_and_not_slower(tmp_path):
     assert line[3] == f"**1.50{TIMES} larger** (5 of 5)"
 
 
+@pytest.mark.parametrize(("commit", "is_marked"), [("old", True), ("new", False)])
+def test_a_weaker_peer_is_marked_until_it_is_measured_again(tmp_path, monkeypatch, commit, is_marked):
+    (tmp_path / "result.jsonl").write_text(json.dumps({"environment": {"git": commit}}) + "\n")
+    pair = pair_of(tmp_path, [1] * 5)
+    monkeypatch.setitem(SCRIPT["WITH_WEAKER_PEER"], (pair.result, "old"), "It was not fused.")
+    table = SCRIPT["table"]([pair], with_quartiles=False)
+    assert ("DDP†" in table) == is_marked
+    assert ("It was not fused." in table) == is_marked
+
+
 def test_a_row_without_samples_is_refused(tmp_path):
     with pytest.raises(SystemExit, match="has no samples"):
         next(pair_of(tmp_path, [1, 1, 1], only={"ranks": [4]}).lines())
@@ -79,6 +90,6 @@ def test_the_figures_of_readme_stand_in_the_sections_that_they_link_to():
     sections = PAGES["performance.md"].split("\n## ")
     by_anchor = {text.partition("\n")[0].lower().replace(" ", "-"): text for text in sections}
     rows = re.findall(r"^\| \[.*\]\(docs/performance\.md#([\w-]+)\)(.*)$", PAGES["README.md"], re.MULTILINE)
-    assert rows
+    assert len(rows) == len(SCRIPT["HEADLINES"]) <= 12
     for anchor, figures in rows:
         assert {*NUMBER.findall(figures)} <= {*NUMBER.findall(by_anchor[anchor])}, figures

@@ -123,3 +123,13 @@ def test_a_start_on_the_same_ranks_or_from_the_beginning_is_no_resume(
     write_run(tmp_path, {"first_step": first_step}, world_size=ranks, steps=4000)
     with pytest.raises(runs.RunError):
         fashion_mnist.check_start(tmp_path, 3, 3001)
+
+
+def test_one_row_for_several_layouts_shows_a_miss_of_any() -> None:
+    failed = replace(SERIES, layout="2 shards", ours=[])
+    other = replace(SERIES, what="accuracy")
+    _, *rows = summary.table_of(summary.worst_layouts([SERIES, failed, SERIES, other]))
+    assert [(row[1], row[-1]) for row in rows] == [
+        ("2 shards, the worst of 3 layouts", "MISS"),
+        ("2 stages", "matches"),
+    ]
