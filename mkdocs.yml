@@ -30,13 +30,13 @@ markdown_extensions:
       permalink: true
 
 nav:
-  - Start: [index.md, install.md, tutorial.md, evidence.md, silent_errors.md]
-  - Train on MPI ranks: [jobs.md, data.md, tasks.md, own_loop.md, pitfalls.md, rehearse.md, checkpoints.md, output.md, gpus.md]
+  - Start: [index.md, install.md, tutorial.md, troubleshooting.md, evidence.md, silent_errors.md]
+  - Train on MPI ranks: [jobs.md, data.md, tasks.md, own_loop.md, optimizers.md, pitfalls.md, rehearse.md, checkpoints.md, output.md, gpus.md]
   - Submit to Slurm: [slurm.md, centres.md, failures.md, without_mpi.md]
   - Study the scaling: [studies.md, performance.md, reproduced.md, scale.md]
   - Scripts, fields and tuning: [unchanged_scripts.md, trainers.md, fields.md, pretrained.md, tuning_tasks.md]
   - Parallelism: [strategies.md, sharding.md, pipeline.md, tensor.md, domain.md, slow_networks.md, collectives.md]
-  - More on training: [runs.md, metrics.md, samplers.md, optimizers.md, fast_steps.md]
+  - More on training: [runs.md, metrics.md, samplers.md, fast_steps.md]
   - Results: [results.md, sweeps.md]
   - Private data: [security.md, encryption.md, privacy.md]
   - Migrate: [from_torchrun.md, from_horovod.md, compatibility.md, changelog.md]

@@ -12,8 +12,10 @@ from __future__ import annotations
 
 import sys
 from importlib import import_module
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+from hpctrain.base.import_hooks import after_import
 from hpctrain.deprecated import MovedModuleFinder
 
 if TYPE_CHECKING:
@@ -132,3 +134,10 @@ def __getattr__(name: str) -> Any:
 
 def __dir__() -> list[str]:
     return __all__
+
+
+def _adapt_pdb(pdb: ModuleType) -> None:
+    import_module("hpctrain.launch.breakpoints").adapt_pdb(pdb)
+
+
+after_import("pdb", _adapt_pdb)  # here, because a script may have a breakpoint before it joins the other ranks

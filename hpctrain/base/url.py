@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+SECRET_NAME = r"token(?![a-z])|secret|passw|credential|(?:api|access|private)[_-]?key|auth(?![a-z])"
 _HIDDEN = "***"
 _QUERY = re.compile(r'(://[^\s"?]*\?)(?:(?!::)[^\s"])+')
 # Secrets of S3 may contain slashes. The pattern only matches at the start of a word: otherwise a long word without a

@@ -137,6 +137,7 @@ FLAGS: Mapping[str, float] = {
     "--ranks-per-run": RANKS,
     "--min-ranks": RANKS,
     "--spare-nodes": RANKS,
+    "--debug": RANKS,
     "--restarts": ANY,
     "--chain": 1000,
     "--fit": RANKS,

@@ -84,6 +84,7 @@ class Orders:
         imports: those of `OpenedRun`, for the standby launch.
         job_text: the job file as it was when the command was given; None without one.
         is_requeued: whether Slurm has started the supervisor again.
+        debugged_rank, typed: the rank of --debug, and all input for its debugger so far.
     """
 
     launch: int = 0
@@ -93,6 +94,8 @@ class Orders:
     imports: list[str] = field(default_factory=list)
     job_text: str | None = None
     is_requeued: bool = False
+    debugged_rank: int | None = None
+    typed: str = ""
 
 
 @dataclass(frozen=True)

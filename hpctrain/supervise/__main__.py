@@ -43,14 +43,14 @@ newest checkpoint:
 _EPILOG = """\
 Exit codes: 0 completed; 2 bad input, which is never retried; 75 stopped, or too few nodes are left; else given up.
 See docs/failures.md."""
+_DEBUG_SETTINGS = ('checkpoint.backup=""', "run.metrics_to=[]", "run.progress=lines", "comm.stall_seconds=0")
 
 
 @reporting_errors
 def main(arguments: Sequence[str] | None = None) -> int:
     """Supervise a run; return the exit code."""
     try:
-        own, script = split_script(sys.argv[1:] if arguments is None else arguments)
-        return _supervisor(_parser().parse_intermixed_args(own), script).run()
+        return _supervisor(sys.argv[1:] if arguments is None else arguments).run()
     except KeyboardInterrupt:
         return HpctrainError.exit_code
 
@@ -77,6 +77,7 @@ def _parser() -> Parser:
         action=argparse.BooleanOptionalAction,
         help="keep the next launch waiting with its imports done, if memory allows (default: outside of Slurm)",
     )
+    parser.add_argument("--debug", type=count, metavar="RANK", help="open pdb at its breakpoints, in a new run.dir")
     add_interpreter_flags(parser, default_launcher="local; on several nodes mpirun, else srun")
     return parser
 
@@ -91,7 +92,12 @@ def _default_launcher(num_nodes: int, given: argparse.Namespace, interpreter: In
     return shutil.which("mpirun") or "srun"
 
 
-def _supervisor(given: argparse.Namespace, script: UserScript | None) -> Supervisor:
+def _supervisor(arguments: Sequence[str]) -> Supervisor:
+    own, script = split_script(arguments)
+    given = _parser().parse_intermixed_args(own)
+    if given.debug is not None:
+        given.job += [f"run.dir=runs/debug-{secrets.token_hex(4)}", *_DEBUG_SETTINGS]
+        given.restarts = 0
     if script and slurm_job_id():
         script = replace(script, arguments=tuple(map(with_variables, script.arguments)))
     nodes = slurm_nodes()
@@ -107,6 +113,7 @@ def _supervisor(given: argparse.Namespace, script: UserScript | None) -> Supervi
     if script:
         script.partial_job(settings)
         replace(script, arguments=()).check(has_this_python=interpreter.is_this_one)  # they are stored nowhere
+        arguments = [*script.settings([]), *arguments]  # those of the environment
         words = script.rank_words[len(script.options) :]
         program = Program(launcher, interpreter, words, {SETTINGS: shlex.join(settings)}, True, options=script.options)
     else:
@@ -114,7 +121,9 @@ def _supervisor(given: argparse.Namespace, script: UserScript | None) -> Supervi
         program = Program(launcher, interpreter, words, {}, False, with_file.text if request.job else None)
     standby = not nodes and not _sets_variables(script) if given.standby is None else given.standby
     after_stalls = given.restarts != 0
-    policy = RestartPolicy(given.ranks, given.min_ranks, given.spare_nodes, given.restarts, standby, after_stalls)
+    policy = RestartPolicy(
+        given.ranks, given.min_ranks, given.spare_nodes, given.restarts, standby, after_stalls, given.debug
+    )
     name = secrets.token_hex(8)
     is_here = launcher[0] == LOCAL
     folder = memory_of(name) if is_here else Path(run_dir or ".", f".supervisor-{name}").expanduser().absolute()
@@ -128,7 +137,7 @@ def _supervisor(given: argparse.Namespace, script: UserScript | None) -> Supervi
             *_checks(folder, job.checkpoint.backup, job.data, script),
         ]
         program = replace(program, checks=checks)
-    supervisor = Supervisor(name, folder, program, policy, nodes)
+    supervisor = Supervisor(name, folder, replace(program, arguments=arguments), policy, nodes)
     access = job.run.access
     supervisor.restrict_output(access)
     with suppress(OSError), access.umask():  # the guard reports it
@@ -152,6 +161,8 @@ def _check(given: argparse.Namespace, nodes: Sequence[str]) -> None:
         raise InputError(f"the supervisor starts the ranks itself: run it once, without {outer.name}")
     if given.min_ranks > given.ranks:
         raise InputError(f"--min-ranks {given.min_ranks} is more than --ranks {given.ranks}")
+    if given.debug is not None and given.debug >= given.ranks:
+        raise InputError(f"--debug {given.debug} is no rank: give one from 0 to {given.ranks - 1}")
     if given.spare_nodes and given.spare_nodes >= len(nodes):
         raise InputError(
             f"--spare-nodes {given.spare_nodes} needs mpirun or srun in a Slurm job of more nodes, but there are "

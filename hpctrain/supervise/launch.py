@@ -62,6 +62,7 @@ class Program:
         job_text: see `Orders`.
         options: of Python, which a script has.
         checks: lines of shell that run before it, in its container.
+        arguments: of the supervisor, with which it can be started again.
     """
 
     launcher: Sequence[str]
@@ -72,6 +73,7 @@ class Program:
     job_text: str | None = None
     options: Sequence[str] = ()
     checks: Sequence[str] = ()
+    arguments: Sequence[str] = ()
 
     def rank_command(self, command: Sequence[str], before: Sequence[str] = ()) -> list[str]:
         """What the launcher starts for this command, after the lines of shell `before`."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import errno
 import os
 import re
+import select
 import shlex
 import shutil
 import sys
@@ -38,6 +39,7 @@ from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.status import read_status
 from hpctrain.security.access import Access
 from hpctrain.slurm.later_edits import name_edits
+from hpctrain.supervise.debug_command import debug_advice
 from hpctrain.supervise.guard import Guard
 from hpctrain.supervise.known_runs import KnownRuns
 from hpctrain.supervise.launch import ForkServer, Launch, Program, RankPlacement, lacks_hpctrain
@@ -60,6 +62,7 @@ _SECONDS_AFTER_STOP = 20.0  # for the reports of a job that has saved, which mus
 _SECONDS_BEFORE_STANDBY = 3.0  # of steps: a short run needs none
 _SECONDS_BEFORE_NODE_TEST = 20.0  # of silence; doubled after each test that all nodes pass, for a while
 _SECONDS_OF_SET_UP = 600.0  # a script that fails after more, before its run, would only repeat that work
+_SECONDS_AFTER_WRITE = 3.0  # until a script's own save counts as complete
 _SECONDS_TO_OPEN = 3600.0  # for the ranks of a job to connect
 _SECONDS_FOR_THE_DISK = (0, 10, 40)  # by the starts without progress, which would all be spent in a short outage
 _DISK_ERRORS = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE)))
@@ -77,6 +80,7 @@ class RestartPolicy:
     restarts: int | None = None
     standby: bool = True
     after_stalls: bool = True
+    debugged_rank: int | None = None
 
 
 @dataclass
@@ -133,6 +137,7 @@ class Supervisor:
         self._name, self._folder, self._program, self._policy = name, folder, program, policy
         self._allocation, self._num_nodes = AllocatedNodes(name, nodes), len(nodes)
         self._orders = Orders(began=time.time(), job_text=program.job_text, is_requeued=slurm_restarts() > 0)
+        self._orders.debugged_rank = policy.debugged_rank
         self._stop = StopRequest()
         self._stop_order: StopOrder | None = None
         self._num_launches = self._idle_starts = 0
@@ -159,6 +164,8 @@ class Supervisor:
                     outcome.step, outcome.saved = max((outcome.step, outcome.saved), launch.files.read_progress())
                     self._undo_false_stop(outcome)
                     self._note_runs(outcome, launch.files.read_origin())
+                    if "rank_in_pdb" in outcome.failure:
+                        return self._end_at_breakpoint(launch, outcome)
                     code = self._judge(launch, outcome)
                     if code is None:
                         launch.files.remove_files()
@@ -252,6 +259,7 @@ class Supervisor:
                 outcome.cause = cause
                 return outcome
             self._pass_on_deadline(launch.files)
+            self._pass_on_input(launch.files)
             if self._stop and now - asked_at > _ASK_SECONDS and not has_stopped:
                 launch.ask_to_stop()
                 is_heard = any(run.is_adopted for run in outcome.runs)  # a script's handler may save at each signal
@@ -271,6 +279,25 @@ class Supervisor:
                 files.write_stop(order)
                 self._stop_order = order
 
+    def _pass_on_input(self, files: Supervision) -> None:
+        """For --debug. A file reaches any rank with any launcher. Ctrl-C and Ctrl-D quit the debugger."""
+        if self._policy.debugged_rank is None:
+            return
+        if self._stop or select.select([0], [], [], 0)[0]:
+            typed = b"" if self._stop else os.read(0, 2**16)
+            self._orders.typed += os.fsdecode(typed) or "quit\n"
+            files.write_orders(self._orders)
+
+    def _end_at_breakpoint(self, launch: Launch, outcome: Outcome) -> int:
+        outcome.lost += self._lost_by(launch, self._allocation.sweep(launch.files.launch))
+        self._write_failure(_error_of(outcome))
+        self._rescue_snapshot(launch.placement, outcome)
+        _said(_error_of(outcome))
+        if self._policy.debugged_rank is None:
+            run_dir = RunDir(Path(outcome.runs[-1].dir)) if outcome.runs else None
+            _said(debug_advice(self._program.arguments, outcome.failure["rank_in_pdb"], run_dir))
+        return BAD_INPUT
+
     def _new_standby(self, running: Launch, imports: list[str]) -> Launch:
         self._orders.imports = imports
         running.files.write_orders(self._orders)
@@ -282,6 +309,9 @@ class Supervisor:
         now = time.monotonic()
         if outcome.failure.get("is_rank_killed"):  # the others would take seconds to end
             return _error_of(outcome)
+        if "rank_in_pdb" in outcome.failure:
+            folders = [Path.cwd(), *folders_in(self._program.words)] if self._program.is_script else []
+            return "" if saved_since(folders, time.time() - _SECONDS_AFTER_WRITE) else _error_of(outcome)
         if not outcome.runs and not self._program.is_script and outcome.seconds > _SECONDS_TO_OPEN:
             return f"the ranks have not connected in {_SECONDS_TO_OPEN:.0f} s"
         if outcome.runs and not outcome.status:

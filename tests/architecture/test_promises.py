@@ -66,7 +66,7 @@ GENERATED = "<!-- Written by scripts/make_reference.py"
 # These pages describe no feature, or only a part of one.
 WITHOUT_EVIDENCE = (
     "architecture compatibility evidence index install metrics optimizers pitfalls runs samplers silent_errors "
-    "tuning_tasks tutorial"
+    "troubleshooting tuning_tasks tutorial"
 )
 
 

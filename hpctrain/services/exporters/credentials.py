@@ -6,7 +6,9 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-_SECRET = re.compile(r"(?i)token(?![a-z])|secret|passw|credential|(api|access|private)_?key|auth(?![a-z])")
+from hpctrain.base.url import SECRET_NAME
+
+_SECRET = re.compile(SECRET_NAME, re.IGNORECASE)
 _USER = re.compile(r"(?<=://)[^/@\s]*@")
 _QUERY = re.compile(r"(://[^?\s]*)\?\S*")  # may have a signature or a token
 
