@@ -63,7 +63,7 @@ def test_a_plain_run_loads_no_service(program: str, tmp_path: Path) -> None:
 def test_a_service_is_called_in_order_and_adds_its_entries(tmp_path: Path) -> None:
     calls = last_line(TRACED_SERVICE + PLAIN_LOOP + "print(*calls)", tmp_path).split()
     opening = ["close", "find_checkpoint"]  # the first is only looked up, to be called at the end
-    steps = ["with_reporters", "on_commit", "after_step", "after_step"]
+    steps = ["before_steps", "with_reporters", "on_commit", "after_step", "after_step"]
     assert calls == [*opening, *steps, "state", "on_published", "summary_of_results", "summary_of_times", "finish"]
     names = [*json.loads((tmp_path / "run" / "summary.json").read_text())]
     assert names[names.index("final") + 1] == "traced_result"
