@@ -36,7 +36,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--shakespeare", type=Path, help="Tiny Shakespeare: see docs/reproduced.md")
     parser.add_argument("--fashion-mnist", type=Path, help="its folder, if that is not the one of Debian's package")
+    parser.add_argument(
+        "--only",
+        nargs="+",
+        choices=sorted({part.benchmark for part in PARTS}),
+        metavar="BENCHMARK",
+        help="measure and keep only the parts of these: %(choices)s",
+    )
     asked = parser.parse_args()
+    parts = [part for part in PARTS if not asked.only or part.benchmark in asked.only]
     data_options = []
     if asked.shakespeare:
         data_options += ["--shakespeare", str(asked.shakespeare.resolve())]
@@ -44,9 +52,10 @@ def main() -> None:
         data_options += ["--fashion-mnist", str(asked.fashion_mnist.resolve())]
     if lacking := missing():
         refuse(f"the campaign needs {'; '.join(lacking)}")
-    if problems := reproduce.data_problems(reproduce.parse([*reproduce.PARTS, *data_options])):
+    needs_data = any(part.benchmark in ("order", "reproduce") for part in parts)
+    if needs_data and (problems := reproduce.data_problems(reproduce.parse([*reproduce.PARTS, *data_options]))):
         refuse("\n".join(problems))
-    run_campaign(PARTS, data_options)
+    run_campaign(parts, data_options)
 
 
 def run_campaign(parts: Sequence[Part], data_options: Sequence[str]) -> None:

@@ -109,6 +109,18 @@ def test_nothing_is_kept_until_the_failed_part_has_been_measured_again(checkout)
     assert kept(checkout) == {"new"}
 
 
+def test_a_selection_is_kept_by_the_same_rules(checkout, monkeypatch):
+    monkeypatch.setattr(campaign, "PARTS", [Part(name) for name in NAMES])
+    monkeypatch.setattr(campaign, "missing", list)
+    monkeypatch.setattr(sys, "argv", ["campaign", "--only", "second"])
+    plant(checkout.root / "second-samples", hpctrain=WIDE)
+    again = plant(checkout.root / "second-again", hpctrain=STEADY)
+    campaign.main()
+    assert launches(checkout) == ["second", "second"]
+    assert [*read_samples(checkout.root / "benchmarks/second/result.jsonl")] == again
+    assert (checkout.root / "benchmarks/first/result.md").read_text() == "old"
+
+
 def test_a_new_commit_begins_again(checkout):
     fail_once(checkout)
     checkout.machine["git"] = commit(checkout.root)
