@@ -129,18 +129,28 @@ class Columns:
         if (self.speed.startswith("tokens") or self.has_batch_of_tokens) and not self._take("tokens_per_sample"):
             yield "It counts tokens: add --tokens-per-sample N, the sequence length"
 
+    def _unused(self) -> dict[int, str]:
+        known = [*self.used.values(), *self.named.get("ignore", ())]
+        return {column: words_of(name) for column, name in enumerate(self.header) if column not in known}
+
+    def _batch_factors(self) -> list[int]:
+        """With accumulation or a split model, a step does not have the batch of a GPU times the GPUs."""
+        factors = [column for column, words in self._unused().items() if _CHANGES_BATCH.search(words)]
+        return [column for column in factors if {*self.cells(column)} != {"1"}]
+
     def _choose_batch(self) -> Iterator[str]:
         if "micro_batch" in self.named and self._take("micro_batch"):
             if not self._take("accumulation"):
                 yield "It lacks the passes of a step: add --column accumulation=HEADER"
+            for column in self._batch_factors():
+                yield (
+                    f'With "{self.header[column]}", several ranks may compute one micro-batch: add a column '
+                    f"global_batch in its place, or {self._flag('ignore', column)} if each rank has its own"
+                )
             return
         if "batch_per_rank" not in self.named and self._take("global_batch") and "global_batch" in self.used:
             return
-        known = [*self.used.values(), *self.named.get("ignore", ())]
-        others = {column: words_of(name) for column, name in enumerate(self.header) if column not in known}
-        # With accumulation or a split model, a step does not have the batch of a GPU times the GPUs.
-        factors = [column for column in others if _CHANGES_BATCH.search(others[column])]
-        factors = [column for column in factors if {*self.cells(column)} != {"1"}]
+        others, factors = self._unused(), self._batch_factors()
         if "batch_per_rank" in self.named or (not factors and "global_batch" not in self._counts):
             self._take("batch_per_rank")
         if "batch_per_rank" in self.used:

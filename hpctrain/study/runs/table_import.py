@@ -13,7 +13,16 @@ from hpctrain.errors import DataError
 from hpctrain.job.limits import RANKS, RUNS, check_count
 from hpctrain.study.runs.table_columns import Columns, TableOptions, plain_name
 from hpctrain.study.runs.table_text import Rows, TextTable, read_tables
-from hpctrain.study.runs.table_words import MEANINGS, SPEEDS, decimal_mark, meaning_of, speed_of, whole_number, words_of
+from hpctrain.study.runs.table_words import (
+    MEANINGS,
+    SPEEDS,
+    decimal_mark,
+    meaning_of,
+    span_of,
+    speed_of,
+    whole_number,
+    words_of,
+)
 from hpctrain.study.runs.timings import Timing, check_series, named_by_batch
 
 _SHORTEST, _LONGEST = 1e-9, 1e9  # seconds
@@ -123,13 +132,11 @@ def _timing(row: list[str], columns: Columns, flags: Mapping[str, int], decimal:
         if flags.get(name, value) != value:
             raise ValueError(f"{name} is {value:g}, not {flags[name]}: omit --{name.replace('_', '-')}")
     kind, header = columns.speed, columns.header[columns.used[columns.speed]]
-    speed = speed_of(kind, cells[kind], columns.unit, decimal)
+    speed = speed_of(kind, cells[kind], columns.unit, decimal) / span_of(kind, header)
     if kind.endswith("_per_rank"):
         speed *= ranks
     elif kind.startswith(("samples", "tokens")) and "per node" in words_of(columns.unit):
         speed *= -(-ranks // per_node)
-    if kind.endswith("_seconds") and (span := re.search(r"\b([1-9][\d ]*) (step|batch|epoch)", words_of(header))):
-        speed /= int(span[1].replace(" ", ""))  # as in "time per 100 iterations"
     if kind.startswith("tokens"):
         speed /= counts["tokens_per_sample"]
     if kind == "step_seconds" or not speed:

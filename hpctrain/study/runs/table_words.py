@@ -46,6 +46,7 @@ MEANINGS = {
 }
 SECONDS = {"ms": 1e-3, "us": 1e-6, "µs": 1e-6, "μs": 1e-6, "s": 1.0, "h": 3600.0, "min": 60.0}
 _MULTIPLES = {"k": 1e3, "thousands": 1e3, "x1000": 1e3, "m": 1e6, "millions": 1e6}
+_SPAN = re.compile(r"\b((?:(?:\d\w*|k|ten|hundred|thousand|million) )+)(step|batch|epoch)")
 _GROUPED = re.compile(r"[1-9]\d{0,2}([,.' ])\d{3}(\1\d{3})*")  # 65,536 or 65.536
 _QUANTITY = re.compile(r"\+?((?:\d|[,.]\d|[' ]\d{3})+\.?(?:[eE][-+]?\d{1,3})?) ?([^\W\d]\D*)?")
 _REMARK = re.compile(r"(±|\+/?-) ?[\d.,]+ ?%?|\([^()]{0,40}\d[^()]{0,40}\)|\[\w\]|[*†‡¹²³]{1,3}$|^[~≈]")
@@ -96,6 +97,21 @@ def decimal_mark(cells: Sequence[str]) -> str:
         if (mark := re.search(r"[.,](?=[^.,]*$)", digits)) and not _GROUPED.fullmatch(digits):
             return mark[0]
     return ""
+
+
+def span_of(kind: str, header: str) -> float:
+    """The steps or epochs that a time is of, as in "min per 1k steps", or the seconds of a rate. Raises ValueError."""
+    words = words_of(re.sub(r"(?<=\d)[,' ](?=\d{3})", "", header))
+    if not kind.endswith("_seconds"):
+        return next((seconds for unit, seconds in SECONDS.items() if re.search(rf"\bper {unit}\b", words)), 1.0)
+    span = _SPAN.search(words)
+    if not span:
+        return 1.0
+    count = re.fullmatch(r"([1-9]\d*) ?([km]?) ?", span[1])
+    if not count or (span[2] == "epoch") != (kind == "epoch_seconds"):
+        what = kind.removesuffix("_seconds")
+        raise ValueError(f'"{header}" is the time of how many {what}s? Write a header such as "s per 1500 {what}s"')
+    return int(count[1]) * _MULTIPLES.get(count[2], 1.0)
 
 
 def speed_of(kind: str, cell: str, header: str, decimal: str) -> float:

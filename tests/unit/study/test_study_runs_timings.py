@@ -212,6 +212,36 @@ def test_settings_tell_series_apart_and_each_column_is_named(header, cells, flag
     assert '"s/it" is read as step_seconds' in said
 
 
+@pytest.mark.parametrize(
+    ("kind", "header", "seconds"),
+    [
+        ("step_seconds", "Time per 1k steps (min)", 3.6),
+        ("step_seconds", "s per 2,000 iterations", 0.03),
+        ("step_seconds", "fp16 step (s)", 60),
+        ("steps_per_second", "steps/min", 1),
+        ("samples_per_second", "images per hour", 60 * 512),
+        ("step_seconds", "s per 1.5k steps", None),
+        ("step_seconds", "s per 1e3 steps", None),
+        ("step_seconds", "s per thousand steps", None),
+        ("step_seconds", "s for 3 epochs", None),
+    ],
+)
+def test_the_span_of_a_named_column_is_read_or_refused(kind, header, seconds):
+    arguments = table(f"gpus\t{header}\n8\t60\n"), f"{WEAK} --column '{kind}={header}'"
+    if seconds:
+        assert read_timings(*arguments)[0].step_seconds == pytest.approx(seconds)
+    else:
+        with pytest.raises(InputError, match="the time of how many steps"):
+            read_timings(*arguments)
+
+
+def test_a_micro_batch_of_a_split_model_is_not_multiplied_by_the_ranks():
+    path, flags = table("gpus,nodes,TP,PP,mbs,gas,s/it\n8,1,4,1,2,8,2"), "--column micro_batch=mbs"
+    with pytest.raises(InputError, match=r"--column ignore=TP if each rank has its own$"):
+        read_timings(path, flags)
+    assert read_timings(path, f"{flags} --column ignore=TP")[0].global_batch == 128
+
+
 def test_other_hardware_is_another_series(capsys):
     timings = read_timings(table("gpus,s/it,Hardware\n4,2,V100\n8,1,A100"), WEAK)
     assert [timing.variant for timing in timings] == ["V100", "A100"]
