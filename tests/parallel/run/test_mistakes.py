@@ -129,7 +129,9 @@ def test_a_mistake_gets_its_warning(world, folder, monkeypatch, mistake, way):
         summary = start(world, folder, way, source.replace(*row.edit), 7)
     expected = {*row.warnings.split()}
     assert warning_ids(summary) == expected, summary["notes"]
-    assert not row.note or row.note in [note.id for note in stored_notes(summary)]
+    notes = [note.id for note in stored_notes(summary)]
+    assert not row.note or row.note in notes
+    assert "samples-not-compared" not in notes
 
 
 def test_a_job_explains_the_failure_of_its_last_batch(folder, on_ranks, monkeypatch):
