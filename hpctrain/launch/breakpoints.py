@@ -45,6 +45,8 @@ class _TypedLines(io.StringIO):
     def readline(self, size: int = -1, /) -> str:  # type: ignore[override, unused-ignore]
         files = supervision()
         assert files
+        if detect_launcher().needs_mpi:
+            print(flush=True)  # mpirun and srun hold back the prompt until its line ends
         while (typed := files.read_orders().typed).count("\n") <= self._num_read:
             time.sleep(0.1)
         line = typed.split("\n")[self._num_read]

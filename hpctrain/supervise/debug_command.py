@@ -24,7 +24,7 @@ def debug_advice(arguments: Sequence[str], rank: int, run_dir: RunDir | None) ->
     command = shell_line([sys.executable, "-m", "hpctrain.supervise", "--debug", str(rank), *words])
     advice = "to debug it in a new run directory, paste this in the same environment (under Slurm, after salloc)."
     if "--" in words:
-        advice += " If the script writes files of its own, give it another folder for them."
+        advice += " If the script writes or deletes files of its own, give it another folder for them."
     if "***" in command:
         advice += " Replace *** by your secrets."
     return f"{advice}\n  {shell_line(['cd', str(Path.cwd())])} && {command}"

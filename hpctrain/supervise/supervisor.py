@@ -294,7 +294,8 @@ class Supervisor:
         self._rescue_snapshot(launch.placement, outcome)
         _said(_error_of(outcome))
         if self._policy.debugged_rank is None:
-            run_dir = RunDir(Path(outcome.runs[-1].dir)) if outcome.runs else None
+            # run.resume would start the script's earlier runs from the last one's checkpoint too.
+            run_dir = RunDir(Path(outcome.runs[0].dir)) if len(outcome.runs) == 1 else None
             _said(debug_advice(self._program.arguments, outcome.failure["rank_in_pdb"], run_dir))
         return BAD_INPUT
 

@@ -23,7 +23,7 @@ from hpctrain.train.engines.engine import Engine
 from hpctrain.train.outputs import Observer, SampleOutputs
 from hpctrain.train.step_sums import StepSums
 
-ADVICE = "Try a smaller optimizer.lr or training.clip_norm"
+ADVICE = "Try a smaller optimizer.lr, or set training.clip_norm"
 """Advice for a loss or a gradient that is not finite."""
 
 

@@ -61,7 +61,7 @@ the hours for a proposal | unit/study/test_study_runs_commands.py | a_request_sh
 PROMISES = [("README.md", row) for row in IN_README.strip().splitlines()]
 PROMISES += [("docs/index.md", row) for row in IN_INDEX.strip().splitlines()]
 
-MOST_WORDS = 72_000
+MOST_WORDS = 67_000
 GENERATED = "<!-- Written by scripts/make_reference.py"
 # These pages describe no feature, or only a part of one.
 WITHOUT_EVIDENCE = (

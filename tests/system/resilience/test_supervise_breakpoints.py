@@ -99,6 +99,7 @@ def test_a_loop_is_debugged_from_its_newest_checkpoint(debug, tmp_path, launcher
     done = debug(LOOP, "--launcher", launcher, *SAVES, *SCRIPT, typed=f"{ASK}continue\n")
     assert done.returncode == 0
     assert "rank 1 in step 5" in done.stdout
+    assert ("(Pdb) \n" in done.stdout) == (launcher == "mpirun")
     assert "branch" in done.stdout
     assert (tmp_path / "real/run/checkpoints/step-00000004").exists()
     assert "breakpoint" in json.loads((tmp_path / "real/run/summary.json").read_text())["error"]
@@ -121,6 +122,14 @@ def test_another_rank_completes_the_save_of_an_unchanged_script(debug, tmp_path)
 def test_the_newest_snapshot_becomes_a_checkpoint(debug, tmp_path):
     assert "rank 1 in step 5" in debug(LOOP, "checkpoint.snapshot_seconds=1e-9", *SCRIPT, typed=ASK).stdout
     assert any(tmp_path.glob("real/run/checkpoints/step-*"))
+
+
+@pytest.mark.slow
+def test_an_earlier_run_does_not_get_the_checkpoint_of_a_later_one(debug):
+    first = 'import hpctrain\nwith hpctrain.Run("first") as run:\n    for _ in run.steps(2):\n        run.step()'
+    done = debug(first + LOOP, SAVES[0], *SCRIPT, typed=ASK)
+    assert "rank 1 in step 5" in done.stdout
+    assert "branch" not in done.stdout
 
 
 @pytest.mark.slow
