@@ -165,7 +165,8 @@ def test_a_requeued_job_without_a_checkpoint_says_so_and_one_with_it_resumes():
     kill = "import os, runpy, hpctrain.run.step_end as s; s.StepEnd.save = lambda *_, **__: os._exit(9)"
     assert python("-c", f"{kill}; runpy.run_module('hpctrain.train', run_name='__main__')", *job[2:]).returncode == 9
     outputs = [" ".join(python(*job, SLURM_RESTART_COUNT="1").stdout.split()) for _ in range(2)]
-    assert ["because it had no checkpoint" in output for output in outputs] == [True, False]
+    assert "because it had no checkpoint" in outputs[0]
+    assert ["[WARNING began-again]" in output for output in outputs] == [True, False]  # each end repeats the text
 
 
 @pytest.mark.parametrize(
