@@ -12,6 +12,7 @@ import time
 from types import FrameType, ModuleType
 from typing import Any, NoReturn
 
+from hpctrain.base.printable import say
 from hpctrain.base.whole_file import write_json
 from hpctrain.errors import InputError
 from hpctrain.launch.environment import LAUNCH, detect_launcher, is_set
@@ -46,7 +47,7 @@ class _TypedLines(io.StringIO):
         files = supervision()
         assert files
         if detect_launcher().needs_mpi:
-            print(flush=True)  # mpirun and srun hold back the prompt until its line ends
+            say("")  # mpirun and srun hold back the prompt until its line ends
         while (typed := files.read_orders().typed).count("\n") <= self._num_read:
             time.sleep(0.1)
         line = typed.split("\n")[self._num_read]
