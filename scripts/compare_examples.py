@@ -27,6 +27,7 @@ OTHER_COMMANDS = {
     # The cut would be timed, and it changes the rounding.
     "pipeline_gpt.toml": f"{TRAIN} pipeline_gpt.toml training.max_steps=30 parallel.cut=[3,5,7]",
     "my_task.py": "",  # its job file runs it
+    "field_forecast.toml": "",  # it needs the user's files; ocean_forecast.toml runs the same task
 }
 OTHER_RANKS = {"optuna_search.py": 0, "plain_loop.py": 0, "in_simulation.py": 3, "pipeline_gpt.toml": 4}
 
