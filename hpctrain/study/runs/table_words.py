@@ -108,9 +108,10 @@ def span_of(kind: str, header: str) -> float:
     if not span:
         return 1.0
     count = re.fullmatch(r"([1-9]\d*) ?([km]?) ?", span[1])
-    if not count or (span[2] == "epoch") != (kind == "epoch_seconds"):
+    is_span = words[: span.start()].endswith(("per ", "for "))  # the 2 of "GPT-2 step time" is none
+    if not (count and is_span) or (span[2] == "epoch") != (kind == "epoch_seconds"):
         what = kind.removesuffix("_seconds")
-        raise ValueError(f'"{header}" is the time of how many {what}s? Write a header such as "s per 1500 {what}s"')
+        raise ValueError(f'"{header}" is the time of how many {what}s? Write "s per {what}" or "s per 50 {what}s"')
     return int(count[1]) * _MULTIPLES.get(count[2], 1.0)
 
 

@@ -224,6 +224,9 @@ def test_settings_tell_series_apart_and_each_column_is_named(header, cells, flag
         ("step_seconds", "s per 1e3 steps", None),
         ("step_seconds", "s per thousand steps", None),
         ("step_seconds", "s for 3 epochs", None),
+        ("step_seconds", "secs/20 iters", 3),
+        ("step_seconds", "GPT-2 step time (s)", None),
+        ("step_seconds", "124M step time (s)", None),
     ],
 )
 def test_the_span_of_a_named_column_is_read_or_refused(kind, header, seconds):
