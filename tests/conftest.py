@@ -43,6 +43,13 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def older_objects_frozen() -> None:
+    """`fit` can unfreeze them all, after which each `hpctrain.close` would search them for a second or more."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """With `quick_cases(n)`, all cases of a test are slow but n: the last, and others that their names choose."""
