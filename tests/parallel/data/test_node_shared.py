@@ -356,8 +356,8 @@ def open_descriptors() -> list[str]:
     return [fd for fd in os.listdir("/proc/self/fd") if os.path.lexists(f"/proc/self/fd/{fd}")]
 
 
-def test_shared_arrays_leave_nothing_behind(group: Group) -> None:
-    of_other_jobs = set(os.listdir("/dev/shm"))
+def test_shared_arrays_leave_nothing_behind(group: Group, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("hpctrain.comm.shared_memory.SHM", str(tmp_path))  # /dev/shm also has the files of other jobs
     group.all_reduce(group.shared_array(10), out=group.shared_array(10, per="node"))
     group.all_reduce(group.shared_array(10)[1:])  # creates the scratch memory of the group
     group.barrier()
@@ -368,7 +368,7 @@ def test_shared_arrays_leave_nothing_behind(group: Group) -> None:
         group.all_reduce(mine[10:20])
     del mine, result
     assert (mapped(), len(open_descriptors())) == (before, descriptors)
-    assert not [name for name in set(os.listdir("/dev/shm")) - of_other_jobs if name.startswith("hpctrain")]
+    assert not os.listdir(tmp_path)
     group.barrier()
 
 

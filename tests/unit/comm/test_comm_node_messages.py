@@ -18,8 +18,9 @@ LENGTHS = (5, 0, 70_000, 3, 70_000)
 
 
 @pytest.mark.parametrize("backing", [shared_memory.anonymous, shared_memory.in_shm])
-def test_all_arrive_whole_whatever_their_order(backing: shared_memory.Backing, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_arrive_whole_whatever_their_order(backing, monkeypatch, tmp_path: Path) -> None:
     monkeypatch.setattr(shared_memory, "anonymous", backing)
+    monkeypatch.setattr(shared_memory, "SHM", str(tmp_path))  # /dev/shm also has the files of other jobs
 
     def rank(comm: Communicator) -> int:
         messages = NodeMessages(comm, comm)
@@ -41,10 +42,8 @@ def test_all_arrive_whole_whatever_their_order(backing: shared_memory.Backing, m
         messages.close()
         return num_slots
 
-    before = set(Path("/dev/shm").glob("hpctrain-*"))  # of other jobs on this machine
     assert run(2, rank) == [len(LENGTHS), 0]
-    new = set(Path("/dev/shm").glob("hpctrain-*")) - before
-    assert not [*filter(Path.is_file, new)]  # folders are of other tests' supervisors
+    assert not os.listdir(tmp_path)
 
 
 def test_a_message_that_its_sender_has_given_up_is_no_wrong_number() -> None:
