@@ -20,7 +20,9 @@ LENGTHS = (5, 0, 70_000, 3, 70_000)
 @pytest.mark.parametrize("backing", [shared_memory.anonymous, shared_memory.in_shm])
 def test_all_arrive_whole_whatever_their_order(backing, monkeypatch, tmp_path: Path) -> None:
     monkeypatch.setattr(shared_memory, "anonymous", backing)
-    monkeypatch.setattr(shared_memory, "SHM", str(tmp_path))  # /dev/shm also has the files of other jobs
+    # /dev/shm also has the files of other jobs. A message has room only for a short path.
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(shared_memory, "SHM", "/proc/self/cwd")
 
     def rank(comm: Communicator) -> int:
         messages = NodeMessages(comm, comm)
