@@ -137,6 +137,7 @@ def test_large_data_are_prepared_once_after_the_first_step(train, engine):
     assert train("kept", f"model.engine={engine}", "data.workers=2")[:2] == (weights, 24 + 200)
 
 
+@pytest.mark.mpi(min_size=2)
 def test_ranks_that_divide_the_features_keep_their_own(train, group):
     settings = "data.partition=feature", f"parallel.tensor={group.size}"
     assert train("kept", *settings)[0] == train("plain", *settings, "data.decoded_copy=none")[0]

@@ -208,7 +208,7 @@ def test_what_cannot_be_honoured_is_said(adopted, tmp_path):
 @pytest.mark.parametrize("features", ["lost_name", "lost_name old_name"])
 def test_without_a_private_name_the_script_is_a_plain_loop(adopted, undisturbed, tmp_path, features):
     output = adopted(features)
-    assert output.count("has no trainer.fit_loop._should_reload_train_dl") == 1
+    assert output.count("has no trainer.fit_loop._should_reload_train_dl") == 2  # the end repeats a warning
     assert "the script resumes only from its own files" in output
     assert (summary(tmp_path)["trainer"], summary(tmp_path)["steps"]) == ("torch", 8)
     assert results(tmp_path) == undisturbed(features)

@@ -294,7 +294,8 @@ def test_what_cannot_be_saved_is_a_plain_script(adopted):
 
 def test_without_a_private_name_the_script_is_a_plain_loop(plain, adopted):
     assert adopted.start(features="lost_name") == plain.start() == 0
-    assert adopted.output.count("has no transformers.trainer.Trainer._globalstep_last_logged") == 1
+    warning = "has no transformers.trainer.Trainer._globalstep_last_logged"
+    assert adopted.output.count(warning) == 2  # the end repeats it
     assert "the script resumes only from its own files" in adopted.output
     summary = adopted.read("run/summary.json")
     assert (summary["trainer"], summary["steps"]) == ("torch", 6)
