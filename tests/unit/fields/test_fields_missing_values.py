@@ -1,6 +1,5 @@
 """A field has the same missing values wherever it is in its file, and those that a job on arrays would find."""
 
-import h5py
 import netCDF4
 import numpy as np
 import pytest
@@ -32,6 +31,7 @@ def test_the_valid_range_of_a_field_in_a_group_is_in_stored_units(tmp_path, is_l
     ("fill", "is_legacy", "expected"), [(0, "false", 1), (0, "true", 0.75), (65535, "false", 0.75)]
 )
 def test_the_largest_integer_is_a_value_in_plain_hdf5(tmp_path, fill, is_legacy, expected):
+    h5py = pytest.importorskip("h5py")  # it has wheels for a new Python late
     with h5py.File(tmp_path / "a.h5", "w") as file:
         file.create_dataset("counts", data=STORED, fillvalue=fill)[:, 0] = 65535
     settings = "data.target=counts", 'data.dimensions=["time","y","x"]', f"data.legacy_reading={is_legacy}"
