@@ -31,7 +31,6 @@ from hpctrain.sharding.reduce_scatter import (
 
 # Small arrays cut up the memory of freed gradients, so a heap that keeps it may grow to the size of the whole model.
 _MOST_FRAGMENTED_BYTES = 64 * 2**20
-_MOST_KEPT_SHARE = 0.05  # of the free memory of a rank, for buckets: forecasts leave a fifth for such things
 
 
 def build_sharded(inputs: StrategyInputs) -> Components:
@@ -117,7 +116,7 @@ def _sharded_gradients(inputs: StrategyInputs, shards: DisjointPartition) -> Gra
 
 
 def _gathered_in_passes(inputs: StrategyInputs, shards: DisjointPartition) -> Components:
-    from hpctrain.sharding.torch_bucket_memory import BucketMemory
+    from hpctrain.sharding.torch_bucket_memory import BucketMemory, affordable_capacity
     from hpctrain.sharding.torch_fully_sharded import TorchWeightsOnDemand
 
     group, hybrid = inputs.group, _hybrid(inputs)
@@ -129,8 +128,8 @@ def _gathered_in_passes(inputs: StrategyInputs, shards: DisjointPartition) -> Co
     )
     model_bytes = sum(parameter.nbytes for parameter in inputs.model.parameters())
     free_bytes = min(free_memory() / group.local_size, left_by_ulimits())
-    # At worst, it holds all weights, all gradients, and gaps between them.
-    gradients.memory = BucketMemory(int(min(3 * model_bytes, _MOST_KEPT_SHARE * free_bytes)))
+    shard_bytes = model_bytes * shards.num_groups // group.size
+    gradients.memory = BucketMemory(affordable_capacity(model_bytes, shard_bytes, free_bytes))
     weights = TorchWeightsOnDemand(group, shards, transport, gradients)
     if model_bytes > _MOST_FRAGMENTED_BYTES:
         return_freed_memory_for(weights)

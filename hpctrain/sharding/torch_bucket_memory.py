@@ -14,6 +14,16 @@ import torch
 
 from hpctrain.arrays.alignment import ALIGNMENT, aligned
 
+_MOST_KEPT_SHARE = 0.05  # of the memory that a rank can spare: forecasts leave a fifth for such things
+_NUM_LASTING_ARRAYS = 4  # weights, gradients, and the two moments of Adam
+
+
+def affordable_capacity(model_bytes: int, shard_bytes: int, free_bytes: float) -> int:
+    """`free_bytes`: before the rank has allocated its shard. One that barely holds its shard keeps nothing."""
+    spare_bytes = max(0, free_bytes - _NUM_LASTING_ARRAYS * shard_bytes)
+    # At worst, the region holds all weights, all gradients, and gaps between them.
+    return int(min(3 * model_bytes, _MOST_KEPT_SHARE * spare_bytes))
+
 
 class BucketMemory:
     """A bucket takes the first gap that is long enough, so the pages at the end stay untouched and need no memory."""

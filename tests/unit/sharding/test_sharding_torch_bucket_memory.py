@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 import torch
 
-from hpctrain.sharding.torch_bucket_memory import BucketMemory
+from hpctrain.sharding.torch_bucket_memory import BucketMemory, affordable_capacity
 
 CPU = torch.device("cpu")
 
@@ -55,3 +55,8 @@ for num_bytes in 2**22, 2**24:
 def test_only_arrays_that_exceed_the_room_in_the_heap_get_new_pages():
     fitting, larger = map(int, subprocess.check_output([sys.executable, "-c", FAULTS]).split())
     assert fitting < 10 < larger
+
+
+@pytest.mark.parametrize(("free_bytes", "expected"), [(300, 0), (400, 0), (1400, 50), (float("inf"), 1800)])
+def test_the_region_takes_only_of_what_the_shard_and_its_state_leave(free_bytes, expected):
+    assert affordable_capacity(model_bytes=600, shard_bytes=100, free_bytes=free_bytes) == expected
