@@ -88,7 +88,9 @@ class PeakForecast:
             levers=levers,
         )
         buckets = _buckets(self._part(axes["tensor"]), job)
-        activations, gathered, sent = max(bytes_in_pass(self._trace(shape), buckets, job.parallel.shard), key=sum)
+        has_temporary_buckets = job.parallel.shard in ("gradients", "parameters")
+        moments = self._trace(shape, _one_name_per_size(buckets) if has_temporary_buckets else ())
+        activations, gathered, sent = max(bytes_in_pass(moments, buckets, job.parallel.shard), key=sum)
         lasting = self.lasting(job, num_ranks, per_node)
         in_pass = {**lasting, "activations": activations, "gathered weights": gathered, "gradients in transit": sent}
         peaks = [in_pass]
@@ -122,6 +124,14 @@ def _itemsizes(job: Job) -> tuple[int, int]:
     """The bytes of a weight for the optimizer, and for the model."""
     wide = getattr(torch, job.training.dtype).itemsize
     return wide, wide if job.training.precision == "full" else 2
+
+
+def _one_name_per_size(buckets: dict[str, BucketSize]) -> tuple[str, ...]:
+    """If blocks share buckets, the largest bucket may lie wholly among the blocks that a trace would leave out."""
+    names: dict[int, str] = {}
+    for name, bucket in buckets.items():  # in the order of backward, which begins with the most activations
+        names.setdefault(bucket.used_bytes, name)
+    return tuple(names.values())
 
 
 def _buckets(model: torch.nn.Module, job: Job) -> dict[str, BucketSize]:

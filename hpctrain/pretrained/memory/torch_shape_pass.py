@@ -73,15 +73,17 @@ def part_of_rank(whole: torch.nn.Module, degree: int) -> torch.nn.Module:
     return model
 
 
-def trace_pass(task: PretrainedTask, whole: torch.nn.Module, shape: PassShape) -> list[PassMoment]:
-    """Return the moments of a forward and a backward pass. Raises ModelError."""
+def trace_pass(
+    task: PretrainedTask, whole: torch.nn.Module, shape: PassShape, needed_names: Sequence[str]
+) -> list[PassMoment]:
+    """Return the moments of a forward and a backward pass, at least of those parameters. Raises ModelError."""
     model = part_of_rank(whole, shape.tensor)
     if shape.recomputes:
         recompute_activations(model, _SplitShapes(shape.tensor) if shape.splits_inputs else None)
     trace = ShapeTrace()
     try:
         with quiet(), in_precision(model, shape.precision):
-            trace.watch(model)
+            trace.watch(model, needed_names)
             with trace:
                 if isinstance(task, CausalLM):
                     _choose_levers(task, model, shape.levers)

@@ -7,6 +7,7 @@ tensors, transformers could not look at them, and would build square masks that 
 from __future__ import annotations
 
 import weakref
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -63,8 +64,11 @@ class ShapeTrace(internals.TorchDispatchMode):
         self._last_outputs: Any = None
         self._bytes_before_block = 0
 
-    def watch(self, model: torch.nn.Module) -> None:
-        """Replace the tensors of a model on the meta device by shapes, and leave out blocks that repeat."""
+    def watch(self, model: torch.nn.Module, needed_names: Iterable[str] = ()) -> None:
+        """Replace the tensors of a model on the meta device by shapes, and leave out blocks that repeat.
+
+        A block with one of the parameters `needed_names` is never left out.
+        """
         shapes = {}
         for name, tensor in (*model.named_parameters(), *model.named_buffers()):
             shapes[tensor] = shape = ShapeTensor.of(_on_meta(tensor)).requires_grad_(tensor.requires_grad)
@@ -74,12 +78,15 @@ class ShapeTrace(internals.TorchDispatchMode):
         for layer in model.modules():
             for tensors in (layer._parameters, layer._buffers):
                 tensors.update({name: shapes[old] for name, old in tensors.items() if old is not None})  # type: ignore[misc]
+        by_name = dict(model.named_parameters())
+        needed = {by_name[name] for name in needed_names}
         for blocks in map(blocks_in, outermost_chains(model)):
             kinds = [[weights.shape for weights in block.parameters()] for block in blocks]
             for number, block in enumerate(blocks[:-1]):
                 # The first two show what a block keeps, and the peak is usually in one of the last two.
                 repeats = number > 1 and kinds[number - 1 : number + 3] == [kinds[number]] * 4
-                block.forward = self._repeat_block if repeats else partial(self._run_block, block.forward)
+                is_left_out = repeats and needed.isdisjoint(block.parameters())
+                block.forward = self._repeat_block if is_left_out else partial(self._run_block, block.forward)
             for last in blocks[-1:]:
                 last.register_forward_pre_hook(lambda *_: setattr(self, "_last_outputs", None))
 
