@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from benchmarks.compositions.rank import STATES, Cell, Trained, cells, compare, train
+from benchmarks.compositions.rank import SCHEDULES, STATES, Cell, Trained, cells, compare, train
 from hpctrain.launch.world import World
 
 ROUNDING = 1e-10  # float64, through the quotients of AdamW
@@ -42,11 +42,13 @@ def test_every_mesh_trains_as_one_process(world: World, text: Path, serial: Trai
 @pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("state", POSSIBLE)
-def test_every_cell_trains_as_one_process(world: World, text: Path, serial: Trained, state: str) -> None:
+@pytest.mark.parametrize("schedule", ["", *SCHEDULES])  # on emulated GPUs, all in one test could pass for a hang
+def test_every_cell_trains_as_one_process(world: World, text: Path, serial: Trained, state: str, schedule: str) -> None:
     """`python -m benchmarks.compositions` shows them, also those of more ranks."""
-    for cell in cells(world.group.size):
-        if cell.state == state:
-            assert compare(world, text, serial, cell) < ROUNDING, cell
+    chosen = [cell for cell in cells(world.group.size) if (cell.state, cell.schedule) == (state, schedule)]
+    assert chosen
+    for cell in chosen:
+        assert compare(world, text, serial, cell) < ROUNDING, cell
 
 
 @pytest.mark.slow
