@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import xarray
 from support.growth.batches import CASES, LOCAL_BATCH, corpus_of, of_loop, of_task, of_texts, text_datasets
-from support.growth.work import NUM_STEPS, growing, work_of
+from support.growth.work import COUNTS, NUM_STEPS, growing, work_of
 
 from hpctrain import FieldWindows
 from hpctrain.pretrained.torch_causal_records import text_costs
@@ -23,6 +23,9 @@ def growth_of(batches, many=MANY, num_skipped=1):
     of_few, of_many = (work_of(batches(ranks), num_skipped) for ranks in (FEW, many))
     assert of_few["samples"]
     assert not of_many["gathers"]
+    if "memory" in growing(of_few, of_many):
+        # The peak is that of the whole process, with its other threads and Python's own tables. A batch's part recurs.
+        of_many["memory"] = work_of(batches(many), num_skipped)["memory"]
     return {measure: (of_few[measure], of_many[measure]) for measure in growing(of_few, of_many)}
 
 
@@ -38,6 +41,19 @@ def test_balancing_among_all_replicas_would_be_found(monkeypatch):
     monkeypatch.setattr(sample_costs, "_LARGEST_GROUP", MANY)
     found = growth_of(CASES["loop-cost_function-training"], 512)
     assert found.keys() == {"ids", "cost calls", "Python calls", "Python lines", "memory"}
+
+
+@pytest.mark.parametrize(("sizes", "expected"), [([0, 500_000, 0], set()), ([0, 500_000, 500_000], {"memory"})])
+def test_memory_counts_as_growing_if_it_recurs(sizes, expected):
+    size_of_each_pass = iter(sizes)
+
+    def batches(_ranks):
+        size = next(size_of_each_pass)
+        while True:
+            COUNTS["samples"] += 1
+            yield bytearray(size)
+
+    assert growth_of(batches).keys() == expected
 
 
 @pytest.fixture(scope="module")
