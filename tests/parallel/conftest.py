@@ -24,6 +24,7 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Generator, Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
@@ -138,6 +139,26 @@ def no_stall_watch() -> Iterator[None]:
     """Its thread would outlive the test whose job starts it, and its messages could count in the traffic of others."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("hpctrain.launch.watchdog.Watchdog.watch_stalls", lambda *_: None)
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def torchmetrics_restored() -> Iterator[None]:
+    """The commands evaluate and predict wrap its classes until their process ends, and tests call them in this one."""
+    from hpctrain.torch_support import patches
+
+    wrap_method = patches.wrap_method
+
+    def undone_at_the_latest(patch, *args):
+        undo = wrap_method(patch, *args)
+        if patch is not patches.METRICS:
+            return undo
+        once = pending.enter_context(ExitStack())
+        once.callback(undo)
+        return once.close
+
+    with ExitStack() as pending, pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr(patches, "wrap_method", undone_at_the_latest)
         yield
 
 
