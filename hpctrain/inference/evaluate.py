@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -53,7 +54,7 @@ def _evaluate(given: argparse.Namespace, world: World) -> int:
     commands = commands_for(run, given)
     access = run.job.run.access
     tell = partial(tell_supervisor, access, world.group.size // run.mesh.axes["data"])
-    with run.keyring.in_use(), access.umask():
+    with closing(run), run.keyring.in_use(), access.umask():
         if given.out:
             given.out = given.out.expanduser()
             ranks.once(lambda: _check_writable(given.out, access, commands.pictures))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -53,13 +54,14 @@ def _predict(given: argparse.Namespace, world: World) -> int:
     if given.embeddings:
         given.settings.append("model.engine=torch")  # only its layers have hooks, and it reads any checkpoint
     keep_freed_memory()
-    run = RestoredRun(given, world)
-    commands = commands_for(run, given)
-    begun_step = commands.begun_step()  # only the run tells in which form its predictions are written
-    if begun_step not in (None, run.checkpoint.step):
+    with closing(RestoredRun(given, world)) as run:
+        commands = commands_for(run, given)
+        begun_step = commands.begun_step()  # only the run tells in which form its predictions are written
+        if begun_step in (None, run.checkpoint.step):
+            return commands.predict()
         run.checkpoint.release()
-        commands = commands_for(RestoredRun(given, world, begun_step), given)
-    return commands.predict()
+    with closing(RestoredRun(given, world, begun_step)) as run:
+        return commands_for(run, given).predict()
 
 
 if __name__ == "__main__":

@@ -89,6 +89,10 @@ class RestoredRun:
             if best and best.step != self.checkpoint.step:
                 self._notes.append(f"--checkpoint best would take step {best.step}, which has the best {best.metric}")
 
+    def close(self) -> None:
+        """Leave torchmetrics as it was before the task was created. Call it once."""
+        self._run.metric_objects.close()
+
     def say(self, line: str) -> None:
         """Print a line on rank 0."""
         if self.world.group.rank == 0:

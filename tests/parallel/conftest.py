@@ -144,7 +144,7 @@ def no_stall_watch() -> Iterator[None]:
 
 @pytest.fixture(scope="module", autouse=True)
 def torchmetrics_restored() -> Iterator[None]:
-    """The commands evaluate and predict wrap its classes until their process ends, and tests call them in this one."""
+    """A task wraps its classes until the run closes, and `trainer_of` builds trainers whose run is never opened."""
     from hpctrain.torch_support import patches
 
     wrap_method = patches.wrap_method

@@ -249,3 +249,12 @@ def test_classes_of_images(world, folder):
     table = read(folder / "out")
     assert [folder / "images" / name for name in table["file"]] == files
     assert table["prediction"] == trained.predict(files) == trained.predict(map(Image.open, files))
+
+
+def test_the_commands_leave_torchmetrics_as_it_was(world, folder):
+    metric_class = pytest.importorskip("torchmetrics").Metric
+    words = train(world, folder, Centred())
+    before = dict(vars(metric_class))
+    for name in ("evaluate", "predict"):
+        assert command(world, name, *words, "--out", folder / name) == 0
+        assert vars(metric_class) == before
