@@ -76,8 +76,6 @@ NAMES |= {f"{mpi} {form}": mpi for mpi in MPIS.values() for form in all_reduce.P
 # Results, with their commits, whose peers lacked one of our optimisations. A new measurement ends the mark.
 WITH_WEAKER_PEER = {
     ("whole_jobs/result", "7037d9643cee"): "The plain script of whole jobs collected garbage during its imports.",
-    ("main_step/result", "daa41cac30f2"): "Beside `make train`, DDP was not tried with ZeRO.",
-    ("pipeline/result", "e0ad8623577a"): "Only our pipeline multiplied with OpenBLAS and added gradients in place.",
 }
 
 
