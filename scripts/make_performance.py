@@ -74,9 +74,7 @@ NAMES = {
 }
 NAMES |= {f"{mpi} {form}": mpi for mpi in MPIS.values() for form in all_reduce.PEER_FORMS.values()}
 # Results, with their commits, whose peers lacked one of our optimisations. A new measurement ends the mark.
-WITH_WEAKER_PEER = {
-    ("whole_jobs/result", "7037d9643cee"): "The plain script of whole jobs collected garbage during its imports.",
-}
+WITH_WEAKER_PEER: dict[tuple[str, str], str] = {}
 
 
 @dataclass(frozen=True)
