@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from math import nan
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 from weakref import WeakSet
 
 from hpctrain.adopt.library_folders import LibraryFolders
@@ -22,7 +22,6 @@ from hpctrain.adopt.signals import SharedStopRequest
 from hpctrain.adopt.stack_watch import StackWatch
 from hpctrain.adopt.step_meter import StepMeter
 from hpctrain.adopt.step_parts import StepParts
-from hpctrain.adopt.trainer_checks import TrainerChecks
 from hpctrain.base.formatting import listed
 from hpctrain.base.notes import warning
 from hpctrain.base.whole_file import write_json
@@ -38,7 +37,6 @@ from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.resilience.peers import has_reported
 from hpctrain.run.not_finite import nan_parameters
 from hpctrain.run.reporters.reporter import RunInfo
-from hpctrain.run.resume_check import ResumeCheck
 from hpctrain.run.run import Run
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.host_memory import make_room
@@ -49,6 +47,10 @@ from hpctrain.run.start.request import Command
 from hpctrain.run.summary import facts_of_world
 from hpctrain.run.votes import agree
 from hpctrain.services.supervised import SupervisedRun
+
+if TYPE_CHECKING:
+    from hpctrain.checks.resume.resume_check import ResumeCheck
+    from hpctrain.checks.steps.trainer_checks import TrainerChecks
 
 _OF_CHECKPOINTS = ("every_steps", "every_minutes", "backup", "key_file", "key_command", "keep_best")
 _WITHOUT_PROGRESS = "run.progress=none"  # the script shows its own
@@ -80,6 +82,7 @@ class AdoptedRun(Run):
         self._doubts: set[str] = set()
         self._note_once = cache(self.note)
         self.checks: TrainerChecks | None = None  # during a training
+        self.resume_check: ResumeCheck | None = None
         self.stepped_optimizers: WeakSet[Any] = WeakSet()
         self.caught_error: Exception | None = None
         self._epoch = 0  # of the latest step
@@ -111,8 +114,11 @@ class AdoptedRun(Run):
         self.resume_words: set[str] = set()  # the options with {newest:PATTERN}, and their matches
         self.start_folder = Path.cwd()  # the script may leave it
         self.library_folders = LibraryFolders(self)
-        self.resume_check = ResumeCheck(self, _KEEP_STATE)
-        self.services.insert(0, self.resume_check)
+        if self.settings.run.checks:
+            from hpctrain.checks.resume.resume_check import ResumeCheck
+
+            self.resume_check = ResumeCheck(self, _KEEP_STATE)
+            self.services.insert(0, self.resume_check)
         self.step_end.follow(self)
         self.step_end.mark_loaded()
         self.epoch_of_step = lambda _: self._epoch
@@ -228,7 +234,22 @@ class AdoptedRun(Run):
             raise
         finally:
             self.checks = None
-            self.resume_check.end()
+            if self.resume_check:
+                self.resume_check.end()
+
+    def check_dataset(self, dataset: Any, options: Mapping[str, Any], training: int, *, reads: bool = True) -> None:
+        """See `ResumedSamples.add`."""
+        if self.settings.run.checks:
+            from hpctrain.checks.samples.torch_resumed_samples import ResumedSamples
+
+            ResumedSamples.of(self).add(dataset, options, training, reads=reads)
+
+    def check_steps(self, model: Any, wrapper: Any, optimizers: Sequence[Any], num_replicas: int) -> None:
+        """Begin the `TrainerChecks` of a training."""
+        if self.settings.run.checks:
+            from hpctrain.checks.steps.trainer_checks import TrainerChecks
+
+            self.checks = TrainerChecks(self, model, wrapper, optimizers, num_replicas)
 
     def agree_on_step(self, values: Mapping[str, float], *, local_samples: int, epoch: int, epochs_done: float) -> None:
         """End a step, and find out what is due. "loss" is averaged over the ranks; other values are those of rank 0.
@@ -242,8 +263,9 @@ class AdoptedRun(Run):
         if "loss" in values:
             values = {**values, "loss": sums.metrics["loss"] / sums.metrics["weight"]}
             self.final["train_loss"] = values["loss"]
+        self.step_end.warn_of_losses({"loss": values.get("loss", 0.0)})
         if self.checks:
-            self.checks.after_step(local_loss, values.get("loss", 0.0))
+            self.checks.after_step(local_loss)
         self.count_step(values, samples=sums.samples)
 
     def vote(self) -> None:

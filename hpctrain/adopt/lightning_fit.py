@@ -22,11 +22,9 @@ from hpctrain.adopt.lightning_position import FitPosition, certain_validation_ba
 from hpctrain.adopt.lightning_records import FitRecords, folder_name
 from hpctrain.adopt.lightning_state import FitState, is_sharded
 from hpctrain.adopt.torch_loader_replay import generator_states, set_generator_states
-from hpctrain.adopt.trainer_checks import TrainerChecks
 from hpctrain.base.notes import warning
 from hpctrain.errors import SettingsError
 from hpctrain.run.draws.recurrent_dropout import UNSAVED_DROPOUT, has_cudnn_dropout
-from hpctrain.run.torch_resumed_samples import ResumedSamples
 
 _LONG_VALIDATION_SECONDS = 10.0  # Slurm kills 30 s after SIGTERM by default
 
@@ -147,7 +145,7 @@ class LightningFit:
         if not trainer.reload_dataloaders_every_n_epochs:
             for loader in getattr(loop._combined_loader, "flattened", ()):
                 if isinstance(loader, torch.utils.data.DataLoader):
-                    ResumedSamples.of(self._run).add(loader.dataset, vars(loader), self._number, reads=not has_state)
+                    self._run.check_dataset(loader.dataset, vars(loader), self._number, reads=not has_state)
 
     def run_epochs(self, original: Original) -> None:
         """Train, unless an earlier launch has finished this fit."""
@@ -158,7 +156,8 @@ class LightningFit:
             if saved["facts"]["is_finished"] and not self._is_extended(saved):
                 lost = "" if saved["optimizers"] else ", but not its optimizers"
                 self._note(f"fit {self._number} is finished, and is not repeated: its last state is loaded{lost}")
-                self._run.resume_check.begin(self._position.variables, self._number)
+                if self._run.resume_check:
+                    self._run.resume_check.begin(self._position.variables, self._number)
                 self._load(saved)
                 return
         original()
@@ -191,7 +190,8 @@ class LightningFit:
         original()
         self._compare_samples(self._epoch_loop.val_loop)
         self._position.outside.mark_begun()
-        self._run.resume_check.begin(self._position.variables, self._number)
+        if self._run.resume_check:
+            self._run.resume_check.begin(self._position.variables, self._number)
         if self._saved and not self.is_resuming_epoch:
             self._load(self._saved)
             self._trainer.should_stop = False
@@ -232,7 +232,8 @@ class LightningFit:
             self._position.load_outside(saved, same_batches=False)
             if not facts["is_finished"]:
                 self._move_in_other_epoch(facts)
-        self._run.resume_check.arrive()
+        if self._run.resume_check:
+            self._run.resume_check.arrive()
         if facts["is_finished"]:
             self._records.release(self._number)
         else:
@@ -273,7 +274,7 @@ class LightningFit:
         sampling = getattr(trainer.strategy, "distributed_sampler_kwargs", None) or {}
         num_replicas = sampling.get("num_replicas", trainer.world_size)
         self._counts_samples = trainer.global_rank % max(trainer.world_size // num_replicas, 1) == 0
-        self._run.checks = TrainerChecks(self._run, module, trainer.model, trainer.optimizers, num_replicas)
+        self._run.check_steps(module, trainer.model, trainer.optimizers, num_replicas)
         self._run.begin_training(
             model=type(module).__name__,
             num_weights=self._state.num_weights(),
@@ -286,7 +287,8 @@ class LightningFit:
         num_samples = _count_samples(batch) or _batch_size(trainer)
         if self._counts_samples:
             self._num_samples += num_samples
-        self._run.resume_check.add_batch(batch)
+        if self._run.resume_check:
+            self._run.resume_check.add_batch(batch)
         if self._run.checks:
             self._run.checks.add_batch(batch)
         for service in self._run.services:
@@ -359,7 +361,8 @@ class LightningFit:
         trainer = self._trainer
         module = trainer.lightning_module
         self._run.check_weights(module)
-        self._run.resume_check.record(has_next_step=not (is_finished or self._epoch_loop._should_accumulate()))
+        if self._run.resume_check:
+            self._run.resume_check.record(has_next_step=not (is_finished or self._epoch_loop._should_accumulate()))
         self._records.read_earlier(self._number)
         parts = self._state.parts()
         outside, own_outside = self._position.outside.collect(parts)

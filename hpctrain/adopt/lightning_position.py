@@ -7,7 +7,7 @@ from dataclasses import fields
 from importlib import import_module
 from operator import attrgetter
 from types import ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from torch.utils.data import BatchSampler, IterableDataset
@@ -18,7 +18,9 @@ from hpctrain.adopt.lightning_values import pack, unpack
 from hpctrain.adopt.torch_loader_replay import LoaderReplay, generator_states, set_generator_states
 from hpctrain.adopt.torch_outside_state import OutsideState, by_class_names
 from hpctrain.adopt.torch_trainer_variables import trainer_variables
-from hpctrain.run.resume_check import LoopVariables
+
+if TYPE_CHECKING:
+    from hpctrain.checks.resume.resume_check import LoopVariables
 
 _FLAGS = (
     "should_stop",
@@ -156,7 +158,7 @@ class FitPosition:
         for replay, state in zip(self._replays(trainer.fit_loop), position["training"], strict=False):
             replay.resume(state, in_pass=in_pass)
         for replay in (*self._replays(trainer.fit_loop), *self._replays(self._epoch_loop.val_loop)):
-            if replay.difference:
+            if self._check and replay.difference:
                 self._check.add_difference(*replay.difference)
         if in_pass:
             fetcher = iter(trainer.fit_loop._data_fetcher)

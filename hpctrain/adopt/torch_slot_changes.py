@@ -18,7 +18,7 @@ from hpctrain.adopt.torch_slot_values import mark_of, state_of, without_large_co
 from hpctrain.adopt.torch_slots import SlotSearch, StateSlot
 from hpctrain.arrays.nest import arrays_in
 from hpctrain.base.own_modules import is_of_script
-from hpctrain.run.comparing.signal_flags import names_in_signal_handlers
+from hpctrain.resilience.signal_flags import names_in_signal_handlers
 
 MOST_ARRAYS = 10_000  # of one slot: each becomes an array of the checkpoint
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Collection, Iterable, Mapping
 from traceback import walk_stack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -13,14 +13,18 @@ from hpctrain.adopt.code_origin import is_of_library, names_of_library
 from hpctrain.adopt.library_names import OF_ONE_PROCESS
 from hpctrain.base.own_modules import is_of_script
 from hpctrain.base.user_objects import package_of_class
-from hpctrain.run.comparing.fingerprints import weights_in
-from hpctrain.run.comparing.later_reads import variable_name
 from hpctrain.run.following.script_stack import variables_of
-from hpctrain.run.resume_check import LoopVariables
+from hpctrain.run.saving.fingerprints import weights_in
+
+if TYPE_CHECKING:
+    from hpctrain.checks.resume.resume_check import LoopVariables
 
 
 def trainer_variables(model: torch.nn.Module, roots: Mapping[str, Any], saved: Iterable[Any]) -> LoopVariables:
     """Return the model, the `roots`, and the script's own variables. The adapter loads the `saved` objects itself."""
+    from hpctrain.checks.resume.later_reads import variable_name
+    from hpctrain.checks.resume.resume_check import LoopVariables
+
     variables = [*roots.items()]
     frames = [frame for frame, _ in walk_stack(None) if is_of_script(frame.f_globals.get("__name__", ""))]
     for frame in frames:

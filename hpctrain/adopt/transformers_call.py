@@ -19,12 +19,10 @@ from hpctrain.adopt import transformers_state as states
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.torch_loader_replay import generator_states
 from hpctrain.adopt.torch_prepared_loader import ReplayedLoader
-from hpctrain.adopt.trainer_checks import TrainerChecks
 from hpctrain.adopt.transformers_folders import TrainerFolders
 from hpctrain.adopt.transformers_outside import lasting_copy, outside_state_of, variables_of_call
 from hpctrain.base.fresh_files import afresh
 from hpctrain.run.draws.recurrent_dropout import UNSAVED_DROPOUT, has_cudnn_dropout
-from hpctrain.run.torch_resumed_samples import ResumedSamples
 from hpctrain.torch_support import patches
 
 Method = Callable[..., Any]
@@ -68,7 +66,7 @@ class TrainCall:
         options = {"num_workers": trainer.args.dataloader_num_workers}
         for dataset in (trainer.train_dataset, *held_out):
             if dataset is not None:
-                ResumedSamples.of(self._run).add(dataset, options, self._number)
+                self._run.check_dataset(dataset, options, self._number)
         with self._undo:
             for name in _WRAPPED_METHODS:
                 self._wrap(trainer, name, getattr(self, name))
@@ -134,7 +132,7 @@ class TrainCall:
             run.doubt(UNSAVED_DROPOUT)
         self._outside = outside_state_of(run, trainer)
         self._load_start()
-        run.checks = TrainerChecks(run, trainer.model, trainer.model_wrapped, [trainer.optimizer], args.world_size)
+        run.check_steps(trainer.model, trainer.model_wrapped, [trainer.optimizer], args.world_size)
         if run.is_observed:
             run.trained = {"model": trainer.model, **states.optimizer_parts(trainer)}
         if not self._stored.is_past(self._number):
@@ -147,7 +145,8 @@ class TrainCall:
             )
         control = original(args, state, control)
         self._outside.mark_begun()
-        run.resume_check.begin(partial(variables_of_call, trainer), self._number)
+        if run.resume_check:
+            run.resume_check.begin(partial(variables_of_call, trainer), self._number)
         return control
 
     def _load_start(self) -> None:
@@ -177,7 +176,8 @@ class TrainCall:
         for batch in batches:
             num_samples = find_batch_size(batch) or self._trainer.args.train_batch_size  # type: ignore[no-untyped-call]
             self._num_samples += num_samples
-            run.resume_check.add_batch(batch)
+            if run.resume_check:
+                run.resume_check.add_batch(batch)
             for service in run.services:
                 service.on_batch(batch, num_samples)
         if run.checks:
@@ -246,7 +246,8 @@ class TrainCall:
         """Prepare a save. Raises NonFiniteLossError."""
         trainer, ranks = self._trainer, self._run.session.world.ranks
         self._run.check_weights(trainer.model)
-        self._run.resume_check.record(has_next_step=not self._has_ended)
+        if self._run.resume_check:
+            self._run.resume_check.record(has_next_step=not self._has_ended)
         best = self._best_state()
         self._stored.drop(self._number, "weights", "best", "optimizers")
         self._stored.read_rest()

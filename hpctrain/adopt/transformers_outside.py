@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.torch_outside_state import OutsideState, State, by_class_names
 from hpctrain.adopt.torch_slot_values import copied
 from hpctrain.adopt.torch_trainer_variables import trainer_variables
 from hpctrain.adopt.torch_weight_copies import WeightCopies
-from hpctrain.run.resume_check import LoopVariables
+
+if TYPE_CHECKING:
+    from hpctrain.checks.resume.resume_check import LoopVariables
 
 # The search leaves out the attributes that the library's Trainer sets, but the script gives or extends these.
 _OF_SCRIPT = (

@@ -215,9 +215,10 @@ class ResumedTrainCall(TrainCall):
         if self._has_steps:
             self._stored.drop(self._number, "outside")
         set_generator_states(self._of_rank["generators"])
-        if difference := self._loader.replay.difference:
-            self._run.resume_check.add_difference(*difference)
-        self._run.resume_check.arrive()
+        if self._run.resume_check:
+            if difference := self._loader.replay.difference:
+                self._run.resume_check.add_difference(*difference)
+            self._run.resume_check.arrive()
         self._run.timer.restart()
 
     def _load_outside(self, *, streams: bool) -> None:

@@ -198,7 +198,7 @@ class RestoredRun:
             self.task.load_state()  # after `model`, as in a resumed run
             self._notes += self.task.notes
         self.checkpoint.release()
-        if job.checkpoint.canary:
+        if job.has_canary:
             self._check_canary(part, data)
         weights = describe_weights(self.checkpoint, ema=self._given.ema)
         self.say(f"{self.run_dir.path}: {weights}, on {count(self.world.group.size, 'rank')} ({part.engine.device})")
@@ -228,7 +228,7 @@ class RestoredRun:
 
     def check_prediction(self, part: TaskOnRank) -> None:
         """Raise ModelError if a task would predict something that it has not validated."""
-        is_checked = self.job.task.factory and self.job.checkpoint.canary
+        is_checked = self.job.task.factory and self.job.has_canary
         if is_checked and (verdict := self.task.check_prediction(part.engine.module, self.mesh)):
             verdict.enforce(self.note, is_accepted=self.job.data.changed == "accept")
 

@@ -19,7 +19,6 @@ from hpctrain.inference.torch_task_inputs import TaskInputs, collate_inputs
 from hpctrain.inference.torch_validation_inputs import TaskValidationInputs
 from hpctrain.job.settings import Job
 from hpctrain.layout.mesh import Mesh
-from hpctrain.run.loading.torch_same_data import check_same_data
 from hpctrain.run.run import Run
 from hpctrain.train.canary.torch_step_check import check_default_prediction
 from hpctrain.train.canary.verdicts import CanaryVerdict
@@ -122,7 +121,9 @@ class RestoredTask:
             raise DataError(f"read_data() must return all data on every rank, but their lengths are {lengths}")
         if not len(samples):
             raise DataError(f"{path} has no samples")
-        if not (isinstance(self.task, IncludedTask) or isinstance(samples, TaskStream)):
+        if self._job.run.checks and not (isinstance(self.task, IncludedTask) or isinstance(samples, TaskStream)):
+            from hpctrain.checks.samples.torch_same_data import check_same_data
+
             options = {"num_workers": self._job.data.workers}
             check_same_data(samples.reader.dataset, self._run.world, options, is_private=False)
         return samples

@@ -79,6 +79,11 @@ class Job(Section):
         return self.model.engine == "torch" and not is_by_sample
 
     @property
+    def has_canary(self) -> bool:
+        """Whether saves record a canary, and later commands compare it."""
+        return self.checkpoint.canary and self.run.checks
+
+    @property
     def has_task(self) -> bool:
         """Whether a `hpctrain.Task` brings model, data and loss."""
         return bool(self.task.factory or self.task.kind)

@@ -60,7 +60,7 @@ def export_pretrained(
     if tuned:
         for note in tuned.report:
             _note(note)
-    if job.checkpoint.canary:
+    if job.has_canary:
         canary, has_ema = canary_alone(trained, data, job.task), bool(ema and checkpoint.names(EMA))
         enforce_canary(canary, checkpoint.state, settings, _note, has_ema=has_ema, is_accepted=is_accepted)
     what = "the model with its adapter merged" if hasattr(model, "peft_type") else "the model"

@@ -91,7 +91,7 @@ class RunLifecycle(RunState):
             error = None
         try:
             if error is None and self._loop and not self.summary:
-                self._loop.logged_values.compare()
+                self._loop.checks.on_meeting()
                 self._loop.finish()
         except BaseException as failure:
             self._close(failure)
@@ -231,8 +231,6 @@ class RunLifecycle(RunState):
 
         script = self._script = ScriptRun(self, self.reports, self.step_end)
         self.at_end(script.loop.served.close)
-        self.at_end(script.loop.checks.close)
-        script.loop.checks.begin_step()
         self._add_services(choose_services.services_of_script(script.loop))
 
         # Choose the device, and seed its generators.

@@ -81,7 +81,6 @@ class RunLoader:
                     self.global_size, self.feed = batch.global_size, current.feed
                     self._is_filler, before, num_steps = not batch.num_samples, traffic.seconds, loop.run.num_steps
                     loop.draws.begin_batch(current)
-                    loop.checks.on_batch(batch.data)
                     for service in loop.run.services:
                         service.on_batch(batch.data, batch.num_samples)
                     with loop.served.serving(current):

@@ -20,7 +20,6 @@ from hpctrain.job.run_settings import RunSettings
 from hpctrain.launch.world import World
 from hpctrain.parallel.checks.counted_samples import do_samples_count
 from hpctrain.run.lifecycle import RunLifecycle
-from hpctrain.run.log_comparison import OF_METRIC
 from hpctrain.run.metric_objects import MetricObjects
 from hpctrain.run.reports import RunReports
 from hpctrain.run.step_end import StepEnd
@@ -188,7 +187,7 @@ class Run(RunLifecycle):
 
     def _compare_later(self, metric: str, total: float) -> None:
         if self._loop:
-            self._loop.logged_values.add({metric: total}, OF_METRIC)
+            self._loop.checks.on_logged({metric: total}, is_metric=True)
 
     # Steps, results and requests
 
@@ -227,7 +226,7 @@ class Run(RunLifecycle):
         if self._loop:
             self.reports.begin(self._loop.info())
             self._loop.note_results(named)
-            self._loop.logged_values.add(numbers)
+            self._loop.checks.on_logged(numbers)
         epoch = self._loop.position.epoch if self._loop else self.epoch_of_step(self.num_steps)
         self.step_end.record_evaluation(named, epoch=epoch, samples=0, seconds=self.timer.restart())
 

@@ -17,9 +17,7 @@ from hpctrain.run.following.passes import Feed, LoaderPass, UsedBatches
 from hpctrain.run.following.save_places import SavePlaces
 from hpctrain.run.following.script_stack import ScriptCall, ScriptStack
 from hpctrain.run.following.served_batches import ServedBatches
-from hpctrain.run.loading.batch_source import BatchSource, IndexedSource, LoadedBatch, of_all_replicas
-from hpctrain.run.log_comparison import LogComparison
-from hpctrain.run.loop_check import LoopCheck
+from hpctrain.run.loading.batch_source import BatchSource, LoadedBatch, of_all_replicas
 from hpctrain.run.position import LoopPosition
 from hpctrain.run.reporters.reporter import RunInfo, is_training_loss
 from hpctrain.run.reports import RunReports
@@ -28,8 +26,8 @@ from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.tracked_format import LOOP
 from hpctrain.run.script_models import ScriptModels
 from hpctrain.run.script_saves import ScriptSaves
+from hpctrain.run.service import LoopService
 from hpctrain.run.start.decision import StartKind
-from hpctrain.run.step_checks import StepChecks
 from hpctrain.run.step_end import StepEnd
 from hpctrain.run.summary import facts_of_world, summary_of_model
 from hpctrain.run.tf32 import leaves_tensor_cores_idle
@@ -92,8 +90,7 @@ class ScriptLoop:
         self.is_over = self._is_at_limit = self._has_stepped = False
 
         # What it reports.
-        self.logged_values = LogComparison(run)
-        self.checks = StepChecks(run, self.models.modules)
+        self.checks = LoopService()  # it does nothing, unless the run replaces it
         self.sources: list[tuple[BatchSource, Any, int]] = []  # of the first loader: with its data set and batch size
         self.private: LoopPrivacy | None = None
         self._num_epochs = self._total_steps = self._steps_per_epoch = self._num_weights = 0
@@ -102,8 +99,6 @@ class ScriptLoop:
         # What it saves, and where.
         self._places = SavePlaces(run, self.position, self.passes, self.stack, self.note_once)
         self._saves = ScriptSaves(run, step_end, self.models, self.position, self.passes, self._places)
-        self._comparison = LoopCheck(run, self.stack, self.models, self.sources)
-        run.services.insert(0, self._comparison.check)  # a rehearsal records its verdict
         self._has_ended = False
         self._has_all_models = True
         self._streams: list[Any] = []  # the sources with a state, whose loaders a resumed script makes again
@@ -167,10 +162,10 @@ class ScriptLoop:
         """See `SavedLoop`."""
         if self.private:
             self.private.restore_generators()
-        self.logged_values.compare()
+        self.checks.on_meeting()
         if not self._has_ended:
             loops, is_between_rounds = self._places.last_place()
-            self._comparison.record(loops, is_between_rounds=is_between_rounds)
+            self.checks.on_save_place(loops, is_between_rounds=is_between_rounds)
         strategy = next((one.strategy for one in self.models.synchronizers()), "")
         return {"seed": self.run.seed, "world_size": self.run.world.size, "strategy": strategy}
 
@@ -186,7 +181,7 @@ class ScriptLoop:
             if synchronizers:
                 self._reports.find_device_path(synchronizers[0])
         if not self.arrival.is_pending:
-            self._comparison.enter(is_pending=False, is_baseline=not self.position.is_inside)
+            self.checks.on_loop(is_baseline=not self.position.is_inside)
         self.run.timer.restart()
 
     # Loops over epochs and steps
@@ -202,7 +197,7 @@ class ScriptLoop:
         try:
             self.arrival.enter_epochs()
             if not is_skipped:
-                self._comparison.enter(is_pending=self.arrival.is_pending, has_rounds=position.epoch < number)
+                self.checks.on_loop(has_rounds=position.epoch < number)
                 while position.epoch < number and not self.is_over:
                     self._begin_work()
                     self.arrival.begin_set_up()
@@ -233,7 +228,7 @@ class ScriptLoop:
         """See `Run.steps`."""
         self._total_steps = number
         with self.arrival.in_steps(self.run.num_steps, number), self.position.in_steps(self.stack.call().headers):
-            self._comparison.enter(is_pending=self.arrival.is_pending, has_rounds=self.run.num_steps < number)
+            self.checks.on_loop(has_rounds=self.run.num_steps < number)
             self._begin_work()
             for step in range(self.run.num_steps, number):
                 if self.is_over:
@@ -246,7 +241,7 @@ class ScriptLoop:
                 else:
                     self.end_batch()
             if not self._step_end.is_saved:  # for the last checkpoint, which follows the end of the script
-                self._comparison.record(self.position.step_loops, is_between_rounds=True)
+                self.checks.on_save_place(self.position.step_loops, is_between_rounds=True)
 
     def _begin_work(self) -> None:
         self.run.timer.restart()
@@ -288,7 +283,7 @@ class ScriptLoop:
         if not self.stack.is_in_thread:
             self.arrival.begin_pass(saved)
             if not (self.arrival.is_pending or self.position.steps_loop):
-                self._comparison.begin_pass(saved, is_baseline=not self.position.is_inside)
+                self.checks.on_pass(saved)
         is_skipped_or_set_up = not saved.is_open if saved else bool(self.run.checkpoint)
         if not (self._has_stepped or self.passes.open_passes or is_skipped_or_set_up):
             self._begin_work()
@@ -328,9 +323,7 @@ class ScriptLoop:
         seconds["compute"] += seconds["other"]
         seconds["other"] = 0.0
         read = self.passes.read_since_step()
-        self._comparison.end_step(
-            read, has_continued=self.passes.pending.has_continued(read), is_edited=self.arrival.has_new_values
-        )
+        self.checks.before_vote(read)
         self._check_restored()
         self.arrival.end_step()
 
@@ -349,7 +342,8 @@ class ScriptLoop:
         if is_first:
             self._first_step(used)
         means = self._vote(values, weight, read)
-        self._check_step(means, used)
+        self._step_end.warn_of_losses(means)
+        self.checks.after_vote(used)
         if is_first:
             run.timer.restart()  # rank 0 has started the reporters, and the others have waited for that
 
@@ -374,22 +368,6 @@ class ScriptLoop:
             is_last_of_loop=run.num_steps == self._total_steps,
         ):
             self._exit_preempted()
-
-    def _check_step(self, means: Mapping[str, float], used: Mapping[LoaderPass, UsedBatches]) -> None:
-        checks = self.checks
-        checks.check_losses(means)
-        if checks.is_due:
-            num_replicas = self.run.world.size // self.models.num_copies
-            names = {loader_pass.source for loader_pass, batches in used.items() if batches.num_batches}
-            has_single = any(
-                0 < source.num_samples % source.batch_size < 2 * num_replicas
-                for source, _, _ in self.sources
-                if isinstance(source, IndexedSource) and source.description in names and not source.drop_last
-            )
-            checks.check_models(num_replicas, has_single_sample=has_single)
-            checks.compare_replicas(num_replicas, self.models.undistributed_weights())
-        checks.end_step()
-        checks.begin_step()
 
     def _check_restored(self) -> None:
         """Raise SettingsError if training goes on, although the script has not come to the place of the checkpoint."""

@@ -42,9 +42,6 @@ class ScriptRun:
             step_end.watch_best(BestCheckpoint(run.settings.checkpoint, run.run_dir, run.world.comm))
 
         self._run = run
-        self._first_step = run.num_steps
-        self._first_subset: Any = None  # that a loader has got inside the epochs
-        self._has_compared_subset = False
         self.loop = ScriptLoop(run, reports, step_end)
         self._place = ReplicaPlace(run.world, self.loop.models.synchronizers)
         self.divisors: Any = 0.0
@@ -59,6 +56,7 @@ class ScriptRun:
         """`options`: those of `batch_source` that the script gives."""
         loop, run = self.loop, self._run
         loop.draws.compare_seeds()
+        loop.checks.on_dataset(dataset, options)
 
         # All ranks must describe the same batches.
         of_run: dict[str, Any] = {"seed": run.seed, "world": run.world, "note": loop.note_once}
@@ -75,31 +73,7 @@ class ScriptRun:
         if all(source.description != known.description for known, _, _ in loop.sources):
             loop.sources.append((source, dataset, batch_size or 0))
         loop.add_source(source)
-        self._compare_with_checkpoint(dataset, options)
         return RunLoader(loop, source, dataset, batch_size)
-
-    def _compare_with_checkpoint(self, dataset: Any, options: dict[str, Any]) -> None:
-        """Only data that a resumed script makes as the first start did, not those that depend on its progress."""
-        from torch.utils.data import Subset
-
-        from hpctrain.run.loading.torch_user_state import ReachedState
-        from hpctrain.run.torch_resumed_samples import ResumedSamples
-
-        run, position = self._run, self.loop.position
-        check, has_stepped = ResumedSamples.of(run), run.num_steps != self._first_step
-        if position.section == (1, True) and isinstance(dataset, Subset) and not self._has_compared_subset:
-            # A loader of each epoch: its split counts once it has turned out to be the same object again.
-            if (has_stepped and dataset is self._first_subset) or check.knows(training=1):
-                check.add(dataset, options, training=1, reads=False)
-                self._has_compared_subset = True
-            self._first_subset = self._first_subset or dataset
-        elif not (has_stepped or position.phase or position.steps_loop or run.world.rank):
-            tracked = [*run.tracked.objects.values()]
-            tracked += [part for thing in tracked if isinstance(thing, dict) for part in thing.values()]
-            restored = {id(thing) for thing in tracked if not isinstance(thing, int | float | str | None)}
-            is_set_up = all(loop.begins_again for loop in self.loop.stack.call().around)
-            if is_set_up and restored.isdisjoint(ReachedState([dataset]).marks):
-                check.add(dataset, options)
 
     def mean(self, values: Any, weights: Any, loader: RunLoader | None) -> torch.Tensor:
         """See `Run.mean`."""

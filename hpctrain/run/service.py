@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from hpctrain.parallel.synchronizer import Synchronizer
+    from hpctrain.run.following.passes import LoaderPass, SavedPass, UsedBatches
+    from hpctrain.run.following.source_loops import SourceLoop
     from hpctrain.run.reporters.reporter import Reporter, StepRecord
     from hpctrain.run.saving.checkpoint_saver import Found, Snapshots
 
@@ -77,3 +79,31 @@ class Service:
 
     def close(self) -> None:
         """The `with` block ends, in whatever way. It must not communicate."""
+
+
+class LoopService(Service):
+    """One that also follows the loop of a script. Any rank may call a method, unless it says otherwise."""
+
+    def on_dataset(self, dataset: Any, options: Mapping[str, Any]) -> None:
+        """The script asks for a loader with these options. All ranks."""
+
+    def on_loop(self, *, is_baseline: bool = True, has_rounds: bool = True) -> None:
+        """The script begins a loop, or has tracked objects. `is_baseline`: whether training has changed nothing yet."""
+
+    def on_pass(self, saved: SavedPass | None) -> None:
+        """A pass over a loader begins, and the checkpoint is loaded."""
+
+    def before_vote(self, read: Sequence[LoaderPass]) -> None:
+        """The script ends a step, for which it has read from these passes."""
+
+    def after_vote(self, used: Mapping[LoaderPass, UsedBatches]) -> None:
+        """The ranks have agreed on a step with these batches, which the run has not counted yet. All ranks."""
+
+    def on_logged(self, values: Mapping[str, float], *, is_metric: bool = False) -> None:
+        """They should be equal on all ranks. `is_metric`: they are from torchmetrics, and not from `run.log`."""
+
+    def on_meeting(self) -> None:
+        """All ranks are about to save, or have come to the end of the script."""
+
+    def on_save_place(self, loops: Collection[SourceLoop], *, is_between_rounds: bool) -> None:
+        """A save follows. A resumed script would go on with the next round of one of these loops."""

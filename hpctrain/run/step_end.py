@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from math import nan
+from math import isfinite, nan
 from typing import Any, Protocol
 
 from hpctrain.base.formatting import listed
@@ -23,7 +23,7 @@ from hpctrain.comm.rank_ranges import named as named_ranks
 from hpctrain.comm.rank_ranges import ranks_by_text
 from hpctrain.errors import NonFiniteLossError
 from hpctrain.parallel.metric_sums import MetricSums
-from hpctrain.run.reporters.reporter import EvaluationRecord, StepRecord
+from hpctrain.run.reporters.reporter import EvaluationRecord, StepRecord, is_training_loss
 from hpctrain.run.reports import RunReports
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
@@ -72,6 +72,7 @@ class StepEnd:
         self._best_only_step: int | None = None  # it is saved only because it is the best so far
         self._has_save_vote = False
         self._is_due_by_steps = False
+        self._has_warned_of_loss = False
 
     def follow(self, loop: SavedLoop) -> None:
         """Checkpoints hold the state of this loop."""
@@ -88,6 +89,14 @@ class StepEnd:
         """These are the votes of all ranks, which have met."""
         self.is_stopping |= votes.stop
         self._has_save_vote = votes.save
+
+    def warn_of_losses(self, means: Mapping[str, float]) -> None:
+        """Name a script's first loss that is not finite, before the run counts its step."""
+        for name, mean in means.items():
+            if not isfinite(mean) and is_training_loss(name) and not self._has_warned_of_loss:
+                self._has_warned_of_loss = True
+                text = f"the {name} of step {self._run.num_steps + 1} is {mean}: check the data and the learning rate"
+                self._run.note(warning("loss-not-finite", text))
 
     def add_to_epoch(self, sums: MetricSums) -> None:
         """Add the sums of a step to `epoch_sums`."""

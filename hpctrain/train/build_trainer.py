@@ -85,7 +85,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         notes += data.train.chunks.notes(plan.num_replicas)
     scorer = Scorer(part, job, run.note)
     canary = None
-    if job.checkpoint.canary:
+    if job.has_canary:
         canary = canary_of(part, part.data, job.task, job.model, is_private=job.privacy.is_on, batch_size=batch_size)
     run.reports.find_device_path(part.synchronizer)
     run.startup.end("model")

@@ -227,7 +227,7 @@ def load_model(
     if ema and checkpoint.names(EMA):
         say(f"hpctrain: load_model takes {describe_weights(checkpoint)}; ema=False takes the weights", file=sys.stderr)
     has_ema = bool(ema and checkpoint.names(EMA))
-    check = check and record.job().checkpoint.canary
+    check = check and record.job().has_canary
     if record.job().has_task:
         from hpctrain.train.canary.torch_alone import check_loaded_task
         from hpctrain.train.tasks.torch_trained_task import load_task

@@ -35,7 +35,6 @@ from hpctrain.run.run import Run
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.model_state import ModelState
 from hpctrain.run.saving.save_layout import SaveLayout
-from hpctrain.run.step_checks import StepChecks
 from hpctrain.run.votes import AgreedVotes, Interruption, late_sums
 from hpctrain.train.canary.canary import ENTRY, Canary
 from hpctrain.train.data_advice import DataWaits
@@ -45,11 +44,13 @@ from hpctrain.train.monitor import MetricMonitor
 from hpctrain.train.scores.score import Scorer
 from hpctrain.train.step import ADVICE, name_non_finite, non_finite_gradient, train_step
 from hpctrain.train.stops import JobStops
-from hpctrain.train.task import Callback
+from hpctrain.train.task import Callback, Task
 from hpctrain.train.task_kind import IncludedTask
 from hpctrain.train.unused_blocks import note_unused_blocks
 
-if TYPE_CHECKING:  # jobs with a fixed strategy do not need this slow import
+if TYPE_CHECKING:  # only the jobs that use these import them
+    from hpctrain.checks.resume.task_check import TaskCheck
+    from hpctrain.checks.steps.step_checks import StepChecks
     from hpctrain.costs.mesh_step import MeshStep
     from hpctrain.train.balance import Balance
     from hpctrain.train.tasks.torch_task_unfreezing import TaskUnfreezing
@@ -145,15 +146,11 @@ class Trainer:
         self._average_layout = SaveLayout()
         self._num_skipped = 0  # number of consecutive skipped steps
         self._keeps_samples = False
-        self._checks = StepChecks(run, lambda: [self.engine.module])
-        run.at_end(self._checks.close)
         self._note_once = cache(run.note)
-        self._task_check = None
-        if self.engine.task is not None and not isinstance(self.engine.task, IncludedTask):
-            from hpctrain.train.task_check import TaskCheck
-
-            self._task_check = TaskCheck(run, has_stages=self.plan.axes["pipeline"].size > 1)
-            run.services.insert(0, self._task_check)
+        self._checks: StepChecks | None = None
+        self._task_check: TaskCheck | None = None
+        if self.engine.task is not None and run.settings.run.checks:
+            self._open_checks()
 
         # For evaluations.
         names, terms = self._metric_names(), self.engine.terms
@@ -163,6 +160,16 @@ class Trainer:
         self._evaluation: dict[str, float] = {}  # the newest, until the callbacks have got it
         # Also if ranks do not step together, because all of them need the result.
         self._all_evaluate = bool(self.monitor.is_watching or self.average or is_observed or self.scorer.names)
+
+    def _open_checks(self) -> None:
+        from hpctrain.checks.resume.task_check import TaskCheck
+        from hpctrain.checks.steps.step_checks import StepChecks
+
+        self._checks = StepChecks(self.run, lambda: [self.engine.module])
+        self.run.at_end(self._checks.close)
+        if not isinstance(self.engine.task, IncludedTask):
+            self._task_check = TaskCheck(self.run, has_stages=self.plan.axes["pipeline"].size > 1)
+            self.run.services.insert(0, self._task_check)
 
     def _metric_names(self) -> list[str]:
         """Those that the job may watch; any name, if the user's code may log it."""
@@ -252,7 +259,7 @@ class Trainer:
             self.unfreezing.after_start()
             self._train_unfrozen()
         if self._task_check:
-            self._task_check.start(self.engine, self.callbacks, self.data.train)
+            self._task_check.start(self.engine, self.callbacks, self.data.train, Task)
         self._check_canary()  # only now, because callbacks may restore attributes of the model
         if self.training.evaluate_at_start and not self.step:
             self._evaluate_initial_weights()
@@ -337,7 +344,7 @@ class Trainer:
             with self.timer.section("compute"):
                 class_weights.begin_step(batch.targets, self.plan.world if mode.together else None)
         self._modes.switch(trains=True)
-        if self.engine.task is not None:
+        if self._checks:
             self._checks.begin_step()
             self._checks.on_batch((batch.inputs, batch.targets))
         agreed = train_step(self.engine, self.synchronizer, batch, rate, self.timer, votes, lambda: run.wants_end)
@@ -365,8 +372,8 @@ class Trainer:
             sums += late
 
         # Record the step.
-        if self.engine.task is not None:
-            self._check_step()
+        if self._checks:
+            self._check_step(self._checks)
         norm = {"gradient_norm": self.synchronizer.gradient_norm} if is_logged and agreed.is_finite else {}
         record = self._record(batch, sums, rate, seconds, norm)
         for callback in self.callbacks:
@@ -391,16 +398,16 @@ class Trainer:
             self.timer.restart()
         return stops
 
-    def _check_step(self) -> None:
-        if self._checks.is_due:
+    def _check_step(self, checks: StepChecks) -> None:
+        if checks.is_due:
             plan, per_epoch = self.plan, self.train_loader.batches_per_epoch
             last_batch = min(len(self.data.train) - (per_epoch - 1) * self.batch_size, self.batch_size)
             num_passes = plan.num_replicas * plan.accumulation.num_micro_batches
             has_single = 0 < last_batch < 2 * num_passes and per_epoch <= self.total_steps
-            self._checks.check_models(plan.num_replicas, has_single_sample=has_single)
+            checks.check_models(plan.num_replicas, has_single_sample=has_single)
             if plan.execution_mode.together:
-                self._checks.compare_replicas(plan.num_replicas)
-        self._checks.end_step()
+                checks.compare_replicas(plan.num_replicas)
+        checks.end_step()
 
     def _train_unfrozen(self) -> None:
         """After callbacks. The moving average of a weight that was frozen so far is the weight itself."""

@@ -27,7 +27,7 @@ EXCEPTIONS = {
     "parallel.distribute": ({"model_parallel"}, "chooses by the mesh"),
     "parallel.data.strategies": ({"sharding", "strategies"}, "chooses by the settings of the section `parallel`"),
     "parallel.adapters": ({"nn", "nn_adapter", "sharding"}, "chooses by the library and the layers of the model"),
-    "run.start.choose_services": ({"services"}, "chooses by the settings of the run, and by its launcher"),
+    "run.start.choose_services": ({"services", "checks"}, "chooses by the settings of the run, and by its launcher"),
     "checkpoint.__main__": ({"inference", "pretrained", "services"}, "a command, which no other module imports"),
 }
 """By file, the features that it may import, and why. It imports them only inside functions. Add no entry."""
@@ -55,6 +55,15 @@ def the_core_imports_no_feature(codebase: Codebase) -> Iterator[str]:
                 yield f"{module.name}:{found.line}: {target.name} is optional: let it implement a protocol of the core"
             elif found in at_the_top:
                 yield f"{module.name}:{found.line}: import {target.name} inside the function that chooses it"
+
+
+def checks_are_imported_only_when_used(codebase: Codebase) -> Iterator[str]:
+    """With `run.checks=false`, a program loads nothing of that leaf."""
+    for module in codebase.modules:
+        for found in module.imports:
+            target = codebase.module_of(found.target)
+            if target and target.subpackage == "checks" != module.subpackage and not found.lazy:
+                yield f"{module.name}:{found.line}: import {target.name} inside a function, if run.checks is set"
 
 
 def unused_exceptions(codebase: Codebase) -> Iterator[str]:

@@ -23,7 +23,8 @@ BASE = {"errors", "deprecated", "version", "base", "security"}
 COMMUNICATION = {"layout", "arrays", "comm", "collectives"}
 REPLICAS = {*COMMUNICATION, "job", "torch_support", "parallel"}
 RUNS = {*REPLICAS, "data", "launch", "resilience", "checkpoint", "run_dir", "run"}
-JOBS = {*RUNS, "costs", "nn", "optim", "models", "assembly", "model_parallel", "sharding", "services", "train"}
+MODELS = {"nn", "optim", "models", "assembly", "model_parallel", "sharding"}
+JOBS = {*RUNS, *MODELS, "costs", "services", "checks", "train"}
 MAY_IMPORT = {
     # The core
     "base": set(),
@@ -56,7 +57,8 @@ MAY_IMPORT = {
     # Features of a run
     "privacy": {*COMMUNICATION, "job", "nn", "data", "torch_support"},
     "services": {*RUNS, "privacy"},
-    "adopt": {*RUNS, "services"},
+    "checks": RUNS,
+    "adopt": {*RUNS, "services", "checks"},
     "train": JOBS,
     "inference": JOBS,
     "pretrained": {*JOBS, "inference"},

@@ -1,4 +1,4 @@
-"""A loop on plain replicas runs on the core alone: when it starts, saves and resumes."""
+"""A loop on plain replicas, without checks, runs on the core alone: when it starts, saves and resumes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ data = torch.utils.data.TensorDataset(torch.randn(32, 4), torch.randn(32, 1))
 for num_epochs in (1, 2):
     model = torch.nn.Linear(4, 1)
     optimizer = torch.optim.AdamW(model.parameters())
-    with hpctrain.Run("plain", "checkpoint.every_steps=2", "run.curves=false", dir="plain") as run:
+    with hpctrain.Run("plain", "checkpoint.every_steps=2", "run.curves=false", "run.checks=false", dir="plain") as run:
         model, optimizer = hpctrain.distribute(model.to(run.device), optimizer)
         loader = run.loader(data, batch_size=8)
         run.track(model=model, optimizer=optimizer)

@@ -13,6 +13,7 @@ from codebase import Codebase, Module
 
 RULES = [
     core_rules.the_core_imports_no_feature,
+    core_rules.checks_are_imported_only_when_used,
     rules.subpackages_import_only_lower_ones,
     rules.imports_make_no_circle,
     rules.folders_make_no_circle,
@@ -112,6 +113,7 @@ BAD = [
     (core_rules.the_core_imports_no_feature, "parallel.plan", f"def f():\n    {GOSSIP}"),
     (core_rules.the_core_imports_no_feature, "parallel.plan", f"if TYPE_CHECKING:\n    {GOSSIP}"),
     (core_rules.the_core_imports_no_feature, "parallel.plan", "import_module('hpctrain.strategies.gossip')"),
+    (core_rules.checks_are_imported_only_when_used, "train.trainer", "import hpctrain.checks.script_checks"),
     (core_rules.the_core_imports_no_feature, "data.order", GOSSIP),
     (core_rules.the_core_imports_no_feature, "parallel.data.strategies", GOSSIP),
     (core_rules.the_core_imports_no_feature, "parallel.distribute", f"def f():\n    {GOSSIP}"),

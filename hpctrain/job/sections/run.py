@@ -81,6 +81,11 @@ class Run(Section):
     silence: list[str] = Field(
         [], description="ids of notes and warnings that the terminal does not show; summary.json lists them all"
     )
+    checks: bool = Field(
+        True,
+        description="look for mistakes in your own code and data sets, compare a resume with its save, and use the "
+        "canary; false: none of these",
+    )
     curves: bool = Field(True, description="draw curves.png and pipeline.png at the end; takes a second")
     trace: bool = Field(False, description="write trace.json, a timeline of every rank, to open in a browser")
     profile: _StepRange = Field("", description="write the trace of torch's profiler for these steps to profile/")

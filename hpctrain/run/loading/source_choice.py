@@ -34,7 +34,6 @@ def batch_source(
 ) -> BatchSource:
     """See `Run.loader`. All ranks. Raises SettingsError and DataError."""
     from hpctrain.run.loading.torch_reader import SampleReader
-    from hpctrain.run.loading.torch_same_data import check_same_data
     from hpctrain.run.loading.torch_sampler_source import SamplerSource
     from hpctrain.run.loading.torch_stream_source import StreamSource, is_stream, stated_length
 
@@ -62,8 +61,6 @@ def batch_source(
     reader = SampleReader(dataset, collate, **common)
     # Only a sampler can do without the length of the data set.
     length = stated_length(dataset) if has_sampler and hasattr(dataset, "__getitem__") else num_samples_of(dataset)
-    if length is not None:
-        check_same_data(dataset, world, options, is_private=is_private)
     costs = None if cost is None else SampleCosts(cost, length)
     if has_sampler:
         passes = sampler_passes(dataset, sampler, batch_sampler, batch_size, seed=seed, note=note, drop_last=drop_last)

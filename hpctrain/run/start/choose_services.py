@@ -87,7 +87,12 @@ def services_after_checkpoint(run: RunState) -> Iterator[Service]:
 
 
 def services_of_script(loop: ScriptLoop) -> Iterator[Service]:
-    """Open the services that change the loop of a script. All ranks."""
+    """Open the services that follow or change the loop of a script. All ranks."""
+    if loop.run.settings.run.checks:
+        from hpctrain.checks.script_checks import ScriptChecks
+
+        loop.checks = ScriptChecks(loop)
+        yield loop.checks
     if loop.run.privacy:
         from hpctrain.services.private.torch_private_loop import PrivateLoop
 

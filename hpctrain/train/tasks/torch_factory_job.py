@@ -7,6 +7,8 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from torch import nn
+
 from hpctrain.collectives.group import Group
 from hpctrain.data.loader import Loader
 from hpctrain.data.open import OpenedData
@@ -15,7 +17,6 @@ from hpctrain.job.settings import Job
 from hpctrain.layout.mesh import Mesh
 from hpctrain.parallel.distribute import close
 from hpctrain.parallel.plan import schedule_of
-from hpctrain.run.torch_model_notes import needs_two_rows
 from hpctrain.torch_support.torch_uncompiled import leave_compiler_unloaded
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_task import TaskOnRank
@@ -51,6 +52,9 @@ def _check_last_batches(job: Job, loader: Loader) -> None:
             )
 
 
+_KEEP_ROWS = (nn.Sequential, nn.Linear, nn.Dropout, nn.Flatten, nn.Identity)
+
+
 class FactoryJob(BuiltInTask):
     """Implements `JobTask`. Its data, loaders and checkpoints are those of its base."""
 
@@ -80,7 +84,7 @@ class FactoryJob(BuiltInTask):
             ranks.each(lambda: engine.prepare_backward(model.synchronizer.plan.num_passes, in_halves=False))
         part = self._with_loaders(job, data, model.synchronizer, engine, state)
         has_rows = len(data.train.sample_shape) == 1 and not data.train.chunks and mesh.size == mesh.axes["data"]
-        if has_rows and not (is_trial or run.checkpoint or run.privacy) and needs_two_rows(model.module):
+        if has_rows and not (is_trial or run.checkpoint or run.privacy) and _needs_two_rows(model.module):
             ranks.each(lambda: _check_last_batches(job, part.train_loader))
         return replace(part, expected=model.expected)
 
@@ -93,3 +97,13 @@ class FactoryJob(BuiltInTask):
             return job, {}
         parallel = job.parallel.model_copy(update={"cut": ends[:-1]})
         return job.model_copy(update={"parallel": parallel}), {"chunk_ends": ends}
+
+
+def _needs_two_rows(model: nn.Module) -> bool:
+    """Whether it certainly cannot train on one row of a table. Code of the user may reshape that, or treat it apart."""
+    for layer in model.modules():
+        if type(layer) is nn.BatchNorm1d and layer.training:
+            return True
+        if not (type(layer) in _KEEP_ROWS or type(layer).__module__ == nn.ReLU.__module__):
+            break
+    return False

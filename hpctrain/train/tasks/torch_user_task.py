@@ -25,10 +25,8 @@ from hpctrain.parallel.memory import why_not_standard
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.loading.sample_costs import SampleCosts
-from hpctrain.run.loading.torch_same_data import check_same_data
 from hpctrain.run.loading.torch_user_state import state_kept
 from hpctrain.run.run import Run
-from hpctrain.run.torch_resumed_samples import ResumedSamples
 from hpctrain.train.engines.torch_channels_last import choose_memory_format, set_memory_format
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_task import TaskOnRank
@@ -89,7 +87,9 @@ class UserTask:
                     f"datasets() must return all data on every rank, but rank 0 has {summaries[0]}, and rank {rank} "
                     f"has {summary}"
                 )
-        if self._data is None:
+        if self._data is None and job.run.checks:
+            from hpctrain.checks.samples.torch_same_data import check_same_data
+
             for dataset in data.indexed_by_user:
                 check_same_data(dataset, run.world, {"num_workers": job.data.workers}, is_private=job.privacy.is_on)
         if data.test and not data.test_fingerprint:
@@ -126,7 +126,9 @@ class UserTask:
         kind = kind_of(task)
         default = partial(optimizer_of, task, settings=job.optimizer, dtype=job.training.dtype)
         unfreezing = TaskUnfreezing(run, None if overrides(task, "optimizer") else default)
-        if not is_trial:
+        if job.run.checks and not is_trial:
+            from hpctrain.checks.samples.torch_resumed_samples import ResumedSamples
+
             for dataset in data.indexed_by_user:
                 ResumedSamples.of(run).add(dataset, {"num_workers": job.data.workers})
 

@@ -172,8 +172,7 @@ class Augmented(Centred):
 
 
 def test_random_samples_are_not_compared(world, folder):
-    with pytest.MonkeyPatch.context() as patch, verdicts() as results:
-        patch.setattr("hpctrain.train.tasks.torch_user_task.check_same_data", lambda *_, **__: None)
+    with verdicts() as results:
         restore(world, hpctrain.fit(Augmented(), f"run.dir={folder / 'run'}", "run.curves=false", *SHORT).dir)
     assert "or random" in results[0].text
 

@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import RandomSampler, Subset, SubsetRandomSampler
 
 import hpctrain
-from hpctrain.run.torch_resumed_samples import ResumedSamples
+from hpctrain.checks.samples.torch_resumed_samples import ResumedSamples
 
 pytestmark = pytest.mark.most_ranks(2)
 QUIET = ("run.curves=false", "run.progress=none", "run.count_flops=false", "run.resume=auto")
@@ -114,7 +114,7 @@ def test_digests_keep_their_format_and_leave_generators_alone(group, folder):
 def test_samples_that_are_not_compared_get_a_note(group, folder, monkeypatch, cause):
     if "newer" in cause:
         with monkeypatch.context() as patch:
-            patch.setattr("hpctrain.run.torch_resumed_samples.FORMAT", 2)
+            patch.setattr("hpctrain.checks.samples.torch_resumed_samples.FORMAT", 2)
             as_loop(folder, [POINTS], 1)
     with hpctrain.Run("test", *QUIET, dir=folder) as run:
         run.loader(POINTS, 4)

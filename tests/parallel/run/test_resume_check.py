@@ -14,8 +14,8 @@ import torch
 
 import hpctrain
 from hpctrain import key
-from hpctrain.run import resume_check
-from hpctrain.run.comparing.next_steps import NextSteps
+from hpctrain.checks.resume import resume_check
+from hpctrain.checks.resume.next_steps import NextSteps
 from hpctrain.run_dir.run_dir import RunDir
 
 QUIET = ("run.curves=false", "run.progress=none", "run.count_flops=false")

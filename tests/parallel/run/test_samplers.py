@@ -15,9 +15,9 @@ from torch import nn
 from torch.utils import data
 
 import hpctrain
+from hpctrain.checks.samples.torch_same_data import check_same_data
 from hpctrain.run.loading import repeated_work
 from hpctrain.run.loading.source_choice import check_sampling, sampler_passes
-from hpctrain.run.loading.torch_same_data import check_same_data
 
 pytestmark = pytest.mark.most_ranks(3)
 slow = pytest.mark.slow

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import hpctrain
-from hpctrain.train.task_check import TaskCheck
+from hpctrain.checks.resume.task_check import TaskCheck
 
 pytestmark = pytest.mark.most_ranks(2)
 

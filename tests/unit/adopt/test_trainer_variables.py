@@ -10,7 +10,7 @@ pytest.importorskip("torch")
 import test_outside_state as cases
 
 from hpctrain.adopt.torch_trainer_variables import trainer_variables
-from hpctrain.run.resume_check import ResumeCheck
+from hpctrain.checks.resume.resume_check import ResumeCheck
 from hpctrain.run_dir.run_dir import RunDir
 
 

@@ -5,9 +5,9 @@ from types import ModuleType
 
 import pytest
 
-from hpctrain.run.comparing.influence import Influence
-from hpctrain.run.comparing.source_files import without_large_packages
-from hpctrain.run.comparing.source_names import SourceNames
+from hpctrain.checks.resume.influence import Influence
+from hpctrain.checks.resume.source_files import without_large_packages
+from hpctrain.checks.resume.source_names import SourceNames
 
 REPORTED = [
     "n += 1; table.writerow([n])",

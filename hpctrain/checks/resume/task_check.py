@@ -8,19 +8,21 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping, Sequence
 from functools import cache, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from hpctrain.base.own_modules import file_of, is_of_script
 from hpctrain.base.user_objects import is_array, is_generator
-from hpctrain.run.comparing.fingerprints import Fingerprints, weights_in
-from hpctrain.run.comparing.origins import Origins
-from hpctrain.run.comparing.source_names import SourceNames
-from hpctrain.run.resume_check import LoopVariables, ResumeCheck, harmless
+from hpctrain.checks.resume.origins import Origins
+from hpctrain.checks.resume.resume_check import LoopVariables, ResumeCheck, harmless
+from hpctrain.checks.resume.source_names import SourceNames
 from hpctrain.run.run_state import RunState
-from hpctrain.train.engines.engine import Engine
-from hpctrain.train.task import Callback, Task
+from hpctrain.run.saving.fingerprints import Fingerprints, weights_in
+
+if TYPE_CHECKING:
+    from hpctrain.train.engines.engine import Engine
+    from hpctrain.train.task import Callback, Task
 
 _KEEP_STATE = "Keep what changes in a buffer of the model, or in the state_dict() of the task or of a callback"
 _SET_UP = {"", "__init__", "model", "datasets", "callbacks", "on_start", "load_state_dict"}
@@ -39,8 +41,8 @@ class TaskCheck(ResumeCheck):
         """Older checkpoints of tasks have other entries, which `start` compares."""
 
     @harmless
-    def start(self, engine: Engine, callbacks: Sequence[Callback], samples: Any) -> None:
-        """Call it after `on_start`, in which a callback may restore values."""
+    def start(self, engine: Engine, callbacks: Sequence[Callback], samples: Any, base: type[Task]) -> None:
+        """Call it after `on_start`, in which a callback may restore values. `base`: the class of all tasks."""
         roots = {"model": engine.module}
         for thing in (engine.task, *callbacks):
             name = type(thing).__name__
@@ -48,7 +50,7 @@ class TaskCheck(ResumeCheck):
         if hasattr(samples, "reader") and "stream" not in self.run.tracked.objects:
             roots["dataset"] = getattr(samples.reader, "dataset", None)
         kinds = {kind for thing in roots.values() for kind in type(thing).__mro__}
-        other_tasks = _names_of_subclasses(Task) - {kind.__name__ for kind in kinds}  # they may use the same names
+        other_tasks = _names_of_subclasses(base) - {kind.__name__ for kind in kinds}  # they may use the same names
         self._names = cache(partial(SourceNames, unused_classes=other_tasks))
         self._origins = cache(partial(Origins, unused_classes=other_tasks))
         self._own_modules = sorted(filter(is_of_script, {kind.__module__ for kind in kinds}))

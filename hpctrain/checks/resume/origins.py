@@ -9,7 +9,7 @@ import ast
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 
-from hpctrain.run.comparing.source_names import spelled
+from hpctrain.checks.resume.source_names import spelled
 from hpctrain.run.following.source_loops import name_of_call, scope_and_loops_at
 
 _POSITION = {".num_steps", ".first_step", ".epoch", "epoch", ".index", ".load", ".loads"}

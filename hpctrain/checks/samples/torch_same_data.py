@@ -12,9 +12,9 @@ import numpy as np
 import torch
 
 from hpctrain.base.user_objects import copy_with
+from hpctrain.checks.samples.torch_sample_digest import NUM_READS, SampleDigest, indices_checksum, read_fields
 from hpctrain.collectives.group import Group
 from hpctrain.errors import DataError
-from hpctrain.run.loading.torch_sample_digest import NUM_READS, SampleDigest, indices_checksum, read_fields
 from hpctrain.run.loading.torch_sampler_state import GENERATORS
 
 _LONGEST_COPIED = 4096

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from hpctrain.arrays.nest import arrays_in
+from hpctrain.checks.steps.step_checks import StepChecks, sampled_sum
 from hpctrain.run.run_state import RunState
-from hpctrain.run.step_checks import StepChecks, sampled_sum
 
 
 class TrainerChecks(StepChecks):
@@ -28,9 +28,8 @@ class TrainerChecks(StepChecks):
         if self.is_due and self._num_replicas > 1:
             self._batch = [*map(sampled_sum, arrays_in(batch))]
 
-    def after_step(self, local_loss: float, mean_loss: float) -> None:
+    def after_step(self, local_loss: float) -> None:
         """All ranks."""
-        self.check_losses({"loss": mean_loss})
         if self.is_due:
             trained = []
             for optimizer in self._optimizers:  # a teacher gets no state, even if an optimizer has its weights

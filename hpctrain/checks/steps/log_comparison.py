@@ -33,7 +33,7 @@ class LogComparison:
         self._logged: dict[tuple[str, str], dict[int, tuple[int, float]]] = {}
         self._warned: set[tuple[str, str]] = set()
 
-    def add(self, values: Mapping[str, float], message: str = OF_LOG) -> None:
+    def add(self, values: Mapping[str, float], message: str) -> None:
         """Keep the values of a call, and the message for a difference. Any rank."""
         step = self._run.num_steps
         for name, value in values.items():

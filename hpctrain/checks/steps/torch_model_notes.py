@@ -9,8 +9,6 @@ from torch import nn
 from hpctrain.base.notes import NOTE, WARNING, Note, named_note, warning
 from hpctrain.torch_support.torch_layer_kinds import BatchNormBase, DropoutBase, NormBase
 
-_KEEP_ROWS = (nn.Sequential, nn.Linear, nn.Dropout, nn.Flatten, nn.Identity)
-
 
 def notes_on_model(
     model: nn.Module, learning: Collection[int], in_training: Collection[nn.Module], replicas: int, has_single: bool
@@ -57,16 +55,6 @@ def notes_on_model(
                 "another batch size, data.drop_last=true in a job, or drop_last=True in run.loader",
                 NOTE if has_sequences else WARNING,
             )
-
-
-def needs_two_rows(model: nn.Module) -> bool:
-    """Whether it certainly cannot train on one row of a table. Code of the user may reshape that, or treat it apart."""
-    for layer in model.modules():
-        if type(layer) is nn.BatchNorm1d and layer.training:
-            return True
-        if not (type(layer) in _KEEP_ROWS or type(layer).__module__ == nn.ReLU.__module__):
-            break
-    return False
 
 
 def _is_switched_off(layer: nn.Module) -> bool:

@@ -11,7 +11,7 @@ import ast
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 
-from hpctrain.run.comparing.source_names import CLOCKS, KEEPING_UNITS, spelled
+from hpctrain.checks.resume.source_names import CLOCKS, KEEPING_UNITS, spelled
 from hpctrain.run.following.source_loops import name_of_call, scope_and_loops_at
 
 _ANYTHING = "<anything>()"

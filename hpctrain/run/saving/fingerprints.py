@@ -27,7 +27,6 @@ import numpy as np
 from hpctrain.arrays.library import on_host
 from hpctrain.base.own_modules import is_of_script
 from hpctrain.base.user_objects import attributes_of, closure_of, is_array, is_generator, package_of_class, walk
-from hpctrain.run.comparing.source_names import key_name
 from hpctrain.run.following.script_stack import variables_of
 from hpctrain.run.saving.stateful import stateful
 
@@ -47,7 +46,7 @@ _OF_ONE_PROCESS = re.compile(r"(?i)^_hpctrain_|cache|memo$|^_computed$|timer$|st
 
 
 class Fingerprints:
-    """The parts of a path are joined by spaces, as in "model .head .count"; see `source_names.py`.
+    """The parts of a path are joined by spaces, as in "model .head .count".
 
     Attributes:
         digests: by their paths.
@@ -180,6 +179,11 @@ class Fingerprints:
                 parts = {name: value for name, value in parts.items() if not is_array(value)}
             parts |= attributes["_modules"] | attributes["_parameters"] | attributes["_buffers"]
         return {f".{name}": value for name, value in parts.items() if not _OF_ONE_PROCESS.search(name)}
+
+
+def key_name(key: str) -> str:
+    """Return the spelling of a key. It may be a sample, such as a word, so it is not kept."""
+    return f"[{crc32(ascii(key).encode()) % 2**16}]"
 
 
 def digest_of_batch(batch: Any) -> int:

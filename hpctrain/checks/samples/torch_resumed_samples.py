@@ -15,7 +15,7 @@ from torch.utils.data import IterableDataset, Subset, SubsetRandomSampler
 
 from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.base.notes import named_note, warning
-from hpctrain.run.loading.torch_sample_digest import NUM_READS, SampleDigest, indices_checksum, read_fields
+from hpctrain.checks.samples.torch_sample_digest import NUM_READS, SampleDigest, indices_checksum, read_fields
 from hpctrain.run.loading.torch_user_state import state_kept
 from hpctrain.run.run_state import RunState
 from hpctrain.run.service import Service

@@ -9,7 +9,7 @@ as a grid is. The weights of a distributed model need no check here: see `Option
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from math import isclose, isfinite
 from typing import Any
 
@@ -19,7 +19,6 @@ from hpctrain.arrays.library import gpu_arrays_of
 from hpctrain.base.notes import Note, warning
 from hpctrain.parallel.memory import is_torch
 from hpctrain.parallel.trainable import GRADIENT_OBSERVERS
-from hpctrain.run.reporters.reporter import is_training_loss
 from hpctrain.run.run_state import RunState
 
 _MOST_SAMPLED = 1024  # elements of a tensor
@@ -61,7 +60,7 @@ class StepChecks:
         if self.is_due and not self._run.privacy:
             GRADIENT_OBSERVERS.add(self._add_gradient)
             if self._watches_inputs:
-                from hpctrain.run.torch_model_inputs import ModelInputs
+                from hpctrain.checks.steps.torch_model_inputs import ModelInputs
 
                 self._inputs = ModelInputs()
 
@@ -89,7 +88,7 @@ class StepChecks:
     ) -> None:
         """See `notes_on_model`. `trained`: the ids of parameters that learn without `distribute`. Any rank."""
         for model in filter(is_torch, self._models()):
-            from hpctrain.run.torch_model_notes import notes_on_model
+            from hpctrain.checks.steps.torch_model_notes import notes_on_model
 
             learning = {*trained, *self._gradients}
             for note in notes_on_model(model, learning, self._in_training, num_replicas, has_single_sample):
@@ -132,13 +131,6 @@ class StepChecks:
         arrived = self._late_reads[name].poll() if name in self._late_reads else None
         self._late_reads[name] = LateRead(scalar)
         return float(arrived or 0.0)
-
-    def check_losses(self, means: Mapping[str, float]) -> None:
-        """After each step, before the run counts it. A job names the samples instead."""
-        for name, mean in means.items():
-            if not isfinite(mean) and is_training_loss(name):
-                text = f"the {name} of step {self._run.num_steps + 1} is {mean}: check the data and the learning rate"
-                self._note_once(warning("loss-not-finite", text))
 
     def end_step(self) -> None:
         """After each step and its checks."""

@@ -9,17 +9,12 @@ from __future__ import annotations
 import ast
 from collections import defaultdict
 from collections.abc import Collection
-from zlib import crc32
 
 from hpctrain.run.following.source_loops import name_of_call, scope_and_loops_at
+from hpctrain.run.saving.fingerprints import key_name
 
 CLOCKS = {"time", "monotonic", "perf_counter", "process_time", "default_timer", "now", "elapsed_time"}
 KEEPING_UNITS = {"min", "max", "sum", "round", "float", "int", "total_seconds"}
-
-
-def key_name(key: str) -> str:
-    """Return the spelling of a key. It may be a sample, such as a word, so it is not kept."""
-    return f"[{crc32(ascii(key).encode()) % 2**16}]"
 
 
 class SourceNames:

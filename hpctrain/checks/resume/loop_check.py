@@ -7,15 +7,15 @@ from types import FrameType
 from typing import Any
 
 from hpctrain.base.own_modules import is_of_script
-from hpctrain.run.comparing.fingerprints import Fingerprints, is_fed_by_run, weights_in
-from hpctrain.run.comparing.later_reads import GRADIENTS, LaterReads, count_assignments, variable_name
+from hpctrain.checks.resume.later_reads import GRADIENTS, LaterReads, count_assignments, variable_name
+from hpctrain.checks.resume.resume_check import LoopVariables, ResumeCheck, harmless
 from hpctrain.run.following.passes import LoaderPass, SavedPass
-from hpctrain.run.following.script_stack import ScriptStack, variables_of
+from hpctrain.run.following.script_stack import variables_of
 from hpctrain.run.following.source_loops import SourceLoop
-from hpctrain.run.loading.batch_source import BatchSource, IndexedSource
-from hpctrain.run.resume_check import LoopVariables, ResumeCheck, harmless
-from hpctrain.run.run_state import RunState
-from hpctrain.run.script_models import ScriptModels
+from hpctrain.run.loading.batch_source import IndexedSource
+from hpctrain.run.saving.fingerprints import Fingerprints, is_fed_by_run, weights_in
+from hpctrain.run.script_loop import ScriptLoop
+from hpctrain.run.service import LoopService
 
 _TRACK = "Give run.track() each object with state, and a dict for numbers; its state_dict() must hold all that changes"
 _ACCUMULATED = "Checkpoints hold no gradients: call run.step() only after optimizer.step(), also at the end of an epoch"
@@ -23,17 +23,15 @@ _REPEATED = "The code between finished loops has changed it again: iterate over 
 _NEW_ITERATOR = "A new iterator has got the position of the last loop's: iterate over run.steps() in that loop"
 
 
-class LoopCheck:
+class LoopCheck(LoopService):
     """Any rank may call its methods."""
 
-    def __init__(
-        self, run: RunState, stack: ScriptStack, models: ScriptModels, sources: Sequence[tuple[BatchSource, Any, int]]
-    ) -> None:
-        self._run = run
-        self._stack = stack
-        self._models = models
-        self._sources = sources
-        self.check = ResumeCheck(run, _TRACK, can_track=True)
+    def __init__(self, loop: ScriptLoop) -> None:
+        self._loop = loop
+        self._run = loop.run
+        self._stack = loop.stack
+        self.check = ResumeCheck(loop.run, _TRACK, can_track=True)
+        loop.run.services.insert(0, self.check)  # a rehearsal records its verdict
         self._reads: dict[Any, LaterReads] = {}  # by place
         self._has_rounds = True
         self._has_stepped = self._has_arrived = self._has_skipped = False
@@ -41,8 +39,9 @@ class LoopCheck:
         self._repeated: set[str] = set()  # those that have changed again on the way to the checkpoint
 
     @harmless
-    def enter(self, *, is_pending: bool, is_baseline: bool = True, has_rounds: bool = True) -> None:
-        """The script begins a loop, or has tracked objects. `is_pending`: whether the checkpoint is still ahead."""
+    def on_loop(self, *, is_baseline: bool = True, has_rounds: bool = True) -> None:
+        """See `LoopService`."""
+        is_pending = self._loop.arrival.is_pending
         self._look(is_pending=is_pending, is_baseline=is_baseline, has_rounds=has_rounds)
         if self.check.saved and not is_pending:
             self._as_loaded = self._of_tracked()
@@ -58,21 +57,21 @@ class LoopCheck:
             self._has_rounds = True
 
     @harmless
-    def begin_pass(self, saved: SavedPass | None, *, is_baseline: bool) -> None:
-        """The same for a pass, once all is loaded. Nothing then undoes the code between skipped loops."""
+    def on_pass(self, saved: SavedPass | None) -> None:
+        """Once all is loaded, nothing undoes the code between skipped loops."""
         if saved and saved.has_steps and self._as_loaded and not self._has_stepped:
             if self._has_skipped:
                 present = self._of_tracked()
                 self._repeated = {path.split(" ")[0] for path, _ in self._as_loaded.items() - present.items()}
             self._has_skipped |= saved.drives and not saved.is_open
-        self._look(is_pending=False, is_baseline=is_baseline, has_rounds=True)
+        self._look(is_pending=False, is_baseline=not self._loop.position.is_inside, has_rounds=True)
 
     def _of_tracked(self) -> dict[str, int]:
         return Fingerprints(self._run.tracked.objects).digests
 
     @harmless
-    def record(self, loops: Collection[SourceLoop], *, is_between_rounds: bool) -> None:
-        """A save follows. A resumed script would go on with the next round of one of these `loops`."""
+    def on_save_place(self, loops: Collection[SourceLoop], *, is_between_rounds: bool) -> None:
+        """See `LoopService`."""
         self.check.record(
             loops=_headers(loops),
             is_between_rounds=is_between_rounds,
@@ -81,9 +80,9 @@ class LoopCheck:
         )
 
     @harmless
-    def end_step(self, read: Iterable[LoaderPass], *, has_continued: bool, is_edited: bool) -> None:
-        """Before the run records the step. `has_continued`: whether one of the passes that it has `read` was saved."""
-        self.check.is_edited = is_edited
+    def before_vote(self, read: Sequence[LoaderPass]) -> None:
+        """See `LoopService`."""
+        self.check.is_edited = self._loop.arrival.has_new_values
         self._has_stepped = True
         for loader_pass in read:
             if loader_pass.batch:
@@ -93,6 +92,7 @@ class LoopCheck:
                 self.check.add_difference("the accumulated gradients", _ACCUMULATED)
             for name in sorted(self._repeated):
                 self.check.add_difference(name, _REPEATED, may_be_edit=True)
+            has_continued = self._loop.passes.pending.has_continued(read)
             if has_continued and saved["iterators"] and {*saved["iterators"]}.isdisjoint(self._iterators()):
                 self.check.add_difference("the position in the data", _NEW_ITERATOR)
 
@@ -118,7 +118,7 @@ class LoopCheck:
             restored += [*weights_in(thing), *self._run.tracked.optimizers_of(name)]
             if not (is_of_script(type(thing).__module__) or hasattr(type(thing), "named_modules")):
                 restored.append(thing)
-        for number, (source, dataset, _) in enumerate(self._sources):
+        for number, (source, dataset, _) in enumerate(self._loop.sources):
             restored += [getattr(source, "sampler", None), getattr(source, "batch_sampler", None)]
             if isinstance(source, IndexedSource) or hasattr(source, "sampler"):
                 values[f"<loader>:dataset{number or ''}"] = dataset
@@ -129,7 +129,7 @@ class LoopCheck:
 
     def _has_gradients(self) -> bool:
         """Whether the next update would use those of an earlier backward pass."""
-        if self._run.privacy or not any(model.has_unused_gradients for model in self._models.synchronizers()):
+        if self._run.privacy or not any(model.has_unused_gradients for model in self._loop.models.synchronizers()):
             return False
         weights = [weight for model in self._run.tracked.models for weight in weights_in(model.module)]
         plain = [weight for weight in weights if type(weight).__name__ == "Parameter"]

@@ -25,17 +25,17 @@ from hpctrain.base.formatting import listed
 from hpctrain.base.notes import named_note, warning
 from hpctrain.base.own_modules import file_of, is_of_script
 from hpctrain.base.user_objects import attributes_of, is_array, is_generator, package_of_class
-from hpctrain.run.comparing.fingerprints import Fingerprints, LeftOut, digest_of_batch, has_state_dict
-from hpctrain.run.comparing.influence import Influence
-from hpctrain.run.comparing.next_steps import NextSteps
-from hpctrain.run.comparing.origins import Origins
-from hpctrain.run.comparing.signal_flags import names_in_signal_handlers
-from hpctrain.run.comparing.source_files import SourceFiles, without_large_packages
-from hpctrain.run.comparing.source_names import SourceNames, key_name
-from hpctrain.run.comparing.switches import Switches
+from hpctrain.checks.resume.influence import Influence
+from hpctrain.checks.resume.next_steps import NextSteps
+from hpctrain.checks.resume.origins import Origins
+from hpctrain.checks.resume.source_files import SourceFiles, without_large_packages
+from hpctrain.checks.resume.source_names import SourceNames
+from hpctrain.checks.resume.switches import Switches
+from hpctrain.resilience.signal_flags import names_in_signal_handlers
 from hpctrain.run.reporters.reporter import StepRecord
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
+from hpctrain.run.saving.fingerprints import Fingerprints, LeftOut, digest_of_batch, has_state_dict, key_name
 from hpctrain.run.saving.set_up_edits import checksum_of_program
 from hpctrain.run.service import Service
 
@@ -146,7 +146,7 @@ class ResumeCheck(Service):
     def _note_not_compared(self, step: int) -> None:
         self.run.note(
             f"the resume from step {step:,} is not compared with its save, which another version of hpctrain has "
-            "written: state that the checkpoint lacks begins anew without a note"
+            "written, or a start with run.checks=false: state that the checkpoint lacks begins anew without a note"
         )
 
     # Any start

@@ -63,7 +63,8 @@ def read_fields(dataset: Any, options: Mapping[str, Any], num_reads: int) -> lis
     """Read six samples under fixed seeds, and return the fields that were the same each time. Raises DataError."""
     in_worker = {}
     if options.get("num_workers"):  # files that this process opened would be shared by all later workers
-        in_worker = {**options, "num_workers": 1, "persistent_workers": False, "pin_memory": False}
+        in_worker = {name: options.get(name) for name in ("worker_init_fn", "multiprocessing_context")}
+        in_worker["num_workers"] = 1
     reader = SampleReader(dataset, _fields_of_samples, seed=0, rank=0, **in_worker)
     indices = np.array(spread(len(dataset), _NUM_SAMPLES), np.int64)
     ((first, *others),) = reader.read([SampleRequest([indices] * num_reads, 0)])

@@ -1,0 +1,1 @@
+"""Compares data sets between ranks, and with those of a checkpoint."""

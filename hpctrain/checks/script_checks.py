@@ -1,0 +1,90 @@
+"""`ScriptChecks`: all checks of a script's own loop."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from hpctrain.checks.resume.loop_check import LoopCheck
+from hpctrain.checks.steps.log_comparison import OF_LOG, OF_METRIC, LogComparison
+from hpctrain.checks.steps.step_checks import StepChecks
+from hpctrain.run.following.passes import LoaderPass, UsedBatches
+from hpctrain.run.loading.batch_source import IndexedSource
+from hpctrain.run.script_loop import ScriptLoop
+
+
+class ScriptChecks(LoopCheck):
+    """Adds the checks of data sets, steps and logged values to that of a resume."""
+
+    def __init__(self, loop: ScriptLoop) -> None:
+        super().__init__(loop)
+        self._logged = LogComparison(loop.run)
+        self._steps = StepChecks(loop.run, loop.models.modules)
+        self._steps.begin_step()
+        self._first_step = loop.run.num_steps
+        self._first_subset: Any = None  # that a loader has got inside the epochs
+        self._has_compared_subset = False
+
+    def on_dataset(self, dataset: Any, options: Mapping[str, Any]) -> None:
+        """Raises DataError if it differs between ranks."""
+        from hpctrain.checks.samples.torch_same_data import check_same_data
+        from hpctrain.run.loading.torch_stream_source import is_stream, stated_length
+
+        if not is_stream(dataset) and stated_length(dataset) is not None:
+            check_same_data(dataset, self._run.world, options, is_private=bool(self._loop.private))
+        self._compare_with_checkpoint(dataset, options)
+
+    def _compare_with_checkpoint(self, dataset: Any, options: Mapping[str, Any]) -> None:
+        """Only data that a resumed script makes as the first start did, not those that depend on its progress."""
+        from torch.utils.data import Subset
+
+        from hpctrain.checks.samples.torch_resumed_samples import ResumedSamples
+        from hpctrain.run.loading.torch_user_state import ReachedState
+
+        run, position = self._run, self._loop.position
+        check, has_stepped = ResumedSamples.of(run), run.num_steps != self._first_step
+        if position.section == (1, True) and isinstance(dataset, Subset) and not self._has_compared_subset:
+            # A loader of each epoch: its split counts once it has turned out to be the same object again.
+            if (has_stepped and dataset is self._first_subset) or check.knows(training=1):
+                check.add(dataset, options, training=1, reads=False)
+                self._has_compared_subset = True
+            self._first_subset = self._first_subset or dataset
+        elif not (has_stepped or position.phase or position.steps_loop or run.world.rank):
+            tracked = [*run.tracked.objects.values()]
+            tracked += [part for thing in tracked if isinstance(thing, dict) for part in thing.values()]
+            restored = {id(thing) for thing in tracked if not isinstance(thing, int | float | str | None)}
+            is_set_up = all(loop.begins_again for loop in self._loop.stack.call().around)
+            if is_set_up and restored.isdisjoint(ReachedState([dataset]).marks):
+                check.add(dataset, options)
+
+    def on_batch(self, data: Any, num_samples: int) -> None:
+        """See `Service`."""
+        self._steps.on_batch(data)
+
+    def after_vote(self, used: Mapping[LoaderPass, UsedBatches]) -> None:
+        """See `LoopService`."""
+        checks, models = self._steps, self._loop.models
+        if checks.is_due:
+            num_replicas = self._run.world.size // models.num_copies
+            names = {loader_pass.source for loader_pass, batches in used.items() if batches.num_batches}
+            has_single = any(
+                0 < source.num_samples % source.batch_size < 2 * num_replicas
+                for source, _, _ in self._loop.sources
+                if isinstance(source, IndexedSource) and source.description in names and not source.drop_last
+            )
+            checks.check_models(num_replicas, has_single_sample=has_single)
+            checks.compare_replicas(num_replicas, models.undistributed_weights())
+        checks.end_step()
+        checks.begin_step()
+
+    def on_logged(self, values: Mapping[str, float], *, is_metric: bool = False) -> None:
+        """See `LoopService`."""
+        self._logged.add(values, OF_METRIC if is_metric else OF_LOG)
+
+    def on_meeting(self) -> None:
+        """See `LoopService`."""
+        self._logged.compare()
+
+    def close(self) -> None:
+        """See `Service`."""
+        self._steps.close()

@@ -1,0 +1,1 @@
+"""Warns of ordinary mistakes in models, batches and logged values."""
