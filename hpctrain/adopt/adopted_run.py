@@ -237,12 +237,12 @@ class AdoptedRun(Run):
             if self.resume_check:
                 self.resume_check.end()
 
-    def check_dataset(self, dataset: Any, options: Mapping[str, Any], training: int, *, reads: bool = True) -> None:
+    def check_dataset(self, dataset: Any, sampler: Any, training: int, *, with_content: bool = True) -> None:
         """See `ResumedSamples.add`."""
         if self.settings.run.checks:
             from hpctrain.checks.samples.torch_resumed_samples import ResumedSamples
 
-            ResumedSamples.of(self).add(dataset, options, training, reads=reads)
+            ResumedSamples.of(self).add(dataset, sampler, training, with_content=with_content)
 
     def check_steps(self, model: Any, wrapper: Any, optimizers: Sequence[Any], num_replicas: int) -> None:
         """Begin the `TrainerChecks` of a training."""

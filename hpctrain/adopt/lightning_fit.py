@@ -145,7 +145,7 @@ class LightningFit:
         if not trainer.reload_dataloaders_every_n_epochs:
             for loader in getattr(loop._combined_loader, "flattened", ()):
                 if isinstance(loader, torch.utils.data.DataLoader):
-                    self._run.check_dataset(loader.dataset, vars(loader), self._number, reads=not has_state)
+                    self._run.check_dataset(loader.dataset, loader.sampler, self._number, with_content=not has_state)
 
     def run_epochs(self, original: Original) -> None:
         """Train, unless an earlier launch has finished this fit."""

@@ -24,8 +24,9 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 from hpctrain.arrays.global_generators import generators_kept, global_generators
 from hpctrain.base.notes import warning
 from hpctrain.errors import SettingsError
-from hpctrain.run.loading.torch_sampler_state import GENERATORS, SamplerState, same
+from hpctrain.run.loading.torch_sampler_state import SamplerState, same
 from hpctrain.run.saving.fingerprints import Fingerprints, digest_of_batch
+from hpctrain.torch_support.torch_user_state import GENERATORS
 
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
 _MOST_SECONDS_TO_READ = 300.0  # or a job with long epochs would spend its time limit on used batches

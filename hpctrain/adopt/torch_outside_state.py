@@ -28,8 +28,8 @@ from hpctrain.arrays.nest import arrays_in
 from hpctrain.base.formatting import listed
 from hpctrain.base.notes import NOTE, WARNING, named_note
 from hpctrain.errors import ModelError
-from hpctrain.run.loading.torch_sampler_state import GENERATORS
 from hpctrain.run.saving.state_tree import encode
+from hpctrain.torch_support.torch_user_state import GENERATORS
 
 State = dict[str, Any]
 

@@ -30,7 +30,7 @@ from hpctrain.adopt.code_origin import functions_of, is_of_library, names_of_lib
 from hpctrain.adopt.torch_fingerprint import MAPPINGS, SEQUENCES, Budget, Fingerprint, is_plain_key, is_weight
 from hpctrain.base.own_modules import is_of_script
 from hpctrain.base.user_objects import attributes_of, closure_of, globals_of, package_of_class, put_in_cell, wrapped_by
-from hpctrain.run.loading.torch_sampler_state import GENERATORS
+from hpctrain.torch_support.torch_user_state import GENERATORS
 
 _MOST_DEPTH = 24
 _MANY_SIBLINGS = 100

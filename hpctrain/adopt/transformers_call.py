@@ -63,10 +63,9 @@ class TrainCall:
         """Return what `train_from(folder)` returns. `folder` is the script's `resume_from_checkpoint`."""
         trainer = self._trainer
         held_out = trainer.eval_dataset.values() if isinstance(trainer.eval_dataset, dict) else [trainer.eval_dataset]
-        options = {"num_workers": trainer.args.dataloader_num_workers}
         for dataset in (trainer.train_dataset, *held_out):
             if dataset is not None:
-                self._run.check_dataset(dataset, options, self._number)
+                self._run.check_dataset(dataset, None, self._number)
         with self._undo:
             for name in _WRAPPED_METHODS:
                 self._wrap(trainer, name, getattr(self, name))

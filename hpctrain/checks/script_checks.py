@@ -9,7 +9,7 @@ from hpctrain.checks.resume.loop_check import LoopCheck
 from hpctrain.checks.steps.log_comparison import OF_LOG, OF_METRIC, LogComparison
 from hpctrain.checks.steps.step_checks import StepChecks
 from hpctrain.run.following.passes import LoaderPass, UsedBatches
-from hpctrain.run.loading.batch_source import IndexedSource
+from hpctrain.run.loading.batch_source import BatchSource, IndexedSource
 from hpctrain.run.script_loop import ScriptLoop
 
 
@@ -22,6 +22,7 @@ class ScriptChecks(LoopCheck):
         self._steps = StepChecks(loop.run, loop.models.modules)
         self._steps.begin_step()
         self._first_step = loop.run.num_steps
+        self._datasets: set[int] = set()  # the ids of those that loaders have got
         self._first_subset: Any = None  # that a loader has got inside the epochs
         self._has_compared_subset = False
 
@@ -31,7 +32,10 @@ class ScriptChecks(LoopCheck):
         from hpctrain.run.loading.torch_stream_source import is_stream, stated_length
 
         if not is_stream(dataset) and stated_length(dataset) is not None:
-            check_same_data(dataset, self._run.world, options, is_private=bool(self._loop.private))
+            # Training may write into a data set, and each rank only for its own samples, as with their losses.
+            is_used = id(dataset) in self._datasets and self._run.num_steps != self._first_step
+            self._datasets.add(id(dataset))
+            check_same_data(dataset, self._run.world, options, with_content=not (is_used or self._loop.private))
         self._compare_with_checkpoint(dataset, options)
 
     def _compare_with_checkpoint(self, dataset: Any, options: Mapping[str, Any]) -> None:
@@ -39,14 +43,14 @@ class ScriptChecks(LoopCheck):
         from torch.utils.data import Subset
 
         from hpctrain.checks.samples.torch_resumed_samples import ResumedSamples
-        from hpctrain.run.loading.torch_user_state import ReachedState
+        from hpctrain.torch_support.torch_user_state import reached_from
 
         run, position = self._run, self._loop.position
         check, has_stepped = ResumedSamples.of(run), run.num_steps != self._first_step
         if position.section == (1, True) and isinstance(dataset, Subset) and not self._has_compared_subset:
             # A loader of each epoch: its split counts once it has turned out to be the same object again.
             if (has_stepped and dataset is self._first_subset) or check.knows(training=1):
-                check.add(dataset, options, training=1, reads=False)
+                check.add(dataset, options.get("sampler"), training=1, with_content=False)
                 self._has_compared_subset = True
             self._first_subset = self._first_subset or dataset
         elif not (has_stepped or position.phase or position.steps_loop or run.world.rank):
@@ -54,8 +58,13 @@ class ScriptChecks(LoopCheck):
             tracked += [part for thing in tracked if isinstance(thing, dict) for part in thing.values()]
             restored = {id(thing) for thing in tracked if not isinstance(thing, int | float | str | None)}
             is_set_up = all(loop.begins_again for loop in self._loop.stack.call().around)
-            if is_set_up and restored.isdisjoint(ReachedState([dataset]).marks):
-                check.add(dataset, options)
+            if is_set_up and restored.isdisjoint(map(id, reached_from([dataset]))):
+                check.add(dataset, options.get("sampler"))
+
+    def on_source(self, source: BatchSource) -> None:
+        """See `LoopService`."""
+        if reader := getattr(source, "reader", None):
+            self._steps.watch_draws(reader)
 
     def on_batch(self, data: Any, num_samples: int) -> None:
         """See `Service`."""

@@ -93,7 +93,7 @@ class PredictionFolder:
         if before.get("options") != record["options"]:
             raise InputError(f"{made} other options ({before.get('options') or 'none'}): {_ADVICE}")
         could_go_on = before.get("samples") == record["samples"] and not self.is_complete
-        if before.get("content") != record["content"] and not (could_go_on and self.accepts_changes):
+        if not _is_same_content(before, record) and not (could_go_on and self.accepts_changes):
             way_on = ". If you have only corrected samples that were refused, set data.changed=accept" * could_go_on
             raise InputError(f"{made} other data ({before.get('data')} as it was then): {_ADVICE}{way_on}")
         if before.get("missing", "refuse") not in ("refuse", record.get("missing")):  # refused samples are in no part
@@ -149,3 +149,13 @@ class PredictionFolder:
         """Mark the folder as complete."""
         if not self.is_complete:
             write_whole(self.path / _SUCCESS, b"")
+
+
+def _is_same_content(before: Mapping[str, Any], record: Mapping[str, Any]) -> bool:
+    """That of a user's task is "400-held-1f3a|FILES". Without checks, and from 0.5.0, only length and files compare."""
+    earlier, content = str(before.get("content")), str(record["content"])
+    samples, is_of_task, files = content.partition("|")
+    if not is_of_task or ("-held-" in earlier and "-held-" in samples):
+        return earlier == content
+    has_same_length = before.get("samples") == record["samples"] and earlier.startswith(samples.partition("-")[0])
+    return has_same_length and earlier.endswith(files)

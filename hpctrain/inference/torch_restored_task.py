@@ -20,13 +20,13 @@ from hpctrain.inference.torch_validation_inputs import TaskValidationInputs
 from hpctrain.job.settings import Job
 from hpctrain.layout.mesh import Mesh
 from hpctrain.run.run import Run
+from hpctrain.torch_support.torch_user_state import own_generators_kept
 from hpctrain.train.canary.torch_step_check import check_default_prediction
 from hpctrain.train.canary.verdicts import CanaryVerdict
 from hpctrain.train.task import Task
 from hpctrain.train.task_kind import IncludedTask
 from hpctrain.train.tasks.find_task import check_arguments, create_task, saved_of_kind
 from hpctrain.train.tasks.torch_task_data import TaskData, task_samples
-from hpctrain.train.tasks.torch_task_digest import samples_digest
 from hpctrain.train.tasks.torch_task_engine import on_device
 from hpctrain.train.tasks.torch_task_model import seeded
 from hpctrain.train.tasks.torch_task_samples import TaskSamples
@@ -54,7 +54,7 @@ class RestoredTask:
         self.notes = check_arguments(self.task, job, checkpoint.state, settings)
         if checkpoint.state["tracked"]["objects"].get("task", {}).get("is_own"):
             self.notes.append("in training, each rank had another state_dict() of the task: all get that of rank 0")
-        self.job_task = UserTask(job, run, self.task)
+        self.job_task = UserTask(job, run, self.task, checkpoint)
         self.samples = partial(
             task_samples, seed=run.seed, rank=run.world.rank, workers=job.data.workers, prefetch=job.data.prefetch
         )
@@ -74,15 +74,36 @@ class RestoredTask:
     def open_labelled(self, path: str, mesh: Mesh) -> TaskData:
         """Without a path, the test samples are the validation data."""
         if not path:
-            return self.training_data(mesh)
+            data = self.training_data(mesh)
+            has_changed = self._ranks.once(partial(self._has_other_first_sample, data))
+            return replace(data, test_fingerprint=f"{data.test_fingerprint} changed") if has_changed else data
         if not isinstance(self.task, IncludedTask):
             return replace(self.training_data(mesh), test=self._read(path, self.task.collate))
         samples = self._read(path, self.task.collate)
         return TaskData(self.task, samples, samples, path, (*self.task.report,))
 
+    def _has_other_first_sample(self, data: TaskData) -> bool:
+        """It is read only if training has seen that it is the same each time."""
+        check = self.job_task.validation_check
+        if not (check and check.expected and data.test):
+            return False
+        with own_generators_kept(data.test.reader.dataset):
+            data.test.first(1)
+        return check.has_changed
+
+    def _identity(self, samples: TaskSamples) -> str:
+        """Return what the record of predictions knows them by: see `PredictionFolder.check`."""
+        if not self._job.run.checks:
+            return f"{len(samples)}|"
+        from hpctrain.checks.samples.torch_sample_digest import SampleDigest
+
+        return self._ranks.once(lambda: f"{len(samples)}{SampleDigest.of(samples.reader.dataset).suffix}|")
+
     def validation_inputs(self, data: TaskData) -> TaskInputs:
         """Return the `PredictionInputs` for the test samples of `open_labelled`."""
-        return TaskValidationInputs(data, self._ranks)
+        if data.test is None or isinstance(data.test, TaskStream):
+            raise DataError("predict needs a Dataset with __len__, but the validation data are a stream: use --data")
+        return TaskValidationInputs(data, data.test, f"validation {self._identity(data.test)}")
 
     def open_unlabelled(self, path: str, mesh: Mesh) -> TaskInputs:
         """Return the `PredictionInputs` at this path."""
@@ -90,7 +111,7 @@ class RestoredTask:
         samples = self._read(path, partial(collate_inputs, self.task))
         if isinstance(samples, TaskStream):
             raise DataError("predict needs a Dataset with __len__ and __getitem__, but read_data() returned a stream")
-        identity = self._ranks.once(lambda: samples_digest(samples))
+        identity = self._identity(samples)
         if self._ranks.once(Path(path).exists):  # a task may take any name for a path
             identity += files_digest(path, self._ranks)
         return TaskInputs(data, samples, identity)
@@ -125,5 +146,5 @@ class RestoredTask:
             from hpctrain.checks.samples.torch_same_data import check_same_data
 
             options = {"num_workers": self._job.data.workers}
-            check_same_data(samples.reader.dataset, self._run.world, options, is_private=False)
+            check_same_data(samples.reader.dataset, self._run.world, options)
         return samples

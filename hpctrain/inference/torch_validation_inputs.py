@@ -9,26 +9,14 @@ import numpy as np
 import torch
 from torch.utils.data import Subset
 
-from hpctrain.errors import DataError
 from hpctrain.inference.columns import as_arrow
 from hpctrain.inference.torch_task_inputs import TaskInputs, on_host
-from hpctrain.layout.rank_group import RankGroup
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.task import overrides
-from hpctrain.train.tasks.torch_task_data import TaskData
-from hpctrain.train.tasks.torch_task_digest import samples_digest
-from hpctrain.train.tasks.torch_task_stream import TaskStream
 
 
 class TaskValidationInputs(TaskInputs):
     """For a user's task."""
-
-    def __init__(self, data: TaskData, ranks: RankGroup) -> None:
-        """All ranks. Raises DataError."""
-        samples = data.test
-        if samples is None or isinstance(samples, TaskStream):
-            raise DataError("predict needs a Dataset with __len__, but the validation data are a stream: use --data")
-        super().__init__(data, samples, f"validation {ranks.once(lambda: samples_digest(samples))}")
 
     def predictions(self, computed: SampleOutputs) -> Mapping[str, Any]:
         """The target is added unless the task converts its outputs: the target would then be in other units."""

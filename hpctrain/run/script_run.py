@@ -73,6 +73,7 @@ class ScriptRun:
         if all(source.description != known.description for known, _, _ in loop.sources):
             loop.sources.append((source, dataset, batch_size or 0))
         loop.add_source(source)
+        loop.checks.on_source(source)
         return RunLoader(loop, source, dataset, batch_size)
 
     def mean(self, values: Any, weights: Any, loader: RunLoader | None) -> torch.Tensor:

@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from hpctrain.parallel.synchronizer import Synchronizer
     from hpctrain.run.following.passes import LoaderPass, SavedPass, UsedBatches
     from hpctrain.run.following.source_loops import SourceLoop
+    from hpctrain.run.loading.batch_source import BatchSource
     from hpctrain.run.reporters.reporter import Reporter, StepRecord
     from hpctrain.run.saving.checkpoint_saver import Found, Snapshots
 
@@ -86,6 +87,9 @@ class LoopService(Service):
 
     def on_dataset(self, dataset: Any, options: Mapping[str, Any]) -> None:
         """The script asks for a loader with these options. All ranks."""
+
+    def on_source(self, source: BatchSource) -> None:
+        """That loader will read from this source. All ranks."""
 
     def on_loop(self, *, is_baseline: bool = True, has_rounds: bool = True) -> None:
         """The script begins a loop, or has tracked objects. `is_baseline`: whether training has changed nothing yet."""

@@ -141,7 +141,7 @@ class Comparison:
     def _have_other_samples(self) -> bool:
         """Only runs that read their data alike are compared: other features give other digests."""
         names = [name for name in self.settings if name.startswith("data.")]
-        digests = {(tuple(map(run.value, names)), run.validation) for run in self.runs if run.validation}
+        digests = {((run.digest_kind, *map(run.value, names)), run.validation) for run in self.runs if run.validation}
         return len(digests) > len(dict(digests))
 
     def _selects_data(self, name: str) -> bool:

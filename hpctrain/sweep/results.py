@@ -38,6 +38,7 @@ class RunResult:
         steps: those of its "last" and its "best" checkpoint, if its summary has them.
         warnings: their ids.
         validation, modules: the digests of these samples and files in its last checkpoint, unless that is encrypted.
+        digest_kind: digests of other kinds differ even for the same samples.
     """
 
     run_dir: RunDir
@@ -52,6 +53,7 @@ class RunResult:
     access: Access = field(default_factory=Access)
     warnings: list[str] = field(default_factory=list)
     validation: str = ""
+    digest_kind: str = ""
     modules: dict[str, list[int]] = field(default_factory=dict)
 
     def value(self, name: str) -> Any:
@@ -115,9 +117,15 @@ def _add_digests(result: RunResult) -> None:
         name = manifest.newest_first(result.run_dir.storage)[0]
         state = read_json_object(result.run_dir.checkpoints / name / manifest.STATE) or {}
         result.modules = state.get("fingerprints", {}).get("files", {})
-        # The data sets of a script have no names; its first is taken for the training set.
-        digest: object = state.get("test_data") or next(iter(state["sample_digests"]["trainings"].values()), [])[1:]
-        result.validation = str(digest or "")
+        if state.get("test_data"):
+            result.validation = str(state["test_data"])
+            result.digest_kind = "held" if "-held-" in result.validation else "read"
+            if result.validation.isdigit():
+                result.digest_kind = "length"
+        else:  # the data sets of a script have no names; its first is taken for the training set
+            digests = state["sample_digests"]
+            result.validation = str(next(iter(digests["trainings"].values()), [])[1:] or "")
+            result.digest_kind = f"format {digests['format']}"
 
 
 def _read_together(run_dir: RunDir) -> tuple[JobRecord, RunStatus]:

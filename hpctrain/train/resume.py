@@ -227,6 +227,6 @@ def check_same_task(loaded: LoadedJob, trainer: Trainer, checkpoint: Checkpoint)
     message = f"the run in {start.run.path} was trained with {difference}"
     if is_refused and loaded.job.data.changed == "refuse":
         raise SettingsError(f"{message}: give this task its own run.dir, or set data.changed=accept to take that model")
-    if has_other_data and "sample_digests" not in checkpoint.state:  # else `ResumedSamples` warns
+    if has_other_data and not (loaded.job.run.checks and "sample_digests" in checkpoint.state):  # else a check warns
         return (warning("resume-other-samples", message),)
     return (message,)

@@ -41,7 +41,7 @@ class Task:
         raise self._missing("datasets(self)", "(training, validation)")
 
     def loader_options(self, dataset: Any) -> Mapping[str, Any]:
-        """A dict with the "sampler" or "batch_sampler", and the "cost", of the training data: see docs/samplers.md."""
+        """The "sampler" or "batch_sampler", "cost" and "worker_init_fn" of the training data: see docs/samplers.md."""
         return {}
 
     def inputs(self, batch: Any) -> Any:

@@ -170,6 +170,8 @@ class Trainer:
         if not isinstance(self.engine.task, IncludedTask):
             self._task_check = TaskCheck(self.run, has_stages=self.plan.axes["pipeline"].size > 1)
             self.run.services.insert(0, self._task_check)
+            if reader := getattr(self.data.train, "reader", None):
+                self._checks.watch_draws(reader)
 
     def _metric_names(self) -> list[str]:
         """Those that the job may watch; any name, if the user's code may log it."""
@@ -337,6 +339,8 @@ class Trainer:
         self.synchronizer.norm.is_wanted = is_logged
         for service in run.services:
             service.on_batch((batch.ids, batch.inputs, batch.targets), len(batch))
+        if self.canary:
+            self.canary.probe.on_batch(batch)
 
         # Compute the batch and update the weights. The votes travel with the loss.
         votes = self.stops.votes()

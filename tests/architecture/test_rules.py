@@ -224,6 +224,7 @@ def codebase_with(name: str, source: str) -> Codebase:
         "parallel.data.weight_partition": '"""Parts."""\nclass WeightPartition(Protocol): ...\nclass NodeShards: ...',
         "parallel.data.gradient_sync.ring": '"""A ring."""\nclass Ring: ...',
         "strategies.gossip": '"""A feature."""\nclass Gossip: ...',
+        "checks.script_checks": '"""Checks."""',
         name: source,
     }
     return Codebase(

@@ -27,6 +27,7 @@ class SourceNames:
         timers: what is computed from clocks.
         caches: what a data set fills when it is asked for a sample.
         loaded: the attributes that it replaces then, and never computes from their old values, such as a shard.
+        set_for_samples: all attributes that it sets then, or whose entries it sets.
     """
 
     def __init__(self, filename: str, unused_classes: Collection[str] = ()) -> None:
@@ -37,6 +38,7 @@ class SourceNames:
         self.timers: set[str] = set()
         self.caches: set[str] = set()
         self.loaded: set[str] = set()
+        self.set_for_samples: set[str] = set()
         module, _ = scope_and_loops_at(filename, 0)
         if module:
             for _ in range(2):  # a duration may stand above the reading of the clock that it begins with
@@ -49,7 +51,7 @@ class SourceNames:
             case ast.ClassDef() if node.name in self._unused_classes:
                 return
             case ast.ClassDef():
-                self.loaded |= _loaded_for_samples(node)
+                self._visit_reading(node)
             case ast.FunctionDef():
                 read, function = set(), node.name
             case ast.Assign(value=value, targets=[target, *_]) | ast.AugAssign(value=value, target=target):
@@ -82,6 +84,26 @@ class SourceNames:
         for child in children:
             self._visit(child, read, function)
 
+    def _visit_reading(self, kind: ast.ClassDef) -> None:
+        methods = {method.name: method for method in kind.body if isinstance(method, ast.FunctionDef)}
+        waiting = [methods.pop("__getitem__")] if "__getitem__" in methods else []
+        replaced, updated = set[str](), set[str]()
+        while waiting:
+            for node in ast.walk(waiting.pop()):
+                match node:
+                    case ast.Call() if name_of_call(node) in methods:
+                        waiting.append(methods.pop(name_of_call(node)))
+                    case ast.Attribute(ctx=ast.Store()):
+                        replaced.add(spelled(node))
+                    case ast.Subscript(value=owner, ctx=ast.Store()) | ast.keyword(arg="out", value=owner):
+                        self.set_for_samples.add(spelled(owner).removesuffix("[]"))
+                    case ast.AugAssign(target=target):
+                        updated.add(spelled(target))
+                    case ast.Assign(targets=[target]) if spelled(target) in map(spelled, ast.walk(node.value)):
+                        updated.add(spelled(target))
+        self.loaded |= replaced - updated
+        self.set_for_samples |= replaced
+
     def _is_time(self, node: ast.expr) -> bool:
         match node:
             case ast.BinOp(left=left, right=right):
@@ -91,24 +113,6 @@ class SourceNames:
             case ast.Call():
                 return name_of_call(node).removesuffix("_ns") in CLOCKS
         return spelled(node) in self.timers - {""}
-
-
-def _loaded_for_samples(kind: ast.ClassDef) -> set[str]:
-    methods = {method.name: method for method in kind.body if isinstance(method, ast.FunctionDef)}
-    waiting = [methods.pop("__getitem__")] if "__getitem__" in methods else []
-    replaced, updated = set[str](), set[str]()
-    while waiting:
-        for node in ast.walk(waiting.pop()):
-            match node:
-                case ast.Call() if name_of_call(node) in methods:
-                    waiting.append(methods.pop(name_of_call(node)))
-                case ast.Attribute(ctx=ast.Store()):
-                    replaced.add(spelled(node))
-                case ast.AugAssign(target=target):
-                    updated.add(spelled(target))
-                case ast.Assign(targets=[target]) if spelled(target) in map(spelled, ast.walk(node.value)):
-                    updated.add(spelled(target))
-    return replaced - updated
 
 
 def spelled(node: ast.AST) -> str:

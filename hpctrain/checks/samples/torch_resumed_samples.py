@@ -6,37 +6,40 @@ order counts. If an edit has added or removed one, a warning needs a saved one t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
 from torch.utils.data import IterableDataset, Subset, SubsetRandomSampler
 
-from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.base.notes import named_note, warning
-from hpctrain.checks.samples.torch_sample_digest import NUM_READS, SampleDigest, indices_checksum, read_fields
-from hpctrain.run.loading.torch_user_state import state_kept
+from hpctrain.checks.samples.torch_sample_digest import SampleDigest
 from hpctrain.run.run_state import RunState
 from hpctrain.run.service import Service
 
-FORMAT = 1
-_OF_WORKERS = ("num_workers", "worker_init_fn", "multiprocessing_context")
-_OTHER_SAMPLES = (
+FORMAT = 2
+OTHER_SAMPLES = (
     "the data are not those of the checkpoint ({}), so the model may be validated on samples that it has learned. "
     "Unless you have changed them on purpose, seed the split, sort lists of files, and start a new run"
 )
 
 
+def stored_digests(state: Mapping[str, Any]) -> dict[str, list[SampleDigest]]:
+    """Return those in the state of a checkpoint, by the numbers of their trainings."""
+    stored = state.get("sample_digests", {})
+    trainings = stored["trainings"] if stored.get("format") in (1, FORMAT) else {}
+    return {number: [*map(SampleDigest.from_stored, digests)] for number, digests in trainings.items()}
+
+
 class ResumedSamples(Service):
-    """Only rank 0 reads samples, and nothing communicates."""
+    """Only rank 0 looks at the data, and nothing communicates."""
 
     def __init__(self, run: RunState) -> None:
         self._run = run
         state = run.checkpoint.state if run.checkpoint else {}
         stored = state.get("sample_digests", {})
-        self._trainings: dict[str, list[Any]] = {**stored["trainings"]} if stored.get("format") == FORMAT else {}
-        if stored and stored.get("format") != FORMAT:
+        self._trainings = stored_digests(state)
+        if stored and stored.get("format") not in (1, FORMAT):
             self._note_not_compared("a newer version of hpctrain has written the checkpoint")
         # An unchanged script may give each rank a data set with only its part.
         self._may_differ_in_length = run.is_adopted and state.get("world_size") != run.world.size
@@ -55,44 +58,26 @@ class ResumedSamples(Service):
         """Return whether this start or an earlier one has added data sets to a training."""
         return str(training) in self._trainings
 
-    def add(self, dataset: Any, options: Mapping[str, Any], training: int = 0, *, reads: bool = True) -> None:
-        """Before the first step of a training. `options`: of a DataLoader. Without `reads`, only indices count."""
+    def add(self, dataset: Any, sampler: Any = None, training: int = 0, *, with_content: bool = True) -> None:
+        """Before the first step of a training. Without content, only the length and the indices count."""
         if self._run.world.rank or self._run.settings.privacy.is_on or isinstance(dataset, IterableDataset):
             return
         if self._training != str(training):
             self._conclude()
             self._training = str(training)
-            self._saved = [SampleDigest(*digest) for digest in self._trainings.pop(self._training, ())]
+            self._saved = self._trainings.pop(self._training, [])
         present = self._trainings.setdefault(self._training, [])
-        with self._noting_failure(dataset):  # such as for a data set without a length
-            if isinstance(options.get("sampler"), SubsetRandomSampler):
-                dataset = Subset(dataset, sorted(map(int, options["sampler"].indices)))
-            take = partial(self._digest, dataset, {name: options.get(name) for name in _OF_WORKERS}, reads)
-            digest, place = take(), len(present)
-            present.append(digest)
-            if self._saved and all(map(digest.difference, self._saved[place : place + 1])):
-                self._unmatched[place] = take
-
-    def _digest(self, dataset: Any, options: Mapping[str, Any], reads: bool) -> SampleDigest:
-        digest = SampleDigest(len(dataset), indices_checksum(dataset), [])
-        if not reads:
-            return digest
-        alike = [saved for saved in self._saved if not digest.difference(saved)]
-        undoing = nullcontext("") if options["num_workers"] else state_kept([dataset])
-        with self._noting_failure(dataset), generators_kept(), undoing as obstacle:
-            for num_reads in NUM_READS:
-                if not obstacle:
-                    digest = digest._replace(samples=read_fields(dataset, options, num_reads))
-                if not (alike and all(map(digest.difference, alike))):
-                    break
-        return digest
-
-    @contextmanager
-    def _noting_failure(self, dataset: Any) -> Iterator[None]:
         try:
-            yield
-        except Exception as error:  # training may never ask for the same
-            self._note_not_compared(f"reading {type(dataset).__name__} has failed: {error}")
+            if isinstance(sampler, SubsetRandomSampler):
+                dataset = Subset(dataset, sorted(map(int, sampler.indices)))
+            take = partial(SampleDigest.of, dataset, with_content=with_content)
+            digest, place = take(), len(present)
+        except Exception as error:  # training may never ask for its length
+            self._note_not_compared(f"looking at {type(dataset).__name__} has failed: {error}")
+            return
+        present.append(digest)
+        if self._saved and all(map(digest.difference, self._saved[place : place + 1])):
+            self._unmatched[place] = take
 
     def _note_not_compared(self, cause: str) -> None:
         self._run.note(named_note("samples-not-compared", f"a resume cannot notice other samples, since {cause}"))
@@ -117,7 +102,7 @@ class ResumedSamples(Service):
             else:
                 present[place] = digest
         if differences:
-            self._run.note(warning("resume-other-samples", _OTHER_SAMPLES.format(differences[-1])))
+            self._run.note(warning("resume-other-samples", OTHER_SAMPLES.format(differences[-1])))
 
     def after_step(self, record: object, snapshots: object) -> None:
         """See `Service`."""

@@ -1,44 +1,44 @@
-"""Checks that all ranks have the same map-style data set. Samples are read from a shallow copy, or in a worker."""
+"""Checks that all ranks have the same map-style data set. It reads samples only to confirm a difference."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from copy import copy, deepcopy
-from functools import partial
 from typing import Any
 
 import numpy as np
-import torch
 
-from hpctrain.base.user_objects import copy_with
-from hpctrain.checks.samples.torch_sample_digest import NUM_READS, SampleDigest, indices_checksum, read_fields
+from hpctrain.arrays.excerpts import spread
+from hpctrain.arrays.nest import map_arrays
+from hpctrain.checks.samples.torch_sample_digest import Fields, SampleDigest, differing_fields, fields_of
 from hpctrain.collectives.group import Group
 from hpctrain.errors import DataError
-from hpctrain.run.loading.torch_sampler_state import GENERATORS
+from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
+from hpctrain.torch_support.torch_user_state import own_generators_kept
 
-_LONGEST_COPIED = 4096
-_DEEPEST = 6
+_NUM_READS = (1, 24)  # a difference counts only if it lasts: a random flip often falls the same way a few times
+_NUM_SAMPLES = 6
 
 
-def check_same_data(dataset: Any, world: Group, options: Mapping[str, Any], *, is_private: bool) -> None:
+def check_same_data(dataset: Any, world: Group, options: Mapping[str, Any], *, with_content: bool = True) -> None:
     """Raise DataError if the data set certainly differs between ranks. All ranks. `options` are those of its loader.
 
-    No sample of private data is read, because neither its values nor the verdict would have noise.
+    Private data must be compared without content, because neither its values nor the verdict would have noise.
     """
     if world.size == 1:
         return
-    for num_reads in NUM_READS:
-        samples = []
-        if not is_private:
-            with suppress(Exception):  # the loader reports a sample that cannot be read, if it ever needs it
-                trial = dataset if options.get("num_workers") else _trial_copy(dataset, _DEEPEST, {})
-                samples = read_fields(trial, options, num_reads)
-        difference = _difference(dataset, SampleDigest(len(dataset), indices_checksum(dataset), samples), world)
-        if not difference:
-            return
+    digest = SampleDigest.of(dataset, with_content=with_content)
+    reference = world.rank_group.once(lambda: digest)
+    is_certain = (digest.length, digest.indices) != (reference.length, reference.indices)
+    reasons, certain = zip(*world.comm.gather_objects((digest.difference(reference), is_certain)), strict=True)
+    if not any(reasons):
+        return
+    if not (any(certain) or all(_samples_differ(dataset, world, options, num_reads) for num_reads in _NUM_READS)):
+        return  # what differs is no part of the samples
+    rank = next(rank for rank, reason in enumerate(reasons) if reason)
     error = DataError(
-        f"{difference}: give all ranks the whole data set. Make and split it with the same seed, as in "
+        f"the {type(dataset).__name__} of rank {rank} differs from that of rank 0 ({reasons[rank]}): give all ranks "
+        "the whole data set. Make and split it with the same seed, as in "
         "random_split(..., generator=torch.Generator().manual_seed(0)), and sort lists of files. Inside the "
         "loops of a run, the global generators differ by replica"
     )
@@ -46,29 +46,32 @@ def check_same_data(dataset: Any, world: Group, options: Mapping[str, Any], *, i
     raise error
 
 
-def _difference(dataset: Any, digest: SampleDigest, world: Group) -> str:
-    """Say how the first rank that differs from rank 0 does so; "" if none does. All ranks."""
-    reference = world.rank_group.once(lambda: digest)
-    for rank, reason in enumerate(world.comm.gather_objects(digest.difference(reference))):
-        if reason:
-            return f"the {type(dataset).__name__} of rank {rank} differs from that of rank 0 ({reason})"
-    return ""
+def _samples_differ(dataset: Any, world: Group, options: Mapping[str, Any], num_reads: int) -> bool:
+    """Whether half of some samples do on any rank; fewer may be rare augmentations. All ranks."""
+    samples = []
+    with suppress(Exception), own_generators_kept(dataset):  # the loader reports a sample that cannot be read
+        samples = _read_fields(dataset, options, num_reads)
+    reference = world.rank_group.once(lambda: samples)
+    num_different = sum(map(bool, map(differing_fields, samples, reference)))
+    return any(world.comm.gather_objects(0 < len(samples) <= 2 * num_different))
 
 
-def _trial_copy(value: Any, depth: int, copies: dict[int, Any]) -> Any:
-    """Return an object with the same data, whose counters, generators and lazily opened files are its own."""
-    if isinstance(value, GENERATORS):
-        return deepcopy(value)
-    if id(value) in copies or not depth or isinstance(value, type | np.ndarray | torch.Tensor):
-        return copies.get(id(value), value)
-    inner = partial(_trial_copy, depth=depth - 1, copies=copies)
-    if type(value) in (list, tuple, dict) and len(value) > _LONGEST_COPIED:
-        copies[id(value)] = copy(value)
-    elif type(value) in (list, tuple) or isinstance(value, dict):
-        copies[id(value)] = copy_with(value, inner)
-    elif hasattr(value, "__dict__") and type(value).__new__ is object.__new__:  # type: ignore[comparison-overlap]
-        if hasattr(type(value), "__del__"):
-            raise TypeError("a copy would close the files of the original")
-        copies[id(value)] = object.__new__(type(value))  # first, because its parts may refer to it
-        copy_with(value, inner, into=copies[id(value)])
-    return copies.get(id(value), value)
+def _read_fields(dataset: Any, options: Mapping[str, Any], num_reads: int) -> list[Fields]:
+    """Read some samples under fixed seeds, and return the fields that were the same each time. Raises DataError."""
+    in_worker = {}
+    if options.get("num_workers"):  # files that this process opened would be shared by all later workers
+        in_worker = {name: options.get(name) for name in ("worker_init_fn", "multiprocessing_context")}
+        in_worker["num_workers"] = 1
+    reader = SampleReader(dataset, _fields_of_samples, seed=0, rank=0, **in_worker)
+    indices = np.array(spread(len(dataset), _NUM_SAMPLES), np.int64)
+    ((first, *others),) = reader.read([SampleRequest([indices] * num_reads, 0)])
+    random_fields = set()
+    for other in others:
+        for sample, again in zip(first, other, strict=True):
+            random_fields |= {name for name in sample if sample[name] != again.get(name)}
+    return [{name: sample[name] for name in sample if name not in random_fields} for sample in first]
+
+
+def _fields_of_samples(samples: list[Any]) -> list[Fields]:
+    as_arrays = map_arrays(samples, np.asarray, lambda value: hasattr(value, "__array_interface__"))  # images of PIL
+    return [fields_of([sample]) for sample in as_arrays]

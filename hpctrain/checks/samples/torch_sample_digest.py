@@ -1,13 +1,16 @@
-"""`SampleDigest`: what ranks and resumes compare a map-style data set by.
+"""`SampleDigest`: what ranks and resumes compare a map-style data set by. Taking one reads no sample.
 
-Paths, values that change from read to read, and floats within about 1% do not count as differences. Checkpoints hold
-digests, so an array is reduced to a checksum or a few sums.
+The folder that holds the files, and floats within about 1%, do not count as differences. Checkpoints hold digests, so
+values are reduced to a checksum or a few sums.
 """
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator, Mapping
+from collections import UserDict, defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import PurePath
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,26 +18,47 @@ import torch
 from torch.utils.data import ConcatDataset, Subset
 
 from hpctrain.arrays.excerpts import excerpt, spread
+from hpctrain.base.user_objects import attributes_of
+from hpctrain.checks.samples.torch_held_samples import NUM_ENTRIES, held_entries
 from hpctrain.run.loading.torch_checksum import checksum
-from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
 
-NUM_READS = (1, 24)  # a difference counts only if it lasts: a random flip often falls the same way a few times
-_NUM_SAMPLES = 6
 _NUM_INDICES = 1024
 _NUM_VALUES = 32  # of an array or a list in a sample
+_MOST_COLUMNS = 64
+_DEEPEST = 4
 _TOLERANCE = 1e-2  # processors and libraries round differently, also in 16 bits
-_WEIGHTS = np.cos(np.outer(np.arange(1, _NUM_VALUES + 1) ** 2, [1, 2, 3]))  # irregular, and the same everywhere
 
 Fields = dict[str, list[float]]
-"""By their places in a sample: a tolerance, and then the numbers to compare."""
+"""By their places in a data set or a sample: a tolerance, and then the numbers to compare."""
 
 
 class SampleDigest(NamedTuple):
-    """The results of `len`, `indices_checksum` and `read_fields`. Without `samples`, only the others count."""
+    """The length of a data set, a checksum of the indices of its Subsets, and what it holds."""
 
     length: int
     indices: int
-    samples: list[Fields]
+    held: Fields
+
+    @classmethod
+    def of(cls, dataset: Any, *, with_content: bool = True) -> SampleDigest:
+        """Without content, only the length and the indices count."""
+        length, held = len(dataset), Fields()
+        if with_content:
+            with suppress(Exception):  # such as for a sparse tensor: the parts before it still count
+                for path, entries in islice(held_entries(dataset, length, spread(length, NUM_ENTRIES)), _MOST_COLUMNS):
+                    held |= fields_of(entries, path)
+        return cls(length, _indices_checksum(dataset), held)
+
+    @classmethod
+    def from_stored(cls, stored: list[Any]) -> SampleDigest:
+        """Format 1 has a list of samples that were read, which nothing can be compared with."""
+        length, indices, held = stored
+        return cls(length, indices, held if isinstance(held, dict) else {})
+
+    @property
+    def suffix(self) -> str:
+        """What tells it from others of its length in a name, such as "400-held-1f3a"."""
+        return f"-held-{checksum([self.indices, sorted(self.held.values())]):x}"
 
     def difference(self, reference: SampleDigest) -> str:
         """Say how it differs; "" if it does not."""
@@ -42,64 +66,80 @@ class SampleDigest(NamedTuple):
             return f"{self.length:,} samples, not {reference.length:,}"
         if self.indices != reference.indices:
             return "a Subset has other indices"
-        num_different = sum(map(_differ, self.samples, reference.samples))
-        if 0 < len(self.samples) <= 2 * num_different:  # fewer may be rare augmentations
-            return "the same indices give other samples"
+        if names := differing_fields(self.held, reference.held):
+            attribute = ".".join(part.partition(" of ")[0] for part in names[0].split("/"))
+            return f"the same indices give other samples, by the entries of {attribute}"
         return ""
 
 
-def indices_checksum(dataset: Any) -> int:
-    """Return a checksum of up to 1,024 indices of each `Subset` in a data set."""
-    if isinstance(dataset, ConcatDataset):
-        return checksum([indices_checksum(part) for part in dataset.datasets])
-    if isinstance(dataset, Subset) and isinstance(dataset.indices, list | tuple | range | np.ndarray | torch.Tensor):
-        indices = [dataset.indices[place] for place in spread(len(dataset.indices), _NUM_INDICES)]
-        return checksum(indices, indices_checksum(dataset.dataset))
-    wrapped = [value for value in getattr(dataset, "__dict__", {}).values() if isinstance(value, Subset)]
-    return checksum([indices_checksum(subset) for subset in wrapped if subset.dataset is not dataset])
+def differing_fields(fields: Fields, other: Fields) -> list[str]:
+    """Return their names. Fields that only one has do not count, because people edit their code."""
+    names = [name for name in fields if len(fields[name]) == len(other.get(name, ()))]
+    return [name for name in names if not np.allclose(fields[name][1:], other[name][1:], rtol=0, atol=fields[name][0])]
 
 
-def read_fields(dataset: Any, options: Mapping[str, Any], num_reads: int) -> list[Fields]:
-    """Read six samples under fixed seeds, and return the fields that were the same each time. Raises DataError."""
-    in_worker = {}
-    if options.get("num_workers"):  # files that this process opened would be shared by all later workers
-        in_worker = {name: options.get(name) for name in ("worker_init_fn", "multiprocessing_context")}
-        in_worker["num_workers"] = 1
-    reader = SampleReader(dataset, _fields_of_samples, seed=0, rank=0, **in_worker)
-    indices = np.array(spread(len(dataset), _NUM_SAMPLES), np.int64)
-    ((first, *others),) = reader.read([SampleRequest([indices] * num_reads, 0)])
-    random_fields = set()
-    for other in others:
-        for sample, again in zip(first, other, strict=True):
-            random_fields |= {name for name in sample if sample[name] != again.get(name)}
-    return [{name: sample[name] for name in sample if name not in random_fields} for sample in first]
+def fields_of(samples: list[Any], path: str = "") -> Fields:
+    """Reduce the texts and the numbers that some samples have at each place."""
+    texts, numbers = defaultdict(list), defaultdict(list)
+    for sample in samples:
+        for name, value in _values_in(sample, path, _DEEPEST):
+            if isinstance(value, str):
+                texts[name].append(value)
+            elif value.dtype.kind in "biufc" and value.size:
+                numbers[name].append(value)
+    fields: Fields = {name: [0, checksum(_without_folders(values))] for name, values in texts.items()}
+    fields |= {name: _reduced(np.concatenate(values)) for name, values in numbers.items()}
+    return dict(islice(fields.items(), _MOST_COLUMNS))
 
 
-def _fields_of_samples(samples: list[Any]) -> list[Fields]:
-    return [dict(_fields(sample, "")) for sample in samples]
-
-
-def _fields(value: Any, path: str) -> Iterator[tuple[str, list[float]]]:
-    if isinstance(value, torch.Tensor):
-        value = np.array(excerpt(value.detach(), _NUM_VALUES).tolist())
-    if isinstance(value, int | float) or hasattr(value, "__array_interface__"):
-        some = excerpt(np.asarray(value), _NUM_VALUES)
-        if some.dtype.kind in "biu":
-            yield path, [0, checksum(some.tolist())]
-        elif some.dtype.kind in "fc" and some.size:
-            some = np.nan_to_num(some.real + some.imag, posinf=0, neginf=0).astype(np.float64).clip(-1e30, 1e30)
-            sums = some @ _WEIGHTS[: len(some)] / np.sqrt(len(some))
-            yield path, [float(f"{number:.4g}") for number in (1e-6 + _TOLERANCE * np.abs(some).max(), *sums)]
-    elif isinstance(value, str) and os.sep not in value:
-        yield path, [0, checksum(value)]
-    elif isinstance(value, Mapping):
-        for key, item in value.items():
-            yield from _fields(item, f"{path}/{key}")
+def _values_in(value: Any, path: str, depth: int) -> Iterator[tuple[str, Any]]:
+    if isinstance(value, str | PurePath):
+        yield path, str(value)
+    elif isinstance(value, bytes):
+        yield path, value.decode("latin-1")
+    elif isinstance(value, torch.Tensor):
+        yield path, np.array(excerpt(value.detach(), _NUM_VALUES).tolist())
+    elif isinstance(value, int | float | np.generic | np.ndarray):
+        yield path, excerpt(np.asarray(value), _NUM_VALUES)
+    elif not depth:
+        return
+    elif isinstance(value, dict | UserDict):
+        for key, item in islice(dict.items(value.data if isinstance(value, UserDict) else value), _NUM_VALUES):
+            yield from _values_in(item, f"{path}/{key}", depth - 1)
     elif isinstance(value, list | tuple):
         for number, item in enumerate(value[:_NUM_VALUES]):
-            yield from _fields(item, f"{path}/{number}")
+            yield from _values_in(item, f"{path}/{number}", depth - 1)
+    else:  # such as a record or a data set for one file, whose numbers may be counters
+        for name, item in attributes_of(value).items():
+            if isinstance(item, str | PurePath):
+                yield f"{path}/{name}", str(item)
 
 
-def _differ(sample: Fields, other: Fields) -> bool:
-    names = sample.keys() & other.keys()
-    return not all(np.allclose(sample[name][1:], other[name][1:], rtol=0, atol=sample[name][0]) for name in names)
+def _without_folders(texts: list[str]) -> list[str]:
+    """Of paths, keep the last part that tells them apart: data may move, and each may end in "image.nii"."""
+    if len(texts) == 1 and "/" not in texts[0]:
+        return texts
+    for parts in zip(*(reversed(text.split("/")) for text in texts), strict=False):
+        if len({*parts}) > 1:
+            return [*parts]
+    return []
+
+
+def _reduced(numbers: np.ndarray) -> list[float]:
+    if numbers.dtype.kind in "biu":
+        return [0, checksum(numbers.tolist())]
+    numbers = np.nan_to_num(numbers.real + numbers.imag, posinf=0, neginf=0).astype(np.float64).clip(-1e30, 1e30)
+    weights = np.cos(np.outer(np.arange(1, len(numbers) + 1) ** 2, [1, 2, 3]))  # irregular, and the same everywhere
+    sums = numbers @ weights / np.sqrt(len(numbers))
+    return [float(f"{number:.4g}") for number in (1e-6 + _TOLERANCE * np.abs(numbers).max(), *sums)]
+
+
+def _indices_checksum(dataset: Any) -> int:
+    """Return a checksum of up to 1,024 indices of each `Subset` in a data set."""
+    if isinstance(dataset, ConcatDataset):
+        return checksum([_indices_checksum(part) for part in dataset.datasets])
+    if isinstance(dataset, Subset) and isinstance(dataset.indices, list | tuple | range | np.ndarray | torch.Tensor):
+        indices = [dataset.indices[place] for place in spread(len(dataset.indices), _NUM_INDICES)]
+        return checksum(indices, _indices_checksum(dataset.dataset))
+    wrapped = [value for value in getattr(dataset, "__dict__", {}).values() if isinstance(value, Subset)]
+    return checksum([_indices_checksum(subset) for subset in wrapped if subset.dataset is not dataset])

@@ -9,7 +9,7 @@ as a grid is. The weights of a distributed model need no check here: see `Option
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from math import isclose, isfinite
 from typing import Any
 
@@ -22,12 +22,18 @@ from hpctrain.parallel.trainable import GRADIENT_OBSERVERS
 from hpctrain.run.run_state import RunState
 
 _MOST_SAMPLED = 1024  # elements of a tensor
+_MOST_DRAWS = 128
 _ROUNDING = 1e-6
 
 _SAME_BATCH = (
     "all replicas compute the same batch, so together they learn only what one would. Let run.loader or a "
     "DistributedSampler divide the data. If you draw samples yourself, give each replica another seed, or leave the "
     "seeding of the global generators to Run or to the job"
+)
+_SAME_DRAWS = (
+    "the {} has a random generator of its own, whose copies in workers or ranks draw the same numbers. Seed it for "
+    "each sample from a global generator, as with np.random.randint(2**31), or for each worker in a worker_init_fn. "
+    "run.loader takes one, and a task returns it from loader_options()"
 )
 _OTHER_WEIGHTS = (
     "the ranks have different weights, so each trains a model of its own. Pass the model to hpctrain.distribute() "
@@ -49,11 +55,30 @@ class StepChecks:
         self._inputs: Any = None  # the `ModelInputs` of this step
         self._watches_inputs = False  # never in the first step, which compiles
         self._same_inputs: set[float] = set()  # the checksums that all replicas have had, in checks in a row
+        self._num_readers = 0
+        self._draws: dict[str, int] = {}  # see `DrawWatcher`
 
     @property
     def is_due(self) -> bool:
         """Whether the current step is checked; the same on all ranks."""
         return (self._num_steps + 1).bit_count() == 1
+
+    def watch_draws(self, reader: Any) -> None:
+        """Before the first pass of a `SampleReader`. Those that a script makes later are not watched."""
+        from hpctrain.checks.samples.torch_repeated_draws import DrawWatcher
+
+        if not (self._num_steps or self._run.privacy):
+            self._num_readers += 1
+            watcher = DrawWatcher(reader.dataset, self._num_readers)
+            if watcher.generators:
+                reader.watch(watcher, self._add_draws)
+
+    def _add_draws(self, draws: Mapping[str, int]) -> None:
+        for change, samples in draws.items():
+            if self._draws.get(change, samples) != samples:
+                self._note_once(warning("dataset-same-draws", _SAME_DRAWS.format(change.split()[-1])))
+            if len(self._draws) < _MOST_DRAWS:
+                self._draws[change] = samples
 
     def begin_step(self) -> None:
         """Watch the backward passes of distributed models, if the step is checked."""
@@ -104,7 +129,9 @@ class StepChecks:
         of_batch = read_scalars(batch) or [self._sum_of_gradients()]
         of_weights = sum(read_scalars(map(sampled_sum, weights)))
         of_inputs = self._read("inputs", self._inputs.checksum()) if self._inputs else 0.0
-        ranks = self._run.world.comm.gather_objects((of_batch, of_weights, of_inputs), root=0)
+        ranks = self._run.world.comm.gather_objects((of_batch, of_weights, {**self._draws}, of_inputs), root=0)
+        for _, _, draws, _ in ranks:
+            self._add_draws(draws)
         self._watches_inputs = bool(self._gradients) and num_replicas == self._run.world.size
 
         # Tiny batches may be equal by chance, but hardly twice in a row.
@@ -114,7 +141,7 @@ class StepChecks:
         if (has_same_batch and self._had_same_batch) or len(self._same_inputs) > 1:
             self._note_once(warning("replicas-same-batch", _SAME_BATCH))
         self._had_same_batch = has_same_batch
-        if isfinite(of_weights) and not all(_are_close([of_weights], [other]) for _, other, _ in ranks):
+        if isfinite(of_weights) and not all(_are_close([of_weights], [other]) for _, other, *_ in ranks):
             self._note_once(warning("replicas-other-weights", _OTHER_WEIGHTS))
 
     def _sum_of_gradients(self) -> float:

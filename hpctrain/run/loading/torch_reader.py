@@ -25,7 +25,6 @@ from hpctrain.data.order import Indices
 from hpctrain.errors import DataError, HpctrainError, SettingsError
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.run.loading.inherited_files import reopen_inherited_files
-from hpctrain.run.loading.torch_user_state import ReachedState
 from hpctrain.torch_support import internals, patches
 
 Collate = Callable[[list[Any]], Any]
@@ -73,6 +72,16 @@ class Failure:
         return error
 
 
+class ReadWatcher:
+    """Looks at the reading that a run does anyway. Each worker has a copy. This base class finds nothing."""
+
+    def before_samples(self) -> None:
+        """The samples of a batch are about to be read."""
+
+    def after_samples(self, indices: Sequence[Any], samples: Any) -> Any:
+        """Return a finding, or None. The samples are not collated yet."""
+
+
 class SampleReader:
     """Reads from a map-style data set, in this process or in workers."""
 
@@ -83,7 +92,7 @@ class SampleReader:
         self._seed = seed
         self._loader = data_loader(self._batches, options, self._requests)
         self._options, self._is_reading = options, False
-        self._as_in_workers: ReachedState | None = None
+        self._report: Callable[[Any], None] = lambda finding: None
 
     def read(self, requests: Iterable[SampleRequest], worker_key: Sequence[int] = ()) -> Generator[list[Any]]:
         """A batch for each part of each request. Raises DataError if a sample or the collate function raises.
@@ -104,15 +113,14 @@ class SampleReader:
         finally:
             self._is_reading = was_reading
 
-    def refresh_workers(self) -> None:
-        """Before a pass: end persistent workers if their copy of the data set is out of date.
+    def restart_workers(self, **options: Any) -> None:
+        """Between passes: end persistent workers. New ones get the data set as it is then, and these `options`."""
+        self._options = {**self._options, **options}
+        self._loader = data_loader(self._batches, self._options, self._requests)
 
-        Otherwise they stay, since new ones would lose their caches, and repeat what a data set's own generator drew.
-        """
-        if self._loader.num_workers:
-            before, self._as_in_workers = self._as_in_workers, ReachedState([self.dataset, self._batches.collate])
-            if before and before.marks != self._as_in_workers.marks:
-                self._loader = data_loader(self._batches, self._options, self._requests)
+    def watch(self, watcher: ReadWatcher, report: Callable[[Any], None]) -> None:
+        """Before workers start. This process calls `report` with each finding of the `watcher`."""
+        self._batches.watcher, self._report = watcher, report
 
     def leave_generators_alone(self) -> None:
         """For samples that draw nothing. Another thread would take the draws of a step for theirs, and undo them."""
@@ -122,7 +130,10 @@ class SampleReader:
         """The same for one request, without workers."""
         return self._checked(self._batches[request])
 
-    def _checked(self, result: list[Any] | Failure) -> list[Any]:
+    def _checked(self, answer: tuple[list[Any] | Failure, list[Any]]) -> list[Any]:
+        result, findings = answer
+        for finding in findings:
+            self._report(finding)
         if isinstance(result, Failure):
             raise result.error(self._rank)
         return result
@@ -263,21 +274,24 @@ class _Batches:
         self.dataset, self.collate, self._seed = dataset, collate, seed
         self._generators: KeyedGenerators | None = None
         self.draws = True
+        self.watcher = ReadWatcher()
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_generators": None}  # a spawned worker has its own
 
-    def __getitem__(self, request: SampleRequest) -> list[Any] | Failure:
+    def __getitem__(self, request: SampleRequest) -> tuple[list[Any] | Failure, list[Any]]:
+        findings: list[Any] = []
         generators = self._generators = self._generators or KeyedGenerators(self._seed)
         while True:  # again if a generator turns out to be used
             num_used = len(generators.used)
             with generators.watching() if self.draws else nullcontext():
-                made = [self._batch(ids.tolist(), request, generators) for ids in request.parts]
+                made = [self._batch(ids.tolist(), request, generators, findings) for ids in request.parts]
             if len(generators.used) == num_used:
-                return next((batch for batch in made if isinstance(batch, Failure)), made)
+                return next((batch for batch in made if isinstance(batch, Failure)), made), findings
 
-    def _batch(self, ids: list[int], request: SampleRequest, generators: KeyedGenerators) -> Any:
+    def _batch(self, ids: list[int], request: SampleRequest, generators: KeyedGenerators, findings: list[Any]) -> Any:
         indices = [request.indices[number] for number in ids] if request.indices else ids
+        self.watcher.before_samples()
         samples = None if generators.used else self._at_once(indices)
         if samples is None:
             samples = []
@@ -287,6 +301,8 @@ class _Batches:
                     samples.append(self.dataset[index])
                 except Exception as error:
                     return Failure.of(f"sample {index} of the {type(self.dataset).__name__}", error)
+        if finding := self.watcher.after_samples(indices, samples):
+            findings.append(finding)
         generators.seed(request.epoch, _COLLATE, ids[0])
         return collated(
             self.collate, samples, f"the samples {', '.join(map(str, indices[:4]))}{', ...' * (len(ids) > 4)}"

@@ -16,8 +16,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from hpctrain.arrays.global_generators import Stateful
 from hpctrain.run.saving.stateful import stateful
-
-GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
+from hpctrain.torch_support.torch_user_state import GENERATORS
 
 _SCALARS = {type(None), bool, int, float, str, np.int64, np.int32, np.float64, np.float32, np.bool_}
 _DEEPEST = 4

@@ -5,14 +5,15 @@ The entry "canary" of a checkpoint's state has:
     format             version of this layout
     facts, arguments, origins, attributes, annealed    see `Probe`
     kind, ids          the samples: see `Probe.choose`
-    given, patterns, inputs    sketches of these samples: see `ProbeSamples`
+    given, inputs      sketches of these samples: see `ProbeSamples`
+    trained            the position, "given" and "patterns" of a batch that was trained on
     outputs            sketches of what the model computed for them
     rounding           the relative error of one operation
     ema                whether the model had the moving average of its weights
     omitted            why it has no outputs, and perhaps no samples
 
-Format 1 lacks "annealed", "patterns" and "inputs". It has other samples for a user's code: see `UserProbe.read`.
-Format 3 is only written if a user's model has got one sample instead of two: "ids" is then [0].
+Format 1 lacks "annealed" and "inputs". It has other samples for a user's code: see `UserProbe.read`. For such code,
+formats 2 and 3 have "given" and "patterns" of four samples, of which the model got two or one; format 4 has "trained".
 """
 
 from __future__ import annotations
@@ -26,16 +27,15 @@ from typing import Any
 from hpctrain.data.batch import Batch
 from hpctrain.launch.environment import is_cupy_tf32_on
 from hpctrain.layout.rank_group import ALONE, RankGroup
-from hpctrain.train.canary.probe import FIRST, NotComputedError, Probe, SkippedError, agreed
+from hpctrain.train.canary.probe import GIVEN_TOLERANCE, NotComputedError, Probe, SkippedError, agreed
 from hpctrain.train.canary.sketch import Sketches, is_real, named_arrays, relative_errors, sketch_arrays, summed
 from hpctrain.train.canary.verdicts import CanaryVerdict, CanaryVerdicts
 from hpctrain.train.outputs import SampleOutputs
 
 ENTRY = "canary"
-FORMAT, _SINGLE_FORMAT = 2, 3
+_NEWEST_FORMAT = 4
 
 _OUTPUT_SUMS = 8
-_GIVEN_TOLERANCE = 1e-3  # libraries decode and resize images with slightly other results
 _ROUNDING = {"bfloat16": 4e-3, "float16": 1e-3, "tf32": 1e-3}
 _LEAST_ROUNDING = 1e-5  # long sums in float32 lose two digits
 _DEPTH_FACTOR = 25  # errors add up over the layers
@@ -67,14 +67,13 @@ class Canary:
         """
         probe = copy(self.probe)
         probe.ranks = ALONE
-        entry = {"format": FORMAT, "facts": probe.facts, "arguments": probe.arguments, "origins": probe.origins}
+        entry = {"format": probe.format, "facts": probe.facts, "arguments": probe.arguments, "origins": probe.origins}
         entry |= {"attributes": probe.attributes(), "annealed": probe.annealed()}
         try:
             kind, ids = probe.choose(most_samples)
-            if (kind, ids) == (FIRST, [0]):
-                entry["format"] = _SINGLE_FORMAT
-            samples = probe.read(kind, ids)
-            entry |= {"kind": kind, "ids": ids, **samples.sketches}
+            entry |= {"kind": kind, "ids": ids}
+            samples = probe.read(entry)
+            entry |= samples.sketches
             with self._passes(self.probe.ranks if self.is_divided else ALONE) as outputs_of:
                 outputs, rounding = outputs_of(samples.batch)
             entry |= {"outputs": outputs, "rounding": rounding, "ema": has_ema}
@@ -106,9 +105,9 @@ class Canary:
     def _compare(self, entry: Mapping[str, Any], verdicts: CanaryVerdicts, has_ema: bool) -> CanaryVerdict | None:
         if "given" not in entry:
             raise SkippedError(entry["omitted"])
-        samples = self.probe.read(entry["kind"], entry["ids"])
+        samples = self.probe.read(entry)
         errors = relative_errors(entry["given"], samples.sketches["given"])
-        if differing := [name for name, error in errors.items() if error > _GIVEN_TOLERANCE]:
+        if differing := [name for name, error in errors.items() if error > GIVEN_TOLERANCE]:
             if names := self.probe.prepared_otherwise(entry, samples, differing):
                 return verdicts.other_samples(names[0], errors[names[0]])
             return verdicts.unchecked(f"the {entry['kind']} samples are others, or random, or prepared otherwise")
@@ -118,7 +117,7 @@ class Canary:
         before, present = entry.get("inputs", {}), samples.sketches.get("inputs", {})
         errors |= relative_errors(before, present)
         input_error = max(errors.values(), default=0.0)
-        if before.keys() != present.keys() or input_error > _GIVEN_TOLERANCE:
+        if before.keys() != present.keys() or input_error > GIVEN_TOLERANCE:
             raise SkippedError("the inputs that step() gave it could not be made again")
         if has_ema != entry["ema"]:
             return verdicts.unchecked(f"its canary is of the {'moving average' if entry['ema'] else 'plain weights'}")
@@ -186,6 +185,6 @@ def why_unusable(state: Mapping[str, Any]) -> str:
     entry = state.get(ENTRY)
     if entry is None:
         return "it was saved without a canary"
-    if entry.get("format") not in (1, FORMAT, _SINGLE_FORMAT):
-        return f"its canary has format {entry.get('format')!r}, but this version reads 1 to {_SINGLE_FORMAT}"
+    if entry.get("format") not in range(1, _NEWEST_FORMAT + 1):
+        return f"its canary has format {entry.get('format')!r}, but this version reads 1 to {_NEWEST_FORMAT}"
     return ""

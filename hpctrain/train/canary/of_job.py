@@ -56,6 +56,7 @@ def canary_of(
             is_private=is_private,
             is_divided=has_parts,
             is_single=is_single,
+            is_training=batch_size > 0,
         )
         if isinstance(probe, UserProbe):
             outputs_of, is_divided = probe.compute, False

@@ -27,6 +27,7 @@ T = TypeVar("T")
 
 MADE_UP, FIRST = "made-up", "first training"
 MOST_SAMPLES = 4
+GIVEN_TOLERANCE = 1e-3  # libraries decode and resize images with slightly other results
 _OUTLIERS = 3  # some samples are this much wider, because an edit may only clip large values
 _NUM_BYTES = 256  # the tokens of a built-in model of text
 
@@ -58,18 +59,22 @@ class Probe:
     """
 
     task: Task | None = None
+    format = 2  # of the entries that it records
 
     def __init__(self, origins: dict[str, str], ranks: RankGroup = ALONE, why_skipped: str = "") -> None:
         self.facts: dict[str, Any] = {}
         self.arguments: dict[str, str] = {}
         self.origins, self.ranks, self._why_skipped = origins, ranks, why_skipped
 
+    def on_batch(self, batch: Batch) -> None:
+        """This rank is about to train on it."""
+
     def choose(self, most: int) -> tuple[str, list[int]]:
         """Return the kind and the numbers of the samples."""
         return MADE_UP, [*range(min(most, MOST_SAMPLES))]
 
-    def read(self, kind: str, ids: list[int]) -> ProbeSamples:
-        """All ranks. Raises NotComputedError."""
+    def read(self, entry: Mapping[str, Any]) -> ProbeSamples:
+        """Return the samples that an entry names. All ranks. Raises NotComputedError."""
         raise SkippedError(self._why_skipped)
 
     def prepared_otherwise(self, entry: Mapping[str, Any], samples: ProbeSamples, names: list[str]) -> list[str]:
@@ -121,9 +126,9 @@ class NoiseProbe(Probe):
         elif preparation["shift"].any():
             self._range = -2, 2
 
-    def read(self, kind: str, ids: list[int]) -> ProbeSamples:
+    def read(self, entry: Mapping[str, Any]) -> ProbeSamples:
         """The batch has no targets."""
-        random = np.random.RandomState(0)
+        ids, random = entry["ids"], np.random.RandomState(0)
         samples = np.empty((len(ids), *self._shape), self._dtype)
         for sample in samples:
             sample[...] = random.uniform(*self._range, self._shape)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
 from dataclasses import replace
 from functools import partial
@@ -14,13 +14,15 @@ import numpy as np
 import torch
 from torch.jit import ScriptModule
 
+from hpctrain.arrays.nest import map_arrays
 from hpctrain.base.own_modules import is_library
 from hpctrain.data.batch import Batch
 from hpctrain.layout.rank_group import ALONE, RankGroup
-from hpctrain.run.loading.torch_user_state import state_kept
+from hpctrain.torch_support.torch_user_state import state_kept
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.train.canary.probe import (
     FIRST,
+    GIVEN_TOLERANCE,
     MOST_SAMPLES,
     NotComputedError,
     Probe,
@@ -32,20 +34,22 @@ from hpctrain.train.canary.probe import (
     unnoticed,
 )
 from hpctrain.train.canary.sketch import Sketches, relative_errors, sketch_arrays, sketch_patterns
-from hpctrain.train.canary.torch_step_check import copied, first_calls
+from hpctrain.train.canary.torch_step_check import first_calls
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.task import Task, arguments_of, class_names_of, overrides, saved_state
 from hpctrain.train.task_kind import IncludedTask
+from hpctrain.train.tasks.torch_batch_copy import copied
 from hpctrain.train.tasks.torch_factory_task import FactoryTask
 from hpctrain.train.tasks.torch_step_graph import StepGraph
 from hpctrain.train.tasks.torch_task_data import TaskData, task_samples
 from hpctrain.train.tasks.torch_task_engine import upcast
 from hpctrain.train.tasks.torch_task_model import seeded
-from hpctrain.train.tasks.torch_task_samples import CollatedBatch
+from hpctrain.train.tasks.torch_task_samples import CollatedBatch, TaskBatch, TaskSamples
 
 T = TypeVar("T")
 
 _NUM_COMPUTED = 2
+_MOST_TRAINED = 8  # samples that are sketched
 _GIVEN_SUMS = 2  # too few to recover the samples from
 _PATTERN_TOLERANCE = 1e-4
 _NUM_READS = 8
@@ -83,15 +87,16 @@ class IncludedProbe(_TorchProbe):
         """All of them, because they are short."""
         return super().choose(len(self._samples))
 
-    def read(self, kind: str, ids: list[int], draw: int = 0) -> ProbeSamples:
+    def read(self, entry: Mapping[str, Any], draw: int = 0) -> ProbeSamples:
         """`draw` seeds random transforms."""
+        ids = entry["ids"]
         batch = agreed(self.ranks, lambda: self._samples.batch(np.array(ids), len(ids), draw))
         return ProbeSamples(batch, {"given": self._of_rank_0(lambda: _sketch_given(batch))})
 
     def prepared_otherwise(self, entry: Mapping[str, Any], samples: ProbeSamples, names: list[str]) -> list[str]:
         """The samples are always the same, but another version of a library may draw other masks for them."""
         for draw in range(1, _NUM_READS + 1):
-            again = self.read(entry["kind"], entry["ids"], draw).sketches["given"]
+            again = self.read(entry, draw).sketches["given"]
             names = [name for name in names if again.get(name) == samples.sketches["given"][name]]
         return names
 
@@ -101,13 +106,14 @@ class IncludedProbe(_TorchProbe):
 
 
 class UserProbe(_TorchProbe):
-    """For a user's task, and for `model.factory`. It reads the first training samples once, when it is created.
+    """For a user's task, and for `model.factory`.
 
-    The model gets only the two with which a start tries a task, because no process survives a bad index on a GPU.
-    Besides these "given" samples it sketches their "patterns", and the "inputs" that a `step` makes of them.
+    The model gets the samples with which a start tries it, because no process survives a bad index on a GPU. Besides
+    these "given" samples it sketches the "inputs" that a `step` makes of them.
     """
 
     task: Task
+    format = 4
 
     def __init__(
         self,
@@ -120,6 +126,7 @@ class UserProbe(_TorchProbe):
         *,
         is_divided: bool,
         is_single: bool,
+        is_training: bool,
     ) -> None:
         """All ranks. `prepare` gives a batch the device and the dtype of the model. `is_single`: it gets one sample."""
         super().__init__(origins, ranks, _why_not_called(module, is_divided))
@@ -132,26 +139,51 @@ class UserProbe(_TorchProbe):
             self.facts["the task's class_names"] = names
         self._first: ProbeSamples | None = None
         self._failure: NotComputedError | None = None
-        self._ids = [0] if is_single else [*range(MOST_SAMPLES)]
+        self._is_training = is_training
+        self._trained: dict[str, Any] | None = None
+        self._ids = [*range(_NUM_COMPUTED)]
+        if is_single and (isinstance(data, FactoryTask) or 1 in data.train.examples):
+            self._ids = [0]
         try:
-            self._first = self._first_samples(self._ids)
+            self._first = self._first_samples(len(self._ids))
         except NotComputedError as reason:
             self._failure = type(reason)(str(reason))  # its traceback would keep the batches
 
-    def _first_samples(self, ids: list[int]) -> ProbeSamples:
-        given, batch = self._read_first(MOST_SAMPLES, min(len(ids), _NUM_COMPUTED))
-        sketches, (patterns, self._distinctive) = self._of_rank_0(
-            lambda: (_sketch_given(given), sketch_patterns(given.collated, len(given)))
-        )
-        samples = ProbeSamples(batch, {"given": sketches, "patterns": patterns})
+    def _first_samples(self, size: int, *, is_old_format: bool = False) -> ProbeSamples:
+        """Formats 2 and 3 have sketched four samples, and then read the computed ones again."""
+        if is_old_format:
+            given, batch = self._read_first(MOST_SAMPLES), self._read_first(size)
+        elif isinstance(self._data, TaskData) and all(self.ranks.gather(size in self._data.train.examples)):
+            given = batch = self._data.train.examples[size]
+        else:
+            given = batch = self._read_first(size)
+        samples = ProbeSamples(batch, {"given": self._of_rank_0(lambda: _sketch_given(given))})
         self._first = self._first or samples  # the data can be compared even if `step` cannot be called
         return self._as_in_step(samples) if self._has_step and not self._failure else samples
 
-    def _read_first(self, *sizes: int) -> list[CollatedBatch]:
+    def _read_first(self, size: int) -> CollatedBatch:
         if isinstance(self._data, FactoryTask):
-            return agreed(self.ranks, partial(list, map(self._data.first, sizes)))
-        with self._kept(self._data.train.reader.dataset, self._data.task.collate):
-            return agreed(self.ranks, partial(list, map(self._data.train.first, sizes)))
+            return agreed(self.ranks, partial(self._data.first, size))
+        return self._read(self._data.train, [number % len(self._data.train) for number in range(size)])
+
+    def _read(self, samples: TaskSamples, ids: list[int], epoch: int = 0, indices: Any = None) -> CollatedBatch:
+        """Reading may change a user's data set, so only later commands do it."""
+        if self._is_training:
+            raise SkippedError("its canary has other samples than this start reads")
+        by_id = dict(zip(ids, indices or ids, strict=True))
+        batch = agreed(self.ranks, lambda: samples.batch(np.array(ids), len(ids), epoch, indices=by_id))
+        return replace(batch, collated=copied(batch.collated))
+
+    def on_batch(self, batch: Batch) -> None:
+        """Two samples have no pattern, so the first micro-batch of a start stands in for them."""
+        if self._trained is not None or self.ranks.rank or not isinstance(batch, TaskBatch):
+            return
+        self._trained = {}
+        with suppress(Exception):  # a sampler may give indices that are no numbers
+            part = batch.parts[0]
+            ids = part.ids.tolist()
+            indices = [int(part.indices[number]) for number in ids] if part.indices else None
+            self._trained = {"ids": ids, "epoch": part.epoch, "indices": indices, **_sketch_trained(part)[0]}
 
     def _as_in_step(self, samples: ProbeSamples) -> ProbeSamples:
         """Replace the batch by the arguments with which `step` first calls the model, or a part of it."""
@@ -171,34 +203,42 @@ class UserProbe(_TorchProbe):
         """See `Probe`."""
         return FIRST, self._ids
 
-    def read(self, kind: str, ids: list[int]) -> ProbeSamples:
+    def read(self, entry: Mapping[str, Any]) -> ProbeSamples:
         """Format 1 has other kinds of samples, which are noise for a factory. Of a `step` it has the losses."""
+        kind, ids = entry["kind"], entry["ids"]
         if kind == FIRST:
             if self._first is None:
                 raise copy(cast(NotComputedError, self._failure))
-            return self._first if ids == self._ids else self._first_samples(ids)
+            is_old_format = entry["format"] < self.format
+            if is_old_format or ids != self._ids:
+                return self._first_samples(min(len(ids), _NUM_COMPUTED), is_old_format=is_old_format)
+            return replace(self._first, sketches={**self._first.sketches, "trained": self._trained or {}})
         if self._has_step or isinstance(self._data, FactoryTask):
             raise SkippedError("its canary is of an earlier version")
         samples = self._data.test if kind == "validation" else self._data.train
         if samples is None or max(ids) >= len(samples):
             raise NotComputedError(f"there is no {kind} sample {max(ids):,} any more")
-        with self._kept(samples.reader.dataset, self._data.task.collate):
-            batch = agreed(self.ranks, lambda: samples.batch(np.array(ids), len(ids)))
+        batch = self._read(samples, ids)
         return ProbeSamples(batch, {"given": self._of_rank_0(lambda: _sketch_given(batch))})
 
     def prepared_otherwise(self, entry: Mapping[str, Any], samples: ProbeSamples, names: list[str]) -> list[str]:
         """Files come and go, so a position does not identify a sample. Its pattern does."""
         if isinstance(self._data, FactoryTask):  # the checkpoint has its preparation
             raise SkippedError("its first training samples are others")
-        if "patterns" not in entry or saved_state(self.task) is not None:  # a later state may scale them on purpose
+        before = entry.get("trained", {**entry, "ids": [*range(MOST_SAMPLES)], "epoch": 0, "indices": None})
+        has_state = saved_state(self.task) is not None  # a later state may scale them on purpose
+        if "patterns" not in before or has_state or self._is_training:
             return []
-        errors = relative_errors(entry["patterns"], samples.sketches["patterns"])
-        same = [name for name, error in errors.items() if error < _PATTERN_TOLERANCE]
-        if {*same}.isdisjoint(self._distinctive):
+        read = partial(self._read, self._data.train, before["ids"], before["epoch"], before["indices"])
+        batches = read(), read()
+        (present, distinctive), (again, _) = self._of_rank_0(lambda: [*map(_sketch_trained, batches)])
+        errors = relative_errors(before["patterns"], present["patterns"])
+        same = {name for name, error in errors.items() if error < _PATTERN_TOLERANCE}
+        if same.isdisjoint(distinctive):
             return []
-        batches = self._read_first(MOST_SAMPLES, MOST_SAMPLES)
-        first, second = self._of_rank_0(lambda: [*map(_sketch_given, batches)])
-        return [name for name in names if name in same and first.get(name) == second.get(name)]
+        errors = relative_errors(before["given"], present["given"])
+        names = [name for name in names if name in same and errors.get(name, 0.0) > GIVEN_TOLERANCE]
+        return [name for name in names if present["given"][name] == again["given"].get(name)]
 
     def compute(self, batch: Batch) -> list[SampleOutputs]:
         """Call the model for an evaluation. An overridden `eval()` is not called, because it may merge weights."""
@@ -231,17 +271,16 @@ class UserProbe(_TorchProbe):
         numbers = self.attributes().items()
         return [name for name, value in numbers if isinstance(value, float) and self._initial.get(name, value) != value]
 
-    def kept(self, *more: Any) -> AbstractContextManager[None]:
+    @contextmanager
+    def kept(self, *more: Any) -> Iterator[None]:
         """See `Probe`."""
         if self._why_skipped:
             raise SkippedError(self._why_skipped)
         if self._failure:
             raise copy(self._failure)
-        return self._kept(*self._module.modules(), self.task.inputs, self._first and self._first.batch.__dict__, *more)
-
-    @contextmanager
-    def _kept(self, *objects: Any) -> Iterator[None]:
-        used = [value for value in objects if getattr(value, "__func__", None) not in (Task.inputs, Task.collate)]
+        used = [*self._module.modules(), self._first and vars(self._first.batch), *more]
+        if overrides(self.task, "inputs"):
+            used.append(self.task.inputs)
 
         def agree(obstacle: str) -> str:
             """It is also a barrier: ranks of a node share their weights, so none may still be updating them."""
@@ -264,6 +303,7 @@ def probe_of(
     is_private: bool = False,
     is_divided: bool = False,
     is_single: bool = False,
+    is_training: bool = False,
 ) -> Probe:
     """All ranks. `data`: those with which the user's code was trained, if at hand. `factory`: `model.factory`."""
     origins = origins_of(module, factory, task)
@@ -273,7 +313,9 @@ def probe_of(
         return Probe(origins, ranks, "the training data are private")
     if data is None or isinstance(task, IncludedTask):
         return Probe(origins, ranks, "that needs the samples with which model.factory was trained")
-    return UserProbe(task, module, data, prepare, origins, ranks, is_divided=is_divided, is_single=is_single)
+    return UserProbe(
+        task, module, data, prepare, origins, ranks, is_divided=is_divided, is_single=is_single, is_training=is_training
+    )
 
 
 def _why_not_called(module: Any, is_divided: bool) -> str:
@@ -289,3 +331,13 @@ def _why_not_called(module: Any, is_divided: bool) -> str:
 def _sketch_given(batch: CollatedBatch) -> Sketches:
     """The targets count too: the task may convert outputs to their units."""
     return sketch_arrays(batch.collated, [*range(len(batch))], len(batch), _GIVEN_SUMS)
+
+
+def _sketch_trained(batch: CollatedBatch) -> tuple[dict[str, Sketches], list[str]]:
+    """Also returns the arrays whose pattern is distinctive."""
+    rows = map_arrays(
+        copied(batch.collated), lambda array: array[:_MOST_TRAINED] if len(array) == len(batch) else array
+    )
+    first = replace(batch, ids=batch.ids[:_MOST_TRAINED], collated=rows)
+    patterns, distinctive = sketch_patterns(rows, len(first))
+    return {"given": _sketch_given(first), "patterns": patterns}, distinctive

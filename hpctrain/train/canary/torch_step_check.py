@@ -9,11 +9,12 @@ from typing import Any
 
 import torch
 
-from hpctrain.run.loading.torch_user_state import state_kept
-from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.torch_support.torch_user_state import state_kept
+from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 from hpctrain.train.canary.probe import unnoticed
 from hpctrain.train.canary.verdicts import CanaryVerdict
 from hpctrain.train.task import Task, overrides
+from hpctrain.train.tasks.torch_batch_copy import copied
 from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_engine import evaluation_mode
 from hpctrain.train.tasks.torch_task_model import seeded
@@ -40,11 +41,6 @@ def first_calls(step: Callable[[], Any], layers: Mapping[str, Any], most: int, s
     return calls
 
 
-def copied(nest: Any) -> Any:
-    """Return it with new tensors, because the user's code may change a batch in place."""
-    return each_tensor(nest, lambda tensor: tensor.detach().clone().requires_grad_(tensor.requires_grad))
-
-
 def check_default_prediction(
     task: Task, module: torch.nn.Module, data: TaskData, prepare: Callable[[Any], Any]
 ) -> CanaryVerdict | None:
@@ -54,10 +50,8 @@ def check_default_prediction(
     """
     if not (note := bypass_note(task)):
         return None
-    samples = data.test or data.train
-    kept = state_kept([task, samples.reader.dataset, *module.modules()])
-    with kept, unnoticed(), evaluation_mode(module), suppress(Exception):
-        batch = prepare(samples.first(2).collated)
+    with state_kept([task, *module.modules()]), unnoticed(), evaluation_mode(module), suppress(Exception):
+        batch = prepare(copied(data.train.example.collated))
         inputs = batch if torch.is_tensor(batch) and not overrides(task, "inputs") else task.inputs(copied(batch))
         # This raises for several calls or other shapes, such as of two views. Whether they matter is unknown.
         (call,), (again,) = (

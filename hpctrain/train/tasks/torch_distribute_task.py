@@ -22,6 +22,7 @@ from hpctrain.train.forecast.memory_check import agreed_room, size_check
 from hpctrain.train.micro_batches import num_accumulated
 from hpctrain.train.task import Task
 from hpctrain.train.task_kind import kind_of
+from hpctrain.train.tasks.torch_batch_copy import copied
 from hpctrain.train.tasks.torch_task_engine import TaskModel, on_device
 from hpctrain.train.tasks.torch_task_model import (
     backbones_in_evaluation_mode,
@@ -82,7 +83,7 @@ def distribute_task(
     frozen_base = kind_of(task).hold_constants(module, job, run, is_trial=is_trial)
     if mesh.axes["tensor"] > 1:
         ranks.each(lambda: required_placements(module, mesh.axes["tensor"]))
-    example = ranks.each(lambda: prepare(samples.example.collated))
+    example = ranks.each(lambda: prepare(copied(samples.example.collated)))
     inputs = ranks.each(lambda: checked_inputs(task, example, job) if is_divided or mesh.axes["domain"] > 1 else ())
     # After `checked_inputs`: the checks of a mesh take single samples out of a padded batch.
     levers = kind_of(task).prepare_model(module, example, job)

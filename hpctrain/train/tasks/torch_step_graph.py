@@ -15,6 +15,7 @@ import torch
 
 from hpctrain.arrays.global_generators import global_generators
 from hpctrain.torch_support.torch_autograd import refuses_saving_hooks
+from hpctrain.train.tasks.torch_batch_copy import copied
 
 T = TypeVar("T")
 
@@ -41,7 +42,10 @@ class StepGraph:
 
     def step(self, task: object, step: Callable[[Any], T], batch: Any) -> T:
         """Return `step(batch)`."""
-        return self.call(lambda: step(batch), counters_undone_on_error(task)) if self._is_evaluating else step(batch)
+        if self.is_needed or not self._is_evaluating:
+            return step(batch)
+        batches = iter([batch, copied(batch)])  # the first attempt may change its own
+        return self.call(lambda: step(next(batches)), counters_undone_on_error(task))
 
     def call(self, compute: Callable[[], T], attempt: AbstractContextManager[Any] | None = None) -> T:
         """The first call that takes a derivative ends there, with an exception in `attempt`, and begins again."""

@@ -17,6 +17,7 @@ from hpctrain.train.task import Task, overrides
 from hpctrain.train.task_kind import IncludedTask, kind_of
 from hpctrain.train.tasks.torch_task_samples import TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
+from hpctrain.train.tasks.torch_worker_copies import WorkerCopies
 
 
 @dataclass(frozen=True)
@@ -75,4 +76,5 @@ def task_samples(
     if in_thread:
         reader.leave_generators_alone()
     keeper = getattr(dataset, "chunk_keeper", None)
-    return TaskSamples(reader, num_samples_of(dataset), keeper, prefetch if in_thread else 0)
+    in_workers = WorkerCopies(dataset, collate) if workers else None
+    return TaskSamples(reader, num_samples_of(dataset), keeper, prefetch if in_thread else 0, in_workers)

@@ -44,6 +44,7 @@ from hpctrain.train.scores.output_format import OutputFormat
 from hpctrain.train.scores.torch_task_scores import format_of_task, metrics_of_task
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.task_kind import kind_of
+from hpctrain.train.tasks.torch_batch_copy import copied
 from hpctrain.train.tasks.torch_task_draws import DrawsByLayer, KeyedByLayer, SeededDraws
 from hpctrain.train.tasks.torch_task_rates import step_at_rate
 from hpctrain.train.tasks.torch_task_samples import CollatedBatch
@@ -363,7 +364,7 @@ def on_device(batch: Any, device: torch.device, *, in_float64: bool) -> Any:
 
 def _cloned(batch: CollatedBatch) -> CollatedBatch:
     """The task may change a batch in place, and placeholders and the samples of private steps are computed again."""
-    return replace(batch, collated=map_arrays(batch.collated, lambda x: x.clone(), lambda x: hasattr(x, "clone")))
+    return replace(batch, collated=copied(batch.collated))
 
 
 def _per_weight(num_samples: Any, weight: Any) -> Any:

@@ -24,8 +24,8 @@ from hpctrain.parallel.checks.counted_samples import CountedSamples
 from hpctrain.parallel.optimizers.modes import OptimizerModes
 from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 from hpctrain.parallel.trainable import one_or_more
-from hpctrain.run.loading.torch_user_state import state_kept
 from hpctrain.torch_support.torch_dtypes import cast_module
+from hpctrain.torch_support.torch_user_state import state_kept
 from hpctrain.torch_support.tracing.torch_deferred_init import (
     DenseStandIns,
     allow_moves,
@@ -39,6 +39,7 @@ from hpctrain.torch_support.tracing.torch_pytree import call_with
 from hpctrain.train.engines.build_engine import check_rates
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.task_kind import kind_of
+from hpctrain.train.tasks.torch_batch_copy import copied
 from hpctrain.train.tasks.torch_factory_task import FactoryTask
 from hpctrain.train.tasks.torch_step_graph import StepGraph, counters_undone_on_error
 from hpctrain.train.tasks.torch_task_engine import evaluation_mode, upcast
@@ -128,11 +129,11 @@ def try_out_job(
         return try_out(task, module, prepare(short), training)
     if num_in_pass > 1:
         try:
-            return try_out(task, module, prepare(samples.example.collated), training)
+            return try_out(task, module, prepare(copied(samples.example.collated)), training)
         except Exception as error:  # it may need more samples, for example to find the nearest five
             if num_in_pass == 2 or isinstance(error, HpctrainError):
                 raise
-    return try_out(task, module, prepare(samples.first(num_in_pass).collated), training, num_in_pass)
+    return try_out(task, module, prepare(copied(samples.first(num_in_pass).collated)), training, num_in_pass)
 
 
 def try_out(task: Task, module: torch.nn.Module, example: Any, training: Training, num_samples: int = 2) -> LossTerms:
@@ -145,11 +146,12 @@ def try_out(task: Task, module: torch.nn.Module, example: Any, training: Trainin
         graph = StepGraph()
 
         def find_terms() -> LossTerms:
+            batch = copied(example)  # a first attempt may have changed its own
             recomputes = graph.is_needed and training.checkpoint_activations
             with recompute_activations(module) if recomputes else nullcontext(), torch.enable_grad():
-                return LossTerms(task, upcast(task.step(module, example)), example, num_samples)
+                return LossTerms(task, upcast(task.step(module, batch)), batch, num_samples)
 
-        terms = graph.call(find_terms, _undone_on_error([task, module, example], graph))
+        terms = graph.call(find_terms, _undone_on_error([task, module], graph))
     terms.graph = graph
     return terms
 
@@ -181,7 +183,7 @@ def trial_pass(module: torch.nn.Module, precision: str = "full") -> Iterator[Non
 
 def checked_inputs(task: Task, example: Any, job: Job) -> Any:
     """Those with which a division of the model is checked. Short texts are enough."""
-    return kind_of(task).shortened(task.inputs(example), job.parallel.domain)
+    return kind_of(task).shortened(task.inputs(copied(example)), job.parallel.domain)
 
 
 def optimizer_of(task: Task, module: torch.nn.Module, settings: Optimizer, dtype: str) -> tuple[Any, float]:

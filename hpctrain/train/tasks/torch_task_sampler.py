@@ -13,6 +13,7 @@ from typing import Any, Self
 
 import numpy as np
 
+from hpctrain.base.formatting import listed
 from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.data.loader import BatchPlace
@@ -28,6 +29,8 @@ from hpctrain.train.tasks.torch_task_model import seeded
 from hpctrain.train.tasks.torch_task_samples import TaskLoader, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
 
+_OPTIONS = ["sampler", "batch_sampler", "cost", "worker_init_fn"]
+
 
 def task_sampling(
     task: Task, samples: TaskSamples, run: Run, batch_size: int, drop_last: bool, *, is_batch_divided: bool
@@ -37,12 +40,22 @@ def task_sampling(
     `is_batch_divided`: whether a setting of the job already decides which rank gets which samples.
     """
     method = f"loader_options() of the task {type(task).__name__}"
-    if isinstance(samples, TaskStream):
-        raise SettingsError(f"{method} needs a data set with indices, but the {samples.name} is a stream: remove it")
-    dataset = samples.reader.dataset
-    options = seeded(run.seed, partial(task.loader_options, dataset))
-    if not isinstance(options, Mapping) or options.keys() - {"sampler", "batch_sampler", "cost"}:
-        raise SettingsError(f"{method} must return a dict with no other keys than sampler, batch_sampler and cost")
+    dataset = samples.stream if isinstance(samples, TaskStream) else samples.reader.dataset
+    needs_indices = f"{method} needs a data set with indices, but the {type(dataset).__name__} is a stream: remove it"
+    try:
+        options = seeded(run.seed, partial(task.loader_options, dataset))
+    except TypeError as error:  # a sampler asks for the length
+        if isinstance(samples, TaskStream):
+            raise SettingsError(needs_indices) from error
+        raise
+    if not isinstance(options, Mapping) or options.keys() - _OPTIONS:
+        raise SettingsError(f"{method} must return a dict with no other keys than {listed(_OPTIONS)}")
+    if isinstance(samples, TaskStream) and options.keys() - {"worker_init_fn"}:
+        raise SettingsError(needs_indices)
+    if (worker_init_fn := options.get("worker_init_fn")) is not None:
+        if not callable(worker_init_fn):
+            raise SettingsError(f"the worker_init_fn in {method} must be a function that takes the number of a worker")
+        samples.start_workers_with(worker_init_fn)
     sampler, batch_sampler, cost = map(options.get, ("sampler", "batch_sampler", "cost"))
     check_sampling(dataset, sampler, batch_sampler, cost, is_private=run.settings.privacy.is_on)
     costs = None

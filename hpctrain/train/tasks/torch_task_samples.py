@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass, replace
-from functools import cached_property
+from dataclasses import dataclass, field, replace
 from itertools import tee
 from operator import itemgetter
 from typing import Any, Protocol, Self
@@ -27,6 +26,8 @@ from hpctrain.run.loading.sample_costs import SampleCosts
 from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
 from hpctrain.train.forecast.workload import SampleSizes
 from hpctrain.train.tasks.token_batches import TokenBatches
+from hpctrain.train.tasks.torch_batch_copy import copied
+from hpctrain.train.tasks.torch_worker_copies import WorkerCopies
 
 
 class FirstSamples(SampleSizes, Protocol):
@@ -53,12 +54,16 @@ class TaskSamples:
 
     Attributes:
         prefetch: the batches that a thread may read ahead.
+        in_workers: None without workers.
+        examples: the batches of one and of two samples that `first` has read. The user's code gets only copies.
     """
 
     reader: SampleReader
     length: int
     keeper: ChunkKeeper | None = None
     prefetch: int = 0
+    in_workers: WorkerCopies | None = None
+    examples: dict[int, TaskBatch] = field(default_factory=dict)
     held: None = None
     sample_shape: tuple[int, ...] = ()  # unknown, like the next: see `SampleSizes`
     num_outputs: int = 0
@@ -76,6 +81,10 @@ class TaskSamples:
         """The words before "samples"."""
         return f"{self.length:,}"
 
+    def start_workers_with(self, worker_init_fn: Callable[[int], None]) -> None:
+        """Each worker calls it first, as in a DataLoader."""
+        self.reader.restart_workers(worker_init_fn=worker_init_fn)
+
     def batch(
         self, ids: Indices, global_size: int, epoch: int = 0, index: int = 0, indices: Mapping[int, Any] | None = None
     ) -> TaskBatch:
@@ -85,12 +94,16 @@ class TaskSamples:
 
     def first(self, num_samples: int) -> TaskBatch:
         """The first samples, which are repeated if there are too few."""
-        return self.batch(np.arange(num_samples) % self.length, num_samples)
+        batch = self.batch(np.arange(num_samples) % self.length, num_samples)
+        batch = replace(batch, collated=copied(batch.collated))  # it may be a view of the data, or a reused buffer
+        if num_samples <= 2:
+            self.examples.setdefault(num_samples, batch)
+        return batch
 
-    @cached_property
+    @property
     def example(self) -> TaskBatch:
-        """The first two samples; the first one twice, if there is no other."""
-        return self.first(2)
+        """The first two samples, which are read once; the first one twice, if there is no other."""
+        return self.examples.get(2) or self.first(2)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -187,6 +200,7 @@ class TaskLoader(Loader):
         own, global_size = self.full_batch()
         place = BatchPlace(np.arange(own), global_size, 0, 0)
         parts = [self._samples.batch(ids, global_size) for ids in self._parts_of(place)]
+        parts = [replace(part, collated=copied(part.collated)) for part in parts]
         return TaskBatch(None, None, place.ids, global_size, 0, 0, samples=self._samples, parts=parts)
 
     def without_samples(self) -> Self:
@@ -205,7 +219,8 @@ class TaskLoader(Loader):
         return order[batch.start + batch.step * np.array(places, np.int64)]
 
     def _read_all(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
-        self._samples.reader.refresh_workers()
+        if self._samples.in_workers and self._samples.in_workers.have_changed():
+            self._samples.reader.restart_workers()
         batches = self._read_in_turn(places)
         return ahead(batches, self._prefetch) if self.has_thread else batches
 

@@ -57,10 +57,11 @@ class _ReadSamples:
 class TaskStream(TaskSamples):
     """Its `reader` has the first samples, for trials of the model."""
 
+    stream: Any
     name: str
     is_divided: bool
     checksum: int  # of the first samples
-    open_source: Callable[..., StreamSource]
+    open_source: partial[StreamSource]
     holding: Callable[[Mapping[int, Any]], SampleReader]
 
     @classmethod
@@ -79,12 +80,17 @@ class TaskStream(TaskSamples):
         return cls(
             holding({}),
             (None if is_divided else stated_length(dataset)) or UNKNOWN,
+            stream=dataset,
             name=type(dataset).__name__,
             is_divided=is_divided,
             checksum=checksum(first),
             open_source=partial(StreamSource, dataset, collate=list, divided=is_divided, **common, **options),
             holding=holding,
         )
+
+    def start_workers_with(self, worker_init_fn: Callable[[int], None]) -> None:
+        """See `TaskSamples`."""
+        self.open_source.keywords["worker_init_fn"] = worker_init_fn
 
     @property
     def amount(self) -> str:

@@ -36,10 +36,9 @@ from hpctrain.parallel.optimizers.divisions import why_not_divided
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.device import use_torch_device
-from hpctrain.run.loading.torch_sampler_state import GENERATORS
-from hpctrain.run.loading.torch_user_state import state_kept
 from hpctrain.torch_support.torch_dtypes import cast_module
 from hpctrain.torch_support.torch_part import plain
+from hpctrain.torch_support.torch_user_state import GENERATORS, own_generators_kept
 from hpctrain.torch_support.tracing.torch_deferred_init import standing_in
 from hpctrain.torch_support.tracing.torch_initial_state import allocate_initial_state
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
@@ -47,6 +46,7 @@ from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot, unchan
 from hpctrain.train.engines.torch_engine import TorchEngine
 from hpctrain.train.task import Task, load_state, overrides, saved_state
 from hpctrain.train.tasks.find_task import check_methods, create_task
+from hpctrain.train.tasks.torch_batch_copy import copied
 from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_engine import on_device, upcast
 from hpctrain.train.tasks.torch_task_model import (
@@ -76,7 +76,7 @@ def task_workload(task: Task, job: Job, samples: FirstSamples, group: Group) -> 
     with freeing_everything(), generators_kept(), trial_task(task) as other, ExitStack() as undo:
         if isinstance(samples, TaskSamples) and not isinstance(samples, TaskStream):
             _ = samples.example  # which is kept for training
-            undo.enter_context(state_kept([samples.reader.dataset]))
+            undo.enter_context(own_generators_kept(samples.reader.dataset))
         workload = TaskWorkload(other, job, samples, group, undo)
         undo.callback(vars(workload).clear)  # frees the model, whoever still has the workload
         yield workload
@@ -139,7 +139,7 @@ class TaskWorkload:
         return lent
 
     def _prepare(self, batch: Any, device: torch.device) -> Any:
-        return on_device(batch, device, in_float64=self.training.dtype == "float64")
+        return on_device(copied(batch), device, in_float64=self.training.dtype == "float64")
 
     def open_blocks(self, job: Job, axes: ModelAxes | None = None, size_check: SizeCheck | None = None) -> Blocks:
         """See `Workload`."""

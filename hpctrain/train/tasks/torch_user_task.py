@@ -25,8 +25,8 @@ from hpctrain.parallel.memory import why_not_standard
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.loading.sample_costs import SampleCosts
-from hpctrain.run.loading.torch_user_state import state_kept
 from hpctrain.run.run import Run
+from hpctrain.torch_support.torch_user_state import own_generators_kept
 from hpctrain.train.engines.torch_channels_last import choose_memory_format, set_memory_format
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_task import TaskOnRank
@@ -36,9 +36,9 @@ from hpctrain.train.task_kind import kind_of
 from hpctrain.train.tasks.find_task import check_methods, create_task, saved_of_kind
 from hpctrain.train.tasks.kinds import task_class
 from hpctrain.train.tasks.token_batches import TokenBatches
+from hpctrain.train.tasks.torch_batch_copy import copied
 from hpctrain.train.tasks.torch_distribute_task import distribute_task
 from hpctrain.train.tasks.torch_task_data import TaskData
-from hpctrain.train.tasks.torch_task_digest import samples_digest
 from hpctrain.train.tasks.torch_task_engine import TaskEngine
 from hpctrain.train.tasks.torch_task_model import optimizer_of, seeded, try_out
 from hpctrain.train.tasks.torch_task_rates import (
@@ -55,14 +55,19 @@ from hpctrain.train.tasks.torch_task_unfreezing import IS_ADDED, TaskUnfreezing
 from hpctrain.train.weights_origin import read_origin
 
 if TYPE_CHECKING:
+    from hpctrain.checkpoint.reader import Checkpoint
+    from hpctrain.checks.samples.torch_validation_check import ValidationCheck
     from hpctrain.costs.mesh_step import MeshStep
 
 
 class UserTask:
     """Implements `JobTask`."""
 
-    def __init__(self, job: Job, run: Run, task: Task | None) -> None:
-        """`task`: default: that of `task.factory`."""
+    def __init__(self, job: Job, run: Run, task: Task | None, restored: Checkpoint | None = None) -> None:
+        """`task`: default: that of `task.factory`. `restored`: the checkpoint of a later command."""
+        checkpoint = restored or run.checkpoint
+        self._saved_state = checkpoint.state if checkpoint else {}
+        self.validation_check: ValidationCheck | None = None
         self._run, self._ranks, self._data = run, run.session.world.ranks, None
         self._returns_model = task is not None  # to the script that has called `fit`
         self._ranks.each(lambda: run.device)  # before the task allocates on a GPU
@@ -91,11 +96,30 @@ class UserTask:
             from hpctrain.checks.samples.torch_same_data import check_same_data
 
             for dataset in data.indexed_by_user:
-                check_same_data(dataset, run.world, {"num_workers": job.data.workers}, is_private=job.privacy.is_on)
+                check_same_data(
+                    dataset, run.world, {"num_workers": job.data.workers}, with_content=not job.privacy.is_on
+                )
         if data.test and not data.test_fingerprint:
-            data = replace(data, test_fingerprint=self._ranks.once(partial(samples_digest, data.test)))
+            data = replace(data, test_fingerprint=self._name_of_validation_data(data.test, job))
         self._data = data  # type: ignore[assignment]
         return data
+
+    def _name_of_validation_data(self, samples: TaskSamples, job: Job) -> str:
+        """Best values count only under the same name. So they keep that of the checkpoint, unless they differ."""
+        if isinstance(samples, TaskStream) and samples.is_divided:
+            return "divided stream"  # its samples depend on the number of ranks
+        name, earlier = str(len(samples)), str(self._saved_state.get("test_data", ""))
+        is_same = earlier.partition("-")[0] == name
+        if job.run.checks and not job.privacy.is_on and self._run.world.rank == 0:
+            from hpctrain.checks.samples.torch_validation_check import ValidationCheck
+
+            dataset = samples.reader.dataset
+            held = dataset.examples if isinstance(samples, TaskStream) else dataset
+            check = self.validation_check = ValidationCheck(self._run, held, samples.reader, self._saved_state)
+            self._run.services.append(check)
+            name += check.digest.suffix
+            is_same = is_same and not check.has_changed
+        return self._ranks.once(lambda: earlier if is_same else name)
 
     def workload(self, job: Job, data: TaskData) -> AbstractContextManager[Workload]:
         """See `JobTask`."""
@@ -111,7 +135,7 @@ class UserTask:
 
         if isinstance(data.train, TaskStream):
             raise DataError("a trial would use up samples of the IterableDataset")
-        with trial_task(self._task) as task, state_kept([data.train.reader.dataset]):
+        with trial_task(self._task) as task, own_generators_kept(data.train.reader.dataset):
             other = copy(self)
             other._task = task
             part = other.divide(job, data, mesh, expected, is_trial=True)
@@ -130,7 +154,7 @@ class UserTask:
             from hpctrain.checks.samples.torch_resumed_samples import ResumedSamples
 
             for dataset in data.indexed_by_user:
-                ResumedSamples.of(run).add(dataset, {"num_workers": job.data.workers})
+                ResumedSamples.of(run).add(dataset)
 
         def optimizer_for(module: torch.nn.Module, example: Any) -> tuple[Any, float]:
             optimizer, base_lr = optimizer_of(task, module, job.optimizer, job.training.dtype)
@@ -231,7 +255,7 @@ class UserTask:
             return
         if why_not_standard(module, optimizer) or any(one.state for one in one_or_more(optimizer)):
             return
-        if choose_memory_format(module, lambda: task.inputs(example), job.training, job.parallel, mesh):
+        if choose_memory_format(module, lambda: task.inputs(copied(example)), job.training, job.parallel, mesh):
             try:
                 with generators_kept():
                     try_out(copy(task), module, example, job.training)

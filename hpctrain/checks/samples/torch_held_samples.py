@@ -1,0 +1,94 @@
+"""Finds what a data set holds about its samples, without asking it for one.
+
+These are the lists, arrays and tables that are as long as it is, lists of files or classes, and dicts of classes.
+"""
+
+from __future__ import annotations
+
+from collections import UserDict
+from collections.abc import Iterator
+from functools import cache
+from itertools import islice
+from pathlib import PurePath
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import Dataset, IterableDataset, Subset
+
+from hpctrain.arrays.excerpts import spread
+from hpctrain.base.own_modules import file_of, is_of_script
+from hpctrain.base.user_objects import attributes_of, package_of_class
+from hpctrain.checks.resume.source_names import SourceNames
+from hpctrain.run.loading.torch_stream_source import stated_length
+from hpctrain.torch_support.torch_user_state import is_dataset
+
+NUM_ENTRIES = 16
+_MOST_PARTS = 8  # of a list of data sets or of columns
+_MOST_NAMES = 64
+_MOST_CLASSES = 100_000
+_DEEPEST = 6
+_SEQUENCES = list, tuple, range, np.ndarray, np.memmap, torch.Tensor
+
+_source_names = cache(SourceNames)
+
+
+def held_entries(value: Any, length: int, places: list[int], path: str = "dataset") -> Iterator[tuple[str, list[Any]]]:
+    """Yield a name and some entries for each such part of a data set of this length; if possible, at these places."""
+    kind = type(value)
+    if path.count("/") > _DEEPEST:
+        return
+    if issubclass(kind, Subset) and type(value.indices) in _SEQUENCES:
+        inner_places = [int(value.indices[place]) for place in spread(len(value.indices), NUM_ENTRIES)]
+        yield from held_entries(value.dataset, stated_length(value.dataset) or 0, inner_places, path)
+    elif package_of_class(kind) == "pandas" and kind.__name__ in ("DataFrame", "Series"):
+        if len(value) == length:
+            rows = value.iloc[places]
+            yield path, rows.tolist() if rows.ndim == 1 else rows.iloc[:, :_MOST_NAMES].to_dict("records")
+    elif package_of_class(kind) == "datasets":
+        if kind.__name__ == "Dataset" and len(value) == length:  # its own format may be a function of the script
+            yield path, value.with_format("arrow")[places].to_pylist()
+    elif kind in _SEQUENCES and getattr(value, "ndim", 1) > 0 and len(value):
+        if len(value) == length:
+            yield path, [value[place] for place in places]
+        elif isinstance(value[0], str | PurePath | Dataset):
+            yield f"{path} of {len(value)}", [value[place] for place in spread(len(value), NUM_ENTRIES)]
+        if kind in (list, tuple) and len(value) != length:
+            parts = {str(place): value[place] for place in spread(len(value), _MOST_PARTS)}
+            yield from _entries_of_parts(parts, length, places, path)
+    elif issubclass(kind, dict) and _are_classes(value):
+        yield path, [repr(sorted(dict.keys(value), key=value.get)).encode()]
+    elif issubclass(kind, dict):
+        parts = {key: part for key, part in islice(dict.items(value), _MOST_NAMES) if type(key) is str}
+        yield from _entries_of_parts(parts, length, places, path)
+    elif is_dataset(value) or issubclass(kind, UserDict):
+        parts = {name: part for name, part in attributes_of(value).items() if not _is_scratch(kind, name)}
+        yield from _entries_of_parts(parts, length, places, path)
+
+
+def _entries_of_parts(
+    parts: dict[str, Any], length: int, places: list[int], path: str
+) -> Iterator[tuple[str, list[Any]]]:
+    for name, part in parts.items():
+        is_indexed = issubclass(type(part), Dataset) and not issubclass(type(part), IterableDataset)
+        inner = stated_length(part) if is_indexed else None
+        if inner is None or inner == length:
+            yield from held_entries(part, length, places, f"{path}/{name}")
+        else:  # it may grow beyond the samples that its wrapper uses, and then has another name
+            yield from held_entries(part, inner, spread(inner, NUM_ENTRIES), f"{path}/{name} of {inner}")
+
+
+def _are_classes(numbers: dict[Any, Any]) -> bool:
+    """Whether it numbers some names consecutively."""
+    if not 1 < dict.__len__(numbers) <= _MOST_CLASSES:
+        return False
+    if not all(isinstance(name, str) and type(number) is int for name, number in dict.items(numbers)):
+        return False
+    ordered = sorted(dict.values(numbers))
+    return ordered == [*range(ordered[0], ordered[0] + len(ordered))] and not any("/" in name for name in numbers)
+
+
+def _is_scratch(kind: type, name: str) -> bool:
+    """Whether the data set changes this attribute as it is read. A cache from `np.empty` begins with any values."""
+    modules = filter(is_of_script, {str(base.__module__) for base in kind.__mro__})
+    return "cache" in name.lower() or any(f".{name}" in _source_names(file_of(one)).set_for_samples for one in modules)
