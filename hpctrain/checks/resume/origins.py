@@ -57,7 +57,7 @@ class Origins:
                 stores = [part for part in ast.walk(node) if isinstance(getattr(part, "ctx", None), ast.Store)]
                 for name in map(spelled, stores):
                     self._inputs[name] |= inputs
-                    if name in inputs:
+                    if name in _values_in(value):
                         self.accumulated.add(name)
                     elif is_in_loop or not (name.isidentifier() or function in _SET_UP):
                         self._renewed.add(name)
@@ -71,3 +71,9 @@ class Origins:
 
 def _names_in(node: ast.AST) -> set[str]:
     return {*map(spelled, ast.walk(node))} - {"", "self"}
+
+
+def _values_in(node: ast.AST) -> set[str]:
+    """The same without what is called: `self.cos = angles.cos()` does not use the old value."""
+    called = {call.func for call in ast.walk(node) if isinstance(call, ast.Call)}
+    return {spelled(part) for part in ast.walk(node) if part not in called} - {"", "self"}

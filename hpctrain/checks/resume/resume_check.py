@@ -345,10 +345,13 @@ class ResumeCheck(Service):
             switched = self._next_steps.of_resumed.get("switches", self.saved.get("switches", {}))
             differences |= dict.fromkeys(map(_spelled, self._switches.others_than(switched)), self.switch_advice)
         differences |= {what: advice for what, advice, may_be_edit in self._differences if is_alike or not may_be_edit}
+        measured = []
         if step and is_alike:
             advice = "" if differences else f"Some state is not saved, or the data have changed. {self._advice}"
             rounding = _CPU_ROUNDING if is_on_cpu else _GPU_ROUNDING
-            differences |= dict.fromkeys(_other_figures(self._next_steps.of_resumed, step, rounding), advice)
+            measured = [*_other_figures(self._next_steps.of_resumed, step, rounding)]
+            differences |= dict.fromkeys(measured, advice)
+        measured += [what for what, _, _ in self._differences if what in differences]
         self.saved, self._arrived, self._differences = {}, None, []
         if not (differences and self.run.checkpoint):
             return
@@ -356,7 +359,8 @@ class ResumeCheck(Service):
         first_step = self.run.checkpoint.step
         self._resumes = [*self._resumes, {"step": first_step, "differences": names}][-_MOST_RESUMES:]
         advice = ". ".join(filter(None, dict.fromkeys(differences.values())))
-        text = f"the resume from step {first_step:,} is not exact: it differs in {listed(names)}. {advice}"
+        verdict = "is not exact" if measured else "has lost state that may change its results"
+        text = f"the resume from step {first_step:,} {verdict}: it differs in {listed(names)}. {advice}"
         self._warn("resume-not-exact", text)
 
     def _warn(self, note_id: str, text: str) -> None:
@@ -390,8 +394,10 @@ class ResumeCheck(Service):
                 and (path.startswith("dataset") or issubclass(type(value), Iterator))
             ):
                 continue  # no batch follows, or other ranks begin the epoch again
-            if later and value is None and later.digests.get(path) == saved:
-                continue  # it is made when it is needed
+            if later and later.digests.get(path) == saved:
+                remade = later.values[path]
+                if value is None or (is_array(value) and is_array(remade) and value.shape != remade.shape):
+                    continue  # it is made or extended when it is needed
             sources = self._sources_of(path, modules, arrived, later)
             parts = path.rpartition(":")[2].split(" ")
             if any((source.timers | source.caches).intersection(parts) for source in sources):
