@@ -6,14 +6,15 @@ a model that was not written for it: its blocks may draw from other generators, 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 
 from hpctrain.arrays.global_generators import generator_state, global_generators
+from hpctrain.arrays.late_read import LateRead
 from hpctrain.base.user_objects import is_generator
 from hpctrain.errors import ModelError
 from hpctrain.parallel.torch_block_arguments import BlockArguments
@@ -22,6 +23,9 @@ from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_snapshot import Stamp
 
 _LARGE_BYTES = 2**20  # of a buffer that may be a table or a mask
+_NUMBERS = bool, int, float
+_TORCH_ATTRIBUTES = {*vars(torch.nn.Module())}  # mostly tables of hooks
+_Values = dict[tuple[torch.nn.Module, str], Any]  # by the layer and the name of an attribute or a buffer
 
 
 @dataclass(eq=False)
@@ -33,8 +37,8 @@ class RecomputedForward:
     checkpoint: Callable[..., Any]
     use: BlockUse
     _is_constant: dict[tuple[torch.nn.Module, str], bool] = field(default_factory=dict)  # by large buffer
-    _has_trained: bool = False
-    _has_changed_numbers: bool = False
+    _seen_modes: set[str] = field(default_factory=set)
+    _has_assigned_numbers: bool = False
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         """`checkpoint` gets nothing by name, because it would take an argument such as `debug` for its own."""
@@ -53,26 +57,21 @@ class RecomputedForward:
             if torch.compiler.is_compiling():  # a graph repeats no side effects
                 return call(tensors, others)
             if first_calls:
-                with first_calls[0].restored() as copies:
-                    return call(tensors, copies)
-            may_set_up = self._has_changed_numbers or not self._has_trained
+                with ExitStack() as undo:
+                    return call(tensors, first_calls[0].restore(undo))
+            mode = "train" if any(layer.training for layer in self.layers) else "eval"
+            may_set_up = self._has_assigned_numbers or "train" not in self._seen_modes
             first = _FirstCall(self.layers, others, self._is_constant, may_set_up=may_set_up)
             first_calls.append(first)
             outputs = call(tensors, others)
             others.clear()
-            self._end(first)
+            with plain():
+                first.end(is_new_mode=mode not in self._seen_modes)
+            self._seen_modes.add(mode)
+            self._has_assigned_numbers |= first.has_assigned_numbers()
             return outputs
 
         return self.checkpoint(compute, *[value if isinstance(value, torch.Tensor) else None for value in values])
-
-    def _end(self, first: _FirstCall) -> None:
-        first.arguments.release_changed()
-        first.drop_constants(self._is_constant)
-        has_changed_numbers = first.has_changed_numbers()
-        if has_changed_numbers or not self._has_trained:  # on a GPU the host waits
-            first.keep_set_up()
-        self._has_changed_numbers |= has_changed_numbers
-        self._has_trained = self._has_trained or any(layer.training for layer in self.layers)
 
 
 class _FirstCall:
@@ -81,44 +80,73 @@ class _FirstCall:
     def __init__(
         self, layers: Sequence[torch.nn.Module], arguments: list[Any], is_constant: dict[Any, bool], *, may_set_up: bool
     ) -> None:
-        self._layers = layers
-        self._numbers: list[tuple[dict[str, Any], str, Any]] = []
-        self._scalars: list[tuple[dict[str, Any], str, torch.Tensor]] = []  # tensors that are no buffers
-        self._buffers: dict[tuple[torch.nn.Module, str], torch.Tensor] = {}
-        generators = [*global_generators().values()]
+        self._layers, self._is_constant = layers, is_constant
+        self._weight_changes: list[LateRead] = []
+        self._after: _Values = {}
         with plain():
-            self.arguments = BlockArguments(arguments)
-            generators += map(generator_state, self.arguments.generators)
-            self._before = ([*map(Stamp.of, self._weights())], self._num_hooks()) if may_set_up else None
-            for layer in layers:
-                for name, value in vars(layer).items():
-                    if type(value) in (bool, int, float):
-                        self._numbers.append((vars(layer), name, value))
-                    elif type(value) is torch.Tensor and value.numel() == 1 and not value.requires_grad:
-                        self._scalars.append((vars(layer), name, value.clone()))
-                    elif not isinstance(value, dict) and is_generator(value):  # most are torch's tables of hooks
-                        generators.append(generator_state(value))
-                for name, buffer in layer._buffers.items():
-                    is_dense = type(buffer) is torch.Tensor and buffer.layout == torch.strided and not buffer.is_meta
-                    if buffer is not None and is_dense and not is_constant.get((layer, name)):
-                        self._buffers[layer, name] = buffer.clone()
-        self._generators = [(generator, generator.get()) for generator in generators]
+            self._arguments = BlockArguments(arguments)
+            self._before, generators = self._read_layers()
+            self._watched = None
+            if may_set_up:
+                self._watched = [*map(Stamp.of, self._weights())], self._num_hooks(), self._marks()
+        states = [*global_generators().values(), *map(generator_state, generators + self._arguments.generators)]
+        self._generators = [(state, state.get()) for state in states]
 
-    def has_changed_numbers(self) -> bool:
-        """Whether the call has changed a counter or a flag."""
-        return any(holder.get(name) is not value for holder, name, value in self._numbers)
+    def _read_layers(self) -> tuple[_Values, list[Any]]:
+        """Return their numbers with copies of their buffers and scalar tensors, and their generators."""
+        values: _Values = {}
+        generators = []
+        for layer in self._layers:
+            for name, value in vars(layer).items():
+                if type(value) in _NUMBERS:
+                    values[layer, name] = value
+                elif type(value) is torch.Tensor and value.numel() == 1 and not value.requires_grad:
+                    values[layer, name] = value.clone()
+                elif name not in _TORCH_ATTRIBUTES and is_generator(value):
+                    generators.append(value)
+            for name, buffer in layer._buffers.items():
+                is_dense = type(buffer) is torch.Tensor and buffer.layout == torch.strided and not buffer.is_meta
+                if buffer is not None and is_dense and not self._is_constant.get((layer, name)):
+                    values[layer, name] = buffer.clone()
+        return values, generators
 
-    def keep_set_up(self) -> None:
-        """If the call has changed weights or added hooks, the flags that say so must stay, or it would do so twice."""
-        if self._before is None:
-            return
-        stamps, num_hooks = self._before
-        with plain():
-            if num_hooks == self._num_hooks() and all(stamp.fits(stamp.tensor) for stamp in stamps):
-                return
-            self._numbers = [(holder, name, holder.get(name)) for holder, name, _ in self._numbers]
-            self._buffers = {(layer, name): layer.get_buffer(name).clone() for layer, name in self._buffers}
-            self._scalars = []
+    def has_assigned_numbers(self) -> bool:
+        """Whether the call has assigned a counter or a flag."""
+        values = self._before.items()
+        return any(type(value) in _NUMBERS and vars(layer).get(name) is not value for (layer, name), value in values)
+
+    def end(self, *, is_new_mode: bool) -> None:
+        """Find out what the call has changed."""
+        self._arguments.release_changed()
+
+        # Keep no copies of a large buffer that its first call in training has left alone. Comparing waits for a GPU.
+        for (layer, name), before in [*self._before.items()]:
+            is_large = type(before) is torch.Tensor and before.nbytes > _LARGE_BYTES
+            if is_large and (layer, name) not in self._is_constant and (layer.training or is_new_mode):
+                if not torch.equal(before, layer.get_buffer(name)):
+                    self._is_constant[layer, name] = False
+                elif layer.training:
+                    self._is_constant[layer, name] = True
+                    del self._before[layer, name]
+
+        # If the call has changed weights or added hooks, the flags that say so must stay, or it would do so twice.
+        # Only values show a change through `.data`. The backward pass reads that result, so this one need not wait.
+        if self._watched is not None:
+            stamps, num_hooks, marks = self._watched
+            if num_hooks != self._num_hooks() or not all(stamp.is_of(stamp.tensor) for stamp in stamps):
+                self._before, _ = self._read_layers()
+            elif is_new_mode or marks != self._marks():
+                self._after, _ = self._read_layers()
+                for device in {stamp.values.device for stamp in stamps}:
+                    changes = [stamp.differs() for stamp in stamps if stamp.values.device == device]
+                    self._weight_changes.append(LateRead(torch.stack(changes)))
+
+    def _marks(self) -> list[Any]:
+        """What the host knows without a wait: the numbers, and how often torch has seen each tensor change."""
+        values: list[Any] = [vars(layer).get(name, layer._buffers.get(name)) for layer, name in self._before]
+        tensors = [value for value in values if type(value) is torch.Tensor and not value.is_inference()]
+        numbers = [value for value in values if type(value) in _NUMBERS]
+        return numbers + [(id(tensor), tensor._version) for tensor in tensors]
 
     def _weights(self) -> list[torch.Tensor]:
         """Reading sharded ones would communicate."""
@@ -129,34 +157,30 @@ class _FirstCall:
         of_layers = sum(len(layer._forward_hooks) + len(layer._backward_hooks) for layer in self._layers)
         return of_layers + sum(len(weight._backward_hooks or ()) for weight in self._weights())
 
-    def drop_constants(self, is_constant: dict[Any, bool]) -> None:
-        """Keep no copies of a large buffer that its first call in training has left alone."""
+    def restore(self, undo: ExitStack) -> list[Any]:
+        """Load that state until `undo` closes, and return the arguments."""
+        values = self._before
+        if any(changes.read().any() for changes in self._weight_changes):
+            values = self._after
+        for generator, state in self._generators:
+            undo.callback(generator.set, generator.get())
+            generator.set(state)
         with plain():
-            for (layer, name), before in [*self._buffers.items()]:
-                if before.nbytes > _LARGE_BYTES and (layer, name) not in is_constant:
-                    if not torch.equal(before, layer.get_buffer(name)):
-                        is_constant[layer, name] = False
-                    elif layer.training:
-                        is_constant[layer, name] = True
-                        del self._buffers[layer, name]
+            if any(tensor._version != version for tensor, version in self._arguments.versions):
+                raise ModelError(
+                    "training.checkpoint_activations=true: an input of a block was changed in place, so the block "
+                    "cannot be computed again: write x = x + y instead of x += y, and omit inplace=True"
+                )
+            copies = {key: value if type(value) in _NUMBERS else value.clone() for key, value in values.items()}
+            undo.callback(_swap, _swap(copies))
+            return self._arguments.again()
 
-    @contextmanager
-    def restored(self) -> Iterator[list[Any]]:
-        """Context with that state, which gives the arguments. Afterwards the present state is back."""
-        with ExitStack() as undo:
-            with plain():
-                if any(tensor._version != version for tensor, version in self.arguments.versions):
-                    raise ModelError(
-                        "training.checkpoint_activations=true: an input of a block was changed in place, so the block "
-                        "cannot be computed again: write x = x + y instead of x += y, and omit inplace=True"
-                    )
-                buffers = [(layer._buffers, name, values.clone()) for (layer, name), values in self._buffers.items()]
-                buffers += [(holder, name, value.clone()) for holder, name, value in self._scalars]
-                arguments = self.arguments.again()
-            for holder, name, value in (*self._numbers, *buffers):
-                undo.callback(holder.update, {name: holder.get(name)})
-                holder[name] = value
-            for generator, state in self._generators:
-                undo.callback(generator.set, generator.get())
-                generator.set(state)
-            yield arguments
+
+def _swap(values: _Values) -> _Values:
+    """Assign them, and return the previous ones. `setattr` is slow, and would run the hooks for new buffers."""
+    previous = {}
+    for (layer, name), value in values.items():
+        holder = layer._buffers if name in layer._buffers else vars(layer)
+        previous[layer, name] = holder.get(name)
+        holder[name] = value
+    return previous

@@ -102,6 +102,62 @@ def test_an_input_that_was_changed_in_place_is_refused(device):
         model(torch.ones(2, 8, device=device)).sum().backward()
 
 
+class WithState(nn.Module):
+    """It has buffers of all sizes and appends to a cache. `change` gets it in each call."""
+
+    def __init__(self, change):
+        super().__init__()
+        self.mlp, self.change, self.num_calls = mlp(), change, 0
+        self.mean, self.table, self.count = (nn.Buffer(torch.ones(size)) for size in (8, 2**20, 1))
+
+    def forward(self, x, cache):
+        self.change(self)
+        cache.append(x.detach())
+        return self.mlp(x - self.mean) * self.table[:8]
+
+
+CHANGES = {
+    "nothing": lambda block: None,
+    "same_float": lambda block: setattr(block, "scale", len(block.mean) ** -0.5),
+    "counter": lambda block: setattr(block, "num_calls", block.num_calls + 1),
+}
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("trains", [False, True])
+@pytest.mark.parametrize("change", CHANGES)
+def test_the_host_does_not_wait_after_the_first_step(device, emulator, change, trains, dtype):
+    model = Stack(nn.ModuleList([WithState(CHANGES[change])]), lambda block, x: block(x, cache=[]))
+    recompute_activations(model.to(device, dtype).train(trains).requires_grad_(trains))
+    x = torch.ones(2, 8, device=device, dtype=dtype, requires_grad=True)
+    model(x).sum().backward()
+    with emulator.counted() as steps:
+        for _ in range(3):
+            model(x).sum().backward()
+    assert steps.host_waits == 0, steps.waits
+    if change != "counter":  # the emulator never lags, so it counts no wait for a copy that is read later
+        assert steps.bytes_to_host == 0
+
+
+def scale_by_number(block):
+    block.num_calls += 1
+    if block.num_calls == 2:
+        block.mlp[0].weight.data.mul_(0.5)
+
+
+def scale_by_buffer(block):
+    if block.count.add_(1) == 3:
+        block.mlp[0].weight.data.mul_(0.5)
+
+
+@pytest.mark.parametrize(("change", "trains"), [(scale_by_number, True), (scale_by_buffer, False)])
+def test_a_later_call_changes_weights_only_once(device, change, trains):
+    def build():
+        return Stack(nn.ModuleList([WithState(change)]), lambda block, x: block.train(trains)(x, cache=[]))
+
+    check_same_bits(build, torch.randn(4, 8), device)
+
+
 def test_plain_chains_keep_their_own_forward_and_repeated_layers(device):
     class Residual(nn.Sequential):
         def forward(self, x):
