@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.library import library_of, namespace_of, on_host
-from hpctrain.arrays.portable import copy_of, zeros
+from hpctrain.arrays.portable import zeros
 from hpctrain.compress.compressor import Collectives, Compressor, Numbers, Payload, Steps
 from hpctrain.errors import CheckpointMismatchError
 
@@ -39,7 +39,6 @@ class ErrorFeedback:
         self.compressor = compressor
         self._residual = zeros(like, length, dtype)
         self._corrected = zeros(like, length, dtype)
-        self._start = {name: copy_of(array) for name, array in compressor.state().items()}
         self._has_moved = False  # whether the last step changed the residual: then `_corrected` is the previous one
 
     def average(self, gradient: Numbers, ranks: Collectives) -> Steps:
@@ -103,13 +102,6 @@ class ErrorFeedback:
                 )
         for name, array in self._arrays().items():
             library_of(array).from_host(np.array(state[name]), array)
-        self._has_moved = False
-
-    def reset(self) -> None:
-        """Restore the initial state. All ranks, otherwise their states do not match."""
-        self._residual[...] = 0
-        for name, array in self.compressor.state().items():
-            array[...] = self._start[name]
         self._has_moved = False
 
     def _correct(self, gradient: Numbers) -> None:

@@ -78,14 +78,6 @@ def test_what_is_loaded_goes_on_as_what_was_saved(name: str) -> None:
     assert all((saved[key] != array).any() for key, array in second.state().items())  # taken by value
 
 
-@pytest.mark.parametrize("name", LOSSY)
-def test_reset_makes_it_new(name: str) -> None:
-    feedback = ErrorFeedback(build(name, LENGTH), LENGTH, np.dtype("float32"))
-    expected = [feedback.encode(gradients(LENGTH, seed=step)) for step in range(3)]
-    feedback.reset()
-    np.testing.assert_array_equal([feedback.encode(gradients(LENGTH, seed=step)) for step in range(3)], expected)
-
-
 def test_a_state_that_does_not_fit_is_refused_and_changes_nothing() -> None:
     feedback = ErrorFeedback(build("random_k", 5), 5, np.dtype("float32"))
     feedback.encode(gradients(5))
