@@ -108,7 +108,7 @@ def call_number(label: Label, history: CallHistory) -> int:
     if not label["loop"]:
         at_place = [number for number in at_place if number > previous]
     for number in at_place:
-        if _is_stated_otherwise(label, labels[number], number, history):
+        if _is_stated_otherwise(label, labels[number], history):
             return number
 
     of_format_1 = [number for number in free if number not in labels and number > previous]
@@ -135,7 +135,7 @@ def _is_same_place(label: Label, stored: Label) -> bool:
     return label["loop"] == stored["loop"] and (label["lines"] == stored["lines"] or label["code"] != stored["code"])
 
 
-def _is_stated_otherwise(label: Label, stored: Label, number: int, history: CallHistory) -> bool:
+def _is_stated_otherwise(label: Label, stored: Label, history: CallHistory) -> bool:
     """Return whether chance explains all that differs from a stored call at the same place."""
     differences = {*_differences(label, stored)}
     others = [other for other in history.labels.values() if not isinstance(other, str)]

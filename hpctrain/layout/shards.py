@@ -36,11 +36,6 @@ class Shard:
         """Shape of the part."""
         return tuple(cut.stop - cut.start for cut in self.slices)
 
-    @property
-    def is_whole(self) -> bool:
-        """Whether it is the whole array."""
-        return self.shape == self.global_shape
-
 
 def whole(shape: Sequence[int]) -> Slices:
     """The box that is all of an array."""

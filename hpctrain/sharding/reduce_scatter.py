@@ -15,7 +15,7 @@ from __future__ import annotations
 import threading
 from contextlib import nullcontext
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -43,7 +43,6 @@ from hpctrain.sharding.shard_exchange import reduce_steps
 if TYPE_CHECKING:
     from hpctrain.sharding.torch_bucket_memory import BucketMemory
 
-T = TypeVar("T")
 _MOST_BUFFERS = 4  # maximum number in memory: one being sent, one or two full, and one being filled
 
 

@@ -22,14 +22,12 @@ class ModelTimings:
     """Measurements of a model before training.
 
     Attributes:
-        num_samples: size of the micro-batch for which the blocks were timed.
         costs: of every block of the model, or of the part on rank 0.
         overhead: of a step; see `MeshStep`.
         nodes: of the job.
         free_bytes: memory available to each rank before.
     """
 
-    num_samples: int
     costs: Sequence[BlockCost]
     overhead: float
     nodes: NodeModel

@@ -90,7 +90,7 @@ def time_model(job: Job, workload: Workload, blocks: Blocks) -> ModelTimings:
         else:
             costs = measure_blocks(workload, blocks, num_samples, schedule.splits_backward, memory)
         overhead = measure_overhead(workload, blocks, costs, num_samples, schedule.micro_batches, memory)
-        return ModelTimings(num_samples, costs, overhead, nodes, memory)
+        return ModelTimings(costs, overhead, nodes, memory)
 
     found = ranks.collect(find)[0]
     assert found is not None

@@ -9,7 +9,7 @@ from hpctrain.train.forecast.pipeline_stages import ModelInChunks, ModelTimings
 
 def test_a_cut_in_words() -> None:
     costs = [BlockCost(0.01, 0.01, 0.001)] * 2 + [BlockCost(0.001, 0.002, 0.001)]
-    timings = ModelTimings(8, costs, 0.0, NodeModel(2, Link(0, 0)), inf)
+    timings = ModelTimings(costs, 0.0, NodeModel(2, Link(0, 0)), inf)
     cut = ModelInChunks(Placement.loop(2), [range(2), range(2, 3)], timings)
     assert str(cut) == "blocks 0-1 | 2 (stages compute 42 ms and 4 ms a micro-batch)"
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -37,8 +37,6 @@ from hpctrain.parallel.data.gradient_sync.gradient_sync import (
 from hpctrain.parallel.data.weight_partition import NodeSlices
 from hpctrain.parallel.memory import NodeMemory
 from hpctrain.parallel.trainable import Notes, Places
-
-T = TypeVar("T")
 
 _MARKS = 512  # number of buckets whose marks share one allocation, which takes at least a page for each rank
 
