@@ -219,6 +219,8 @@ class RunReports:
             shown["resume_with"] = (
                 SAME_COMMAND if self._transaction.is_pending else how_to_resume(run.loaded.start.request, run.dir)
             )
+            if "NonFiniteLossError" in shown.get("error", ""):  # the same command would repeat it
+                shown["resume_with"] = shown["resume_with"].replace(SAME_COMMAND, "corrected settings or data")
         self.report(lambda reporter: reporter.on_end(shown))
 
     def _write_times(self) -> None:

@@ -52,6 +52,7 @@ STOPPED, BAD_INPUT, FAILED = Preempted.exit_code, InputError.exit_code, Hpctrain
 
 _OWN_CODES = range(126)  # launchers report signals with others
 _WITHOUT_RUN = "the script has not opened a hpctrain.Run or called hpctrain.fit: see docs/own_loop.md"
+_NOT_FINITE = re.compile(r"NonFiniteLossError: .*?step \d+")  # without the ranks, which may differ between starts
 _RESCUE = ("-m", "hpctrain.run.rescue")
 _SECONDS_TO_RESCUE = 1800.0
 _LOOK_SECONDS = 0.2
@@ -443,6 +444,11 @@ class Supervisor:
     def _why_not_again(self, outcome: Outcome) -> str:
         if outcome.code == STOPPED:
             return "the run has given up"
+        not_finite = _NOT_FINITE.findall(outcome.cause)
+        for directory, restart in self._orders.restarts:
+            is_same_run = outcome.runs and outcome.runs[-1].dir == directory
+            if not_finite and is_same_run and _NOT_FINITE.findall(restart["cause"]) == not_finite:
+                return "giving up, since this has happened twice at the same step"
         if self._idle_starts >= STARTS_WITHOUT_PROGRESS:
             return f"giving up after {STARTS_WITHOUT_PROGRESS} starts without progress"
         if not self._orders.runs and self._program.is_script and outcome.seconds > _SECONDS_OF_SET_UP:

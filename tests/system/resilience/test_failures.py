@@ -71,8 +71,9 @@ def test_an_exception_on_one_rank_ends_all(failing: Callable, tmp_path: Path, ra
 
 
 def test_a_loss_that_is_not_a_number_stops_the_job_and_names_the_culprit(failing: Callable, tmp_path: Path) -> None:
-    done = failing("nan", 1)
+    done = failing("nan", 1, "checkpoint.every_steps=2", "checkpoint.canary=false")
     assert done.returncode == 1
+    assert "continue with  corrected settings or data and run.dir=" in done.stdout
     assert "the loss of step 3 (epoch 0, batch 2) is not a finite number" in done.stderr
     assert "training.on_nan=skip" in done.stderr
     assert done.stderr.count("hpctrain: rank 0 of 3") == done.stderr.count("hpctrain: ") == 1, (

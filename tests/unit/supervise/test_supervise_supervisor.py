@@ -20,7 +20,7 @@ opens() {
     echo '{"runs": [{'$run', "old_summary": "'$old'"}]}' >"$HPCTRAIN_SUPERVISOR/runs-$launch.json"
 }
 says() { opens; echo '{"status": "'$1'"}' >new && mv new run/summary.json; }
-fails() { echo '{"cause": "why", "exit_code": '$1'}' >"$HPCTRAIN_SUPERVISOR/failure-$launch.json"; }
+fails() { echo '{"cause": "'"${2:-why}"'", "exit_code": '$1'}' >"$HPCTRAIN_SUPERVISOR/failure-$launch.json"; }
 loses() { [ $launch = 1 ] && opens $2 && touch lost-$1 && exit 0; }
 """
 MPIRUN = """echo "$2 $SLURM_JOB_NODELIST" >>starts; shift 2; for word; do [ "$word" = : ] && exit 9; done; exec "$@" """
@@ -84,6 +84,13 @@ def restore_handlers(request, *_):
 )
 def test_how_a_launch_ends(supervise, rank, words, code, starts):
     assert supervise(rank, *words) == (code, ["6 a,b,c"] * starts)
+
+
+@pytest.mark.parametrize(("step", "code", "starts"), [("7", 1, 2), ("7$launch", 0, 3)])
+def test_a_nan_is_retried_unless_it_repeats_at_its_step(supervise, step, code, starts):
+    cause = f"rank $launch: NonFiniteLossError: the loss of step {step} is not a finite number; rank $launch"
+    rank = f'[ $launch = 3 ] && says completed && exit; says failed; fails 1 "{cause}"; exit 1'
+    assert supervise(rank) == (code, ["6 a,b,c"] * starts)
 
 
 @pytest.mark.parametrize(
