@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
 from hpctrain.base.notes import as_note, note_about
+from hpctrain.data.batch import Batch
 from hpctrain.data.chunks import notes_on_rereading
 from hpctrain.data.class_counts import ClassCounts, has_one_class_each
 from hpctrain.data.dataset import Dataset, OnDemandReader, Preparation, Reconstruction, WithClasses
@@ -35,16 +36,17 @@ from hpctrain.data.saved_preparation import SavedPreparation
 from hpctrain.data.scan import ScanPlan
 from hpctrain.data.share import LoadRows, Share, read_rows
 from hpctrain.data.sources.channels import ChannelsFirst
-from hpctrain.data.sources.source import ColumnUse
+from hpctrain.data.sources.source import ColumnUse, Source
 from hpctrain.data.survey import measured_rows
 from hpctrain.data.target_notes import notes_on_targets
 from hpctrain.data.targets import Targets
 from hpctrain.data.transform import Transform
+from hpctrain.errors import HpctrainError
 from hpctrain.layout.rank_group import ALONE, Gather, RankGroup, ReduceObjects
 from hpctrain.layout.slabs import DomainPart
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from numpy.typing import DTypeLike
 
@@ -68,6 +70,7 @@ class OpenedData:
         test_reader: reads any test sample from the files. None unless it was requested, since it keeps them open.
         decoded_copy: that of the node, which may give way to the model.
         train_reader: as `test_reader`, for the training samples.
+        where: the place of a training sample in its file, by its number in `train`.
     """
 
     train: Dataset
@@ -83,6 +86,11 @@ class OpenedData:
     test_reader: OnDemandReader | None = None
     decoded_copy: DecodedCopy | None = None
     train_reader: OnDemandReader | None = None
+    where: Callable[[int], str] = str
+
+    def name_sample(self, batch: Batch, number: int) -> str:
+        """See `TrainingData`."""
+        return self.where(number)
 
     def part(self, domain: DomainPart) -> OpenedData:
         """The same samples, of which a rank reads only that part."""
@@ -276,6 +284,7 @@ def open_data(
         OnDemandReader(replace(parts[-1].share, loaded=None), test_rows, prepare) if keeps_test_reader else None,
         copy,
         OnDemandReader(replace(main.share, loaded=None), train_rows, prepare) if keeps_test_reader else None,
+        partial(_where, source.name, cache(source.as_stored().reopen), train_rows),
     )
     if storage is None:
         ranks.each(data.keep_in_this_process)
@@ -288,6 +297,15 @@ def prepared_dataset(share: Share, rows: Rows, prepare: Preparation, is_resumed:
     held = samples.ids[:] if share.is_held else None
     chunks = share.whole_chunks.at(rows) if share.whole_chunks else None
     return Dataset(len(rows), prepare.transform.shape, prepare.targets, samples, held, chunks)
+
+
+def _where(name: str, reopen: Callable[[], Source], rows: Rows, number: int) -> str:
+    """The source is opened again, since a reference to it would keep its content in memory during all training."""
+    row = int(rows[number])
+    try:
+        return reopen().where(row)
+    except HpctrainError:  # the files have been changed or removed
+        return f"{name}, sample {row:,} (from 0)"
 
 
 def _summary(main: SurveyedSource, train: Dataset, test: Dataset | None, uses_targets: bool) -> str:

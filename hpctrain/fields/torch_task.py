@@ -26,6 +26,7 @@ from hpctrain.fields.preparation import choices_in_words, prepare
 from hpctrain.fields.schema import CONSTANT, FORCING, ROLES, TARGET
 from hpctrain.fields.selection import FieldSelection, Starts
 from hpctrain.fields.series import FieldSeries
+from hpctrain.fields.time_axis import label_in_words
 from hpctrain.fields.torch_roll_out import build_roll_out
 from hpctrain.fields.torch_windows import FieldWindows
 from hpctrain.fields.trained_fields import TrainedFields, model_settings
@@ -285,6 +286,11 @@ class FieldForecast(IncludedTask):
         if trained.anomalous:
             sample["climatology"] = random.normal(size=(_MADE_UP_LEADS + 1, *targets))
         return [{name: torch.from_numpy(values).float() for name, values in sample.items()}]
+
+    def name_sample(self, dataset: FieldWindows, index: int) -> str:
+        """Return the time at which the window starts, and its series if there are several."""
+        axis, row = dataset.period.series.axis, dataset.start_rows[index]
+        return f"the forecast from {axis.times.in_words(row)} {label_in_words(axis.labels[axis.series[row]])}".rstrip()
 
     def describe_sample(self, sample: Any) -> SampleView:
         """For `hpctrain preview`: each variable with its scaling, and a map of its first level at the start."""

@@ -30,6 +30,7 @@ from hpctrain.pretrained.token_cache import Corpus
 from hpctrain.pretrained.torch_generate import num_positions
 from hpctrain.pretrained.torch_text_task import NOTE, GeneratingTask, filled_fields
 from hpctrain.pretrained.unknown_tokens import INPUTS, TARGETS
+from hpctrain.run.loading.torch_reader import in_whole_dataset
 
 _EDGES = ("begins", "ends")  # fields of the pieces of a plain text
 _TEXT_FIELDS = ("text", "messages", "prompt", "conversations", "instruction")  # the first that a corpus has is read
@@ -201,6 +202,13 @@ class CausalRecords(GeneratingTask):
         if is_apart:
             return RecordPacks(train, self.max_tokens), test and RecordPacks(test, self.max_tokens)
         return train, test
+
+    def _place_in_corpus(self, dataset: TokenRows | RecordPacks, index: int) -> str:
+        if isinstance(dataset, RecordPacks):
+            records = [in_whole_dataset(dataset.records, number) for number in dataset.records_of(index)]
+            return f"{self._place_in_corpus(*records[0])} to {self._place_in_corpus(*records[-1])}"
+        row = dataset.kept[index]
+        return f"the text that begins at token {row * self.max_tokens:,}" if dataset.is_packed else f"record {row:,}"
 
     def describe_sample(self, sample: Any) -> SampleView:
         """The decoded tokens, in stretches that are learned or only given. The first token is never predicted."""

@@ -56,6 +56,11 @@ class LabelledImages:
                 self._kept.put(index, image)
         return self._inputs.finish(image), self._numbers[label]
 
+    def path_of(self, index: int) -> Place:
+        """Return the file of a sample."""
+        name: str = self._files[index][0]
+        return self._root / name
+
     def keep(self, rows: np.ndarray, ranks: RankGroup) -> DecodedArray:
         """Keep these images, once the array has memory. All ranks."""
         shrink_to = self._inputs.shrink_to
@@ -83,6 +88,10 @@ class ImageClassification(Classifier):
     """The model's own image processor resizes test images, and normalises all."""
 
     auto_class, reads_images = "AutoModelForImageClassification", True
+
+    def name_sample(self, dataset: LabelledImages, index: int) -> str:
+        """Return the path of the image."""
+        return str(dataset.path_of(index))
 
     def describe_sample(self, sample: Any) -> SampleView:
         """The image in its colours before the normalisation, and the class."""

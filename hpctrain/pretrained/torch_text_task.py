@@ -36,6 +36,7 @@ from hpctrain.pretrained.torch_generate import MAX_NEW_TOKENS
 from hpctrain.pretrained.torch_prompt_batches import PromptBatches
 from hpctrain.pretrained.torch_task import RECORDS_AT_ONCE, PretrainedTask
 from hpctrain.pretrained.unknown_tokens import UnknownTokens, unknown_notes
+from hpctrain.run.loading.torch_reader import in_whole_dataset
 from hpctrain.security.access import Access
 
 _DEFAULT_TOKENS = 1024
@@ -118,6 +119,18 @@ class TextTask(PretrainedTask):
         if self._settings.added_tokens:  # the check needs a gradient for their rows
             tokens[0, 0] = self.preprocessor.convert_tokens_to_ids(self._settings.added_tokens[0])
         return {**short, "input_ids": tokens}
+
+    def name_sample(self, dataset: Any, index: int) -> str:
+        """The cache of tokens knows no files or lines, so records are counted through the whole corpus."""
+        path = self.data_name
+        if isinstance(dataset, CorpusMix):
+            corpus, index = dataset.locate(index)
+            path = [*self._data.mix][corpus]
+            dataset, index = in_whole_dataset(dataset.corpora[corpus], index)
+        return f"{path}, {self._place_in_corpus(dataset, index)} (from 0)"
+
+    def _place_in_corpus(self, dataset: Any, index: int) -> str:
+        return f"record {index:,}"
 
     def datasets(self) -> tuple[Any, Any]:
         """All ranks. Each corpus of a mix is read and split on its own, so no repeated sample is on both sides."""

@@ -102,7 +102,9 @@ class JobData:
             data = self._as_learned(self._open(staged.data(self.settings), ranks, world, replica, room))
         except DataError as error:
             raise DataError(staged.original(str(error))) from error
-        return replace(data, summary=staged.original(data.summary), report=tuple(map(staged.original, data.report)))
+        summary, report = staged.original(data.summary), tuple(map(staged.original, data.report))
+        where_in_copy = data.where
+        return replace(data, summary=summary, report=report, where=lambda row: staged.original(where_in_copy(row)))
 
     def _open(self, settings: Data, ranks: RankGroup, world: RankGroup, replica: RankGroup, room: Room) -> OpenedData:
         """For reproducible training each rank has all samples, because means over ranks are rounded differently."""

@@ -54,6 +54,9 @@ class TrainingData(Protocol):
     def test_fingerprint(self) -> str:
         """A digest of the held-out data, which depends neither on the ranks nor on paths; empty if there are none."""
 
+    def name_sample(self, batch: Batch, number: int) -> str:
+        """Say where the user finds a sample of a training batch. `number` is one of `batch.ids`."""
+
 
 @dataclass
 class TaskOnRank:

@@ -20,6 +20,7 @@ from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.votes import AgreedVotes, Votes, are_losses_finite
 from hpctrain.train.engines.engine import Engine
+from hpctrain.train.job_task import TrainingData
 from hpctrain.train.outputs import Observer, SampleOutputs
 from hpctrain.train.step_sums import StepSums
 
@@ -147,7 +148,7 @@ def non_finite_gradient(plan: Plan, batch: Batch, step: int) -> NonFiniteLossErr
     return error
 
 
-def name_non_finite(engine: Engine, plan: Plan, batch: Batch, step: int) -> NonFiniteLossError:
+def name_non_finite(engine: Engine, plan: Plan, data: TrainingData, batch: Batch, step: int) -> NonFiniteLossError:
     """Find the samples whose loss is not finite, and their ranks, by computing them once more.
 
     All ranks that step together.
@@ -160,12 +161,14 @@ def name_non_finite(engine: Engine, plan: Plan, batch: Batch, step: int) -> NonF
         number: are_losses_finite(dict(zip(engine.metrics, sums, strict=False))) for number, sums in metrics.items()
     }
     mine = [int(batch.ids[number]) for number in metrics if not is_finite[number]]
-    gathered = plan.execution_mode.gather((mine, len(metrics)))
-    named = "; ".join(f"rank {rank}: samples {ids[:5]}" for rank, (ids, _) in gathered.items() if ids)
+    gathered = plan.execution_mode.gather((len(mine), len(metrics)))
     of_weights = "the weights are no longer finite or too large"
-    culprits = named or f"no single sample is to blame: {of_weights}"
-    if 1 < sum(len(ids) for ids, _ in gathered.values()) == sum(number for _, number in gathered.values()):
+    if 1 < sum(num_bad for num_bad, _ in gathered.values()) == sum(number for _, number in gathered.values()):
         culprits = f"so are those of all its samples: {of_weights}"
+    else:
+        names = plan.execution_mode.gather(" and ".join(data.name_sample(batch, number) for number in mine[:5]))
+        named = "; ".join(f"rank {rank}: {samples}" for rank, samples in names.items() if samples)
+        culprits = named or f"no single sample is to blame: {of_weights}"
     error = NonFiniteLossError(
         f"the loss of step {step} (epoch {batch.epoch}, batch {batch.index}) is not a finite number; {culprits}"
     )

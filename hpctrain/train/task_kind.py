@@ -110,6 +110,10 @@ class TaskKind:
         """Return further entries for the state of each checkpoint."""
         return {}
 
+    def name_sample(self, dataset: Any, index: Any) -> str:
+        """Say where the user finds a sample of the training data, given the results of `in_whole_dataset`."""
+        return f"index {index} of the {type(dataset).__name__}"
+
     def record_batches(self, samples: Sequence[Any], model: torch.nn.Module) -> Iterator[Any]:
         """Yield batches of the texts or images that a user passes to `load_model(...).predict`."""
         raise NotImplementedError

@@ -432,7 +432,7 @@ class Trainer:
         if agreed.has_finite_loss:
             error = non_finite_gradient(self.plan, batch, self.step + 1)
         else:
-            error = name_non_finite(self.engine, self.plan, batch, self.step + 1)
+            error = name_non_finite(self.engine, self.plan, self.data, batch, self.step + 1)
         if self.training.on_nan == "stop":
             error.args = (f"{error}. {ADVICE}, or training.on_nan=skip",)
             raise error

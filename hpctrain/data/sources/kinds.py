@@ -6,7 +6,7 @@ import importlib
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 
 import numpy as np
 
@@ -63,6 +63,7 @@ def open_source(kind: str, options: SourceOptions, catalog: Catalog | None = Non
         if isinstance(error, DataError):
             raise
         raise DataError(f"{without_credentials(options.path) or kind} cannot be read: {error}") from error
+    source.reopen = partial(open_source, kind, options, catalog)
     return source
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 
@@ -168,6 +168,7 @@ class Source(ABC):
         has_test_data: the same path also has test samples, for the role "test".
         notes: messages for the user.
         files: all that hold its samples; None for built-in data, and if the files are not known.
+        reopen: opens it again with its catalog, without other ranks; `kinds.open_source` sets it.
     """
 
     name: str
@@ -192,6 +193,7 @@ class Source(ABC):
     has_test_data: bool = False
     notes: tuple[str, ...] = ()
     files: Iterable[Place] | None = None
+    reopen: Callable[[], Source]
 
     @abstractmethod
     def __len__(self) -> int:

@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, default_collate
+from torch.utils.data import DataLoader, Subset, default_collate
 
 from hpctrain.arrays.global_generators import global_generators, seed_generator
 from hpctrain.data.order import Indices
@@ -137,6 +137,13 @@ class SampleReader:
         if isinstance(result, Failure):
             raise result.error(self._rank)
         return result
+
+
+def in_whole_dataset(dataset: Any, index: Any) -> tuple[Any, Any]:
+    """Return the data set behind any Subsets, such as those of `random_split`, and the index of a sample in it."""
+    while type(dataset) is Subset:  # a subclass may count in its own way
+        dataset, index = dataset.dataset, dataset.indices[index]
+    return dataset, index
 
 
 def data_loader(source: Any, options: Mapping[str, Any], sampler: Any = None) -> DataLoader[Any]:
@@ -300,7 +307,10 @@ class _Batches:
                 try:
                     samples.append(self.dataset[index])
                 except Exception as error:
-                    return Failure.of(f"sample {index} of the {type(self.dataset).__name__}", error)
+                    name = f"sample {index} of the {type(self.dataset).__name__}"
+                    if type(self.dataset) is Subset:  # with privacy, its indices may be a secret
+                        name += f" (its indices[{index}] is the index in the whole data set)"
+                    return Failure.of(name, error)
         if finding := self.watcher.after_samples(indices, samples):
             findings.append(finding)
         generators.seed(request.epoch, _COLLATE, ids[0])

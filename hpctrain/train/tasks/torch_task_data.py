@@ -9,13 +9,14 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.data.batch import Batch
 from hpctrain.errors import DataError
 from hpctrain.run.loading.source_choice import num_samples_of
-from hpctrain.run.loading.torch_reader import Collate, SampleReader
+from hpctrain.run.loading.torch_reader import Collate, SampleReader, in_whole_dataset
 from hpctrain.run.loading.torch_stream_source import is_stream
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.task_kind import IncludedTask, kind_of
-from hpctrain.train.tasks.torch_task_samples import TaskSamples
+from hpctrain.train.tasks.torch_task_samples import TaskBatch, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
 from hpctrain.train.tasks.torch_worker_copies import WorkerCopies
 
@@ -38,6 +39,14 @@ class TaskData:
         """The map-style data sets, unless the task has a fingerprint of its own."""
         sides = () if self.fingerprint else (self.train, self.test)
         return [samples.reader.dataset for samples in sides if samples and not isinstance(samples, TaskStream)]
+
+    def name_sample(self, batch: Batch, number: int) -> str:
+        """See `TrainingData`."""
+        if isinstance(self.train, TaskStream):
+            return f"sample {number:,} of the {self.train.name} in this epoch (from 0, in full batches of all ranks)"
+        if isinstance(batch, TaskBatch) and batch.indices:  # with a sampler, the ids count its draws
+            number = batch.indices[number]
+        return kind_of(self.task).name_sample(*in_whole_dataset(self.train.reader.dataset, number))
 
     @classmethod
     def of(cls, task: Task, *, seed: int, rank: int, workers: int, prefetch: int) -> TaskData:

@@ -282,7 +282,7 @@ def test_invalid_weights_are_refused_on_all_ranks(train, wrong):
 
 def test_a_loss_that_is_not_finite_leaves_the_weights_alone(train):
     task, settings = Weighted(wrong_input=float("nan")), f"data.shuffle=false {EXACT}"
-    with pytest.raises(NonFiniteLossError, match=r"step 3 .* samples \[20\]"):
+    with pytest.raises(NonFiniteLossError, match=r"step 3 .* index 20 of the "):
         train("stopped", settings, task)
     found, expected = (
         train(name, f"{settings} training.on_nan=skip run.device={name}", task)[1] for name in ("cuda", "cpu")

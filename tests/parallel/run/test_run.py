@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import Dataset, TensorDataset, default_collate
+from torch.utils.data import Dataset, Subset, TensorDataset, default_collate
 
 import hpctrain
 from hpctrain.data.order import epoch_order
@@ -337,6 +337,7 @@ class Broken(Dataset):
         (lambda run: run.loader([1], 1, in_order=False), "has no argument in_order"),
         (lambda run: [*run.loader(Broken(), 4)], r"rank 0 cannot read sample 2 of the Broken: ZeroDivisionError"),
         (lambda run: [*run.loader(Broken(), 4, num_workers=1)], r"rank 0 cannot read sample 2 .*test_run.py, line"),
+        (lambda run: [*run.loader(Subset(Broken(), [2]), 1)], r"sample 0 of the Subset \(its indices\[0\] is the"),
         (lambda run: [*run.loader([torch.ones(1), torch.ones(2)], 2, collate_fn=default_collate)], "pads them"),
     ],
 )

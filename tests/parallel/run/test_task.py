@@ -10,6 +10,7 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import IterableDataset, Subset
 
 import hpctrain
 from hpctrain.data.order import epoch_order
@@ -332,10 +333,45 @@ def test_a_sample_whose_loss_is_no_number_is_named_or_skipped(group, folder, set
             is_bad = torch.tensor([row[row > 0].tolist() == TRAIN[5][1:].tolist() for row in batch["next"]])
             return {**terms, "first": terms["first"] / ~is_bad}
 
-    with pytest.raises(hpctrain.NonFiniteLossError, match=r"samples \[5\]"):
+    with pytest.raises(hpctrain.NonFiniteLossError, match=r"index 5 of the list"):
         fit(Poisoned(), folder / "stop", *on(group.size, setting))
     weights, _ = fit(Poisoned(), folder / "skip", "training.on_nan=skip", *on(group.size, setting))
     assert all(tensor.isfinite().all() for tensor in weights.values())
+
+
+class Numbers(IterableDataset):
+    def __iter__(self):
+        return iter(torch.arange(40.0))
+
+
+@pytest.mark.most_ranks(2)
+@pytest.mark.parametrize(
+    ("data", "options", "name"),
+    [
+        (Subset(Subset(torch.arange(40.0), range(3, 40)), torch.arange(4, 30)), {}, "index 21 of the Tensor"),
+        (Subset(torch.arange(40.0), range(3, 40)), {"sampler": range(30, 0, -1)}, "index 21 of the Tensor"),
+        (Numbers(), {}, "sample 21 of the Numbers in this epoch"),
+    ],
+    ids=["subsets", "sampler", "stream"],
+)
+def test_such_a_sample_has_its_number_in_the_users_data(group, folder, data, options, name):
+    class Pole(hpctrain.Task):
+        def model(self):
+            return nn.Linear(1, 1)
+
+        def datasets(self):
+            return data, None
+
+        def inputs(self, batch):
+            return batch[:, None]
+
+        def loss(self, outputs, batch):
+            return outputs[:, 0] / (batch - 21)
+
+    if options:
+        Pole.loader_options = lambda self, dataset: options
+    with pytest.raises(hpctrain.NonFiniteLossError, match=name):
+        hpctrain.fit(Pole(), *QUIET, "training.max_steps=4", f"run.dir={folder}")
 
 
 @pytest.mark.most_ranks(2)

@@ -404,10 +404,10 @@ def test_a_batch_that_is_not_a_number_leaves_no_trace(
     one_bad = np.array(batches[1].inputs)
     one_bad[:1] += infinity
     with trainer.plan.weight_sync.materialized(), np.errstate(invalid="ignore"):
-        error = name_non_finite(trainer.engine, trainer.plan, replace(batches[1], inputs=one_bad), 2)
+        error = name_non_finite(trainer.engine, trainer.plan, trainer.data, replace(batches[1], inputs=one_bad), 2)
     sample = world.group.comm.gather_objects(int(batches[1].ids[0]))[0]
     assert "the loss of step 2 (epoch 0, batch 1) is not a finite number; rank " in str(error)
-    assert f"samples [{sample}]" in str(error)
+    assert trainer.data.where(sample) in str(error)
     with monkeypatch.context() as patched:
         patched.setattr(trainer.engine, "loss", partial(with_infinite_gradient, trainer.engine.loss, world.group))
         after = step(batches[1])

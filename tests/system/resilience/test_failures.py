@@ -103,7 +103,7 @@ def test_bad_samples_are_named(launch: Callable, tmp_path: Path) -> None:
     settings += ("model.kind=mlp", "model.engine=numpy", "training.dtype=float64", "run.curves=false")
     done = launch("python", "-m", "hpctrain.train", f"run.dir={tmp_path}/run", *settings, ranks=2)
     assert done.returncode == 1
-    assert "samples [17]" in done.stderr
+    assert "table.csv, line 19." in done.stderr
     assert "RuntimeWarning" not in done.stderr  # of NumPy, by each rank
 
 

@@ -255,3 +255,22 @@ def test_classes_that_are_one_hot_are_told(open_one: Open, tmp_path: Path) -> No
     np.savez(tmp_path / "a.npz", x=np.zeros((6, 2)), y=np.eye(3)[[0, 1, 2, 0, 1, 2]])
     report = open_one(source="npy", path=str(tmp_path / "a.npz"), normalize="none").report
     assert report[-1].endswith("(one-hot), save their numbers: targets.argmax(1)")
+
+
+@pytest.mark.parametrize("split", ["random", "stratified"])
+def test_a_training_sample_is_traced_to_its_line(open_ranks: Open, tmp_path: Path, split: str) -> None:
+    """Each row holds the numbers of its file and its line; line 2 is dropped."""
+    for file in range(2):
+        rows = "".join(f"{file},{line},{line % 2}\n" for line in range(3, 23))
+        (tmp_path / f"{file}.csv").write_text(f"a,b,y\n0,,1\n{rows}")
+    settings = {"source": "csv", "path": str(tmp_path), "missing": "drop", "normalize": "none", "split": split}
+    for data in open_ranks(2, **settings):
+        places = [f"{tmp_path}/{file:.0f}.csv, line {line:.0f}" for file, line in data.train.read(data.train.held)[0]]
+        assert [*map(data.where, data.train.held)] == places
+
+
+def test_a_sample_of_a_removed_file_has_its_row(open_one: Open, tmp_path: Path) -> None:
+    (path := tmp_path / "all.csv").write_text("a,y\n,0\n1,0\n3,1\n")
+    data = open_one(source="csv", path=str(path), missing="drop", test_fraction=0)
+    path.unlink()
+    assert data.where(1) == f"{path}, sample 2 (from 0)"

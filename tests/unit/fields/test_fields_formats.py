@@ -50,6 +50,7 @@ def test_a_run_of_format_1_keeps_its_data_and_gets_a_climatology(tmp_path):
     training, _ = task.datasets()
     task.load_state_dict(stored["task"])
     assert len(training) == 28
+    assert task.name_sample(training, 3).startswith(f"the forecast from {str(weather().time.values[4])[:10]}")
     assert "this run has trained on them" in " ".join(task.report)
     again = create_task(job, saved=task.state_dict(), is_resumed=True)
     assert again.trained.climatology.cycles.in_words() == "time of day"

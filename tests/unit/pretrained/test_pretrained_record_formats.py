@@ -165,6 +165,14 @@ def test_packs_have_the_whole_records_of_their_side(task_of, split):
         assert len(task.describe_sample(packs[1]).parts) == 2 * len(packs[1])
 
 
+@pytest.mark.parametrize(
+    ("packing", "place"), [("apart", "record 10 to record 19"), ("true", "the text that begins at token 32")]
+)
+def test_a_packed_sample_is_traced_to_the_corpus(task_of, packing, place):
+    task = task_of([{"text": "w1"}] * 30, f"data.packing={packing}")
+    assert task.name_sample(task.datasets()[0], 1) == f"a.jsonl, {place} (from 0)"
+
+
 @pytest.fixture
 def corpora(task_of):
     write_jsonl(Path("chats.jsonl"), [{"messages": [ASK, {**ANSWER, "content": f"w{n}"}]} for n in range(10)])
@@ -180,6 +188,10 @@ def test_a_mix_holds_out_before_it_repeats(task_of):
     assert (len(train), sum(ASKED in text for text in train), len({*train}), len(test)) == (64, 48, 24, 6)
     assert {*train}.isdisjoint(test)
     assert "chats.jsonl is 75.0% of the mix: 8 samples, 6.00 times in an epoch" in task.report
+    mix = task.datasets()[0]
+    for index, text in enumerate(train):
+        path, word = "chats.jsonl" if ASKED in text else "books", text.split()[-2]
+        assert task.name_sample(mix, index) == f"{path}, record {word[1:]} (from 0)"
     Path("chats.jsonl").write_text(Path("chats.jsonl").read_text().replace("w9", "w99"))
     changed = task_of([], MIX, *settings)
     changed.datasets()

@@ -178,6 +178,7 @@ def test_images_of_any_mode_are_upright_rgb(models, tmp_path):
     for number in range(5):
         torch.testing.assert_close(images[number], ({"pixel_values": expected}, int(number > 2)))
     assert task.model().classifier.out_features == 2
+    assert task.name_sample(images, 3) == f"{tmp_path}/b/deep.png"
     with pytest.raises(DataError, match=r"z\.jpg cannot be read: cannot identify image"):
         images[5]
 
