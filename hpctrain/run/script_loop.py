@@ -94,6 +94,7 @@ class ScriptLoop:
         self.sources: list[tuple[BatchSource, Any, int]] = []  # of the first loader: with its data set and batch size
         self.private: LoopPrivacy | None = None
         self._num_epochs = self._total_steps = self._steps_per_epoch = self._num_weights = 0
+        self._num_updates = 0  # at the end of the last step
         self._summed_epoch: tuple[int, int] = (0, 0)
 
         # What it saves, and where.
@@ -429,7 +430,13 @@ class ScriptLoop:
         if self._summed_epoch != epoch:
             self._summed_epoch = epoch
             self._step_end.epoch_sums = {}
-        totals = {name: mean * weight for name, mean in means.items() if isfinite(mean) or is_training_loss(name)}
+        # A loss of NaN shows in the mean, unless the script has skipped its update.
+        before, self._num_updates = self._num_updates, self.models.num_updates + self.run.timer.num_updates
+        is_skipped = before == self._num_updates and bool(self.run.timer.optimizers or self.models.synchronizers())
+        counted = [
+            name for name, mean in means.items() if isfinite(mean) or (is_training_loss(name) and not is_skipped)
+        ]
+        totals = {name: means[name] * weight for name in counted}
         self._step_end.add_to_epoch(MetricSums(totals, weight))
         for name in totals:
             total, samples = self._step_end.epoch_sums[name]

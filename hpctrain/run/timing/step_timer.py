@@ -49,7 +49,8 @@ class StepTimer:
         self.learning_rate: Any = nan
         self.num_restarts = 0
         self._gpu_clock: GpuClock | None = None
-        self._optimizers: list[Any] = []
+        self.optimizers: list[Any] = []
+        self.num_updates = 0  # of these, in this start
         self._begin_step()
 
     @contextmanager
@@ -100,12 +101,13 @@ class StepTimer:
     def timing_steps_of(self, optimizer: Any) -> Iterator[None]:
         """Context in which the steps of an optimizer count as "optimizer"."""
         sections = ExitStack()
-        self._optimizers.append(optimizer)
+        self.optimizers.append(optimizer)
 
         def begin(*_: object) -> None:
             sections.close()  # the step of a subclass calls that of its base
             sections.enter_context(self.section("optimizer"))
-            if optimizer is self._optimizers[0]:
+            self.num_updates += 1
+            if optimizer is self.optimizers[0]:
                 is_of_torch = hasattr(optimizer, "param_groups")
                 rate = optimizer.param_groups[0].get("lr") if is_of_torch else optimizer.lr
                 if rate is not None and not callable(rate):  # else the optimizer chooses it

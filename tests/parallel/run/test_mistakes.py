@@ -254,3 +254,22 @@ def test_doubtful_and_changed_inputs_of_runs_are_named(world, folder, monkeypatc
         assert [*edited_inputs([old, new], folder)] == [str(table)]
         (folder / "program.py").write_text(source + "RATE = 1")
         assert [*edited_inputs([new], folder)] == ["the module program"]
+
+
+@pytest.mark.parametrize("skipped", [0, 2])
+@pytest.mark.parametrize("checks", ["true", "false"])
+def test_a_nan_step_that_the_loop_skips_is_left_out_of_the_mean(world, folder, skipped, checks):
+    for total in 3, 6:
+        with hpctrain.Run("nan", "run.curves=false", f"run.checks={checks}", dir=folder) as run:
+            model = torch.nn.Linear(1, 1)
+            model, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters(), 0.1))
+            run.track(model=model, optimizer=optimizer)
+            for step in run.steps(total):
+                loss = nan if step % 3 == skipped else 2.0
+                if not isnan(loss):
+                    model(torch.rand(1, 1)).sum().backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+                run.step(loss=loss)
+        hpctrain.close(model)
+        assert (run.final["train_loss"], warning_ids(run.summary)) == (2.0, {"loss-not-finite"})
