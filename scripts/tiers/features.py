@@ -31,6 +31,7 @@ class Feature:
 # A file that also matches a feature is not the core's.
 CORE = Feature(
     "unit/arrays/* unit/checkpoint/* unit/collectives/* unit/comm/* unit/job/* unit/launch/* unit/layout/* "
+    "unit/checks/* "
     "unit/parallel/* unit/resilience/* unit/run/* unit/run_dir/* unit/start/* unit/torch_support/* unit/tracing/* "
     "*/test_access.py */test_formatting.py */test_plotting.py */test_printable.py */test_system_calls.py "
     "*/test_text_encodings.py */test_url.py */test_whole_file.py */test_fresh_files.py "

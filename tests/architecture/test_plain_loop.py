@@ -47,3 +47,30 @@ def test_it_loads_no_feature(tmp_path: Path) -> None:
     loaded = {name for rank in (0, 1) for name in (tmp_path / f"modules-{rank}.txt").read_text().split()}
     assert "hpctrain.parallel.synchronizer" in loaded
     assert sorted(name for name in loaded if not is_core(Module(name, "")) or name.startswith(OF_PIPELINES)) == []
+
+
+TASK = """
+import sys, torch, hpctrain
+
+class Line(hpctrain.Task):
+    def model(self):
+        return torch.nn.Linear(4, 1)
+
+    def datasets(self):
+        return [(torch.randn(4),)] * 8, [(torch.randn(4),)] * 2
+
+    def loss(self, outputs, batch):
+        return outputs[:, 0].square()
+
+settings = "run.dir=task", "run.resume=auto", "run.curves=false", "training.batch_size=4"
+hpctrain.fit(Line(), *settings, "training.epochs=1", "run.checks=false")
+hpctrain.fit(Line(), *settings, "training.epochs=2")
+hpctrain.load_model("task", task=Line())
+print("checks:", [name for name in sys.modules if name.startswith("hpctrain.checks")])
+"""
+
+
+def test_a_task_without_checks_loads_none_also_when_it_resumes(tmp_path: Path) -> None:
+    (tmp_path / "line.py").write_text(TASK)
+    done = Launched(["python", "line.py"], launch_environment(Path(sys.prefix), {}), tmp_path).finish(120)
+    assert "checks: []" in done.stdout, done.stderr

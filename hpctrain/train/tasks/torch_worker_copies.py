@@ -53,10 +53,11 @@ def _used_by(root: Any) -> list[Any]:
         nonlocal has_task
         if type(value) is FunctionType and value.__name__ != "__init__":
             names.update(_names_in(value.__code__))
-        if not issubclass(type(value), Task | Callback) or names & _READING_ANY_ATTRIBUTE:
+        kind = value if issubclass(type(value), type) else type(value)  # `super()` leads to the class
+        if not issubclass(kind, Task | Callback) or names & _READING_ANY_ATTRIBUTE:
             return references(value)
         has_task = True
-        holders = value, *type(value).__mro__
+        holders = value, *kind.__mro__
         return [member for holder in holders for name, member in vars(holder).items() if name in names]
 
     while True:  # a method that is found may name further ones

@@ -99,26 +99,69 @@ def test_a_loader_of_each_epoch_is_compared_if_its_split_stays(group, folder, is
     assert group.rank or has_warned(run.summary) != is_by_epoch
 
 
-def test_digests_keep_their_format_and_leave_generators_alone(group, folder):
-    as_loop(folder, [Subset([(POINTS[0], 3, "oak")], [0])], 1)
-    state = json.loads(Path(folder, "checkpoints/step-00000001/state.json").read_text())
+def state_of(folder):
+    return json.loads(max(Path(folder).glob("checkpoints/step-*/state.json")).read_text())
+
+
+def test_digests_keep_their_format(group, folder):
+    data = Subset([(POINTS[0], 3, "oak")], [0])
+    as_task(folder, (data, data), 3)
     sample = {"/0": [0.01, 0.05033, 0.3905, 0.1418], "/1": [0, 1842515611], "/2": [0, 3163571532]}
-    assert state["sample_digests"] == {"format": 1, "trainings": {"0": [[1, 4108050209, [sample]]]}}
-    with hpctrain.Run("other", *QUIET, dir=f"{folder}-other") as run:
-        before = NOISE.getstate()
-        ResumedSamples.of(run).add(Augmented(0), {})
-    assert NOISE.getstate() == before
+    digest = [1, 4108050209, {f"dataset{name}": field for name, field in sample.items()}]
+    assert state_of(folder)["sample_digests"] == {"format": 2, "trainings": {"0": [digest, digest]}}
+    assert state_of(folder)["validation_digest"] == {"format": 1, "held": digest, "first_sample": sample}
 
 
-@pytest.mark.parametrize("cause", ["a newer version", "reading dict has failed"])
+@pytest.mark.parametrize("index", [0, 1])
+def test_of_format_1_the_length_and_the_indices_count(group, folder, monkeypatch, index):
+    stored = {"format": 1, "trainings": {"0": [[1, 4108050209, [{"": [0.01, 0.05033, 0.3905, 0.1418]}]]]}}
+    with monkeypatch.context() as patch:
+        patch.setattr(ResumedSamples, "state", lambda _: {"sample_digests": stored})
+        as_loop(folder, [Subset(POINTS, [0])], 1)
+    assert has_warned(as_loop(folder, [Subset(POINTS, [index])], 2)) == bool(index) or group.rank
+
+
+@pytest.mark.parametrize("first", ["true", "false"])
+def test_a_run_may_switch_its_checks_and_keeps_its_best_checkpoint(group, folder, first):
+    names = set()
+    for epochs, checks in enumerate([first, "false", "true"], 1):
+        settings = f"run.checks={checks}", "checkpoint.keep_best=test_loss", "optimizer.lr=1e-30"
+        summary = as_task(folder, (POINTS[:8], POINTS[8:]), epochs, *settings)
+        state = state_of(folder)
+        names.add(state["test_data"])
+        assert {key in state for key in ("sample_digests", "fingerprints", "canary")} == {checks == "true"}
+        assert (summary["best"]["step"], has_warned(summary), len(names)) == (2, False, 1)
+        group.barrier()
+
+
+class FromFile:
+    """It holds nothing about its samples."""
+
+    def __init__(self, start):
+        self.start = start
+
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        return POINTS[self.start + index], NOISE.random()
+
+
+@pytest.mark.parametrize("start", [0, 8])
+def test_an_evaluation_shows_other_validation_files(group, folder, start):
+    as_task(folder, (POINTS, FromFile(0)), 3)
+    assert has_warned(as_task(folder, (POINTS, FromFile(start)), 4)) == bool(start) or group.rank
+
+
+@pytest.mark.parametrize("cause", ["a newer version", "looking at object has failed"])
 def test_samples_that_are_not_compared_get_a_note(group, folder, monkeypatch, cause):
     if "newer" in cause:
         with monkeypatch.context() as patch:
-            patch.setattr("hpctrain.checks.samples.torch_resumed_samples.FORMAT", 2)
+            patch.setattr("hpctrain.checks.samples.torch_resumed_samples.FORMAT", 3)
             as_loop(folder, [POINTS], 1)
     with hpctrain.Run("test", *QUIET, dir=folder) as run:
         run.loader(POINTS, 4)
-        ResumedSamples.of(run).add(POINTS if "newer" in cause else {"oak": 1}, {})
+        ResumedSamples.of(run).add(POINTS if "newer" in cause else object())
     texts = [note["text"] for note in run.session.notes.entries() if note["id"] == "samples-not-compared"]
     assert group.rank or [cause in text for text in texts] == [True]
 
@@ -187,6 +230,57 @@ def test_the_workers_of_a_task_start_again_only_after_a_change(folder, change):
     final = curriculum(folder, lambda training, _: change(training), "data.workers=1")
     assert final["train_level"] == 1
     assert final["test_reads"] > final["train_reads"]
+
+
+@pytest.mark.parametrize("attribute", ["shift", "num_evaluations"])
+def test_workers_start_again_only_for_what_collate_uses(folder, attribute):
+    class Collating(Points):
+        shift = num_evaluations = 0
+
+        def collate(self, samples):
+            return self.shifted(*super().collate(samples))
+
+        def shifted(self, points, level, *rest):
+            return [points, level + self.shift, *rest]
+
+    final = curriculum(folder, lambda *_: setattr(Collating, attribute, 1), "data.workers=1", base=Collating)
+    assert (final["train_level"], final["train_reads"] > 3) == ((1, False) if attribute == "shift" else (0, True))
+
+
+class Noisy:
+    def __init__(self, use):
+        self.use, self.random = use, random.Random(0)
+
+    def __len__(self):
+        return 16
+
+    def __getitem__(self, index):
+        if self.use == "seeded by sample":
+            self.random.seed(random.random())
+        return POINTS[index] + (0 if self.use == "unused" else self.random.random())
+
+
+def seed_worker(_):
+    info = torch.utils.data.get_worker_info()
+    info.dataset.random.seed(info.seed)
+
+
+@pytest.mark.parametrize("is_task", [False, True])
+@pytest.mark.parametrize("use", ["shared", "without workers", "unused", "seeded by sample", "seeded by worker"])
+def test_copies_of_a_generator_that_draw_alike_get_a_warning(group, folder, use, is_task):
+    options = {"worker_init_fn": seed_worker} if use == "seeded by worker" else {}
+    workers = 0 if use == "without workers" else 2
+
+    class Seeding(Points):
+        def loader_options(self, dataset):
+            return options
+
+    if is_task:
+        summary = as_task(folder, (Noisy(use), None), 1, f"data.workers={workers}", kind=Seeding)
+    else:
+        summary = as_loop(folder, [Noisy(use)], 1, num_workers=workers, **options)
+    is_repeated = use == "shared" or (not workers and group.size > 1)
+    assert ("dataset-same-draws" in [note["id"] for note in summary["notes"]]) == is_repeated or group.rank
 
 
 def test_a_task_follows_the_length_of_validation_data_and_of_a_sampler(folder):

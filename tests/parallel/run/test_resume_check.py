@@ -128,6 +128,7 @@ LOST = {
         "the accumulated gradients",
     ),
 }
+MEASURED = {"gradients"}
 ONLY_AT_RESUME = {
     "best score",
     "meter",
@@ -251,8 +252,9 @@ def test_what_is_lost_is_named_once(group, start, capfd, case):
     resumed = start(edits)
     assert resumed.result != expected
     assert resumed.names == [name]
-    assert capfd.readouterr().out.count("note: the resume from step 6 is not exact") == (group.rank == 0)
-    assert ("is not exact" in resumed.run.run_dir.rank_log(0).read_text()) or group.rank
+    verdict = "is not exact" if case in MEASURED else "has lost state"
+    assert capfd.readouterr().out.count(f"note: the resume from step 6 {verdict}") == (group.rank == 0)
+    assert (verdict in resumed.run.run_dir.rank_log(0).read_text()) or group.rank
 
 
 @pytest.mark.parametrize("case", few(EXACT, "scheduler after the step", "clocks", "overwritten", "reports"))

@@ -172,12 +172,13 @@ def fit(group, folder):
     ],
 )
 def test_lost_state_is_named_at_the_save_and_when_a_step_follows(fit, task, names):
-    at_save = fit(task(), 3)
+    at_save = fit(task(), 3, wanted="state-not-saved")
     assert at_save.startswith("a resume cannot restore ")
     set_by_hooks = {"WarmUp.seen", "Forgetful.warmth"}
     assert all(name in at_save for name in {*names.replace(" and", ",").split(", ")} - set_by_hooks)
-    assert fit(task(), 3) == at_save
-    assert f"is not exact: it differs in {names}. " in fit(task(), 4)
+    assert fit(task(), 3, wanted="state-not-saved") == at_save
+    assert fit(task(), 3, wanted="resume-not-exact") == ""
+    assert f"has lost state that may change its results: it differs in {names}. " in fit(task(), 4)
 
 
 def test_restored_and_recomputed_values_clocks_and_edited_constants_get_no_warning(fit, monkeypatch):
@@ -219,3 +220,32 @@ def test_the_last_stage_of_a_pipeline_is_compared_too(fit, task, is_lost):
     fit(task(), 3, *settings)
     warnings = fit(task(), 4, *settings)
     assert (bool(warnings), "Noisy.noise" in warnings) == (is_lost, is_lost)
+
+
+class Positions(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(2, 2)
+        self.cos = torch.zeros(0, 1)
+
+    def forward(self, x):
+        if x.shape[1] > len(self.cos):
+            self.cos = torch.arange(x.shape[1]).cos()[:, None]
+        return super().forward(x * self.cos[: x.shape[1]])
+
+
+class Sequences(hpctrain.Task):
+    def model(self):
+        return Positions()
+
+    def datasets(self):
+        return [torch.full((2 if index < 2 else 5, 2), index / 8) for index in range(8)], None
+
+    def collate(self, samples):
+        return [torch.nn.utils.rnn.pad_sequence(samples, batch_first=True)]
+
+    def loss(self, outputs, batch):
+        return outputs.square().sum((1, 2))
+
+
+def test_a_table_that_the_first_step_extends_again_gets_no_warning(fit):
+    assert [fit(Sequences(), steps, "training.batch_size=8") for steps in (2, 3)] == ["", ""]

@@ -13,11 +13,11 @@ torch = pytest.importorskip("torch")
 from hpctrain.adopt.call_data import describe_data  # noqa: E402
 from hpctrain.adopt.torch_fingerprint import Budget  # noqa: E402
 from hpctrain.adopt.torch_slots import SlotSearch  # noqa: E402
-from hpctrain.checks.samples.torch_sample_digest import read_fields  # noqa: E402
+from hpctrain.checks.samples.torch_sample_digest import SampleDigest  # noqa: E402
 from hpctrain.parallel.torch_block_arguments import BlockArguments  # noqa: E402
 from hpctrain.run.loading.torch_checksum import checksum  # noqa: E402
-from hpctrain.torch_support.torch_user_state import state_kept  # noqa: E402
 from hpctrain.run.saving.fingerprints import Fingerprints, digest_of_batch  # noqa: E402
+from hpctrain.torch_support.torch_user_state import state_kept  # noqa: E402
 from hpctrain.train.task_arguments import describe_arguments  # noqa: E402
 
 CALLS = []
@@ -65,7 +65,7 @@ def test_digests_are_those_that_runs_have_stored():
     assert digest_of_batch([sample, Window([1], 2)]) == 61407
     assert [*Fingerprints({"sample": sample}).digests.values()] == [1075, 27840, 62314, 9654]
     assert checksum(sample) == 1899799392
-    assert checksum(read_fields([sample], {}, 1)) == 2791865954
+    assert SampleDigest.of([sample]).suffix == "-held-75f3550d"
     assert checksum(describe_data(sample, str)) == 942169155
     assert describe_arguments(Cache, [sample], {}) == {"keys": "data b88879af0785d9a1"}
     assert Budget().fingerprint(plain).outline == 280393293
@@ -97,3 +97,12 @@ def test_slots_count_with_those_of_base_classes():
     window.keys.append(2)
     arguments.release_changed()
     assert arguments.again() == [Window([1], 2)]
+
+
+def test_of_a_data_set_only_the_generators_are_set_back():
+    dataset = torch.utils.data.TensorDataset(torch.ones(2))
+    dataset.is_scaled, dataset.random = False, np.random.default_rng(1)
+    with state_kept([{"data": dataset}]):
+        dataset.tensors[0].mul_(2)
+        dataset.is_scaled, drawn = True, dataset.random.random()
+    assert (dataset.is_scaled, dataset[0][0], dataset.random.random()) == (True, 2, drawn)

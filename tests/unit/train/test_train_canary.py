@@ -14,6 +14,7 @@ from hpctrain.train.outputs import SampleOutputs
 STORED = json.loads(Path(__file__).with_name("canary_1.json").read_text())
 FORMAT_2 = json.loads(Path(__file__).with_name("canary_2.json").read_text())
 FORMAT_3 = json.loads(Path(__file__).with_name("canary_3.json").read_text())
+FORMAT_4 = json.loads(Path(__file__).with_name("canary_4.json").read_text())
 
 
 def check_noise(case, state, factor=1.0):
@@ -38,7 +39,7 @@ def test_noise_shows_an_edit_that_clips_only_outliers():
     assert canary(3).check({"canary": canary(np.inf).record(4, print, has_ema=False)}, has_ema=False).remedy
 
 
-@pytest.mark.parametrize("state", [STORED["state"], FORMAT_2, FORMAT_3], ids=["format 1", "format 2", "format 3"])
+@pytest.mark.parametrize("state", [STORED["state"], FORMAT_2, FORMAT_3, FORMAT_4], ids=["1", "2", "3", "4"])
 def test_a_task_computes_what_another_torch_has_recorded(state):
     import torch
     from support.result_tasks import Centred
@@ -59,11 +60,12 @@ def test_a_task_computes_what_another_torch_has_recorded(state):
     module[1] = torch.nn.ReLU()
     for samples in data.train, data.test:
         samples.reader.dataset.reverse()
+    data.train.examples.clear()
     verdict = canary_alone(TrainedTask(module, task, 2, False), data, Task()).check(state, has_ema=False)
     assert ("samples are others" in verdict.text, verdict.remedy) == (True, "")
 
 
-@pytest.mark.parametrize(("state", "reason"), [({}, "without a canary"), ({"canary": {"format": 4}}, "format 4")])
+@pytest.mark.parametrize(("state", "reason"), [({}, "without a canary"), ({"canary": {"format": 5}}, "format 5")])
 def test_without_a_readable_canary_there_is_only_a_note(state, reason):
     verdict = check_noise(STORED["noise"][1], state)
     assert reason in verdict.text

@@ -22,3 +22,13 @@ def test_a_step_that_begins_again_counts_and_draws_once():
         result = graph.step(task, step, torch.zeros((), requires_grad=True))
     torch.manual_seed(0)
     assert (result, ends, graph.is_needed) == (torch.rand(()) + 1, [1], True)
+
+
+def test_a_step_begins_again_with_its_batch_as_it_was():
+    def step(batch):
+        source = batch.x.mul_(2).numpy().item()
+        return source + torch.autograd.grad(batch.x.requires_grad_().square(), batch.x)[0]
+
+    graph = StepGraph()
+    with graph.evaluating():
+        assert graph.step(SimpleNamespace(), step, SimpleNamespace(x=torch.ones(()))) == 2 + 4

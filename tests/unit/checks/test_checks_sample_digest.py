@@ -1,0 +1,71 @@
+"""A digest shows another order, split or numbering of samples. It shows no move, and reads no sample."""
+
+from collections import UserDict
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
+
+from hpctrain.checks.samples.torch_sample_digest import SampleDigest
+
+LENGTH = 40
+
+
+class Holding(Dataset):
+    def __init__(self, length=LENGTH, **attributes):
+        vars(self).update(attributes, length=length)
+
+    def __len__(self):
+        return self.length
+
+    def __getitem__(self, index):
+        self.fill(index)
+        pytest.fail("a sample was read")
+
+    def fill(self, index):
+        self.decoded[index] = 0
+
+
+def table(order, root):
+    import pandas
+
+    return Holding(rows=pandas.DataFrame({"file": [f"{root}/{n}.png" for n in order], "site": "a"}))
+
+
+BY_ORDER = {
+    "tensors": lambda order, root: TensorDataset(torch.tensor(order) / 7),
+    "indices": lambda order, root: Subset(Holding(), order),
+    "files": lambda order, root: Holding(files=[(f"{root}/{n}.png", 0) for n in order]),
+    "folders": lambda order, root: Holding(cases=[{"image": Path(f"{root}/{n}/image.nii")} for n in order]),
+    "records": lambda order, root: Holding(cases=[SimpleNamespace(path=f"{root}/{n}") for n in order]),
+    "shards": lambda order, root: Holding(shards=[f"{root}/{n}.h5" for n in order[:3]]),
+    "a data set for each file": lambda order, root: ConcatDataset([Holding(path=f"{root}/{n}") for n in order]),
+    "classes": lambda order, root: Holding(numbers={f"class {n}": place for place, n in enumerate(order[:5])}),
+    "columns": lambda order, root: Holding(encodings=UserDict(tokens=[[n, 0] for n in order])),
+    "wrapper": lambda order, root: Holding(7, inner=Holding(x=np.array(order))),
+}
+
+
+@pytest.mark.parametrize(
+    "make", [*BY_ORDER.values(), pytest.param(table, marks=pytest.mark.outside_core)], ids=[*BY_ORDER, "table"]
+)
+def test_the_order_counts_and_the_folder_does_not(make):
+    order = [*range(LENGTH)]
+    digest, moved = SampleDigest.of(make(order, "/scratch/a")), SampleDigest.of(make(order, "data"))
+    assert (digest.difference(moved), digest.suffix) == ("", moved.suffix)
+    assert digest.difference(SampleDigest.of(make([4, 3, 2, 1, 0, *order[5:]], "/scratch/a")))
+
+
+def test_what_belongs_to_one_process_does_not_count():
+    def digest(number):
+        scratch = np.full(LENGTH, number)
+        return SampleDigest.of(Holding(decoded=scratch, _cache=scratch, pid=number, folder=f"/tmp/{number}"))
+
+    assert digest(1) == digest(2)
+
+
+def test_of_a_subset_only_its_own_rows_count():
+    assert SampleDigest.of(Subset([1, 2, 3], [0, 1])) == SampleDigest.of(Subset([1, 2, 5, 6], [0, 1]))
