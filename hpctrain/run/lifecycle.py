@@ -231,6 +231,7 @@ class RunLifecycle(RunState):
 
         script = self._script = ScriptRun(self, self.reports, self.step_end)
         self.at_end(script.loop.served.close)
+        self.at_end(script.end_workers)
         self._add_services(choose_services.services_of_script(script.loop))
 
         # Choose the device, and seed its generators.

@@ -76,6 +76,12 @@ class ScriptRun:
         loop.checks.on_source(source)
         return RunLoader(loop, source, dataset, batch_size)
 
+    def end_workers(self) -> None:
+        """See `SampleReader.end_workers`."""
+        for source, _, _ in self.loop.sources:
+            if reader := getattr(source, "reader", None):
+                reader.end_workers()
+
     def mean(self, values: Any, weights: Any, loader: RunLoader | None) -> torch.Tensor:
         """See `Run.mean`."""
         from hpctrain.run.torch_mean import global_mean

@@ -92,6 +92,9 @@ class UserTask:
                     f"datasets() must return all data on every rank, but rank 0 has {summaries[0]}, and rank {rank} "
                     f"has {summary}"
                 )
+        if self._data is None:
+            for samples in filter(None, (data.train, data.test)):
+                run.at_end(samples.reader.end_workers)
         if self._data is None and job.run.checks:
             from hpctrain.checks.samples.torch_same_data import check_same_data
 
