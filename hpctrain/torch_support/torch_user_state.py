@@ -104,14 +104,20 @@ def own_generators_kept(dataset: Any) -> Iterator[None]:
 
 @contextmanager
 def state_kept(
-    objects: Iterable[Any], *, seeds: bool = False, agree: Callable[[str], str] = str, only_on_error: bool = False
+    objects: Iterable[Any],
+    *,
+    seeds: bool = False,
+    agree: Callable[[str], str] = str,
+    only_on_error: bool = False,
+    is_data: Callable[[Any], bool] = is_dataset,
 ) -> Iterator[str]:
     """Context that gives the name of something that it will not restore; empty if it has found nothing.
 
     `seeds`: in it, generators draw the same numbers, however far they have got. `agree`: gets that name before
     any array is read, and returns the one to give. `only_on_error`: changes stay unless an exception ends it.
+    `is_data`: whether an object is left alone.
     """
-    snapshot = _Snapshot()
+    snapshot = _Snapshot(is_data)
     walk(objects, snapshot.add)
     for value in reached_from(snapshot.datasets):
         snapshot.add_generator_or_obstacle(value)
@@ -129,7 +135,8 @@ def state_kept(
 
 
 class _Snapshot:
-    def __init__(self) -> None:
+    def __init__(self, is_data: Callable[[Any], bool]) -> None:
+        self._is_data = is_data
         self.undo: list[Callable[[], object]] = []
         self.datasets: list[Any] = []
         self.obstacle = ""
@@ -151,7 +158,7 @@ class _Snapshot:
 
     def _add(self, value: Any) -> Iterable[Any]:
         kind = type(value)
-        if is_dataset(value):
+        if self._is_data(value):
             self.datasets.append(value)
             return ()
         if kind in _ARRAYS:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from copy import copy
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from typing import Any, TypeVar, cast
 
@@ -18,7 +18,7 @@ from hpctrain.arrays.nest import map_arrays
 from hpctrain.base.own_modules import is_library
 from hpctrain.data.batch import Batch
 from hpctrain.layout.rank_group import ALONE, RankGroup
-from hpctrain.torch_support.torch_user_state import state_kept
+from hpctrain.torch_support.torch_user_state import is_dataset, reached_from, state_kept
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.train.canary.probe import (
     FIRST,
@@ -150,7 +150,7 @@ class UserProbe(_TorchProbe):
             self._failure = type(reason)(str(reason))  # its traceback would keep the batches
 
     def _first_samples(self, size: int, *, is_old_format: bool = False) -> ProbeSamples:
-        """Formats 2 and 3 have sketched four samples, and then read the computed ones again."""
+        """Formats 2 and 3 have sketched four samples, read the computed ones again, and called `step` in any mode."""
         if is_old_format:
             given, batch = self._read_first(MOST_SAMPLES), self._read_first(size)
         elif isinstance(self._data, TaskData) and all(self.ranks.gather(size in self._data.train.examples)):
@@ -159,7 +159,10 @@ class UserProbe(_TorchProbe):
             given = batch = self._read_first(size)
         samples = ProbeSamples(batch, {"given": self._of_rank_0(lambda: _sketch_given(given))})
         self._first = self._first or samples  # the data can be compared even if `step` cannot be called
-        return self._as_in_step(samples) if self._has_step and not self._failure else samples
+        if not self._has_step or self._failure:
+            return samples
+        with nullcontext() if is_old_format else _flagged_for_evaluation(self._module):
+            return self._as_in_step(samples)
 
     def _read_first(self, size: int) -> CollatedBatch:
         if isinstance(self._data, FactoryTask):
@@ -241,11 +244,8 @@ class UserProbe(_TorchProbe):
         return [name for name in names if present["given"][name] == again["given"].get(name)]
 
     def compute(self, batch: Batch) -> list[SampleOutputs]:
-        """Call the model for an evaluation. An overridden `eval()` is not called, because it may merge weights."""
-        with ExitStack() as modes, torch.set_grad_enabled(self._has_step):
-            for layer in self._module.modules():
-                modes.callback(setattr, layer, "training", layer.training)
-                layer.training = False
+        """Call the model for an evaluation."""
+        with _flagged_for_evaluation(self._module), torch.set_grad_enabled(self._has_step):
             forward = partial(seeded, batch.epoch, lambda: self._forward(self._prepared(batch)))
             outputs = self._graph.call(forward) if self._has_step else forward()
         return [SampleOutputs(batch.ids, upcast(outputs), None)]
@@ -286,10 +286,21 @@ class UserProbe(_TorchProbe):
             """It is also a barrier: ranks of a node share their weights, so none may still be updating them."""
             return next(filter(None, self.ranks.gather(obstacle)), "")
 
-        with unnoticed(), state_kept(used, seeds=True, agree=agree) as obstacle:
+        with unnoticed(), state_kept(used, seeds=True, agree=agree, is_data=self._is_data) as obstacle:
             if obstacle:
                 raise SkippedError(f"its code can reach {obstacle}, whose state could not be restored")
             yield
+
+    def _is_data(self, value: Any) -> bool:
+        """An object that only has the methods of a data set may be a replay buffer, which `forward` fills."""
+        if not is_dataset(value):
+            return False
+        return issubclass(type(value), torch.utils.data.Dataset) or id(value) in self._ids_in_data
+
+    @cached_property
+    def _ids_in_data(self) -> set[int]:
+        datasets = self._data.indexed_by_user if isinstance(self._data, TaskData) else []
+        return {id(value) for value in reached_from(datasets) if is_dataset(value)}
 
 
 def probe_of(
@@ -316,6 +327,16 @@ def probe_of(
     return UserProbe(
         task, module, data, prepare, origins, ranks, is_divided=is_divided, is_single=is_single, is_training=is_training
     )
+
+
+@contextmanager
+def _flagged_for_evaluation(module: torch.nn.Module) -> Iterator[None]:
+    """An overridden `eval()` is not called, because it may merge weights."""
+    with ExitStack() as modes:
+        for layer in module.modules():
+            modes.callback(setattr, layer, "training", layer.training)
+            layer.training = False
+        yield
 
 
 def _why_not_called(module: Any, is_divided: bool) -> str:
