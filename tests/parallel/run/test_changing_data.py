@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import multiprocessing
 import random
 from pathlib import Path
 
@@ -245,6 +246,36 @@ def test_workers_start_again_only_for_what_collate_uses(folder, attribute):
 
     final = curriculum(folder, lambda *_: setattr(Collating, attribute, 1), "data.workers=1", base=Collating)
     assert (final["train_level"], final["train_reads"] > 3) == ((1, False) if attribute == "shift" else (0, True))
+
+
+@pytest.mark.parametrize("attribute", ["shift", "num_evaluations"])
+def test_so_do_they_for_a_configuration_that_collate_passes_on(folder, attribute):
+    class Configuration:
+        def __init__(self):
+            self.shift = self.num_evaluations = 0
+
+    class Shifter:
+        def __init__(self, configuration):
+            self.amount = configuration.shift
+
+    class Collating(Points):
+        def collate(self, samples):
+            points, level, *rest = super().collate(samples)
+            return [points, level + Shifter(configuration).amount, *rest]
+
+    configuration = Configuration()
+    final = curriculum(folder, lambda *_: setattr(configuration, attribute, 1), "data.workers=1", base=Collating)
+    assert (final["train_level"], final["train_reads"] > 3) == ((1, False) if attribute == "shift" else (0, True))
+
+
+@pytest.mark.parametrize("train", [as_loop, as_task])
+def test_workers_end_with_their_run(folder, train):
+    others = {*multiprocessing.active_children()}
+    if train is as_loop:
+        as_loop(folder, [POINTS], 1, num_workers=1, persistent_workers=True)
+    else:
+        as_task(folder, (POINTS, POINTS), 1, "data.workers=1")
+    assert {*multiprocessing.active_children()} <= others
 
 
 class Noisy:
