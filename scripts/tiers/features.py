@@ -51,6 +51,7 @@ EVERY_COMMAND = "package/test_installed.py::test_the_main_job_and_every_command[
 EVERY_STRATEGY = "parallel/test_composition.py::test_a_run_in_two_parts_is_the_whole_run"
 FAILURE_ON_AN_AXIS = "resilience/test_divided_failures.py::test_all_ranks_end_and_the_message_names_the_rank"
 TENSOR, DOMAIN = f"{FAILURE_ON_AN_AXIS}[tensor-forward-raise]", f"{FAILURE_ON_AN_AXIS}[domain-hook-raise]"
+RIGHT_PROGRAMS = "checks/test_right_programs.py::test_calls_batches_and_weights_are_those_of_plain_torch"
 FIRST_DAY = "slurm/test_first_day.py"
 
 FEATURES = {
@@ -81,6 +82,10 @@ FEATURES = {
     "trainer": Feature(
         "*/adopt/*transformers*",
         ("adopt/test_transformers_scripts.py::test_a_kill_and_the_loss_of_output_dir_lose_nothing",),
+    ),
+    "checks": Feature(
+        "system/checks/*",
+        tuple(f"{RIGHT_PROGRAMS}[{way}-{ranks}]" for way in ("loop", "task", "lightning") for ranks in (1, 2)),
     ),
     "compat": Feature(
         "*/compat/* *horovod* *torch_distributed*",

@@ -72,7 +72,9 @@ class _Encoder:
         self._torch = sys.modules.get("torch")
 
     def encode(self, value: Any, path: tuple[Any, ...]) -> Any:
-        if isinstance(value, np.ndarray | np.generic):  # first: float64 is a float too
+        if type(value) is int:  # first for speed: the state of Python's generator has 625
+            return value
+        if isinstance(value, np.ndarray | np.generic):  # before float: float64 is one too
             return self._of_numpy(value, path)
         if value is None or isinstance(value, bool | int | str):
             return value

@@ -46,7 +46,7 @@ for number in count():
     log = request.with_suffix(".log")
     process = multiprocessing.get_context("fork").Process(target=launch, args=(log, *json.loads(request.read_text())))
     process.start()
-    process.join(120)
+    process.join(float(os.environ.get("LAUNCH_SECONDS", "120")))
     process.kill()
     request.write_text(json.dumps([process.exitcode, log.read_text()]))
     request.rename(request.with_suffix(".answer"))

@@ -1,0 +1,58 @@
+"""A check only looks: programs with state are called as in plain torch, and end with the same weights."""
+
+import json
+import runpy
+
+import numpy as np
+import pytest
+from support.lightning_launches import PROGRAMS, forked_launches
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("right programs")]
+SCRIPTS = PROGRAMS / "right_programs"
+TRAINERS = "lightning", "transformers"
+
+
+@pytest.fixture(scope="module")
+def forked(tmp_path_factory):
+    variables = {"MORE_MODULES": "h5py pandas", "LAUNCH_SECONDS": "400"}
+    with forked_launches(tmp_path_factory.mktemp("requests"), **variables) as launches:
+        yield launches
+
+
+def train(forked, folder, way, ranks, checks):
+    """Return the lines of each log by its name. `checks` is None for plain torch."""
+    output = folder / f"checks-{checks}"
+    output.mkdir()
+    settings = ["checkpoint.every_steps=3", f"run.checks={checks}"]
+    if way in TRAINERS:
+        variables = {"HPCTRAIN_SETTINGS": " ".join([f"run.dir={output}/runs/all", "run.curves=false", *settings])}
+        request = checks is not None, variables, [str(SCRIPTS / "trainers.py"), way, str(output)]
+    else:
+        request = False, {}, [str(SCRIPTS / "loops.py"), way if checks else f"plain_{way}", str(output), *settings]
+    code, printed = forked(str(folder), ranks, *request)
+    assert code == 0, printed
+    return {file.name: file.read_text().splitlines() for file in output.glob("*.rank-*")}
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("way", ["loop", "task", *TRAINERS])
+def test_calls_batches_and_weights_are_those_of_plain_torch(forked, tmp_path, way, ranks):
+    table = runpy.run_path(str(SCRIPTS / "table.py"))
+    table["write_files"](tmp_path)
+
+    checked, unchecked, plain = (train(forked, tmp_path, way, ranks, checks) for checks in ("true", "false", None))
+
+    assert len(checked) == len(table["PROGRAMS"]) * ranks * len(["reads", "collates", "batches", "weights"])
+    assert checked == unchecked
+    for name in [name for name in plain if name.endswith(".weights")]:  # ranks sum their gradients in another order
+        weights, expected = json.loads(*checked.pop(name)), json.loads(*plain.pop(name))
+        np.testing.assert_allclose(weights, expected, rtol=0, atol=1e-12, err_msg=name)
+    assert checked == plain
+
+    # Each has saved, and is warned of nothing but state that a resume would really lose.
+    runs = [*tmp_path.glob("checks-true/runs/*/summary.json")]
+    assert len(runs) == (1 if way in TRAINERS else len(table["PROGRAMS"]))
+    for summary in runs:
+        assert any(summary.parent.glob("checkpoints/step-*"))
+        warnings = {note["id"] for note in json.loads(summary.read_text())["notes"] if note["level"] == "warning"}
+        assert warnings <= {"state-not-saved"}, summary
