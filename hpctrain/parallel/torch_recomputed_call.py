@@ -65,10 +65,10 @@ class RecomputedForward:
             first_calls.append(first)
             outputs = call(tensors, others)
             others.clear()
+            self._has_assigned_numbers |= first.has_assigned_numbers()  # before `end`, which may forget the old ones
             with plain():
                 first.end(is_new_mode=mode not in self._seen_modes)
             self._seen_modes.add(mode)
-            self._has_assigned_numbers |= first.has_assigned_numbers()
             return outputs
 
         return self.checkpoint(compute, *[value if isinstance(value, torch.Tensor) else None for value in values])
@@ -146,6 +146,7 @@ class _FirstCall:
         values: list[Any] = [vars(layer).get(name, layer._buffers.get(name)) for layer, name in self._before]
         tensors = [value for value in values if type(value) is torch.Tensor and not value.is_inference()]
         numbers = [value for value in values if type(value) in _NUMBERS]
+        numbers += [tensor.item() for tensor in tensors if tensor.is_cpu and tensor.numel() == 1]
         return numbers + [(id(tensor), tensor._version) for tensor in tensors]
 
     def _weights(self) -> list[torch.Tensor]:

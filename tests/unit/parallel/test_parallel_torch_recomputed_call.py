@@ -92,3 +92,34 @@ def test_recomputation_changes_no_gradient(habit):
         return [weight.grad.tolist() for weight in blocks.parameters()]
 
     assert gradients(recomputes=True) == gradients(recomputes=False)
+
+
+def shrink_if_pending(block, _):
+    if not block.is_ready:
+        with torch.no_grad():
+            block.linear.weight.mul_(0.9)
+        block.is_ready = True
+    return 1
+
+
+def shrink_through_data(block, _):
+    if block.factor:
+        block.linear.weight.data.mul_(0.9)
+        block.factor.data.zero_()
+    return 1
+
+
+@pytest.mark.parametrize(("habit", "trains"), [(shrink_if_pending, True), (shrink_through_data, False)])
+def test_weights_change_once_each_time_that_a_loop_raises_a_flag(habit, trains):
+    def weights(recomputes):
+        torch.manual_seed(0)
+        blocks = nn.ModuleList(Block(habit) for _ in range(2)).train(trains)
+        if recomputes:
+            recompute_activations(blocks)
+        for _ in range(3):
+            for block in blocks:
+                block.is_ready, block.factor = False, torch.ones(())
+            blocks[1](blocks[0](torch.randn(2, 4), None), None).sum().backward()
+        return [weight.tolist() for weight in blocks.parameters()]
+
+    assert weights(recomputes=True) == weights(recomputes=False)
