@@ -2,26 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from copy import deepcopy
+from dataclasses import is_dataclass
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import torch
 
 from hpctrain.arrays.nest import arrays_in
-from hpctrain.base.user_objects import CONTAINERS, attributes_of, content_of, walk
+from hpctrain.base.user_objects import CONTAINERS, attributes_of, content_of, dict_of, walk
 from hpctrain.train.task import Task
 
 
 def copied(batch: Any) -> Any:
     """Return it with new arrays and containers. Other objects, such as a tokenizer, stay the same ones."""
     copies: dict[int, Any] = {}
+    own_dicts: list[Any] = []
 
     def follow(value: Any) -> Iterable[Any]:
         if torch.is_tensor(value):  # `deepcopy` would copy all that a view lies in
-            copies[id(value)] = value.detach().clone().requires_grad_(value.requires_grad)
-        elif isinstance(value, CONTAINERS) or _holds_arrays(value):
+            tensor = copies[id(value)] = value.detach().clone().requires_grad_(value.requires_grad)
+            for name, attribute in vars(value).items():
+                vars(tensor).setdefault(name, attribute)
+        elif isinstance(value, CONTAINERS) or _is_record(value, batch):
+            if dict_of(value) is value:  # a dict whose keys are its attributes
+                own_dicts.append(value)
             return [*content_of(value), *attributes_of(value).values()]
         elif type(value) is not np.ndarray:
             copies[id(value)] = value
@@ -29,12 +36,19 @@ def copied(batch: Any) -> Any:
 
     try:
         walk([batch], follow)
-        return deepcopy(batch, copies)
+        batch_copy = deepcopy(batch, copies)
+        for value in own_dicts:
+            object.__setattr__(copies[id(value)], "__dict__", copies[id(value)])
+        return batch_copy
     except Exception:  # training needs no copy, so a class of the user need not allow one
         return batch
 
 
-def _holds_arrays(value: Any) -> bool:
+def _is_record(value: Any, batch: Any) -> bool:
+    """Whether it holds arrays of this batch. Another object may be shared by all batches, such as a grid."""
+    is_plain = is_dataclass(value) or isinstance(value, Mapping | SimpleNamespace)
+    if not (value is batch or is_plain or hasattr(type(value), "to")):
+        return False
     is_shared = isinstance(value, torch.nn.Module | torch.utils.data.Dataset | Task)
     if is_shared or hasattr(type(value), "__del__"):  # a copy would close the files of the original
         return False
