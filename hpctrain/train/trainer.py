@@ -170,7 +170,8 @@ class Trainer:
         if not isinstance(self.engine.task, IncludedTask):
             self._task_check = TaskCheck(self.run, has_stages=self.plan.axes["pipeline"].size > 1)
             self.run.services.insert(0, self._task_check)
-            if reader := getattr(self.data.train, "reader", None):
+            reader: Any = getattr(self.data.train, "reader", None)
+            if hasattr(reader, "watch"):  # a factory has built-in data
                 self._checks.watch_draws(reader)
 
     def _metric_names(self) -> list[str]:
