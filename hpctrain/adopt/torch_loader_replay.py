@@ -24,8 +24,8 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 from hpctrain.arrays.global_generators import generators_kept, global_generators
 from hpctrain.base.notes import warning
 from hpctrain.errors import SettingsError
+from hpctrain.run.following.fingerprints import Fingerprints, digest_of_batch
 from hpctrain.run.loading.torch_sampler_state import SamplerState, same
-from hpctrain.run.saving.fingerprints import Fingerprints, digest_of_batch
 from hpctrain.torch_support.torch_user_state import GENERATORS
 
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)

@@ -29,7 +29,7 @@ from hpctrain.adopt.torch_fingerprint import (
 )
 from hpctrain.adopt.torch_slots import Holder, StateSlot
 from hpctrain.base.user_objects import package_of_class
-from hpctrain.run.saving.fingerprints import Fingerprints
+from hpctrain.run.following.fingerprints import Fingerprints
 from hpctrain.run.saving.stateful import stateful
 
 _CLOCKS = {"time": time.time, "monotonic": time.monotonic}

@@ -13,8 +13,8 @@ from hpctrain.adopt.code_origin import is_of_library, names_of_library
 from hpctrain.adopt.library_names import OF_ONE_PROCESS
 from hpctrain.base.own_modules import is_of_script
 from hpctrain.base.user_objects import package_of_class
+from hpctrain.run.following.fingerprints import weights_in
 from hpctrain.run.following.script_stack import variables_of
-from hpctrain.run.saving.fingerprints import weights_in
 
 if TYPE_CHECKING:
     from hpctrain.checks.resume.resume_check import LoopVariables

@@ -91,11 +91,11 @@ def wrapped_by(wrapper: Any) -> tuple[Any, ...]:
     return tuple(getattr(wrapper, name) for name in ("__self__", "__func__", "fget") if hasattr(wrapper, name))
 
 
-def copy_with(thing: Any, change: Callable[[Any], Any], into: Any = None) -> Any:
-    """Return a copy, or `into`, with the result of `change` for each attribute and value of a list, tuple or dict."""
+def copy_with(thing: Any, change: Callable[[Any], Any]) -> Any:
+    """Return a copy with the result of `change` for each attribute and value of a list, tuple or dict."""
     if type(thing) in (list, tuple):
         return type(thing)(map(change, thing))
-    other = copy(thing) if into is None else into
+    other = copy(thing)
     if other is thing:  # such as a function
         return thing
     if isinstance(thing, dict):

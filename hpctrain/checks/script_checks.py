@@ -35,7 +35,8 @@ class ScriptChecks(LoopCheck):
             # Training may write into a data set, and each rank only for its own samples, as with their losses.
             is_used = id(dataset) in self._datasets and self._run.num_steps != self._first_step
             self._datasets.add(id(dataset))
-            check_same_data(dataset, self._run.world, options, with_content=not (is_used or self._loop.private))
+            with_content = not (is_used or self._loop.private)
+            check_same_data(dataset, self._run.world, options, self._loop.note_once, with_content=with_content)
         self._compare_with_checkpoint(dataset, options)
 
     def _compare_with_checkpoint(self, dataset: Any, options: Mapping[str, Any]) -> None:
@@ -58,7 +59,7 @@ class ScriptChecks(LoopCheck):
             tracked += [part for thing in tracked if isinstance(thing, dict) for part in thing.values()]
             restored = {id(thing) for thing in tracked if not isinstance(thing, int | float | str | None)}
             is_set_up = all(loop.begins_again for loop in self._loop.stack.call().around)
-            if is_set_up and restored.isdisjoint(map(id, reached_from([dataset]))):
+            if is_set_up and not (restored and restored & {*map(id, reached_from([dataset]))}):
                 check.add(dataset, options.get("sampler"))
 
     def on_source(self, source: BatchSource) -> None:

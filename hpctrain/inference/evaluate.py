@@ -60,6 +60,7 @@ def _evaluate(given: argparse.Namespace, world: World) -> int:
             ranks.once(lambda: _check_writable(given.out, access, commands.pictures))
         ranks.once(tell)
         evaluation = commands.evaluate(without_credentials(given.data) or "the validation data")
+        run.check_evaluated_samples()
         for line in ["", *evaluation.lines]:
             run.say(line)
         for note in evaluation.notes:

@@ -136,13 +136,8 @@ class RestoredRun:
         if data.test is None:
             raise InputError(f"{self.run_dir.path} has no validation data: name labelled data with --data")
         trained = self.checkpoint.state.get("test_data")
-        has_changed = not self._given.data and trained and data.test_fingerprint not in ("", trained)
-        if has_changed and self.job.data.changed == "refuse":
-            or_tokens = " or their tokens" if self.job.model.pretrained else ""
-            raise InputError(
-                f"the validation data{or_tokens} differ from those of step {self.checkpoint.step}, and may now include "
-                "training samples: name test data with --data, or set data.changed=accept"
-            )
+        if trained and data.test_fingerprint not in ("", trained):
+            self._refuse_other_validation_data()
         is_held_out = not (self.job.has_task or data.has_test_source)
         fingerprints = self.checkpoint.state.get("data", {}), data.fingerprint
         found = differences(*fingerprints) if is_held_out else []
@@ -152,6 +147,24 @@ class RestoredRun:
                 "samples may have changed too"
             )
         return data
+
+    def check_evaluated_samples(self) -> None:
+        """After an evaluation: raise InputError if it has read other validation data than training did. All ranks."""
+        if self._given.data or not self.job.task.factory:
+            return
+        has_changed, difference = self.task.validation_changes()
+        if has_changed:
+            self._refuse_other_validation_data()
+        elif difference:
+            self.note(f"the first validation sample is that of training, but others may not be ({difference})")
+
+    def _refuse_other_validation_data(self) -> None:
+        if not self._given.data and self.job.data.changed == "refuse":
+            or_tokens = " or their tokens" if self.job.model.pretrained else ""
+            raise InputError(
+                f"the validation data{or_tokens} differ from those of step {self.checkpoint.step}, and may now include "
+                "training samples: name test data with --data, or set data.changed=accept"
+            )
 
     def open_unlabelled(self, kept: Sequence[str]) -> PredictionInputs:
         """Open --data, or the validation data, for predictions, beside which these columns are kept."""

@@ -20,7 +20,6 @@ from hpctrain.inference.torch_validation_inputs import TaskValidationInputs
 from hpctrain.job.settings import Job
 from hpctrain.layout.mesh import Mesh
 from hpctrain.run.run import Run
-from hpctrain.torch_support.torch_user_state import own_generators_kept
 from hpctrain.train.canary.torch_step_check import check_default_prediction
 from hpctrain.train.canary.verdicts import CanaryVerdict
 from hpctrain.train.task import Task
@@ -74,22 +73,16 @@ class RestoredTask:
     def open_labelled(self, path: str, mesh: Mesh) -> TaskData:
         """Without a path, the test samples are the validation data."""
         if not path:
-            data = self.training_data(mesh)
-            has_changed = self._ranks.once(partial(self._has_other_first_sample, data))
-            return replace(data, test_fingerprint=f"{data.test_fingerprint} changed") if has_changed else data
+            return self.training_data(mesh)
         if not isinstance(self.task, IncludedTask):
             return replace(self.training_data(mesh), test=self._read(path, self.task.collate))
         samples = self._read(path, self.task.collate)
         return TaskData(self.task, samples, samples, path, (*self.task.report,))
 
-    def _has_other_first_sample(self, data: TaskData) -> bool:
-        """It is read only if training has seen that it is the same each time."""
+    def validation_changes(self) -> tuple[bool, str]:
+        """Return whether the validation samples have turned out to be others, and how their data set differs."""
         check = self.job_task.validation_check
-        if not (check and check.expected and data.test):
-            return False
-        with own_generators_kept(data.test.reader.dataset):
-            data.test.first(1)
-        return check.has_changed
+        return self._ranks.once(lambda: (check.has_changed, check.difference) if check else (False, ""))
 
     def _identity(self, samples: TaskSamples) -> str:
         """Return what the record of predictions knows them by: see `PredictionFolder.check`."""
@@ -146,5 +139,5 @@ class RestoredTask:
             from hpctrain.checks.samples.torch_same_data import check_same_data
 
             options = {"num_workers": self._job.data.workers}
-            check_same_data(samples.reader.dataset, self._run.world, options)
+            check_same_data(samples.reader.dataset, self._run.world, options, self.notes.append)
         return samples

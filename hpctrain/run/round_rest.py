@@ -11,9 +11,9 @@ from contextlib import suppress
 
 from hpctrain.arrays.global_generators import global_generators
 from hpctrain.run.draws.seeding import state_checksum
+from hpctrain.run.following.fingerprints import Fingerprints, has_state_dict
 from hpctrain.run.position import LoopPosition
 from hpctrain.run.run_state import RunState
-from hpctrain.run.saving.fingerprints import Fingerprints, has_state_dict
 from hpctrain.run.saving.state_tree import encode
 from hpctrain.run.saving.stateful import stateful
 from hpctrain.run.saving.tracked_format import digest_of

@@ -39,6 +39,7 @@ _WRAPPERS = MethodType, BuiltinMethodType, MethodWrapperType, partial, property,
 _SCALARS = {type(None), bool, int, float, str, bytes}
 _LOCKS = type(threading.Lock()), type(threading.RLock())
 _MOST_OBJECTS = 200_000
+MOST_NEAR = 20_000  # objects, for a search of what a data set holds besides its samples
 _MOST_ITEMS = 100  # the further items of a container are taken for data
 _ARRAYS = torch.Tensor, torch.nn.Parameter, np.ndarray
 _MOST_WEIGHT_BYTES, _MOST_BYTES = 2**20, 2**25  # of one parameter that is copied, and of all copies
@@ -64,13 +65,15 @@ def references(value: Any) -> Sequence[Any]:
     return [kind, *dict.values(dict_of(value)), *content_of(value, _MOST_ITEMS)]
 
 
-def reached_from(roots: Iterable[Any], follow: Callable[[Any], Iterable[Any]] = references) -> list[Any]:
+def reached_from(
+    roots: Iterable[Any], follow: Callable[[Any], Iterable[Any]] = references, most: int = _MOST_OBJECTS
+) -> list[Any]:
     """Return what they lead to, as `walk` does, but within a limit."""
     counter = count()
 
     def within_limit(value: Any) -> Iterable[Any]:
         with suppress(Exception):  # a proxy or a lazy object may raise anything
-            if next(counter) < _MOST_OBJECTS:
+            if next(counter) < most:
                 return follow(value)
         return ()
 
@@ -87,7 +90,7 @@ def is_dataset(value: Any) -> bool:
 
 def own_generators(dataset: Any) -> list[Any]:
     """Return the random generators that it can reach, except the global ones."""
-    generators = {id(value): value for value in reached_from([dataset]) if _has_random_state(value)}
+    generators = {id(value): value for value in reached_from([dataset], most=MOST_NEAR) if _has_random_state(value)}
     for generator in (*wrapped_by(random.random), *wrapped_by(np.random.rand), torch.default_generator):
         generators.pop(id(generator), None)
     return [*generators.values()]

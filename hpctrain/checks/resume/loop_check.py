@@ -9,11 +9,11 @@ from typing import Any
 from hpctrain.base.own_modules import is_of_script
 from hpctrain.checks.resume.later_reads import GRADIENTS, LaterReads, count_assignments, variable_name
 from hpctrain.checks.resume.resume_check import LoopVariables, ResumeCheck, harmless
+from hpctrain.run.following.fingerprints import Fingerprints, is_fed_by_run, weights_in
 from hpctrain.run.following.passes import LoaderPass, SavedPass
 from hpctrain.run.following.script_stack import variables_of
 from hpctrain.run.following.source_loops import SourceLoop
 from hpctrain.run.loading.batch_source import IndexedSource
-from hpctrain.run.saving.fingerprints import Fingerprints, is_fed_by_run, weights_in
 from hpctrain.run.script_loop import ScriptLoop
 from hpctrain.run.service import LoopService
 

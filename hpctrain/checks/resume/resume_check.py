@@ -32,10 +32,10 @@ from hpctrain.checks.resume.source_files import SourceFiles, without_large_packa
 from hpctrain.checks.resume.source_names import SourceNames
 from hpctrain.checks.resume.switches import Switches
 from hpctrain.resilience.signal_flags import names_in_signal_handlers
+from hpctrain.run.following.fingerprints import Fingerprints, LeftOut, digest_of_batch, has_state_dict, key_name
 from hpctrain.run.reporters.reporter import StepRecord
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
-from hpctrain.run.saving.fingerprints import Fingerprints, LeftOut, digest_of_batch, has_state_dict, key_name
 from hpctrain.run.saving.set_up_edits import checksum_of_program
 from hpctrain.run.service import Service
 

@@ -10,8 +10,8 @@ import ast
 from collections import defaultdict
 from collections.abc import Collection
 
+from hpctrain.run.following.fingerprints import key_name
 from hpctrain.run.following.source_loops import name_of_call, scope_and_loops_at
-from hpctrain.run.saving.fingerprints import key_name
 
 CLOCKS = {"time", "monotonic", "perf_counter", "process_time", "default_timer", "now", "elapsed_time"}
 KEEPING_UNITS = {"min", "max", "sum", "round", "float", "int", "total_seconds"}

@@ -17,8 +17,8 @@ from hpctrain.base.user_objects import is_array, is_generator
 from hpctrain.checks.resume.origins import Origins
 from hpctrain.checks.resume.resume_check import LoopVariables, ResumeCheck, harmless
 from hpctrain.checks.resume.source_names import SourceNames
+from hpctrain.run.following.fingerprints import Fingerprints, weights_in
 from hpctrain.run.run_state import RunState
-from hpctrain.run.saving.fingerprints import Fingerprints, weights_in
 
 if TYPE_CHECKING:
     from hpctrain.train.engines.engine import Engine

@@ -1,6 +1,6 @@
 """Finds what a data set holds about its samples, without asking it for one.
 
-These are the lists, arrays and tables that are as long as it is, lists of files or classes, and dicts of classes.
+These are the lists, arrays and tables that are as long as it is, other lists of names or ids, and dicts of classes.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from collections import UserDict
 from collections.abc import Iterator
 from functools import cache
 from itertools import islice
+from operator import itemgetter
 from pathlib import PurePath
 from typing import Any
 
@@ -21,7 +22,7 @@ from hpctrain.base.own_modules import file_of, is_of_script
 from hpctrain.base.user_objects import attributes_of, package_of_class
 from hpctrain.checks.resume.source_names import SourceNames
 from hpctrain.run.loading.torch_stream_source import stated_length
-from hpctrain.torch_support.torch_user_state import is_dataset
+from hpctrain.torch_support.torch_user_state import MOST_NEAR, is_dataset, reached_from
 
 NUM_ENTRIES = 16
 _MOST_PARTS = 8  # of a list of data sets or of columns
@@ -51,19 +52,29 @@ def held_entries(value: Any, length: int, places: list[int], path: str = "datase
     elif kind in _SEQUENCES and getattr(value, "ndim", 1) > 0 and len(value):
         if len(value) == length:
             yield path, [value[place] for place in places]
-        elif isinstance(value[0], str | PurePath | Dataset):
+        elif isinstance(value[0], str | PurePath | Dataset) or type(value[0]) is int:
             yield f"{path} of {len(value)}", [value[place] for place in spread(len(value), NUM_ENTRIES)]
         if kind in (list, tuple) and len(value) != length:
             parts = {str(place): value[place] for place in spread(len(value), _MOST_PARTS)}
             yield from _entries_of_parts(parts, length, places, path)
     elif issubclass(kind, dict) and _are_classes(value):
-        yield path, [repr(sorted(dict.keys(value), key=value.get)).encode()]
+        yield path, [repr(_in_order(value)).encode()]
     elif issubclass(kind, dict):
         parts = {key: part for key, part in islice(dict.items(value), _MOST_NAMES) if type(key) is str}
         yield from _entries_of_parts(parts, length, places, path)
     elif is_dataset(value) or issubclass(kind, UserDict):
         parts = {name: part for name, part in attributes_of(value).items() if not _is_scratch(kind, name)}
         yield from _entries_of_parts(parts, length, places, path)
+
+
+def reached_classes(dataset: Any) -> list[list[str]]:
+    """Return the names in the dicts of classes that its code can reach, such as in a global or in a vocabulary."""
+    dicts = {id(value): value for value in reached_from([dataset], most=MOST_NEAR) if type(value) is dict}
+    return [*map(_in_order, islice(filter(_are_classes, dicts.values()), _MOST_PARTS))]
+
+
+def _in_order(classes: dict[Any, int]) -> list[str]:
+    return [str(name) for name, _ in sorted(dict.items(classes), key=itemgetter(1))]
 
 
 def _entries_of_parts(
@@ -82,10 +93,11 @@ def _are_classes(numbers: dict[Any, Any]) -> bool:
     """Whether it numbers some names consecutively."""
     if not 1 < dict.__len__(numbers) <= _MOST_CLASSES:
         return False
-    if not all(isinstance(name, str) and type(number) is int for name, number in dict.items(numbers)):
+    if not all(isinstance(name, str | int) and type(number) is int for name, number in dict.items(numbers)):
         return False
     ordered = sorted(dict.values(numbers))
-    return ordered == [*range(ordered[0], ordered[0] + len(ordered))] and not any("/" in name for name in numbers)
+    has_paths = any("/" in str(name) for name in dict.keys(numbers))
+    return ordered == [*range(ordered[0], ordered[0] + len(ordered))] and not has_paths
 
 
 def _is_scratch(kind: type, name: str) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -10,6 +10,7 @@ import numpy as np
 
 from hpctrain.arrays.excerpts import spread
 from hpctrain.arrays.nest import map_arrays
+from hpctrain.base.notes import named_note
 from hpctrain.checks.samples.torch_sample_digest import Fields, SampleDigest, differing_fields, fields_of
 from hpctrain.collectives.group import Group
 from hpctrain.errors import DataError
@@ -20,7 +21,9 @@ _NUM_READS = (1, 24)  # a difference counts only if it lasts: a random flip ofte
 _NUM_SAMPLES = 6
 
 
-def check_same_data(dataset: Any, world: Group, options: Mapping[str, Any], *, with_content: bool = True) -> None:
+def check_same_data(
+    dataset: Any, world: Group, options: Mapping[str, Any], note: Callable[[str], None], *, with_content: bool = True
+) -> None:
     """Raise DataError if the data set certainly differs between ranks. All ranks. `options` are those of its loader.
 
     Private data must be compared without content, because neither its values nor the verdict would have noise.
@@ -29,16 +32,19 @@ def check_same_data(dataset: Any, world: Group, options: Mapping[str, Any], *, w
         return
     digest = SampleDigest.of(dataset, with_content=with_content)
     reference = world.rank_group.once(lambda: digest)
-    is_certain = (digest.length, digest.indices) != (reference.length, reference.indices)
+    is_certain = digest.differs_in_indices(reference)
     reasons, certain = zip(*world.comm.gather_objects((digest.difference(reference), is_certain)), strict=True)
     if not any(reasons):
         return
-    if not (any(certain) or all(_samples_differ(dataset, world, options, num_reads) for num_reads in _NUM_READS)):
-        return  # what differs is no part of the samples
     rank = next(rank for rank, reason in enumerate(reasons) if reason)
+    difference = f"the {type(dataset).__name__} of rank {rank} differs from that of rank 0 ({reasons[rank]})"
+    if not (any(certain) or all(_samples_differ(dataset, world, options, num_reads) for num_reads in _NUM_READS)):
+        where = "in a worker" if options.get("num_workers") else "in each rank"
+        text = f"{difference}, so {_NUM_SAMPLES} samples were read {where}, and they agree. If reading changes it"
+        note(named_note("samples-read-to-compare", f"{text}, make these entries equal, or set run.checks=false"))
+        return
     error = DataError(
-        f"the {type(dataset).__name__} of rank {rank} differs from that of rank 0 ({reasons[rank]}): give all ranks "
-        "the whole data set. Make and split it with the same seed, as in "
+        f"{difference}: give all ranks the whole data set. Make and split it with the same seed, as in "
         "random_split(..., generator=torch.Generator().manual_seed(0)), and sort lists of files. Inside the "
         "loops of a run, the global generators differ by replica"
     )

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import UserDict, defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import is_dataclass
 from itertools import islice
 from pathlib import PurePath
 from typing import Any, NamedTuple
@@ -19,7 +20,7 @@ from torch.utils.data import ConcatDataset, Subset
 
 from hpctrain.arrays.excerpts import excerpt, spread
 from hpctrain.base.user_objects import attributes_of
-from hpctrain.checks.samples.torch_held_samples import NUM_ENTRIES, held_entries
+from hpctrain.checks.samples.torch_held_samples import NUM_ENTRIES, held_entries, reached_classes
 from hpctrain.run.loading.torch_checksum import checksum
 
 _NUM_INDICES = 1024
@@ -47,6 +48,8 @@ class SampleDigest(NamedTuple):
             with suppress(Exception):  # such as for a sparse tensor: the parts before it still count
                 for path, entries in islice(held_entries(dataset, length, spread(length, NUM_ENTRIES)), _MOST_COLUMNS):
                     held |= fields_of(entries, path)
+                for names in reached_classes(dataset):
+                    held[f"a dict of classes of {checksum(sorted(names)):x}"] = [0, checksum(names)]
         return cls(length, _indices_checksum(dataset), held)
 
     @classmethod
@@ -60,6 +63,10 @@ class SampleDigest(NamedTuple):
         """What tells it from others of its length in a name, such as "400-held-1f3a"."""
         return f"-held-{checksum([self.indices, sorted(self.held.values())]):x}"
 
+    def differs_in_indices(self, reference: SampleDigest) -> bool:
+        """Then the samples certainly differ. Other entries may be no part of them."""
+        return (self.length, self.indices) != (reference.length, reference.indices)
+
     def difference(self, reference: SampleDigest) -> str:
         """Say how it differs; "" if it does not."""
         if self.length != reference.length:
@@ -67,8 +74,8 @@ class SampleDigest(NamedTuple):
         if self.indices != reference.indices:
             return "a Subset has other indices"
         if names := differing_fields(self.held, reference.held):
-            attribute = ".".join(part.partition(" of ")[0] for part in names[0].split("/"))
-            return f"the same indices give other samples, by the entries of {attribute}"
+            attribute = ".".join(part.rpartition(" of ")[0] or part for part in names[0].split("/"))
+            return f"other entries in {attribute}"
         return ""
 
 
@@ -109,6 +116,8 @@ def _values_in(value: Any, path: str, depth: int) -> Iterator[tuple[str, Any]]:
     elif isinstance(value, list | tuple):
         for number, item in enumerate(value[:_NUM_VALUES]):
             yield from _values_in(item, f"{path}/{number}", depth - 1)
+    elif is_dataclass(value):
+        yield from _values_in(attributes_of(value), path, depth)
     else:  # such as a record or a data set for one file, whose numbers may be counters
         for name, item in attributes_of(value).items():
             if isinstance(item, str | PurePath):

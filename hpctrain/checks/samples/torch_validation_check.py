@@ -1,7 +1,8 @@
 """`ValidationCheck`: whether a task has the validation data of its checkpoint.
 
-What the data set holds is known at the start. What it reads from files shows in its first sample, when an evaluation
-reads that. Random noise must not count, so only those fields do that were equal in two evaluations or more.
+What the data set holds is known at the start, but may differ although the samples do not, as names of temporary files
+do. So its first sample must confirm that. What it reads from files shows in that sample too, when an evaluation reads
+it. Random noise must not count then, so only those fields do that were equal in two evaluations or more.
 """
 
 from __future__ import annotations
@@ -10,53 +11,65 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.base.notes import warning
 from hpctrain.checks.samples.torch_resumed_samples import OTHER_SAMPLES, stored_digests
 from hpctrain.checks.samples.torch_sample_digest import Fields, SampleDigest, differing_fields, fields_of
 from hpctrain.run.loading.torch_reader import ReadWatcher, SampleReader
 from hpctrain.run.run_state import RunState
 from hpctrain.run.service import Service
+from hpctrain.torch_support.torch_user_state import own_generators_kept
 
 FORMAT = 1
 
 
 class ValidationCheck(Service):
-    """Only rank 0 has one.
-
-    Attributes:
-        expected: the constant fields of the first sample in the checkpoint, until they are compared.
-    """
+    """Only rank 0 has one."""
 
     def __init__(self, run: RunState, dataset: Any, reader: SampleReader, state: Mapping[str, Any]) -> None:
         """`state`: that of the checkpoint, or an empty one."""
         self._run = run
         self.digest = SampleDigest.of(dataset)
-        self._first_sample: Fields | None = None
-        self._constant: Fields = {}
+        self._first_sample: Fields = {}
+        self._is_constant = False  # whether two evaluations have agreed on it
+        self._has_read = False
         earlier = stored_digests(state).get("0", [])[1:]  # all that 0.5.0 has
         stored = state.get("validation_digest", {})
         if stored.get("format") == FORMAT:
-            earlier, self._constant = [SampleDigest(*stored["held"])], stored["first_sample"]
-        self.has_changed = any(map(self.digest.difference, earlier))
+            earlier = [SampleDigest(*stored["held"])]
+            self._first_sample, self._is_constant = stored["first_sample"], stored["is_constant"]
+        self.difference = "".join(map(self.digest.difference, earlier))
+        self.has_changed = any(self._differs_from(digest, reader) for digest in earlier)
         if self.has_changed:
-            self._constant = {}
-        self.expected = self._constant
+            self._first_sample, self._is_constant = {}, False
         reader.watch(_FirstSample(), self._compare)
 
+    def _differs_from(self, earlier: SampleDigest, reader: SampleReader) -> bool:
+        if not self.digest.difference(earlier):
+            return False
+        if self.digest.differs_in_indices(earlier) or not self._first_sample:
+            return True
+        with suppress(Exception), generators_kept(), own_generators_kept(reader.dataset):  # an evaluation reports it
+            return bool(differing_fields(fields_of([reader.dataset[0]]), self._first_sample))
+        return True
+
     def _compare(self, sample: Fields) -> None:
-        if differing_fields(sample, self.expected):
-            self.has_changed, self._constant = True, {}
-            self._run.note(warning("resume-other-samples", OTHER_SAMPLES.format("the first validation sample differs")))
-        self.expected = {}
-        if self._first_sample is None:
+        if self._has_read:
+            self._first_sample = {name: old for name, old in self._first_sample.items() if sample.get(name) == old}
+            self._is_constant = True
+        elif not self._is_constant:
             self._first_sample = sample
-        else:
-            self._constant = {name: field for name, field in self._first_sample.items() if sample.get(name) == field}
-            self._first_sample = self._constant
+        elif differing_fields(sample, self._first_sample):
+            self.has_changed, self._first_sample, self._is_constant = True, sample, False
+            self._run.note(warning("resume-other-samples", OTHER_SAMPLES.format("the first validation sample differs")))
+        else:  # another processor may round in another way
+            self._first_sample = {name: sample[name] for name in self._first_sample if name in sample}
+        self._has_read = True
 
     def state(self) -> dict[str, Any]:
         """See `Service`."""
-        return {"validation_digest": {"format": FORMAT, "held": [*self.digest], "first_sample": self._constant}}
+        first_sample = {"first_sample": self._first_sample, "is_constant": self._is_constant}
+        return {"validation_digest": {"format": FORMAT, "held": [*self.digest], **first_sample}}
 
 
 class _FirstSample(ReadWatcher):

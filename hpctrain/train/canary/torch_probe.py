@@ -18,7 +18,7 @@ from hpctrain.arrays.nest import map_arrays
 from hpctrain.base.own_modules import is_library
 from hpctrain.data.batch import Batch
 from hpctrain.layout.rank_group import ALONE, RankGroup
-from hpctrain.torch_support.torch_user_state import is_dataset, reached_from, state_kept
+from hpctrain.torch_support.torch_user_state import is_dataset, own_generators_kept, reached_from, state_kept
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.train.canary.probe import (
     FIRST,
@@ -174,7 +174,8 @@ class UserProbe(_TorchProbe):
         if self._is_training:
             raise SkippedError("its canary has other samples than this start reads")
         by_id = dict(zip(ids, indices or ids, strict=True))
-        batch = agreed(self.ranks, lambda: samples.batch(np.array(ids), len(ids), epoch, indices=by_id))
+        with own_generators_kept([samples.reader.dataset, self.task.collate]):
+            batch = agreed(self.ranks, lambda: samples.batch(np.array(ids), len(ids), epoch, indices=by_id))
         return replace(batch, collated=copied(batch.collated))
 
     def on_batch(self, batch: Batch) -> None:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 import numpy as np
+from torch.utils.data import ConcatDataset, Subset
 
+from hpctrain.base.user_objects import attributes_of
 from hpctrain.data.batch import Batch
 from hpctrain.errors import DataError
 from hpctrain.run.loading.source_choice import num_samples_of
@@ -46,7 +49,9 @@ class TaskData:
             return f"sample {number:,} of the {self.train.name} in this epoch (from 0, in full batches of all ranks)"
         if isinstance(batch, TaskBatch) and batch.indices:  # with a sampler, the ids count its draws
             number = batch.indices[number]
-        return kind_of(self.task).name_sample(*in_whole_dataset(self.train.reader.dataset, number))
+        dataset, index = in_whole_dataset(self.train.reader.dataset, number)
+        name = kind_of(self.task).name_sample(dataset, index)
+        return name if isinstance(self.task, IncludedTask) else name + _inside_wrappers(dataset, index)
 
     @classmethod
     def of(cls, task: Task, *, seed: int, rank: int, workers: int, prefetch: int) -> TaskData:
@@ -87,3 +92,18 @@ def task_samples(
     keeper = getattr(dataset, "chunk_keeper", None)
     in_workers = WorkerCopies(dataset, collate) if workers else None
     return TaskSamples(reader, num_samples_of(dataset), keeper, prefetch if in_thread else 0, in_workers)
+
+
+def _inside_wrappers(dataset: Any, index: Any) -> str:
+    """Name the sample in each further data set that it comes from. A wrapper of a Subset usually passes indices on."""
+    subsets = [value for value in attributes_of(dataset).values() if type(value) is Subset]
+    if type(dataset) is ConcatDataset:
+        part = bisect_right(dataset.cumulative_sizes, index)
+        inner, index = in_whole_dataset(dataset.datasets[part], index - [0, *dataset.cumulative_sizes][part])
+        name = f", which is index {index} of the {type(inner).__name__} in its datasets[{part}]"
+    elif len(subsets) == 1 and isinstance(index, int | np.integer) and index < len(subsets[0]):
+        inner, index = in_whole_dataset(subsets[0], index)
+        name = f", whose Subset leads to index {index} of the {type(inner).__name__}"
+    else:
+        return ""
+    return name + _inside_wrappers(inner, index)

@@ -98,10 +98,9 @@ class UserTask:
         if self._data is None and job.run.checks:
             from hpctrain.checks.samples.torch_same_data import check_same_data
 
+            options = {"num_workers": job.data.workers}
             for dataset in data.indexed_by_user:
-                check_same_data(
-                    dataset, run.world, {"num_workers": job.data.workers}, with_content=not job.privacy.is_on
-                )
+                check_same_data(dataset, run.world, options, run.note, with_content=not job.privacy.is_on)
         if data.test and not data.test_fingerprint:
             data = replace(data, test_fingerprint=self._name_of_validation_data(data.test, job))
         self._data = data  # type: ignore[assignment]

@@ -79,5 +79,11 @@ def _is_called_by_python(name: str, member: Any) -> bool:
 
 
 def _names_in(code: CodeType) -> set[str]:
-    inner = [_names_in(constant) for constant in code.co_consts if isinstance(constant, CodeType)]
-    return {*code.co_names}.union(*inner)
+    """Texts count too, as in `hasattr(self, "scale")`."""
+    names = {*code.co_names}
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            names |= _names_in(constant)
+        elif isinstance(constant, str):
+            names.update(constant.split("."))
+    return names

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import multiprocessing
 import random
+from operator import attrgetter
 from pathlib import Path
 
 import pytest
@@ -110,7 +111,8 @@ def test_digests_keep_their_format(group, folder):
     sample = {"/0": [0.01, 0.05033, 0.3905, 0.1418], "/1": [0, 1842515611], "/2": [0, 3163571532]}
     digest = [1, 4108050209, {f"dataset{name}": field for name, field in sample.items()}]
     assert state_of(folder)["sample_digests"] == {"format": 2, "trainings": {"0": [digest, digest]}}
-    assert state_of(folder)["validation_digest"] == {"format": 1, "held": digest, "first_sample": sample}
+    stored = {"format": 1, "held": digest, "first_sample": sample, "is_constant": True}
+    assert state_of(folder)["validation_digest"] == stored
 
 
 @pytest.mark.parametrize("index", [0, 1])
@@ -152,6 +154,22 @@ class FromFile:
 def test_an_evaluation_shows_other_validation_files(group, folder, start):
     as_task(folder, (POINTS, FromFile(0)), 3)
     assert has_warned(as_task(folder, (POINTS, FromFile(start)), 4)) == bool(start) or group.rank
+
+
+class Staged(FromFile):
+    def __init__(self, start, names):
+        self.start, self.files = start, [f"/tmp/{name}" for name in names]
+
+    def __getitem__(self, index):
+        return POINTS[self.start + index]
+
+
+@pytest.mark.parametrize("start", [0, 8])
+def test_other_entries_end_the_best_values_only_if_a_sample_confirms_them(group, folder, start):
+    settings = "checkpoint.keep_best=test_loss", "optimizer.lr=1e-30"
+    as_task(folder, (POINTS, Staged(0, "abcd")), 2, *settings)
+    summary = as_task(folder, (POINTS, Staged(start, "wxyz")), 3, *settings)
+    assert group.rank or any("best checkpoint so far" in note["text"] for note in summary["notes"]) == bool(start)
 
 
 @pytest.mark.parametrize("cause", ["a newer version", "looking at object has failed"])
@@ -256,7 +274,7 @@ def test_so_do_they_for_a_configuration_that_collate_passes_on(folder, attribute
 
     class Shifter:
         def __init__(self, configuration):
-            self.amount = configuration.shift
+            self.amount = attrgetter("shift")(configuration)
 
     class Collating(Points):
         def collate(self, samples):

@@ -212,8 +212,8 @@ def test_refusals(folder):
 def test_what_differs_between_ranks_is_refused(group, folder):
     for dataset in (data.Subset(NUMBERS, [group.rank]), data.TensorDataset(NUMBERS + 0.5 * group.rank)):
         with pytest.raises(hpctrain.DataError, match="rank 1 differs"):
-            check_same_data(dataset, group, {})
-    check_same_data(NUMBERS + group.rank, group, {}, with_content=False)
+            check_same_data(dataset, group, {}, pytest.fail)
+    check_same_data(NUMBERS + group.rank, group, {}, pytest.fail, with_content=False)
     with hpctrain.Run("test", *QUIET, dir=folder) as run:
         with pytest.raises(hpctrain.DataError, match="different batches"):
             run.loader(NUMBERS, 4, sampler=[group.rank])
@@ -236,10 +236,19 @@ class OnNode(data.Dataset):
         return f"/node{self.rank}/{index}", 1 + 1e-7 * self.rank, self.rng.random(), torch.rand(2)
 
 
+@pytest.mark.mpi(min_size=2)
+def test_entries_that_are_no_part_of_the_samples_get_a_note(group):
+    dataset, notes = OnNode(group.rank), []
+    dataset.folders = ["/data", f"/tmp/{group.rank}"]
+    check_same_data(dataset, group, {}, notes.append)
+    assert [(note.id, "dataset.folders" in note) for note in notes] == [("samples-read-to-compare", True)]
+    assert dataset.rng.random() == random.Random(group.rank).random()
+
+
 @pytest.mark.parametrize("workers", [0, pytest.param(1, marks=slow)])
 def test_the_check_of_the_data_allows_noise_and_leaves_no_trace(group, workers):
     dataset, before = OnNode(group.rank), torch.manual_seed(group.rank).get_state()
-    check_same_data(dataset, group, {"num_workers": workers})
+    check_same_data(dataset, group, {"num_workers": workers}, pytest.fail)
     assert not dataset.files
     assert dataset.rng.random() == random.Random(group.rank).random()
     assert torch.equal(torch.get_rng_state(), before)

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.nn.utils.rnn import pad_sequence
-from torch.utils.data import IterableDataset, Subset
+from torch.utils.data import ConcatDataset, IterableDataset, Subset
 
 import hpctrain
 from hpctrain.data.order import epoch_order
@@ -339,6 +339,17 @@ def test_a_sample_whose_loss_is_no_number_is_named_or_skipped(group, folder, set
     assert all(tensor.isfinite().all() for tensor in weights.values())
 
 
+class Transformed:
+    def __init__(self, subset):
+        self.subset = subset
+
+    def __len__(self):
+        return len(self.subset)
+
+    def __getitem__(self, index):
+        return self.subset[index]
+
+
 class Numbers(IterableDataset):
     def __iter__(self):
         return iter(torch.arange(40.0))
@@ -351,8 +362,13 @@ class Numbers(IterableDataset):
         (Subset(Subset(torch.arange(40.0), range(3, 40)), torch.arange(4, 30)), {}, "index 21 of the Tensor"),
         (Subset(torch.arange(40.0), range(3, 40)), {"sampler": range(30, 0, -1)}, "index 21 of the Tensor"),
         (Numbers(), {}, "sample 21 of the Numbers in this epoch"),
+        (
+            ConcatDataset([torch.zeros(4), Transformed(Subset(torch.arange(40.0), range(3, 40)))]),
+            {},
+            r"22 .* 18 of the Transformed in its datasets\[1\], whose Subset leads to index 21 of the Tensor",
+        ),
     ],
-    ids=["subsets", "sampler", "stream"],
+    ids=["subsets", "sampler", "stream", "wrappers"],
 )
 def test_such_a_sample_has_its_number_in_the_users_data(group, folder, data, options, name):
     class Pole(hpctrain.Task):

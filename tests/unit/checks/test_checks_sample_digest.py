@@ -1,6 +1,7 @@
 """A digest shows another order, split or numbering of samples. It shows no move, and reads no sample."""
 
 from collections import UserDict
+from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -29,6 +30,11 @@ class Holding(Dataset):
         self.decoded[index] = 0
 
 
+@dataclass
+class Features:
+    input_ids: list
+
+
 def table(order, root):
     import pandas
 
@@ -44,6 +50,10 @@ BY_ORDER = {
     "shards": lambda order, root: Holding(shards=[f"{root}/{n}.h5" for n in order[:3]]),
     "a data set for each file": lambda order, root: ConcatDataset([Holding(path=f"{root}/{n}") for n in order]),
     "classes": lambda order, root: Holding(numbers={f"class {n}": place for place, n in enumerate(order[:5])}),
+    "classes by their ids": lambda order, root: Holding(numbers={10 * n: place for place, n in enumerate(order[:5])}),
+    "vocabulary": lambda order, root: Holding(words=SimpleNamespace(stoi={str(n): i for i, n in enumerate(order)})),
+    "ids of patients": lambda order, root: Holding(patients=order[:10]),
+    "features": lambda order, root: Holding(features=[Features([n, 0]) for n in order]),
     "columns": lambda order, root: Holding(encodings=UserDict(tokens=[[n, 0] for n in order])),
     "wrapper": lambda order, root: Holding(7, inner=Holding(x=np.array(order))),
 }

@@ -6,7 +6,7 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from hpctrain.run.saving.fingerprints import Fingerprints
+from hpctrain.run.following.fingerprints import Fingerprints
 
 
 def digests(value):

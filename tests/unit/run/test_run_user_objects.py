@@ -15,8 +15,8 @@ from hpctrain.adopt.torch_fingerprint import Budget  # noqa: E402
 from hpctrain.adopt.torch_slots import SlotSearch  # noqa: E402
 from hpctrain.checks.samples.torch_sample_digest import SampleDigest  # noqa: E402
 from hpctrain.parallel.torch_block_arguments import BlockArguments  # noqa: E402
+from hpctrain.run.following.fingerprints import Fingerprints, digest_of_batch  # noqa: E402
 from hpctrain.run.loading.torch_checksum import checksum  # noqa: E402
-from hpctrain.run.saving.fingerprints import Fingerprints, digest_of_batch  # noqa: E402
 from hpctrain.torch_support.torch_user_state import state_kept  # noqa: E402
 from hpctrain.train.task_arguments import describe_arguments  # noqa: E402
 
@@ -65,7 +65,7 @@ def test_digests_are_those_that_runs_have_stored():
     assert digest_of_batch([sample, Window([1], 2)]) == 61407
     assert [*Fingerprints({"sample": sample}).digests.values()] == [1075, 27840, 62314, 9654]
     assert checksum(sample) == 1899799392
-    assert SampleDigest.of([sample]).suffix == "-held-75f3550d"
+    assert SampleDigest.of([sample]).suffix == "-held-aef0eeb0"
     assert checksum(describe_data(sample, str)) == 942169155
     assert describe_arguments(Cache, [sample], {}) == {"keys": "data b88879af0785d9a1"}
     assert Budget().fingerprint(plain).outline == 280393293
