@@ -5,11 +5,13 @@ from __future__ import annotations
 import builtins
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
 Hook = Callable[[ModuleType], object]
+Context = Callable[[], AbstractContextManager[object]]
 
 
 def after_import(name: str, hook: Hook) -> None:
@@ -17,7 +19,12 @@ def after_import(name: str, hook: Hook) -> None:
     if name in sys.modules:
         hook(sys.modules[name])
     else:
-        sys.meta_path.insert(0, _HookFinder(name, hook))
+        sys.meta_path.insert(0, _HookFinder(name, hook, nullcontext))
+
+
+def around_import(name: str, context: Context) -> None:
+    """Load the module of this name, which must not be loaded yet, inside of this context."""
+    sys.meta_path.insert(0, _HookFinder(name, lambda _: None, context))
 
 
 def before_import_statement(package: str, hook: Callable[[], object]) -> None:
@@ -43,16 +50,18 @@ def hide_until_imported(package: str) -> None:
 class _HookFinder:
     """It stays until the module is loaded, because libraries also search for one only to see that it is installed."""
 
-    def __init__(self, name: str, hook: Hook) -> None:
+    def __init__(self, name: str, hook: Hook, context: Context) -> None:
         self._name = name
         self._hook = hook
+        self._context = context
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if name != self._name:
             return None
         for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
             if spec := finder.find_spec(name, path, target):
-                spec.loader = spec.loader and _HookLoader(spec.loader, self._on_loaded)  # type: ignore[assignment]
+                if spec.loader:
+                    spec.loader = _HookLoader(spec.loader, self._on_loaded, self._context)  # type: ignore[assignment]
                 return spec
         return None
 
@@ -63,9 +72,10 @@ class _HookFinder:
 
 
 class _HookLoader:
-    def __init__(self, loader: Any, hook: Hook) -> None:
+    def __init__(self, loader: Any, hook: Hook, context: Context) -> None:
         self._loader = loader
         self._hook = hook
+        self._context = context
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)
@@ -73,5 +83,6 @@ class _HookLoader:
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__
         module.__loader__ = module.__spec__.loader = self._loader
-        self._loader.exec_module(module)
+        with self._context():
+            self._loader.exec_module(module)
         self._hook(sys.modules[module.__name__])  # a loader may have put another module in its place

@@ -46,7 +46,7 @@ def _members(owner: str, *names: str) -> list[str]:
 _WITH_GRADIENT_PARTS = "loops and tasks with stages, split layers, sharded gradients, fp16 or `read_gradients=False`"
 _WITH_WEIGHT_PARTS = "models with stages, split layers or sharded parameters"
 _of_backend = partial(TorchPatch, who="programs that import `hpctrain.compat.torch_distributed`", undone=Undone.NEVER)
-_of_jobs = partial(TorchPatch, who="jobs that create the optimizer, if the compiler is not loaded", undone=Undone.NEVER)
+_of_jobs = partial(TorchPatch, who="jobs and tasks, until the compiler is loaded", undone=Undone.NEVER)
 _UNCHANGED = "unchanged scripts that hpctrain has launched"
 _C10D = "torch.distributed.distributed_c10d"
 
@@ -311,8 +311,13 @@ def undo() -> None:
         ended.add(Undone.WITH_PARTS)
     for patch in applied():
         if patch.undone in ended:
-            for call in _applied.pop(patch):
-                call()
+            revert(patch)
+
+
+def revert(patch: TorchPatch) -> None:
+    """Undo one patch, if it is applied."""
+    for call in _applied.pop(patch, []):
+        call()
 
 
 def _are_parts_alive() -> bool:

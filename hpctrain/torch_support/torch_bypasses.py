@@ -6,17 +6,20 @@ one operator about it, which reaches neither `__torch_function__` nor `__torch_d
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import cache, partial, wraps
 from typing import Any
 
 import torch
 from torch.overrides import handle_torch_function
 
+from hpctrain.base.import_hooks import around_import
 from hpctrain.errors import ModelError
 from hpctrain.torch_support import internals, patches
 from hpctrain.torch_support.torch_part import TensorPart, plain
+from hpctrain.torch_support.torch_uncompiled import COMPILER
 
 _LABELS: dict[type, Callable[[Any], str]] = {}
 
@@ -25,11 +28,37 @@ def watch_constructors() -> None:
     """Replace these functions of torch in this process. They do the same as before for all other data."""
     if patches.CONSTRUCTORS in patches.applied():
         return
+
     # `with torch.device(...)` and the compiler must know the originals, and look them up once.
-    for look_up in (internals.device_constructors, internals.compiler_rules, internals.compiler_handlers):
+    has_compiler = COMPILER in sys.modules
+    look_ups = [internals.device_constructors]
+    if has_compiler:
+        look_ups += [internals.compiler_rules, internals.compiler_handlers]
+    else:  # its import takes as long as that of torch
+        _wait_for_compiler()
+    for look_up in look_ups:
         with suppress(AttributeError, ImportError):  # they list hundreds of names, which training does not need
             look_up()
+
     patches.replace(patches.CONSTRUCTORS, *(partial(_asking, name) for name in ("tensor", "as_tensor", "asarray")))
+    if has_compiler:  # compiled code calls `as_tensor` for its NumPy inputs
+        internals.skip_code(torch.as_tensor.__code__)
+
+
+@cache
+def _wait_for_compiler() -> None:
+    around_import(COMPILER, _with_original_constructors)
+
+
+@contextmanager
+def _with_original_constructors() -> Iterator[None]:
+    were_watched = patches.CONSTRUCTORS in patches.applied()
+    patches.revert(patches.CONSTRUCTORS)
+    try:
+        yield
+    finally:
+        if were_watched:
+            watch_constructors()
 
 
 @cache  # TorchScript knows a function by its address, so it must never be freed
@@ -45,8 +74,6 @@ def _asking(name: str, original: Callable[..., torch.Tensor]) -> Callable[..., t
         return original(*args, **kwargs)
 
     constructor.__qualname__ = name  # for pickle
-    # Compiled code calls `as_tensor` for its NumPy inputs.
-    internals.skip_code(constructor.__code__)  # type: ignore[attr-defined]
     patches.script_like(constructor, original)
     return constructor
 

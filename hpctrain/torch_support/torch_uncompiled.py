@@ -3,28 +3,31 @@
 To support torch.compile, steps and some methods of torch's optimizers import the compiler, torch._dynamo, at their
 first call, even if nothing is compiled. That takes about as long as importing torch itself, and 72 MB on each rank.
 
-Only jobs do this, because a script may compile its optimizer. An empty module in place of the compiler would break a
-model that is compiled later.
+They get this support back if anything else loads the compiler, because a task may compile its optimizer. An empty
+module in place of the compiler would break a model that is compiled later.
 """
 
 from __future__ import annotations
 
 import sys
+from functools import wraps
 from typing import Any
 
 import torch
 
+from hpctrain.base.import_hooks import after_import
 from hpctrain.torch_support import patches
+
+COMPILER = "torch._dynamo"
 
 
 def leave_compiler_unloaded() -> None:
-    """Remove this support from the optimizers of this process. If the compiler is already loaded, nothing changes.
+    """Remove this support from the optimizers of this process, until the compiler is loaded.
 
-    It is for processes in which only this package calls optimizers, and must be called before the first one is created:
-    code that compiles calls of optimizers needs this support. Models may still be compiled. If a version of torch has
-    another structure, its compiler is loaded as usual.
+    It must be called before the first optimizer is created. If a version of torch has another structure, its compiler
+    is loaded as usual.
     """
-    if "torch._dynamo" in sys.modules:
+    if COMPILER in sys.modules:
         return
     for patch, wrap in ((patches.UNCOMPILED_METHODS, _plain_method), (patches.UNCOMPILED_STEPS, _plain_step)):
         patches.replace(patch, *[wrap] * len(patch.targets))
@@ -33,11 +36,21 @@ def leave_compiler_unloaded() -> None:
 def _plain_method(method: Any) -> Any:
     inner = getattr(method, "__wrapped__", None)
     if inner is not None:  # torch._disable_dynamo finds the function to call there
-        inner.__dict__.setdefault("__dynamo_disable", inner)
+        vars(inner).setdefault("__dynamo_disable", inner)
+        after_import(COMPILER, lambda _: vars(inner).pop("__dynamo_disable", None))
     return method
 
 
 def _plain_step(step: Any) -> Any:
-    if step.__code__.co_name == "_use_grad":  # torch's wrapper, which disables gradients and breaks graphs
-        return torch.no_grad()(step.__wrapped__)
-    return step
+    if step.__code__.co_name != "_use_grad":  # torch's wrapper, which disables gradients and breaks graphs
+        return step
+
+    # It cannot be taken out again, because the first optimizer of a class wraps the step that it finds.
+    @wraps(step.__wrapped__)
+    def plain_step(optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        if COMPILER in sys.modules:
+            return step(optimizer, *args, **kwargs)
+        with torch.set_grad_enabled(optimizer.defaults["differentiable"]):
+            return step.__wrapped__(optimizer, *args, **kwargs)
+
+    return plain_step

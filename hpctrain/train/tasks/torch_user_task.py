@@ -26,6 +26,7 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.loading.sample_costs import SampleCosts
 from hpctrain.run.run import Run
+from hpctrain.torch_support.torch_uncompiled import leave_compiler_unloaded
 from hpctrain.torch_support.torch_user_state import own_generators_kept
 from hpctrain.train.engines.torch_channels_last import choose_memory_format, set_memory_format
 from hpctrain.train.forecast.workload import Workload
@@ -70,6 +71,7 @@ class UserTask:
         self.validation_check: ValidationCheck | None = None
         self._run, self._ranks, self._data = run, run.session.world.ranks, None
         self._returns_model = task is not None  # to the script that has called `fit`
+        leave_compiler_unloaded()
         self._ranks.each(lambda: run.device)  # before the task allocates on a GPU
         saved = None
         if run.checkpoint is not None and task is None:

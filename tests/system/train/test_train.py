@@ -95,6 +95,20 @@ def test_torch_jobs_never_load_torchs_compiler(launch: Callable, tmp_path: Path)
     assert [summary(tmp_path / kind)["steps"] for kind in kinds] == [3, 3, 3]
 
 
+def test_a_factory_and_a_task_do_not_load_it_either(launch: Callable, tmp_path: Path) -> None:
+    (tmp_path / "job.toml").write_text('model.factory = "network:make"')
+    (tmp_path / "network.py").write_text(
+        "from torch import nn\nmake = lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 10))"
+    )
+    script = (
+        "import sys, hpctrain; from support.result_tasks import Centred; "
+        "[hpctrain.fit(job, 'training.max_steps=2', 'run.curves=false') for job in ('job.toml', Centred())]; "
+        "sys.exit('torch._dynamo' in sys.modules)"
+    )
+    tests = {"PYTHONPATH": str(Path(__file__).parents[2])}
+    assert launch("python", "-c", script, ranks=2, cwd=tmp_path, env=tests, timeout=120).returncode == 0
+
+
 def test_alone_it_is_a_world_of_one_and_loads_no_mpi(launch: Callable, tmp_path: Path) -> None:
     script = (
         "import sys; sys.modules['mpi4py'] = None; from hpctrain.train.__main__ import main; "

@@ -75,3 +75,50 @@ def test_a_compiler_that_is_loaded_is_left_to_itself() -> None:
     leave_compiler_unloaded()
     assert torch.optim.SGD.step is step
     assert vars(torch.optim.Optimizer.state_dict.__wrapped__).get("__dynamo_disable") is note
+
+
+COMPILES_LATER = """
+import json, os, sys
+from importlib import import_module
+import numpy as np, torch
+from hpctrain.torch_support.torch_bypasses import watch_constructors
+from hpctrain.torch_support.torch_uncompiled import leave_compiler_unloaded
+
+is_later, original = os.fork(), torch.tensor
+if not is_later:
+    import_module(sys.argv[1])
+leave_compiler_unloaded()
+watch_constructors()
+weights = torch.nn.Parameter(torch.ones(2))
+optimizer = torch.optim.Adam([weights], lr=0.1)
+weights.grad = torch.ones(2)
+optimizer.step()
+assert ("torch._dynamo" in sys.modules) != bool(is_later)
+
+import_module(sys.argv[1])
+from torch._dynamo.trace_rules import get_torch_obj_rule_map
+
+graphs = []
+def backend(graph, _):
+    graphs.append([str(node.target).partition(" at 0x")[0] for node in graph.graph.nodes])
+    return graph.forward
+
+torch.compile(lambda x, y: x + torch.as_tensor(y) + torch.tensor([1, 2]), backend=backend)(weights, np.ones(2))
+torch.compile(lambda: (optimizer.step(), optimizer.zero_grad()), backend=backend)()
+rules = get_torch_obj_rule_map()
+assert original in rules and torch.tensor is not original
+if is_later:
+    os.wait()
+print(json.dumps([graphs, len(rules), weights.tolist()]))
+"""
+
+
+@pytest.mark.parametrize(
+    "module", ["torch._dynamo", pytest.param("torch._inductor.compile_fx", marks=pytest.mark.slow)]
+)
+def test_a_compiler_that_is_loaded_later_makes_the_same_graphs(module) -> None:
+    done = subprocess.run([sys.executable, "-c", COMPILES_LATER, module], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    at_first, later = map(json.loads, done.stdout.splitlines())
+    assert later == at_first
+    assert len(later[0]) > 1
