@@ -129,10 +129,11 @@ MEMORIES: WeakSet[Memory] = WeakSet()
 def memory_at(pointer: int, num_bytes: int) -> tuple[Memory, np.ndarray]:
     """What lies at an address on a GPU: for libraries that are handed one."""
     with LOCK:
-        for memory in MEMORIES:
-            start, stop = np.lib.array_utils.byte_bounds(memory.values)
-            if start <= pointer - FAR and pointer - FAR + num_bytes <= stop:
-                return memory, host_bytes(pointer - FAR, num_bytes)
+        alive = [reference() for reference in [*MEMORIES.data]]  # at once, because other threads allocate meanwhile
+    for memory in [memory for memory in alive if memory is not None]:
+        start, stop = np.lib.array_utils.byte_bounds(memory.values)
+        if start <= pointer - FAR and pointer - FAR + num_bytes <= stop:
+            return memory, host_bytes(pointer - FAR, num_bytes)
     raise Unordered(f"no memory of a GPU holds {num_bytes} bytes at {pointer:#x}")
 
 
