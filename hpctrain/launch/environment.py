@@ -115,6 +115,7 @@ JOB_TEXT = "HPCTRAIN_JOB_TEXT"
 LAUNCH = "HPCTRAIN_LAUNCH"  # the name of a supervisor, and the number of its launch
 _SUPERVISOR, _NODE_MEMORY = "HPCTRAIN_SUPERVISOR", "HPCTRAIN_NODE_MEMORY"
 _TUNING = "HPCTRAIN_TUNING"
+RUNS_ON_NODE = "HPCTRAIN_RUNS_ON_NODE"  # of a sweep, at the same time
 PARTS = "HPCTRAIN_PARTS"
 _COMPAT = "HPCTRAIN_COMPAT"
 POLL_SECONDS = "HPCTRAIN_POLL_SECONDS"
@@ -627,10 +628,16 @@ def allocated_cores(environ: Mapping[str, str] = os.environ) -> int | None:
 
 
 def slurm_memory_bytes(environ: Mapping[str, str] = os.environ) -> float:
-    """The memory that Slurm has given to the job on this node, by any option for it; infinite if unknown."""
+    """The memory that Slurm has given to this run on this node, by any option for it; infinite if unknown."""
     by_cpus = (_number(environ.get("SLURM_MEM_PER_CPU")) or 0) * (_number(environ.get("SLURM_CPUS_ON_NODE")) or 0)
     by_gpus = (_number(environ.get("SLURM_MEM_PER_GPU")) or 0) * (_number(environ.get("SLURM_GPUS_ON_NODE")) or 0)
-    return (by_gpus or _number(environ.get("SLURM_MEM_PER_NODE")) or by_cpus or float("inf")) * 2**20
+    mebibytes = by_gpus or _number(environ.get("SLURM_MEM_PER_NODE")) or by_cpus or float("inf")
+    return mebibytes * 2**20 / runs_on_node(environ)
+
+
+def runs_on_node(environ: Mapping[str, str] = os.environ) -> int:
+    """How many runs of a sweep divide the memory of this node; 1 outside of a sweep."""
+    return max(1, _number(environ.get(RUNS_ON_NODE)) or 1)
 
 
 def job_has_gpus(environ: Mapping[str, str] = os.environ) -> bool:

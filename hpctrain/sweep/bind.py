@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from hpctrain.launch.cores import usable_cores
-from hpctrain.launch.environment import for_launcher, visible_gpus
+from hpctrain.launch.environment import RUNS_ON_NODE, for_launcher, visible_gpus
 
 T = TypeVar("T")
 
@@ -63,9 +63,9 @@ def _number_in(path: Path) -> int:
 
 def _main(part: int, num_parts: int, command: list[str]) -> None:
     os.sched_setaffinity(0, share(sorted(usable_cores(), key=_position), part, num_parts))
-    gpus = gpu_variables(visible_gpus(), part, num_parts)
-    for_containers = {prefix + name: text for prefix in _CONTAINER_PREFIXES for name, text in gpus.items()}
-    os.execvpe(command[0], command, for_launcher() | gpus | for_containers)
+    variables = {**gpu_variables(visible_gpus(), part, num_parts), RUNS_ON_NODE: str(num_parts)}
+    for_containers = {prefix + name: text for prefix in _CONTAINER_PREFIXES for name, text in variables.items()}
+    os.execvpe(command[0], command, for_launcher() | variables | for_containers)
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from hpctrain.comm.shared_memory import Backing, anonymous, claim_at_once, commo
 from hpctrain.data.decoded_copy import NoRoom, Reserved, UnsuitableDisk
 from hpctrain.data.sources.catalog import note_progress
 from hpctrain.errors import SharedMemoryError
-from hpctrain.launch.environment import slurm_memory_bytes
+from hpctrain.launch.environment import runs_on_node, slurm_memory_bytes
 from hpctrain.resilience.node_flights import file_system_of, is_on_local_disk
 
 _SHARE = 0.5
@@ -72,7 +72,7 @@ class NodeStorage:
         )
         # Not every site enforces Slurm's limit with a control group.
         left_by_slurm = slurm_memory_bytes() - sum(private) - max(shared)
-        free_bytes = min(free_memory(), left_by_slurm) - sum(spared)
+        free_bytes = min(free_memory() / runs_on_node(), left_by_slurm) - sum(spared)
         what = "of memory that are free for the job"
         if spared_bytes:
             free_bytes = min(free_bytes, left_by_ulimit() - spared_bytes)
