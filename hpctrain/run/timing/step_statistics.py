@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 import resource
 from collections import deque
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from hpctrain.base.text import system_text
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.run.timing.epoch_ends import EpochEnds
@@ -83,7 +86,7 @@ class StepStatistics:
         group.all_reduce(steps, Op.MAX)
         sections = np.array([self._section_seconds[name] for name in SECTIONS]) / max(self._num_steps, 1)
         group.all_reduce(sections, Op.MEAN)
-        per_rank = group.comm.gather_objects((peak_rss_bytes(), group.traffic.bytes_sent))
+        per_rank = group.comm.gather_objects((peak_rss_bytes(), group.traffic.bytes_sent, _bytes_of_others()))
         own_pauses = {**self._pauses, "epoch_ends": self.epoch_ends.summary()}
         pauses = group.comm.gather_objects(None if group.rank else own_pauses)[0]
         samples = int(group.all_reduce(np.array([self._samples], np.int64))[0])
@@ -95,8 +98,9 @@ class StepStatistics:
             "step_seconds": {"median": float(np.median(steps)), "p90": float(np.quantile(steps, 0.9))},
             "breakdown_seconds": dict(zip(SECTIONS, sections.tolist(), strict=True)),
             "pauses": pauses,
-            "peak_rss_bytes": [rss for rss, _ in per_rank],
-            "bytes_sent": [sent for _, sent in per_rank],
+            "peak_rss_bytes": [rss for rss, _, _ in per_rank],
+            "memory_bytes": sum(rss - of_others for rss, _, of_others in per_rank),
+            "bytes_sent": [sent for _, sent, _ in per_rank],
         }
 
     def gather_steps(self, group: Group) -> dict[str, np.ndarray]:
@@ -119,3 +123,9 @@ class StepStatistics:
 def peak_rss_bytes() -> int:
     """The peak memory of this process."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+
+
+def _bytes_of_others() -> int:
+    """Of the shared pages that count for this process now, the shares of other processes; 0 if that is unknown."""
+    sizes = dict(re.findall(r"^(Rss|Pss):\s+(\d+) kB", system_text(Path("/proc/self/smaps_rollup")), re.MULTILINE))
+    return 1024 * (int(sizes.get("Rss", 0)) - int(sizes.get("Pss", 0)))
