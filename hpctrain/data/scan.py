@@ -100,20 +100,21 @@ class _ChunkMoments:
     def __init__(self, length: int) -> None:
         self.chunks: list[Moments] = []
         self._length = length
-        self._rest: np.ndarray | None = None
+        self._pieces: list[np.ndarray] = []  # of the next chunk, which are joined once
 
     def add(self, values: np.ndarray) -> None:
-        if self._rest is not None:
-            values = np.concatenate([self._rest, values])
-        while len(values) >= self._length:
-            self.chunks.append(Moments.of(np.ascontiguousarray(values[: self._length])))
-            values = values[self._length :]
-        self._rest = values.copy() if len(values) else None
+        while len(values):
+            num_lacking = self._length - sum(map(len, self._pieces))
+            self._pieces.append(values[:num_lacking])
+            if len(values) >= num_lacking:
+                self.finish()
+            values = values[num_lacking:]
 
     def finish(self) -> None:
-        if self._rest is not None:
-            self.chunks.append(Moments.of(np.ascontiguousarray(self._rest)))
-            self._rest = None
+        if self._pieces:
+            chunk = np.concatenate(self._pieces) if len(self._pieces) > 1 else self._pieces[0]
+            self.chunks.append(Moments.of(np.ascontiguousarray(chunk)))
+            self._pieces = []
 
 
 @dataclass
