@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -252,6 +253,8 @@ def _check_fit(
     }
     if listed := "; ".join(f"{problem}: {_some(names)}" for problem, names in problems.items() if names):
         listed = "; ".join([*map(str, changes), listed])
+        if problems["missing there"] and (advice := _advice_for_one_of_several(path)):
+            raise SettingsError(f"{labels[0]}: {path} does not fit the model; {listed}. {advice}")
         if any(".lora_" in name for names in problems.values() for name in names):
             listed += (
                 ". To keep what a run with other adapters has learned, export it with --format pretrained, and give "
@@ -267,6 +270,15 @@ def _check_fit(
             f"{labels[0]}: {path} does not fit the model; {listed}. To leave these out and start them "
             f"from random values, as for a new head, set {labels[1]} = [{patterns}]"
         )
+
+
+def _advice_for_one_of_several(path: Path) -> str:
+    """Empty unless this file holds only a part of the weights in its folder."""
+    if path.is_file() and (path.parent / manifest.NAME).exists():
+        return f"It is one of the files of a checkpoint: name its folder, {path.parent}"
+    if re.search(r"-\d+-of-\d+\.safetensors$", path.name):
+        return f"It is one of several files: merge them, or give their folder, {path.parent}, as model.pretrained"
+    return ""
 
 
 def _some(names: Sequence[str]) -> str:
