@@ -20,9 +20,11 @@ from hpctrain.parallel.adapters.torch_parameters import (
     OwnedPart,
     ParameterPlace,
     channels_last_order,
+    fill_shared_bucket,
     in_own_storage,
     initial_bucket,
     take_over_changes,
+    widest_dtype,
 )
 from hpctrain.parallel.adapters.torch_precision import Untrained, kept_dtypes
 from hpctrain.parallel.adapters.torch_recurrent_weights import RecurrentWeights
@@ -131,9 +133,7 @@ class TorchBuckets:
         places = [(slot.start, tuple(parameter.shape)) for slot, parameter in zip(slots, parameters, strict=True)]
         like = torch.empty(0, dtype=kept_as[parameters[0]], device=parameters[0].device)
         weights, seen = plan.weight_sync.allocate_weights(like, plan.bucket_length(joined, like.itemsize))
-        whole = initial_bucket([self.places[slot.index] for slot in slots], len(weights), self._group, reader)
-        weights.copy_(whole)  # ranks with shared weights all write them
-        part = _owned_part(weights, whole, plan)
+        part = self._fill_weights(slots, weights, plan, reader, is_shared=weights is not seen)
         gradients_like = part.weights if plan.gradient_sync.temporary_buffers else like
         gradient_buffer = plan.gradient_sync.allocate(gradients_like, len(weights), places)
         for slot, parameter in zip(slots, parameters, strict=True):
@@ -146,17 +146,37 @@ class TorchBuckets:
         names, orders = [self.names[slot.index] for slot in slots], [self.places[slot.index].order for slot in slots]
         return Bucket(weights, gradient_buffer, places, names, orders), part
 
+    def _fill_weights(
+        self, slots: Sequence[Slot], weights: torch.Tensor, plan: Plan, reader: int, *, is_shared: bool
+    ) -> OwnedPart:
+        """Give a bucket its initial values, and return what this rank updates of it. All ranks."""
+        sync, places = plan.weight_sync, [self.places[slot.index] for slot in slots]
+        owned, dtype = plan.partition.owned(len(weights), weights.element_size()), widest_dtype(places)
+        has_masters = weights.dtype != dtype or sync.on_demand is not None
+        masters = None
+        if has_masters and plan.partition.has_all_state:
+            masters = sync.share_masters(torch.empty(0, dtype=dtype), len(weights))
 
-def _owned_part(weights: torch.Tensor, whole: torch.Tensor, plan: Plan) -> OwnedPart:
-    """What this rank updates of the `weights` of a bucket; `whole` has their values before any rounding. All ranks."""
-    sync, owned = plan.weight_sync, plan.partition.owned(len(weights), weights.element_size())
-    if weights.dtype == whole.dtype and sync.on_demand is None:
-        return OwnedPart(weights[owned], owned.start)
-    shared = sync.share_masters(whole, len(whole)) if plan.partition.has_all_state else None
-    own = shared[0][owned].copy_(whole[owned]) if shared else whole[owned].clone()
-    is_watched = sync.watch_changes(partial(take_over_changes, own, weights[owned]))
-    is_watched &= plan.verify_action != "resync"  # a repair writes to the weights themselves
-    return OwnedPart(own, owned.start, is_apart=True, is_watched=is_watched, of_node=shared[1] if shared else None)
+        # `whole` gets the values before any rounding.
+        if masters or (is_shared and not has_masters):
+            whole = masters[0] if masters else weights
+            fill_shared_bucket(places, whole, self._group, reader)
+        else:
+            whole = initial_bucket(places, len(weights), self._group, reader)
+        if whole is not weights:
+            own_part = sync.loaded_part(weights)
+            weights[own_part] = whole[own_part]
+            if is_shared:
+                self._group.nodes.barrier()
+
+        if not has_masters:
+            return OwnedPart(weights[owned], owned.start)
+        own = whole[owned] if masters else whole[owned].clone()
+        is_watched = sync.watch_changes(partial(take_over_changes, own, weights[owned]))
+        is_watched &= plan.verify_action != "resync"  # a repair writes to the weights themselves
+        return OwnedPart(
+            own, owned.start, is_apart=True, is_watched=is_watched, of_node=masters[1] if masters else None
+        )
 
 
 def readers_in_turn(buckets: Sequence[Sequence[torch.Tensor]], group: Group) -> Iterator[int]:

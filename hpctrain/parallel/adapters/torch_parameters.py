@@ -17,9 +17,16 @@ import numpy as np
 import torch
 
 from hpctrain.arrays.library import bits_of, dtype_name, library_of
+from hpctrain.collectives.broadcast import broadcast
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
-from hpctrain.torch_support.tracing.torch_deferred_init import is_deferred, leave_without_memory, materialize
+from hpctrain.layout.blocks import block
+from hpctrain.torch_support.tracing.torch_deferred_init import (
+    future_dtype,
+    is_deferred,
+    leave_without_memory,
+    materialize,
+)
 
 PIECE = 2**17
 """Number of elements: an update passes several times over weights, gradients and state, which then stay in the cache.
@@ -70,18 +77,49 @@ class ParameterPlace:
 
 def initial_bucket(places: Sequence[ParameterPlace], length: int, group: Group, reader: int) -> torch.Tensor:
     """The values that these parameters have on `reader`, which alone draws or reads deferred ones: 1-D. All ranks."""
+    _end_deferral(places, is_reader=group.rank == reader)
+    whole = torch.zeros(length, dtype=widest_dtype(places), device=places[0].parameter.device)
+    if group.rank == reader:
+        _copy_into(whole, places)
+    group.broadcast(whole, reader)
+    return whole
+
+
+def fill_shared_bucket(places: Sequence[ParameterPlace], shared: torch.Tensor, group: Group, reader: int) -> None:
+    """Put the values of `initial_bucket` into the memory of each node, and write each byte once. All ranks.
+
+    `reader` must be on the first node.
+    """
+    nodes = group.nodes
+    _end_deferral(places, is_reader=group.rank == reader)
+    if group.rank == reader:
+        _copy_into(shared, places)
+    nodes.barrier()
+    if group.num_nodes > 1:
+        across = nodes.across
+        if nodes.is_leader:
+            part = shared[block(len(shared), nodes.num_leaders, nodes.node.rank)]
+            broadcast(across, part.view(torch.uint8).numpy(), 0)
+        nodes.barrier()
+
+
+def widest_dtype(places: Sequence[ParameterPlace]) -> torch.dtype:
+    """Return one that holds the values of all these parameters."""
+    return reduce(torch.promote_types, (future_dtype(place.parameter) for place in places))
+
+
+def _end_deferral(places: Sequence[ParameterPlace], *, is_reader: bool) -> None:
     parameters = [place.parameter for place in places]
-    if group.rank != reader:
+    if not is_reader:
         for parameter in parameters:
             leave_without_memory(parameter)
     elif waiting := [*filter(is_deferred, parameters)]:
         materialize(waiting)
-    dtype = reduce(torch.promote_types, (parameter.dtype for parameter in parameters))
-    whole = torch.zeros(length, dtype=dtype, device=parameters[0].device)
-    for place in places if group.rank == reader else ():
+
+
+def _copy_into(whole: torch.Tensor, places: Sequence[ParameterPlace]) -> None:
+    for place in places:
         place.view(whole).copy_(place.parameter.detach())
-    group.broadcast(whole, reader)
-    return whole
 
 
 def channels_last_order(tensor: torch.Tensor) -> tuple[int, ...]:

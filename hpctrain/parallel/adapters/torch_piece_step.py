@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import chain
 from typing import Any, Protocol
 
@@ -34,6 +35,7 @@ from hpctrain.parallel.adapters.torch_parameters import (
     from_host,
     in_own_storage,
     options_of,
+    read_into,
     take_over_changes,
 )
 from hpctrain.parallel.adapters.torch_whole_step import StateSlice, like_state, shown_by
@@ -256,13 +258,17 @@ class PieceStep:
                 yield (index, kind), shape, its.start, values
 
     def load(self, source: StateSource, found: Found) -> None:
-        """Each rank reads its own part."""
+        """Each rank reads its own part, straight into its place."""
         options = options_of(self._optimizer)
 
         def read(index: int, kind: str, piece: ParameterPiece) -> torch.Tensor:
             name, order = found[index, kind], self._places[index].order
-            array = source.read(name) if kind in NUMBERS else read_elements(source, name, piece.elements, order)
-            return from_host(array, likes[index, kind])
+            if kind in NUMBERS:
+                return from_host(source.read(name), likes[index, kind])
+            flat, offset = self._room(index, kind, likes[index, kind])
+            target = flat[offset + piece.start : offset + piece.stop]
+            read_into(target, partial(read_elements, source, name, piece.elements, order))
+            return target
 
         likes = {
             (index, kind): like_state(source, name, self._parts[self._places[index].bucket].weights, options[parameter])

@@ -23,7 +23,9 @@ from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.snapshot import CheckpointSnapshot, take_snapshot
 from hpctrain.checkpoint.weights import EMA
 from hpctrain.comm.solo import Solo
+from hpctrain.layout.blocks import block
 from hpctrain.layout.shards import Slices
+from hpctrain.parallel.data.weight_partition import NodeSlices
 from hpctrain.parallel.state import Segment, shards
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.saving.checkpoint_saver import Snapshots
@@ -90,12 +92,26 @@ class ModelState:
             yield layout.snapshot(synchronizer.plan.world.comm, common, [self.prefix + name for name in weights])
 
     def checksum(self) -> int:
-        """Of all arrays that this rank holds, also those that another one would save."""
+        """Of all arrays that this rank holds, also those that another one would save; of shared ones, its part."""
         state = self.synchronizer.state
         with state.own_state():
             own = _digest_of(self._own_segments())
         with state.full_state() as segments:
-            return hash((own, _digest_of(self._without_constants(segments))))
+            return hash((own, _digest_of(self._divided_on_node(self._without_constants(segments)))))
+
+    def _divided_on_node(self, segments: Iterable[Segment]) -> Iterator[Segment]:
+        """The checksums of all ranks are compared together, so a node's memory needs to be summed only once."""
+        plan, trained = self.synchronizer.plan, {f"model/{name}" for name in self.synchronizer.trained}
+        slices = plan.partition
+        if not isinstance(slices, NodeSlices) or plan.weight_sync.has_replicas:
+            yield from segments
+            return
+        for segment in segments:
+            if segment.values.ndim and (segment.kind != "model" or segment.name in trained):
+                rows = block(len(segment.values), slices.local_size, slices.local_rank)
+                yield replace(segment, values=segment.values[rows])
+            else:
+                yield segment
 
     def _without_constants(self, segments: Iterable[Segment]) -> Iterator[Segment]:
         return (segment for segment in segments if segment.name not in self.constants)
