@@ -2,27 +2,29 @@
 
 from __future__ import annotations
 
+import ctypes
 import multiprocessing
 import os
 import signal
 import threading
 import traceback
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from multiprocessing import resource_tracker
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch.utils.data import DataLoader, Subset, default_collate
 
+from hpctrain.arrays.global_generators import global_generators, seed_generator
 from hpctrain.data.order import Indices
 from hpctrain.errors import DataError, HpctrainError, SettingsError
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.run.loading.inherited_files import reopen_inherited_files
-from hpctrain.run.loading.torch_keyed_generators import KeyedGenerators
 from hpctrain.torch_support import internals, patches
 
 Collate = Callable[[list[Any]], Any]
@@ -221,44 +223,98 @@ class _Requests:
         return iter(self.current)
 
 
+class KeyedGenerators:
+    """Seeds the global generators for each sample. That takes longer than most samples, so only those that are used.
+
+    The batch that shows a use is read again. Seeding all for a first sample would spare that, but would give a data set
+    that only looks at `torch.initial_seed()` another sample after each resume.
+    """
+
+    def __init__(self, seed: int, *, uses_all: bool = False) -> None:
+        self._seed = seed
+        self._generators = {name: one for name, one in global_generators().items() if name != "cuda"}
+        self._generators["numpy"] = replace(self._generators["numpy"], get=_NumpyState().get)
+        self.used: set[str] = {*self._generators} if uses_all else set()
+
+    def seed(self, *key: int) -> None:
+        """Before a sample."""
+        for number, name in enumerate(self._generators):
+            if name in self.used:
+                seed_generator(name, hash((self._seed, number, *key)) % 2**63)
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Context that adds to `used` the generators that have changed in it, and then restores all."""
+        before = {name: generator.get() for name, generator in self._generators.items()}
+        try:
+            yield
+        finally:
+            for name, generator in self._generators.items():
+                if name in self.used or not _is_same(generator.get(), before[name]):
+                    self.used.add(name)
+                    generator.set(before[name])
+
+
+class _NumpyState:
+    """NumPy takes 45 microseconds to copy its global state: this asks it only if the generator's memory has changed."""
+
+    _NUM_BYTES = 4 * 625  # of MT19937: its key and its position
+
+    def __init__(self) -> None:
+        self._memory = b""
+        self._state: Any = None
+
+    def get(self) -> Any:
+        bits = np.random.mtrand.get_bit_generator()
+        is_known = type(bits) is np.random.MT19937
+        memory = ctypes.string_at(bits.ctypes.state_address, self._NUM_BYTES) if is_known else b""
+        if not memory or memory != self._memory or self._state[3]:  # a kept normal deviate is stored elsewhere
+            self._memory, self._state = memory, np.random.get_state()
+        return self._state
+
+
+def _is_same(state: Any, other: Any) -> bool:
+    if state is other:
+        return True
+    if isinstance(state, torch.Tensor):
+        return bool(state.numpy().tobytes() == other.numpy().tobytes())  # faster than torch.equal
+    if isinstance(state[1], np.ndarray):
+        return bool(state[2:] == other[2:] and np.array_equal(state[1], other[1]))
+    return bool(state == other)
+
+
 class _Batches:
     """A data set whose item is a whole `SampleRequest`."""
 
     def __init__(self, dataset: Any, collate: Collate, seed: int) -> None:
         self.dataset, self.collate, self._seed = dataset, collate, seed
         self._generators: KeyedGenerators | None = None
-        self._is_first = True
         self.draws = True
         self.watcher = ReadWatcher()
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_generators": None, "_is_first": True}  # a spawned worker has its own
+        return {**vars(self), "_generators": None}  # a spawned worker has its own
 
     def __getitem__(self, request: SampleRequest) -> tuple[list[Any] | Failure, list[Any]]:
         findings: list[Any] = []
         generators = self._generators = self._generators or KeyedGenerators(self._seed)
         while True:  # again if a generator turns out to be used
+            num_used = len(generators.used)
             with generators.watching() if self.draws else nullcontext():
                 made = [self._batch(ids.tolist(), request, generators, findings) for ids in request.parts]
-            if not generators.has_missed_draws:
+            if len(generators.used) == num_used:
                 return next((batch for batch in made if isinstance(batch, Failure)), made), findings
 
     def _batch(self, ids: list[int], request: SampleRequest, generators: KeyedGenerators, findings: list[Any]) -> Any:
         indices = [request.indices[number] for number in ids] if request.indices else ids
         self.watcher.before_samples()
-        is_first, self._is_first = self._is_first and self.draws, False
-        is_one_by_one = generators.used or (is_first and not _reads_batches(self.dataset))
-        samples = None if is_one_by_one else self._at_once(indices)
+        samples = None if generators.used else self._at_once(indices)
         if samples is None:
             samples = []
             for number, index in zip(ids, indices, strict=True):
+                generators.seed(request.epoch, number)
                 try:
-                    if is_first and not samples:
-                        with generators.trying_all(request.epoch, number):
-                            samples.append(self.dataset[index])
-                    else:
-                        generators.seed(request.epoch, number)
-                        samples.append(self.dataset[index])
+                    samples.append(self.dataset[index])
                 except Exception as error:
                     name = f"sample {index} of the {type(self.dataset).__name__}"
                     if type(self.dataset) is Subset:  # with privacy, its indices may be a secret
@@ -266,12 +322,10 @@ class _Batches:
                     return Failure.of(name, error)
         if finding := self.watcher.after_samples(indices, samples):
             findings.append(finding)
-        what = f"the samples {', '.join(map(str, indices[:4]))}{', ...' * (len(ids) > 4)}"
-        if is_first:
-            with generators.trying_all(request.epoch, _COLLATE, ids[0]):
-                return collated(self.collate, samples, what)
         generators.seed(request.epoch, _COLLATE, ids[0])
-        return collated(self.collate, samples, what)
+        return collated(
+            self.collate, samples, f"the samples {', '.join(map(str, indices[:4]))}{', ...' * (len(ids) > 4)}"
+        )
 
     def _at_once(self, ids: list[int]) -> Any:
         """None if the data set cannot, or if it raises: single samples then show which one it was."""
@@ -279,13 +333,6 @@ class _Batches:
             return self.dataset.__getitems__(ids)
         except Exception:
             return None
-
-
-def _reads_batches(dataset: Any) -> bool:
-    """A Subset has `__getitems__` even if its data set has none."""
-    while type(dataset) is Subset:
-        dataset = dataset.dataset
-    return hasattr(dataset, "__getitems__")
 
 
 def collated(collate: Collate, samples: list[Any], what: str) -> Any:

@@ -16,8 +16,7 @@ from hpctrain.errors import DataError
 from hpctrain.run.loading.batch_source import Replica
 from hpctrain.run.loading.stream_reader_id import WatchedWorkerInfo, reading_as
 from hpctrain.run.loading.torch_checksum import checksum
-from hpctrain.run.loading.torch_keyed_generators import KeyedGenerators
-from hpctrain.run.loading.torch_reader import Collate, Failure, collated
+from hpctrain.run.loading.torch_reader import Collate, Failure, KeyedGenerators, collated
 from hpctrain.torch_support import internals, patches
 
 Place = Mapping[str, Any]

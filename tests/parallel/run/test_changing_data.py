@@ -296,6 +296,19 @@ def test_workers_end_with_their_run(folder, train):
     assert {*multiprocessing.active_children()} <= others
 
 
+def test_the_first_sample_sees_the_same_seed_of_torch_as_the_others(folder):
+    class Seeds:
+        def __len__(self):
+            return 4
+
+        def __getitem__(self, index):
+            return str(torch.initial_seed())
+
+    with hpctrain.Run("test", *QUIET, dir=folder) as run:
+        (seeds,) = run.loader(Seeds(), 4)
+    assert len({*seeds}) == 1
+
+
 class Noisy:
     def __init__(self, use):
         self.use, self.random = use, random.Random(0)

@@ -44,6 +44,9 @@ def test_calls_batches_and_weights_are_those_of_plain_torch(forked, tmp_path, wa
 
     assert len(checked) == len(table["PROGRAMS"]) * ranks * len(["reads", "collates", "batches", "weights"])
     assert checked == unchecked
+    for name in [*plain]:
+        if table["PROGRAMS"][name.partition(".")[0]].is_seeded_by_run and way not in TRAINERS:
+            del checked[name], plain[name]
     for name in [name for name in plain if name.endswith(".weights")]:  # ranks sum their gradients in another order
         weights, expected = json.loads(*checked.pop(name)), json.loads(*plain.pop(name))
         np.testing.assert_allclose(weights, expected, rtol=0, atol=1e-12, err_msg=name)

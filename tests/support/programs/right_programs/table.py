@@ -177,11 +177,9 @@ class Curriculum(Rows):
         return self.x[index] * min(1, self.num_reads / 12)
 
 
-class RarelyFlipped(Curriculum):
-    """It draws from a global generator, but so that plain torch has the same samples."""
-
+class FlippedCurriculum(Curriculum):
     def row(self, index):
-        return super().row(index) * (-1 if random.random() < 1e-9 else 1)
+        return super().row(index) * random.choice([-1, 1])
 
 
 class EndlessRows(Rows):
@@ -238,7 +236,7 @@ class GrowingMask(Collate):
 
     def prepare(self, x):
         self.num_batches += 1
-        return x * (torch.arange(3) <= self.num_batches // 2) * (torch.rand(()) < 2)
+        return x * (torch.arange(3) <= self.num_batches // 2)
 
 
 class Mixup(Collate):
@@ -366,13 +364,17 @@ class Replay:
 
 @dataclass(frozen=True)
 class Program:
-    """All but `workers` make the part. Without a step, the loss is the squared error."""
+    """The functions make its parts. Without a step, the loss is the squared error.
+
+    `is_seeded_by_run`: loops and tasks give it other random numbers than plain torch does.
+    """
 
     dataset: Callable = Rows
     collate: Callable = Collate
     model: Callable = Net
     step: Callable = lambda: None
     workers: int = 0
+    is_seeded_by_run: bool = False
 
 
 PROGRAMS = {
@@ -387,7 +389,7 @@ PROGRAMS = {
     "global-cache": Program(GlobalCache),
     "frame-cleaned-at-first-read": Program(FrameCleanedAtFirstRead),
     "curriculum": Program(Curriculum),
-    "counter-and-global-generator": Program(RarelyFlipped),
+    "counter-and-global-generator": Program(FlippedCurriculum, is_seeded_by_run=True),
     "endless-rows": Program(EndlessRows),
     "own-noise": Program(OwnNoise),
     "own-noise-in-a-worker": Program(OwnNoise, workers=1),
@@ -414,6 +416,7 @@ class Parts:
 
     def __init__(self, program):
         torch.manual_seed(0)
+        random.seed(0)
         self.model, self.collate, self.step = program.model().double(), program.collate(), program.step()
         self.training, self.validation = program.dataset(), program.dataset()
         self.workers = program.workers
