@@ -25,7 +25,7 @@ from hpctrain.run.loading.torch_stream_source import stated_length
 from hpctrain.torch_support.torch_user_state import MOST_NEAR, is_dataset, reached_from
 
 NUM_ENTRIES = 16
-_MOST_PARTS = 8  # of a list of data sets or of columns
+_MOST_PARTS = 8  # of a list of data sets or of columns; so few numbers are a shape or GPUs, and no ids
 _MOST_NAMES = 64
 _MOST_CLASSES = 100_000
 _DEEPEST = 6
@@ -52,7 +52,7 @@ def held_entries(value: Any, length: int, places: list[int], path: str = "datase
     elif kind in _SEQUENCES and getattr(value, "ndim", 1) > 0 and len(value):
         if len(value) == length:
             yield path, [value[place] for place in places]
-        elif isinstance(value[0], str | PurePath | Dataset) or type(value[0]) is int:
+        elif isinstance(value[0], str | PurePath | Dataset) or (type(value[0]) is int and len(value) > _MOST_PARTS):
             yield f"{path} of {len(value)}", [value[place] for place in spread(len(value), NUM_ENTRIES)]
         if kind in (list, tuple) and len(value) != length:
             parts = {str(place): value[place] for place in spread(len(value), _MOST_PARTS)}

@@ -72,7 +72,7 @@ def test_the_order_counts_and_the_folder_does_not(make):
 def test_what_belongs_to_one_process_does_not_count():
     def digest(number):
         scratch = np.full(LENGTH, number)
-        return SampleDigest.of(Holding(decoded=scratch, _cache=scratch, pid=number, folder=f"/tmp/{number}"))
+        return SampleDigest.of(Holding(decoded=scratch, _cache=scratch, gpus=[number], folder=f"/tmp/{number}"))
 
     assert digest(1) == digest(2)
 
