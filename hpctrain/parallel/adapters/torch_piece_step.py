@@ -265,6 +265,8 @@ class PieceStep:
             name, order = found[index, kind], self._places[index].order
             if kind in NUMBERS:
                 return from_host(source.read(name), likes[index, kind])
+            if self._key(index, kind, likes[index, kind]) not in self._flat:  # see `CustomPieceStep`
+                return from_host(read_elements(source, name, piece.elements, order), likes[index, kind])
             flat, offset = self._room(index, kind, likes[index, kind])
             target = flat[offset + piece.start : offset + piece.stop]
             read_into(target, partial(read_elements, source, name, piece.elements, order))
