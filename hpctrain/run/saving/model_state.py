@@ -97,21 +97,26 @@ class ModelState:
         with state.own_state():
             own = _digest_of(self._own_segments())
         with state.full_state() as segments:
-            return hash((own, _digest_of(self._divided_on_node(self._without_constants(segments)))))
+            parts = [*self._divided_on_node(self._without_constants(segments))]
+            return hash((own, _digest_of(part for part, _ in parts), *(address for _, address in parts)))
 
-    def _divided_on_node(self, segments: Iterable[Segment]) -> Iterator[Segment]:
-        """The checksums of all ranks are compared together, so a node's memory needs to be summed only once."""
+    def _divided_on_node(self, segments: Iterable[Segment]) -> Iterator[tuple[Segment, int]]:
+        """The checksums of all ranks are compared together, so a node's memory needs to be summed only once.
+
+        Each part comes with the address of its array, because a rank may have put a tensor of its own in that place.
+        """
         plan, trained = self.synchronizer.plan, {f"model/{name}" for name in self.synchronizer.trained}
         slices = plan.partition
         if not isinstance(slices, NodeSlices) or plan.weight_sync.has_replicas:
-            yield from segments
+            yield from ((segment, 0) for segment in segments)
             return
         for segment in segments:
-            if segment.values.ndim and (segment.kind != "model" or segment.name in trained):
-                rows = block(len(segment.values), slices.local_size, slices.local_rank)
-                yield replace(segment, values=segment.values[rows])
+            values = segment.values
+            if values.ndim and (segment.kind != "model" or segment.name in trained):
+                rows = block(len(values), slices.local_size, slices.local_rank)
+                yield replace(segment, values=values[rows]), values.data_ptr() if hasattr(values, "data_ptr") else 0
             else:
-                yield segment
+                yield segment, 0
 
     def _without_constants(self, segments: Iterable[Segment]) -> Iterator[Segment]:
         return (segment for segment in segments if segment.name not in self.constants)

@@ -78,6 +78,18 @@ def test_a_change_of_one_element_is_still_noticed(group, folder):
     assert group.rank or any("is loaded again" in note["text"] for note in run.summary["notes"])
 
 
+def test_so_is_a_state_that_one_rank_has_replaced(group, folder):
+    with started(folder) as (run, model, optimizer, _):
+        train(run, model, optimizer, 1)
+    with started(folder) as (run, model, optimizer, _):
+        saved = optimizer.state[model.weight]["exp_avg"].clone()
+        if group.rank == 0:
+            optimizer.state[model.weight]["exp_avg"] = torch.cat([saved[:-1], saved[-1:] + 1])
+        for _ in run.steps(2):
+            assert torch.equal(optimizer.state[model.weight]["exp_avg"], saved)
+            run.step()
+
+
 def test_one_of_several_files_of_weights_names_their_folder(group, folder):
     with started(folder / "run") as (run, model, optimizer, _):
         train(run, model, optimizer, 1)
