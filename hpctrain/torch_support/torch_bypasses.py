@@ -7,6 +7,7 @@ one operator about it, which reaches neither `__torch_function__` nor `__torch_d
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial, wraps
@@ -41,8 +42,13 @@ def watch_constructors() -> None:
             look_up()
 
     patches.replace(patches.CONSTRUCTORS, *(partial(_asking, name) for name in ("tensor", "as_tensor", "asarray")))
-    if has_compiler:  # compiled code calls `as_tensor` for its NumPy inputs
-        internals.skip_code(torch.as_tensor.__code__)
+    if has_compiler:
+        _skip_in_compiler()
+
+
+def _skip_in_compiler() -> None:
+    """Compiled code calls `as_tensor` for its NumPy inputs. All replacements have the same code."""
+    internals.skip_code(torch.as_tensor.__code__)
 
 
 @cache
@@ -52,13 +58,17 @@ def _wait_for_compiler() -> None:
 
 @contextmanager
 def _with_original_constructors() -> Iterator[None]:
+    """Not if another thread imports it: the training goes on meanwhile, and needs the replacements."""
     were_watched = patches.CONSTRUCTORS in patches.applied()
-    patches.revert(patches.CONSTRUCTORS)
+    if threading.current_thread() is threading.main_thread():
+        patches.revert(patches.CONSTRUCTORS)
     try:
         yield
     finally:
         if were_watched:
             watch_constructors()
+    if patches.CONSTRUCTORS in patches.applied():
+        _skip_in_compiler()
 
 
 @cache  # TorchScript knows a function by its address, so it must never be freed
