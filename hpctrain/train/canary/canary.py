@@ -71,9 +71,9 @@ class Canary:
         entry |= {"attributes": probe.attributes(), "annealed": probe.annealed()}
         try:
             kind, ids = probe.choose(most_samples)
-            entry |= {"kind": kind, "ids": ids}
-            samples = probe.read(entry)
-            entry |= samples.sketches
+            chosen = {**entry, "kind": kind, "ids": ids}
+            samples = probe.read(chosen)
+            entry = chosen | samples.sketches
             with self._passes(self.probe.ranks if self.is_divided else ALONE) as outputs_of:
                 outputs, rounding = outputs_of(samples.batch)
             entry |= {"outputs": outputs, "rounding": rounding, "ema": has_ema}
