@@ -10,6 +10,7 @@ from support.lightning_launches import PROGRAMS, forked_launches
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("right programs")]
 SCRIPTS = PROGRAMS / "right_programs"
 TRAINERS = "lightning", "transformers"
+NUM_PARTS = 3  # each checkpoint of a script holds all its earlier trainings
 
 
 @pytest.fixture(scope="module")
@@ -23,14 +24,18 @@ def train(forked, folder, way, ranks, checks):
     """Return the lines of each log by its name. `checks` is None for plain torch."""
     output = folder / f"checks-{checks}"
     output.mkdir()
-    settings = ["checkpoint.every_steps=3", f"run.checks={checks}"]
+    settings = ["run.curves=false", "checkpoint.every_steps=3", f"run.checks={checks}"]
+    requests = []
     if way in TRAINERS:
-        variables = {"HPCTRAIN_SETTINGS": " ".join([f"run.dir={output}/runs/all", "run.curves=false", *settings])}
-        request = checks is not None, variables, [str(SCRIPTS / "trainers.py"), way, str(output)]
+        for part in range(NUM_PARTS):
+            variables = {"HPCTRAIN_SETTINGS": " ".join([f"run.dir={output}/runs/{part}", *settings])}
+            words = [SCRIPTS / "trainers.py", way, output, part, NUM_PARTS]
+            requests.append((checks is not None, variables, words))
     else:
-        request = False, {}, [str(SCRIPTS / "loops.py"), way if checks else f"plain_{way}", str(output), *settings]
-    code, printed = forked(str(folder), ranks, *request)
-    assert code == 0, printed
+        requests.append((False, {}, [SCRIPTS / "loops.py", way if checks else f"plain_{way}", output, *settings]))
+    for is_adopted, variables, words in requests:
+        code, printed = forked(str(folder), ranks, is_adopted, variables, [*map(str, words)])
+        assert code == 0, printed
     return {file.name: file.read_text().splitlines() for file in output.glob("*.rank-*")}
 
 
@@ -54,7 +59,7 @@ def test_calls_batches_and_weights_are_those_of_plain_torch(forked, tmp_path, wa
 
     # Each has saved, and is warned of nothing but state that a resume would really lose.
     runs = [*tmp_path.glob("checks-true/runs/*/summary.json")]
-    assert len(runs) == (1 if way in TRAINERS else len(table["PROGRAMS"]))
+    assert len(runs) == (NUM_PARTS if way in TRAINERS else len(table["PROGRAMS"]))
     for summary in runs:
         assert any(summary.parent.glob("checkpoints/step-*"))
         warnings = {note["id"] for note in json.loads(summary.read_text())["notes"] if note["level"] == "warning"}

@@ -3,6 +3,7 @@
 They log their calls in files, because whatever undoes a call would also set back a counter in memory.
 """
 
+import gc
 import itertools
 import os
 import random
@@ -440,9 +441,10 @@ def log_weights(model):
     log("weights", torch.cat([weight.detach().flatten() for weight in model.parameters()]).tolist())
 
 
-def train_each(train, folder, rank):
+def train_each(train, folder, rank, part=slice(None)):
     """Call `train` with the parts and a run directory of each program. `folder` gets the logs."""
     os.environ["PROGRAM_RANK"] = str(rank)
-    for name, program in PROGRAMS.items():
+    for name, program in [*PROGRAMS.items()][part]:
+        gc.freeze()  # each fit collects garbage, and would search all modules
         os.environ["CALL_LOG"] = f"{folder}/{name}.rank-{rank}"
         train(Parts(program), f"{folder}/runs/{name}")

@@ -1,4 +1,4 @@
-"""Trains the right programs as an unchanged script: `trainers.py lightning|transformers FOLDER`."""
+"""Trains some right programs as an unchanged script: `trainers.py lightning|transformers FOLDER PART NUM_PARTS`."""
 
 import os
 import sys
@@ -57,5 +57,6 @@ def transformers(parts, run_dir):
     log_weights(parts.model)
 
 
-way, folder = sys.argv[1:]
-train_each({"lightning": lightning, "transformers": transformers}[way], folder, os.environ["RANK"])
+way, folder, part, num_parts = sys.argv[1:]
+programs = slice(int(part), None, int(num_parts))
+train_each({"lightning": lightning, "transformers": transformers}[way], folder, os.environ["RANK"], programs)
