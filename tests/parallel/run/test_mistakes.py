@@ -262,7 +262,7 @@ def test_a_nan_step_that_the_loop_skips_is_left_out_of_the_mean(world, folder, s
     for total in 3, 6:
         with hpctrain.Run("nan", "run.curves=false", f"run.checks={checks}", dir=folder) as run:
             model = torch.nn.Linear(1, 1)
-            model, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters(), 0.1))
+            model, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters(), 0.1), group=run.world)
             run.track(model=model, optimizer=optimizer)
             for step in run.steps(total):
                 loss = nan if step % 3 == skipped else 2.0
