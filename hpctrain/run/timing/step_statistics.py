@@ -99,7 +99,7 @@ class StepStatistics:
             "breakdown_seconds": dict(zip(SECTIONS, sections.tolist(), strict=True)),
             "pauses": pauses,
             "peak_rss_bytes": [rss for rss, _, _ in per_rank],
-            "memory_bytes": sum(rss - of_others for rss, _, of_others in per_rank),
+            "peak_total_bytes": sum(rss - of_others for rss, _, of_others in per_rank),
             "bytes_sent": [sent for _, sent, _ in per_rank],
         }
 

@@ -50,7 +50,7 @@ def test_eight_ranks_learn_the_digits(launch: Callable, repository: Path, tmp_pa
     assert told["final"]["test_accuracy"] >= 0.97
     assert told.keys() >= SUMMARY_KEYS
     assert told["breakdown_seconds"].keys() == {"compute", "communication", "optimizer", "data", "other"}
-    assert max(told["peak_rss_bytes"]) < told["memory_bytes"] < sum(told["peak_rss_bytes"])
+    assert max(told["peak_rss_bytes"]) < told["peak_total_bytes"] < sum(told["peak_rss_bytes"])
     assert len(told["bytes_sent"]) == len(told["peak_rss_bytes"]) == 8
     assert "8 ranks share" in done.stdout or told["peak_rss_bytes"]  # said only where there are fewer cores than ranks
     assert "where the time went" in done.stdout
