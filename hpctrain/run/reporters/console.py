@@ -195,9 +195,8 @@ def results(summary: Mapping[str, Any], *, has_epochs: bool = True) -> Rows:
     if summary.get("peak_rss_bytes"):
         peaks = summary["peak_rss_bytes"]
         peaks = peaks if isinstance(peaks, list) else [peaks]
-        together = (
-            f", {formatting.size(summary.get('peak_total_bytes', sum(peaks)))} together" if len(peaks) > 1 else ""
-        )
+        total = summary.get("peak_total_bytes", sum(peaks))  # older summaries lack it
+        together = f", {formatting.size(total)} together" if len(peaks) > 1 else ""
         yield "peak memory", f"{formatting.size(max(peaks))} in a rank{together}"
     if summary.get("peak_gpu_bytes"):
         yield "GPU memory", f"{formatting.size(max(summary['peak_gpu_bytes']))} in a rank, at the peak"
