@@ -17,6 +17,7 @@ _PR_SET_PDEATHSIG = 1
 # Linux's number of the system call, for a C library without the function (glibc before 2.27).
 _MEMFD_CREATE = {"x86_64": 319, "aarch64": 279, "riscv64": 279, "ppc64le": 360, "ppc64": 360, "s390x": 350}
 _PIDFD_OPEN = 434  # on every processor
+_MADV_POPULATE_WRITE = 23
 _MAP_FAILED = ctypes.c_void_p(-1).value
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
@@ -54,6 +55,11 @@ def signal_at_end_of_parent(number: int) -> None:
     """Have Linux send this signal to this process when its parent ends, however that happens; 0: none."""
     if sys.platform == "linux":
         _LIBC.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(number))
+
+
+def populate(address: int, num_bytes: int) -> bool:
+    """Allocate mapped pages and enter them into the page table. False if there is no room, and before Linux 5.14."""
+    return sys.platform == "linux" and not _LIBC.madvise(address, num_bytes, _MADV_POPULATE_WRITE)
 
 
 class FileMapping:

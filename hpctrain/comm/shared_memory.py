@@ -1,9 +1,9 @@
 """Memory that the ranks of one node share: POSIX shared memory, with or without MPI.
 
-    rank 0 makes a file in memory ──> every rank opens it, and claims its own pages ──> all map it
+    rank 0 makes a file in memory ──> every rank opens and maps it ──> each claims its own pages
 
 Nothing has to be freed: the file has no name, and the kernel takes the pages back when the last process that maps them
-drops its arrays or ends, however it ends. Each rank claims its own pages (posix_fallocate), so they lie in the memory
+drops its arrays or ends, however it ends. Each rank claims its own pages, so they lie in the memory
 of its own NUMA domain, and too little memory is reported here, not by a SIGBUS in the middle of a sum. The file is
 closed once it is mapped, so arrays do not count towards the limit of open files.
 
@@ -27,7 +27,7 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from hpctrain.base.system_calls import FileMapping, memfd_create
+from hpctrain.base.system_calls import FileMapping, memfd_create, populate
 from hpctrain.comm.available_memory import cgroup_room, node_room
 from hpctrain.errors import SharedMemoryError
 
@@ -37,8 +37,8 @@ Backing = Callable[[], tuple[int, str]]
 Mapping = Callable[[int, int], np.ndarray]
 """Maps a file, given its descriptor and size, as one uint8 array."""
 
-Claim = Callable[[int, int, int], str]
-"""Allocates pages of a file, given its descriptor and a range of bytes; returns the reason if that fails."""
+Claim = Callable[[int, int, int, np.ndarray], str]
+"""Allocates pages of a file, given its descriptor, a range of bytes and its mapping; returns why that has failed."""
 
 SHM = "/dev/shm"
 
@@ -89,22 +89,36 @@ def _mapped(descriptor: int, num_bytes: int, flags: int, offset: int = 0) -> np.
     return np.asarray(FileMapping(descriptor, num_bytes, mmap.MAP_SHARED | flags, offset))
 
 
-def claim_at_once(descriptor: int, start: int, stop: int) -> str:
-    """Claim all pages immediately."""
+def claim_at_once(descriptor: int, start: int, stop: int, mapped: np.ndarray | None = None) -> str:
+    """Claim all pages immediately, if possible through a mapping of the whole file. `start` is that of a page.
+
+    Ranks can populate their mappings at the same time, whereas posix_fallocate locks the file, and leaves a fault for
+    each page. It remains for old kernels, and says why there is no room.
+    """
     try:
-        if stop > start:
+        if stop > start and (mapped is None or not populate(mapped.ctypes.data + start, stop - start)):
             os.posix_fallocate(descriptor, start, stop - start)
     except OSError as error:
         return f"{error.strerror} for {_mebibytes(stop - start)}{_limit_behind(error)}"
     return ""
 
 
-def claim_when_used(descriptor: int, start: int, stop: int) -> str:
-    """Claim the last page now and the others at the first write: for memory of which most is rarely used.
+def resize(descriptor: int, num_bytes: int) -> str:
+    """Give a file this size, without claiming pages; returns the reason if that fails."""
+    try:
+        if os.fstat(descriptor).st_size != num_bytes:  # else another rank has done so
+            os.ftruncate(descriptor, num_bytes)
+    except OSError as error:
+        return f"{error.strerror} for {_mebibytes(num_bytes)}{_limit_behind(error)}"
+    return ""
+
+
+def claim_when_used(descriptor: int, start: int, stop: int, mapped: np.ndarray) -> str:
+    """Claim pages at their first write: for memory of which most is rarely used.
 
     In a file system that may be full by then, all pages are claimed now.
     """
-    return claim_at_once(descriptor, start if os.fstatvfs(descriptor).f_blocks else max(start, stop - 1), stop)
+    return claim_at_once(descriptor, start, stop) if os.fstatvfs(descriptor).f_blocks else ""
 
 
 def shared_segments(
@@ -132,8 +146,6 @@ def shared_segments(
     for backing in backings:
         segments, failure = _share(comm, num_bytes, backing, mapping, claim)
         if not failure:
-            if claim is claim_at_once:
-                segments[comm.rank][:: mmap.PAGESIZE].any()  # fills the page table
             return segments
         failures.append(failure)
     reasons = "; ".join(dict.fromkeys(failures))
@@ -144,11 +156,19 @@ def copy_on_write(comm: Gathering, content: np.ndarray, purpose: str) -> np.ndar
     """Return the bytes of rank 0, which the node holds once until a rank writes to them. See `shared_segments`."""
 
     def map_private(descriptor: int, num_bytes: int) -> np.ndarray:
-        if comm.rank == 0:
-            map_shared(descriptor, num_bytes)[: len(content)] = content
         return np.asarray(FileMapping(descriptor, num_bytes, mmap.MAP_PRIVATE))
 
-    return shared_segments(comm, 0 if comm.rank else len(content), purpose, mapping=map_private)[0]
+    def claim_by_writing(descriptor: int, *_: object) -> str:
+        written = 0
+        try:
+            while comm.rank == 0 and written < len(content):
+                written += os.pwrite(descriptor, content[written:].data, written)
+        except OSError as error:
+            return f"{error.strerror} for {_mebibytes(len(content))}"
+        return ""
+
+    num_bytes = 0 if comm.rank else len(content)
+    return shared_segments(comm, num_bytes, purpose, mapping=map_private, claim=claim_by_writing)[0]
 
 
 class _Offer(NamedTuple):
@@ -175,14 +195,13 @@ def _share(
             return [], offer.failure
         if starts[-1] > offer.free_bytes:  # the kernel kills a process that claims more than there is
             return [], f"{_mebibytes(offer.free_bytes)} are free {offer.where}, and {asked}"
-        failure = ""
+        whole, failure = np.empty(0, np.uint8), ""
         if comm.rank > 0:
             descriptor, failure = open_file(offer.path, offer.identity)
-        failure = failure or claim(descriptor, *starts[comm.rank : comm.rank + 2])
-        failed = next(filter(None, comm.gather_objects(failure)), "")
-        if failed:
-            return [], f"{failed}, and {asked}"
-        whole, failure = _map(mapping, descriptor, starts[-1])
+        failure = failure or resize(descriptor, starts[-1])
+        if not failure:
+            whole, failure = _map(mapping, descriptor, starts[-1])
+        failure = failure or claim(descriptor, starts[comm.rank], starts[comm.rank + 1], whole)
         failed = next(filter(None, comm.gather_objects(failure)), "")
         if failed:
             return [], f"{failed}, and {asked}"

@@ -14,7 +14,7 @@ import numpy as np
 from hpctrain.arrays.library import dtype_name, gpu_arrays_of, library_of
 from hpctrain.collectives.group import Group
 from hpctrain.comm.copy_on_write import CopyOnWrite
-from hpctrain.comm.shared_memory import Mapping, claim_at_once, joined, map_shared, shared_segments, whole_pages
+from hpctrain.comm.shared_memory import Mapping, claim_at_once, joined, map_untouched, shared_segments, whole_pages
 from hpctrain.parallel.data.weight_partition import NodeSlices
 from hpctrain.parallel.trainable import one_or_more
 
@@ -41,7 +41,7 @@ class NodeMemory:
         self._group = group
         self._slices = slices
 
-    def per_node(self, like: Any, lengths: Sequence[int], mapping: Mapping = map_shared) -> list[Any]:
+    def per_node(self, like: Any, lengths: Sequence[int], mapping: Mapping = map_untouched) -> list[Any]:
         """1-D arrays for the node, with the dtype of `like`; a page is claimed by the owner of its first byte.
 
         They lie in one file, because ranks meet several times for each. `mapping`: of `shared_segments`.
@@ -54,8 +54,8 @@ class NodeMemory:
             first, end = (start + whole_pages(edge * dtype.itemsize) for edge in (owned.start, owned.stop))
             own_pages.append((first, end))
 
-        def claim(descriptor: int, *_: int) -> str:
-            failures = (claim_at_once(descriptor, first, end) for first, end in own_pages)
+        def claim(descriptor: int, _start: int, _stop: int, mapped: np.ndarray) -> str:
+            failures = (claim_at_once(descriptor, first, end, mapped) for first, end in own_pages)
             return next(filter(None, failures), "")
 
         num_bytes = sum(end - first for first, end in own_pages)
@@ -90,8 +90,8 @@ class StateViews:
         self.num_edits = 0
 
     def map(self, descriptor: int, num_bytes: int) -> np.ndarray:
-        """Like `map_shared`, and also make a view."""
-        shared = self._files[CopyOnWrite(descriptor, num_bytes)] = map_shared(descriptor, num_bytes)
+        """Like `map_untouched`, and also make a view."""
+        shared = self._files[CopyOnWrite(descriptor, num_bytes)] = map_untouched(descriptor, num_bytes)
         return shared
 
     def view_of(self, flat: Any) -> Any:

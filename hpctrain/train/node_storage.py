@@ -14,11 +14,22 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+import numpy as np
+
 from hpctrain.base.formatting import size
 from hpctrain.base.text import system_text
 from hpctrain.collectives.group import Group
 from hpctrain.comm.available_memory import free_memory, left_by_ulimit
-from hpctrain.comm.shared_memory import Backing, anonymous, claim_at_once, common_file, in_shm, map_untouched
+from hpctrain.comm.shared_memory import (
+    Backing,
+    anonymous,
+    claim_at_once,
+    common_file,
+    in_shm,
+    map_untouched,
+    resize,
+    whole_pages,
+)
 from hpctrain.data.decoded_copy import NoRoom, Reserved, UnsuitableDisk
 from hpctrain.data.sources.catalog import note_progress
 from hpctrain.errors import SharedMemoryError
@@ -104,15 +115,15 @@ class NodeStorage:
         except SharedMemoryError as error:
             failure = str(error)
         try:
-            self._agree(failure or _shortage(descriptor, num_bytes, folder))
-            # Each rank claims a part, so that the pages are spread over the NUMA domains.
-            start, stop = (num_bytes * rank // node.size for rank in (node.rank, node.rank + 1))
-            self._agree(_claim(descriptor, start, stop, keeps_free=0 if folder else num_bytes // 2))
+            self._agree(failure or _shortage(descriptor, num_bytes, folder) or resize(descriptor, num_bytes))
             try:
                 memory = map_untouched(descriptor, num_bytes)
             except OSError as error:
                 failure = f"it cannot be mapped: {error.strerror}"
-            self._agree(failure)
+            # Each rank claims a part, so that the pages are spread over the NUMA domains.
+            edges = (whole_pages(num_bytes * rank // node.size) for rank in (node.rank, node.rank + 1))
+            start, stop = (min(edge, num_bytes) for edge in edges)
+            self._agree(failure or _claim(descriptor, start, stop, None if folder else memory))
         except NoRoom:
             if descriptor >= 0:
                 os.close(descriptor)
@@ -138,15 +149,16 @@ def _nameless_in(folder: str) -> tuple[int, str]:
     return descriptor, f"/proc/{os.getpid()}/fd/{descriptor}"
 
 
-def _claim(descriptor: int, start: int, stop: int, keeps_free: int) -> str:
-    """Claim these bytes, unless less than `keeps_free` bytes of memory remain: jobs that start together saw the same
-    free memory. Returns the reason if that fails.
+def _claim(descriptor: int, start: int, stop: int, memory: np.ndarray | None) -> str:
+    """Claim these bytes of `memory`, or else of a disk. Returns the reason if that fails.
+
+    Memory of half its size must remain free: jobs that start together saw the same free memory.
     """
     for first in range(start, stop, _CLAIM_BYTES):
         note_progress()
-        if free_memory() < keeps_free:
+        if memory is not None and free_memory() < len(memory) // 2:
             return "other processes have taken the free memory meanwhile"
-        failure = claim_at_once(descriptor, first, min(first + _CLAIM_BYTES, stop))
+        failure = claim_at_once(descriptor, first, min(first + _CLAIM_BYTES, stop), memory)
         if failure:
             return failure
     return ""

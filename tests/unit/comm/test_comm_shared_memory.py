@@ -63,6 +63,34 @@ def test_a_limit_of_the_process_is_told_with_its_size(limit: str, expected: str)
     assert expected in done.stdout, done.stderr
 
 
+@pytest.mark.parametrize("is_full", [False, True])
+def test_pages_that_cannot_be_populated_are_claimed_or_refused(on_ranks, monkeypatch, is_full):
+    """Linux before 5.14 refuses the advice, and so does a full /dev/shm."""
+    claimed = []
+
+    def fallocate(descriptor, start, length):
+        claimed.append((start, length))
+        if is_full and start:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    def work(comm):
+        try:
+            return shared_segments(comm, 2**20, "weights", [shared_memory.anonymous])[comm.rank].size
+        except SharedMemoryError as error:
+            return str(error)
+
+    def with_patches(comm):
+        comm.gather_objects(None)  # the communicator has its own memory
+        monkeypatch.setattr(shared_memory, "populate", lambda *_: False)
+        monkeypatch.setattr(os, "posix_fallocate", fallocate)
+        comm.gather_objects(None)
+        return work(comm)
+
+    (result,) = {*on_ranks(2, with_patches)}
+    assert {(0, 2**20), (2**20, 2**20)} <= {*claimed}
+    assert "No space left on device for 1.0 MiB" in result if is_full else result == 2**20
+
+
 def test_the_limit_of_mappings_is_named(on_ranks: Callable, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def mapping(descriptor: int, num_bytes: int) -> np.ndarray:
         raise OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
