@@ -21,7 +21,8 @@ class Batch:
     Inputs and targets are nests of arrays or tensors, each (n, ...). The built-in data sets have one array for each.
 
     Attributes:
-        inputs: of the model. Built-in: (n, *sample_shape), of the training dtype; for token data int64.
+        inputs: of the model. Built-in: (n, *sample_shape), of the training dtype; for token data int64. Bytes for a
+            GPU are `StoredInputs`.
         targets: of the loss. Built-in: (n,) int64 class numbers, or (n, outputs) of the training dtype.
         ids: (n,) int64, the number of each sample in its data set: the same at every world size. n may be 0.
         global_size: samples in the whole global batch, over all ranks and micro-batches.

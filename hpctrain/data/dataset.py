@@ -13,6 +13,7 @@ from hpctrain.data.chunks import SampleChunks
 from hpctrain.data.order import Indices
 from hpctrain.data.rows import Rows
 from hpctrain.data.share import Share
+from hpctrain.data.stored_inputs import ByteTransform
 from hpctrain.data.targets import Targets
 from hpctrain.data.transform import Transform
 from hpctrain.errors import DataError
@@ -77,6 +78,10 @@ class OnDemandReader:
             if in_part is not None:
                 return replace(self, share=replace(self.share, source=in_part), prepare=self.prepare.part(domain))
         return replace(self, domain=domain)
+
+    def as_stored(self, dtype: np.dtype) -> OnDemandReader:
+        """Only reshapes the inputs, which have this dtype."""
+        return replace(self, prepare=replace(self.prepare, transform=Transform(self.prepare.transform.shape, dtype)))
 
     def read(self, ids: Indices, allocate: Allocate = np.empty) -> tuple[np.ndarray, np.ndarray]:
         """Reads and prepares the samples."""
@@ -145,6 +150,7 @@ class Dataset:
         held: the samples that this rank holds and computes on, ascending; None: every rank can read every sample.
         chunks: with `data.order="chunks"`, those that a loader reads whole.
         allocate: makes the array for the inputs of a batch.
+        left_to_device: if it is set, `read` returns the inputs as bytes, which still need it.
     """
 
     length: int
@@ -154,6 +160,7 @@ class Dataset:
     held: np.ndarray | None
     chunks: SampleChunks | None = None
     allocate: Allocate = np.empty
+    left_to_device: ByteTransform | None = None
     _kept: dict[int, tuple[np.ndarray, np.ndarray]] = field(default_factory=dict, init=False, repr=False)
 
     def __len__(self) -> int:

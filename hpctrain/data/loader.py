@@ -28,6 +28,7 @@ from hpctrain.data.order import (
 from hpctrain.data.prefetch import ahead
 from hpctrain.data.rounds import Rounds
 from hpctrain.data.rows import LazyIndices, RowRange
+from hpctrain.data.stored_inputs import StoredInputs
 from hpctrain.errors import DataError, HpctrainError, StoreUnavailableError
 from hpctrain.layout.blocks import block, proportional_blocks
 
@@ -266,13 +267,18 @@ class Loader:
 
     def _read(self, place: BatchPlace) -> Batch:
         dataset, ids, where = cast(Dataset, self._dataset), place.ids, (place.global_size, place.epoch, place.index)
+
+        def batch_of_samples(read: Callable[[Indices], tuple[np.ndarray, ...]], ids: Indices) -> Batch:
+            inputs, targets = read(ids)
+            transform = dataset.left_to_device
+            return Batch(StoredInputs(inputs, transform) if transform else inputs, targets, ids, *where)
+
         if self.error is None:
             try:
-                inputs, targets = (place.read or dataset.read)(ids)
-                return Batch(inputs, targets, ids, *where)
+                return batch_of_samples(place.read or dataset.read, ids)
             except (DataError, StoreUnavailableError) as error:
                 if not self._defer_errors:
                     raise
                 self.error = error
-        zeros = Batch(*dataset.read(ids[:0]), ids[:0], *where).placeholder(len(ids))
+        zeros = batch_of_samples(dataset.read, ids[:0]).placeholder(len(ids))
         return UnreadBatch(zeros.inputs, zeros.targets, ids, *where, self.error)

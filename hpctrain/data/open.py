@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, cast
@@ -41,7 +42,7 @@ from hpctrain.data.survey import measured_rows
 from hpctrain.data.target_notes import notes_on_targets
 from hpctrain.data.targets import Targets
 from hpctrain.data.transform import Transform
-from hpctrain.errors import HpctrainError
+from hpctrain.errors import DataError, HpctrainError, StoreUnavailableError
 from hpctrain.layout.rank_group import ALONE, Gather, RankGroup, ReduceObjects
 from hpctrain.layout.slabs import DomainPart
 
@@ -117,11 +118,27 @@ class OpenedData:
         """Whether each batch is only a gather, as `free_stored_samples` has last found."""
         return bool(self.prepared) and all(samples.reader is None for samples in self.prepared)
 
-    def free_stored_samples(self) -> None:
-        """Free what the prepared samples have replaced. No thread of this rank may be reading."""
-        are_complete = [samples.close_source_if_complete() for samples in self.prepared]
-        if are_complete and all(are_complete) and self.decoded_copy and not self.test_reader:
-            self.decoded_copy.release()
+    def free_stored_samples(self, start: float = 0.0) -> None:
+        """Let the prepared samples replace the stored ones, if they have memory.
+
+        If most samples are in memory as stored, all are prepared now. Each rank of the node begins at another `start`,
+        a fraction of them.
+        """
+        prepared, copy = self.prepared, self.decoded_copy
+        shares = [samples.reader.share for samples in prepared if samples.reader]
+        have_memory = bool(prepared) and all(samples.has_memory for samples in prepared)
+        if have_memory and (any(share.loaded for share in shares) or (copy and copy.decoded_share > 0.5)):
+            for samples in prepared:
+                with suppress(DataError, StoreUnavailableError):  # the batch that needs this sample raises it again
+                    samples.fill_from(int(start * len(samples.ids)))
+        with ExitStack() as locks:
+            for samples in prepared:
+                locks.enter_context(samples.lock)
+            are_complete = [samples.close_source_if_complete() for samples in prepared]
+            # An image is needed only for its own sample, whereas a chunk would be decoded again for each of its rows.
+            is_replaced = all(are_complete) or all(share.source.decoded_when_read for share in shares)
+            if have_memory and is_replaced and copy and not self.test_reader:
+                copy.release()
 
 
 def open_data(
@@ -141,6 +158,7 @@ def open_data(
     keeps_test_reader: bool = False,
     storage: CopyStorage | None = None,
     load: LoadRows = read_rows,
+    is_for_gpu: Callable[[], bool] = lambda: False,
 ) -> OpenedData:
     """Open, clean and measure the data, and prepare reading. All `size` ranks must call.
 
@@ -150,7 +168,7 @@ def open_data(
     the ranks of these groups that have the same `rank`, and divide its survey. `saved`: the preparation of the weights
     that the job starts from. What the `SurveyRecord` in use has of these data is not read again.
     `storage`, `load`: for decoded data and for tables, with which the caller also provides the memory for
-    `OpenedData.prepared`; by default, all are in this process's memory.
+    `OpenedData.prepared`; by default, all are in this process's memory. `is_for_gpu`: see `PreparedSamples`.
 
     `predicts`: see `Job.predicts`. With "values" (or normalised targets) integer targets are values, otherwise labels
     of classes; with "classes" real numbers that are all integers are labels too; with "inputs" targets are not used.
@@ -245,7 +263,8 @@ def open_data(
             f"no sample has a value at {mask.sum():,} of {len(mask):,} points of the target: they stay out of the loss "
             "and the scores, and are NaN in predictions"
         )
-    dataset_of = partial(prepared_dataset, prepare=prepare, is_resumed=bool(saved and saved.is_resumed))
+    is_resumed = bool(saved and saved.is_resumed)
+    dataset_of = partial(prepared_dataset, prepare=prepare, is_resumed=is_resumed, is_for_gpu=is_for_gpu)
     train_set = dataset_of(main.share, train_rows)
     test_set = dataset_of(parts[-1].share, test_rows) if len(test_rows) else None
     if counts and (chunks := train_set.chunks) and chunks.in_rounds and chunks.num_rounds > 1:
@@ -291,9 +310,15 @@ def open_data(
     return data
 
 
-def prepared_dataset(share: Share, rows: Rows, prepare: Preparation, is_resumed: bool = False) -> Dataset:
+def prepared_dataset(
+    share: Share,
+    rows: Rows,
+    prepare: Preparation,
+    is_resumed: bool = False,
+    is_for_gpu: Callable[[], bool] = lambda: False,
+) -> Dataset:
     """The data set whose sample k is in row `rows[k]` of the source."""
-    samples = PreparedSamples(OnDemandReader(share, rows, prepare), is_resumed=is_resumed)
+    samples = PreparedSamples(OnDemandReader(share, rows, prepare), is_resumed=is_resumed, is_for_gpu=is_for_gpu)
     held = samples.ids[:] if share.is_held else None
     chunks = share.whole_chunks.at(rows) if share.whole_chunks else None
     return Dataset(len(rows), prepare.transform.shape, prepare.targets, samples, held, chunks)

@@ -1,20 +1,28 @@
 """The reader of training and evaluation. Once it has memory, it prepares each sample once, and a batch is one gather.
 
 The ranks of a node may share that memory: see `train/node_samples.py`. A flag for each sample is set after its values.
-No lock is needed, because ranks that prepare the same sample write the same bytes.
+They need no common lock, because ranks that prepare the same sample write the same bytes.
+
+8-bit inputs are kept as bytes where that pays, and each batch is converted: see `stored_inputs.py`.
 """
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Callable
 from copy import copy
+from dataclasses import dataclass, replace
 from math import prod
+from typing import NoReturn
 
 import numpy as np
 
 from hpctrain.base.fence import Fence
-from hpctrain.data.dataset import Allocate, OnDemandReader
+from hpctrain.data.dataset import Allocate, Dataset, OnDemandReader
 from hpctrain.data.order import Indices
 from hpctrain.data.rows import RowRange, Rows, chunks_of, positions_in
+from hpctrain.data.sources.catalog import note_progress
+from hpctrain.data.stored_inputs import ByteTransform
 from hpctrain.layout.slabs import DomainPart
 
 SMALL_BYTES = 256 * 2**20
@@ -32,9 +40,19 @@ class PreparedSamples:
         ids: of the samples that this rank reads.
         num_bytes: of memory that `keep_in` needs.
         fills_at_start: whether all samples are prepared before training, because that reads no file again.
+        transform: of the inputs, if they are kept as bytes.
+        lock: is held while a batch is read.
     """
 
-    def __init__(self, reader: OnDemandReader, *, is_resumed: bool = False, is_small: bool | None = None) -> None:
+    def __init__(
+        self,
+        reader: OnDemandReader,
+        *,
+        is_resumed: bool = False,
+        is_small: bool | None = None,
+        is_for_gpu: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """`is_for_gpu`: whether batches will be read through `left_to_device`; it is asked only if that matters."""
         share, source = reader.share, reader.share.source
         self.reader: OnDemandReader | None = reader
         self.name, self.is_held, self._workers = source.name, share.is_held, share.workers
@@ -42,12 +60,19 @@ class PreparedSamples:
         self._inputs, self._targets = reader.read(np.empty(0, np.int64))
         self._is_kept: np.ndarray | None = None
         self._num_read = 0
-        self._sample_bytes = sum(array.itemsize * prod(array.shape[1:]) for array in (self._inputs, self._targets))
+        self._is_for_gpu, self.lock = is_for_gpu, threading.Lock()
+        prepared_bytes = len(self.ids) * (_bytes_of_sample(self._inputs) + _bytes_of_sample(self._targets))
+
+        stored = source.read(np.empty(0, np.int64))[0].dtype if share.loaded is None else share.loaded[1].dtype
+        self.transform = ByteTransform.if_it_pays(reader.prepare.transform, stored, is_for_gpu)
+        if self.transform:
+            self.transform, self._inputs = self.transform.part(reader.domain), self._inputs.astype(stored)
+        self._sample_bytes = _bytes_of_sample(self._inputs) + _bytes_of_sample(self._targets)
         self.num_bytes = len(self.ids) * (self._sample_bytes + 1) + 64
 
         is_by_sample = not (source.decoded_when_read or share.whole_chunks)
         if is_small is None:
-            is_small = is_by_sample and len(self.ids) * self._sample_bytes <= SMALL_BYTES
+            is_small = is_by_sample and prepared_bytes <= SMALL_BYTES
         self.is_small = is_small
         is_decoded = any(array.num_bytes * 16 > self.num_bytes for array in source.as_stored().decoded_arrays)
         is_at_hand = source.files is None or is_decoded or self.num_bytes <= TINY_BYTES
@@ -59,6 +84,15 @@ class PreparedSamples:
     def has_memory(self) -> bool:
         """Whether samples are kept."""
         return self._is_kept is not None
+
+    @property
+    def is_in_decoded_copy(self) -> bool:
+        """Whether that holds the inputs as they would be kept here, and the targets are cheap to prepare."""
+        if not (self.reader and self.transform) or _bytes_of_sample(self._targets) > _bytes_of_sample(self._inputs):
+            return False
+        source = self.reader.share.source
+        decoded_bytes = sum(array.num_bytes for array in source.decoded_arrays if array.has_copy)
+        return source is source.as_stored() and decoded_bytes >= len(source) * prod(source.input_shape)
 
     def keep_in(self, memory: np.ndarray) -> None:
         """Keep samples in these `num_bytes` zeros from now on. Another thread may be reading."""
@@ -76,10 +110,21 @@ class PreparedSamples:
         assert is_kept is not None
         for some in chunks_of(places, reader.share.chunk_length * max(self._workers.count, 1)):
             if len(missing := some[~is_kept[some]]):
-                reader.write(self.ids[missing], self._inputs, self._targets, missing)
+                self._as_kept(reader).write(self.ids[missing], self._inputs, self._targets, missing)
                 Fence()()  # Arm could otherwise show the flags to another core before the values
                 is_kept[missing] = True
                 self._num_read += len(missing)
+                note_progress()
+
+    def fill_from(self, place: int) -> None:
+        """Prepare all samples that no rank has prepared. Ranks divide the work by beginning at different places."""
+        if self.reader:
+            self._axes_in_memory(self.ids[:1])  # while the source is open
+            self.fill(RowRange(place, len(self.ids)))
+            self.fill(RowRange(0, place))
+
+    def _as_kept(self, reader: OnDemandReader) -> OnDemandReader:
+        return reader.as_stored(self._inputs.dtype) if self.transform else reader
 
     def close_source_if_complete(self) -> bool:
         """Returns whether all samples are kept. No other thread may be reading."""
@@ -90,26 +135,43 @@ class PreparedSamples:
     def part(self, domain: DomainPart) -> PreparedSamples:
         """Keeps only this part."""
         if self.reader:
-            return PreparedSamples(self.reader.part(domain), is_small=self.is_small)
+            return PreparedSamples(self.reader.part(domain), is_small=self.is_small, is_for_gpu=self._is_for_gpu)
         part = copy(self)
+        part.transform, part.lock = self.transform and self.transform.part(domain), threading.Lock()
         part._inputs, part._targets = map(np.array, domain.cut(self._inputs, self._targets))
         part._is_kept, part._axes = np.ones(len(self.ids), bool), [*range(part._inputs.ndim)]
         return part
 
     def read(self, ids: Indices, allocate: Allocate = np.empty) -> tuple[np.ndarray, np.ndarray]:
         """See `Reader`."""
+        transform = self.transform
+        if transform is None:
+            return self.read_as_kept(ids, allocate)
+        stored, targets = self.read_as_kept(ids)
+        inputs = self._empty_batch(ids, allocate, transform.dtype)
+        least = _LEAST_GATHERED_BYTES // max(_bytes_of_sample(inputs), 1)
+        self._workers.divide(lambda cut: transform.on_host(stored[cut], inputs[cut]), len(ids), least)
+        return inputs, targets
+
+    def read_as_kept(self, ids: Indices, allocate: Allocate = np.empty) -> tuple[np.ndarray, np.ndarray]:
+        """The same without the `transform`."""
+        with self.lock:
+            return self._read_into(ids, self._empty_batch(ids, allocate, self._inputs.dtype))
+
+    def _empty_batch(self, ids: Indices, allocate: Allocate, dtype: np.dtype) -> np.ndarray:
         shape, axes = (len(ids), *self._inputs.shape[1:]), self._axes_in_memory(ids)
-        inputs = allocate([shape[axis] for axis in axes], self._inputs.dtype).transpose(np.argsort(axes))
+        return allocate([shape[axis] for axis in axes], dtype).transpose(np.argsort(axes))
+
+    def _read_into(self, ids: Indices, inputs: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         if self._is_kept is None:
             assert self.reader is not None
             targets = np.empty((len(ids), *self._targets.shape[1:]), self._targets.dtype)
-            self.reader.write(ids, inputs, targets, np.arange(len(ids)))
+            self._as_kept(self.reader).write(ids, inputs, targets, np.arange(len(ids)))
             return inputs, targets
         places = self.ids.searchsorted(ids)
         if self.reader and not self._is_kept[places].all():
             if self.is_small and 10 * self._num_read > len(self.ids):  # in their order, they take far fewer requests
-                self.fill(RowRange(int(places[0]), len(self.ids)))  # each rank begins elsewhere
-                self.fill(RowRange(0, int(places[0])))
+                self.fill_from(int(places[0]))
             self.fill(np.unique(places))
         Fence()()
 
@@ -128,3 +190,28 @@ class PreparedSamples:
                 axes = np.argsort(-np.abs(sample.strides), kind="stable")
             self._axes = [0, *(axes + 1).tolist()]
         return self._axes or [*range(self._inputs.ndim)]
+
+
+@dataclass(frozen=True)
+class _AsKept:
+    """Implements `Reader`."""
+
+    samples: PreparedSamples
+
+    def part(self, domain: DomainPart) -> NoReturn:
+        raise AssertionError("take the part before `left_to_device`")
+
+    def read(self, ids: Indices, allocate: Allocate = np.empty) -> tuple[np.ndarray, np.ndarray]:
+        return self.samples.read_as_kept(ids, allocate)
+
+
+def left_to_device(dataset: Dataset) -> Dataset:
+    """The same samples for the loader of a GPU, whose batches then have `StoredInputs` if the inputs are bytes."""
+    samples = dataset.reader
+    if isinstance(samples, PreparedSamples) and samples.transform:
+        return replace(dataset, reader=_AsKept(samples), left_to_device=samples.transform)
+    return dataset
+
+
+def _bytes_of_sample(batch: np.ndarray) -> int:
+    return batch.itemsize * prod(batch.shape[1:])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -38,6 +39,7 @@ class JobData:
         saved: the preparation of the weights that the job starts from.
         keeps_test_reader: see `OpenedData`.
         storage, load: see `open_data`; `open` sets them.
+        has_gpu: whether this rank will compute on one.
     """
 
     settings: Data
@@ -49,6 +51,7 @@ class JobData:
     keeps_test_reader: bool = False
     storage: NodeStorage | None = None
     load: LoadRows = read_rows
+    has_gpu: Callable[[], bool] = lambda: False
 
     def open(self, world: Group, mesh: Mesh, staged: StagedCopies | None, retries: Retries) -> OpenedData:
         """All ranks. Those of a replica get the same samples. Reads from copies if there are some."""
@@ -120,6 +123,7 @@ class JobData:
             keeps_test_reader=self.keeps_test_reader,
             storage=self.storage,
             load=self.load,
+            is_for_gpu=lambda: self.predicts != "inputs" and not self.draws and self.has_gpu(),  # see `_as_learned`
         )
         if not self.training.reproducible:
             return open_as(settings, rank=ranks.rank, size=ranks.size, gather=ranks.gather, reduce=ranks.reduce)

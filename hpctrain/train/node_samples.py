@@ -2,7 +2,7 @@
 
     when the data are opened   tables and shards as stored, for their survey; then shards and small data as prepared
     after the first step       large data as prepared, if the memory that the step has left allows it
-    after each epoch           the stored form is freed if all samples have been prepared
+    then, and after epochs     the prepared form replaces the stored one: see `OpenedData.free_stored_samples`
 
 Ranks that need the same rows, or the same part of each sample, get the same memory, and divide the work of filling it.
 """
@@ -114,13 +114,13 @@ class NodeSamples:
                 ranks.each(data.keep_in_this_process)
             else:
                 ranks.each(partial(_fill_together, wanted, part))
-        data.free_stored_samples()
+        self.free_stored_samples(data)
         give_back_freed_memory()
         return replace(data, report=(*data.report, *self.notes))
 
     def keep_after_step(self, data: OpenedData, domain: DomainPart, num_weights: int, *, keeps_large: bool) -> None:
         """Keep the other data. The job can then still double its memory, and save a model with `num_weights`."""
-        lacking = [samples for samples in data.prepared if not samples.has_memory]
+        lacking = [samples for samples in data.prepared if not (samples.has_memory or samples.is_in_decoded_copy)]
         wanted = [samples for samples in lacking if samples.is_small or keeps_large]
         if not any(self.world.comm.gather_objects(bool(wanted))):
             return
@@ -140,6 +140,11 @@ class NodeSamples:
             self.notes.append(
                 f"{name}: prepared once for each node, into {size(num_bytes)} of memory (data.decoded_copy)"
             )
+        self.free_stored_samples(data)
+
+    def free_stored_samples(self, data: OpenedData) -> None:
+        """See `OpenedData`. Any rank, at any time."""
+        data.free_stored_samples(self.world.local_rank / self.world.local_size)
 
     def _is_private(self, *, is_held: bool) -> bool:
         """Whether no two ranks of a node need the same samples."""

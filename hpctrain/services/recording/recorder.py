@@ -10,8 +10,11 @@ from math import isnan, prod
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
+import numpy as np
+
 from hpctrain.arrays.library import gpu_arrays_of
 from hpctrain.arrays.nest import arrays_in
+from hpctrain.data.stored_inputs import StoredInputs
 from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.launch.rehearsal_orders import RehearsalOrders
 from hpctrain.launch.write_journal import WriteJournal, file_stamp
@@ -73,6 +76,7 @@ class RehearsalRecorder(Service):
     def on_batch(self, data: Any, num_samples: int) -> None:
         """See `Service`."""
         arrays = [array for array in arrays_in(data) if array.shape[0] == num_samples]
+        arrays = [np.asarray(array) if isinstance(array, StoredInputs) else array for array in arrays]
         self._samples = {_sample_checksum(arrays, row) for row in range(num_samples)}
         self._num_samples = num_samples
         self._watch_draws_anew()

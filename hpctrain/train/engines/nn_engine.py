@@ -12,6 +12,7 @@ import numpy as np
 from hpctrain.arrays.nest import arrays_in, map_arrays
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
+from hpctrain.data.stored_inputs import StoredInputs
 from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.dropout import Dropout
 from hpctrain.nn.experts import Experts
@@ -114,9 +115,14 @@ class NnEngine(EngineDefaults):
         for dropout in self._dropouts:
             dropout.key(batch.epoch, ids)
         if inputs is None:
-            inputs = map_arrays(batch.inputs, self._xp.asarray)
+            inputs = map_arrays(batch.inputs, self._to_device)
         outputs, saved = self._chunks[chunk].forward_pass(inputs)
         return NnPass(batch, chunk, outputs, saved)
+
+    def _to_device(self, array: Any) -> Any:
+        if isinstance(array, StoredInputs):
+            return array.on_device(self._xp.asarray, lambda values, dtype: values.astype(dtype, copy=False))
+        return self._xp.asarray(array)
 
     def unobserved(self) -> AbstractContextManager[object]:
         """Does nothing: these layers have no running statistics."""

@@ -12,6 +12,8 @@ import numpy as np
 import torch
 
 from hpctrain.arrays.alignment import ALIGNMENT
+from hpctrain.arrays.host_transfers import to_device
+from hpctrain.data.stored_inputs import StoredInputs
 
 
 def empty_inputs(device: torch.device, shape: Sequence[int], dtype: np.dtype) -> np.ndarray:
@@ -23,8 +25,14 @@ def empty_inputs(device: torch.device, shape: Sequence[int], dtype: np.dtype) ->
         return torch.empty(shape, dtype=torch_dtype, device="cpu", pin_memory=True).numpy()
 
 
-def input_tensor(array: np.ndarray | torch.Tensor, device: torch.device) -> torch.Tensor:
+def input_tensor(array: np.ndarray | torch.Tensor | StoredInputs, device: torch.device) -> torch.Tensor:
     """A tensor to move to this device. A model may change it, and with it only an array of `empty_inputs`."""
+    if isinstance(array, StoredInputs):
+        converted: torch.Tensor = array.on_device(
+            lambda values: to_device(input_tensor(values, device), device),
+            lambda values, dtype: values.to(getattr(torch, dtype.name)),
+        )
+        return converted
     tensor, owner = torch.as_tensor(array), getattr(array, "base", None)
     while isinstance(owner, np.ndarray):
         owner = owner.base

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -24,9 +25,10 @@ from hpctrain.data.fingerprint import differences
 from hpctrain.data.loader import Loader
 from hpctrain.data.open import OpenedData
 from hpctrain.data.preparation_file import to_state
+from hpctrain.data.prepared_samples import left_to_device
 from hpctrain.data.saved_preparation import SavedPreparation, misfit_error
 from hpctrain.data.sources.retries import Retries
-from hpctrain.errors import MemoryShortage, SettingsError
+from hpctrain.errors import EnvironmentProblem, MemoryShortage, SettingsError
 from hpctrain.job.settings import Data, Job, Parallel
 from hpctrain.launch.cores import cores_of_node, usable_cores
 from hpctrain.launch.environment import slurm_memory_bytes
@@ -41,7 +43,7 @@ from hpctrain.run.run import Run
 from hpctrain.run.saving.model_state import ModelState
 from hpctrain.train.build_model import BuiltInWorkload, create_model, engine_builder, first_samples
 from hpctrain.train.data_advice import notes_on_unequal_parts
-from hpctrain.train.engines.build_engine import check_lr_factors
+from hpctrain.train.engines.build_engine import check_lr_factors, import_library
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.forecast.memory_check import agreed_room, size_check
 from hpctrain.train.job_data import JobData
@@ -82,6 +84,7 @@ class BuiltInTask:
     def open_data(self, job: Job, mesh: Mesh) -> OpenedData:
         """From the section `data`."""
         source = JobData(job.data, job.training, job.predicts, job.sees_images, job.draws, self._saved)
+        source = replace(source, has_gpu=partial(self._has_gpu, job))
         open_source = partial(source.open, self._run.world, mesh, self._staged, self._retries)
         try:
             data = open_source()
@@ -93,6 +96,18 @@ class BuiltInTask:
             _check_same_encoding(job.data, self._run.checkpoint, data)
         _check_balance(job.parallel, data.train)
         return data
+
+    def _has_gpu(self, job: Job) -> bool:
+        """Any rank. Data are opened before the library is imported, so that wrong ones are refused quickly."""
+        if job.model.engine != "torch" or job.run.device == "cpu":
+            return job.model.engine == "cupy"
+        self._run.startup.end("data")
+        try:
+            import_library("torch")
+        except EnvironmentProblem:  # all ranks raise it together at their next attempt
+            return False
+        self._run.startup.end("import")
+        return bool(sys.modules["torch"].cuda.is_available())
 
     def workload(self, job: Job, data: OpenedData) -> AbstractContextManager[Workload]:
         """See `JobTask`."""
@@ -176,6 +191,8 @@ class BuiltInTask:
         """`state`: the entries of a checkpoint on the cut of the model."""
         plan, data = synchronizer.plan, data.part(domain)
         train, test = data.train, data.test
+        if self._run.reports.gpu:
+            train, test = left_to_device(train), test and left_to_device(test)
         if job.model.engine == "torch":
             from hpctrain.train.engines.torch_batch_buffers import empty_inputs
 
@@ -212,7 +229,7 @@ class BuiltInTask:
             notes=self._notes_on_shards(data, plan, batch_size, shuffle=job.data.shuffle),
             domain=domain,
             keep_samples=partial(self._keep_samples, job.data, data, domain),
-            free_stored_samples=data.free_stored_samples,
+            free_stored_samples=partial(self._free_stored_samples, data),
         )
 
     def _notes_on_shards(self, data: OpenedData, plan: Plan, batch_size: int, *, shuffle: bool) -> list[str]:
@@ -238,6 +255,10 @@ class BuiltInTask:
             node.keep_after_step(data, domain, num_weights, keeps_large=keeps_large)
         for note in node.notes:
             self._run.note(self._staged.original(note) if self._staged else note)
+
+    def _free_stored_samples(self, data: OpenedData) -> None:
+        with self._retries.in_use():
+            NodeSamples(self._run.world).free_stored_samples(data)
 
     def _choose_memory_format(self, module: Any, job: Job, data: OpenedData, mesh: Mesh) -> None:
         if job.model.engine == "torch" and self._run.device.type == "cpu" and not job.privacy.is_on:

@@ -116,16 +116,30 @@ def test_threads_that_need_the_same_piece_decode_it_once():
     assert len(regions) == 3
 
 
-def test_the_stored_form_is_freed_once_all_samples_are_prepared(open_one, tmp_path):
-    data = open_one(**write("hdf5", tmp_path))
-    keep(data)
+@pytest.mark.parametrize(("source", "settings"), [("hdf5", {}), ("images", {}), ("csv", {"partition": "batch"})])
+def test_the_prepared_form_replaces_the_stored_one_without_reading_a_file(open_one, tmp_path, source, settings):
+    data = open_one(**write(source, tmp_path), **settings)
     expected = batches(data)
-    data.free_stored_samples()
-    assert data.decoded_copy.spare_bytes
     data.test.read(np.arange(len(data.test)))
     data.free_stored_samples()
+    assert not data.is_in_memory
+    keep(data)
+    (tmp_path / "data").rename(tmp_path / "moved")
+    data.free_stored_samples(0.5)
+    assert data.is_in_memory
     assert not data.decoded_copy.spare_bytes
     np.testing.assert_equal(batches(data), expected)
+
+
+@pytest.mark.parametrize(("source", "is_kept"), [("hdf5", True), ("images", False)])
+def test_a_nearly_empty_decoded_copy_stays_only_for_chunks(open_one, tmp_path, source, is_kept):
+    data = open_one(**write(source, tmp_path), normalize="none")
+    for array in data.train.reader.reader.share.source.decoded_arrays:
+        array.memory.flags[:] = 0  # as after a resume
+    keep(data)
+    data.free_stored_samples()
+    assert not data.is_in_memory
+    assert bool(data.decoded_copy.spare_bytes) == is_kept
 
 
 @pytest.mark.parametrize("settings", [{}, {"normalize": "none"}, {"normalize_per": "feature"}])
