@@ -73,10 +73,10 @@ class Transform:
             return self._converted(values)
         inputs = np.empty(values.shape, self.dtype)
         for start in range(0, len(values), block):
-            inputs[start : start + block] = self._converted(values[start : start + block])
+            self._converted(values[start : start + block], inputs[start : start + block])
         return inputs
 
-    def _converted(self, values: np.ndarray) -> np.ndarray:
+    def _converted(self, values: np.ndarray, into: np.ndarray | None = None) -> np.ndarray:
         if self.fill is not None:
             values = np.where(np.isfinite(values), values, self.fill)
         out = None
@@ -89,7 +89,10 @@ class Transform:
             values = np.divide(values, self.divisor, dtype=np.float64, out=out)
         try:
             with np.errstate(over="raise"):
-                return values.astype(self.dtype, copy=False)
+                if into is None:
+                    return values.astype(self.dtype, copy=False)
+                into[...] = values
+                return into
         except FloatingPointError:
             raise DataError(
                 f"an input has the value {np.abs(values).max():g}, too large for {self.dtype}: set data.scale, or "

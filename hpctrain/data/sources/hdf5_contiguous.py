@@ -12,7 +12,7 @@ import numpy as np
 from hpctrain.data.order import Indices
 from hpctrain.data.sources.files import Place, reading
 
-_CALL_BYTES = 2**12  # reading so many more bytes costs about as much as another call
+_CALL_BYTES = 2**14  # reading so many more bytes costs about as much as another call
 
 
 class ContiguousRows:
@@ -29,17 +29,18 @@ class ContiguousRows:
         first, stop = int(rows.min()), int(rows.max()) + 1
         if len(rows) < stop - first <= len(rows) * _CALL_BYTES // self._row_bytes:
             return self._read([first], [0, stop - first]).take(rows - first, axis=0)
-        starts = np.flatnonzero(np.diff(rows, prepend=-2) != 1)
-        return self._read(rows[starts].tolist(), [*starts.tolist(), len(rows)])
+        starts = [0, *(np.flatnonzero(rows[1:] != rows[:-1] + 1) + 1).tolist()]
+        return self._read(rows[starts].tolist(), [*starts, len(rows)])
 
     def _read(self, first_rows: list[int], bounds: list[int]) -> np.ndarray:
         """Runs of consecutive rows, which have these bounds in the result."""
         content = np.empty(bounds[-1] * self._row_bytes, np.uint8)
+        memory = content.data  # its slices are cheaper than those of an array
         with reading(str(self._path)):
             for row, (start, stop) in zip(first_rows, pairwise(bounds), strict=True):
-                rest, offset = content[start * self._row_bytes : stop * self._row_bytes], row * self._row_bytes
-                while len(rest):
-                    count = os.preadv(self._descriptor, [rest.data], self._offset + offset)
+                rest, offset = memory[start * self._row_bytes : stop * self._row_bytes], row * self._row_bytes
+                while rest:
+                    count = os.preadv(self._descriptor, [rest], self._offset + offset)
                     if not count:
                         raise ValueError(f"it ends before row {offset // self._row_bytes:,}; it has been truncated")
                     rest, offset = rest[count:], offset + count
