@@ -7,7 +7,7 @@ import shutil
 from importlib.util import find_spec
 
 from benchmarks.harness.namespaces import PROGRAMS
-from benchmarks.harness.peers import MPIS, pythons
+from benchmarks.harness.peers import TITLES, pythons
 
 PEER_PACKAGES = ("lightning", "opacus", "trl")
 
@@ -21,7 +21,7 @@ def missing() -> list[str]:
         lacking.append(f"{', '.join(programs)}: install iproute2 and util-linux")
     if packages := [name for name in PEER_PACKAGES if not find_spec(name)]:
         lacking.append(f"{', '.join(packages)}, which `make campaign` installs")
-    # Without them all_reduce would compare with a slower peer.
-    if len(pythons(MPIS, ())) < len(MPIS):
-        lacking.append("the other MPIs, which `make campaign` installs")
+    # Without them all_reduce and trainers would compare with a slower peer.
+    if len(pythons(TITLES, ())) < len(TITLES):
+        lacking.append("the other MPIs and trainers, which `make campaign` installs")
     return lacking

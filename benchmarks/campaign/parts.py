@@ -15,11 +15,13 @@ class Part:
         command: the benchmark's name and its options.
         results: the names of the files that it writes, without their suffix.
         is_timed: whether other work on the machine would change its figures.
+        is_long: whether five repeats would take most of an hour. It then has too few for a verdict.
     """
 
     command: str
     results: tuple[str, ...] = ("result",)
     is_timed: bool = True
+    is_long: bool = False
 
     @property
     def benchmark(self) -> str:
@@ -33,6 +35,9 @@ class Part:
 
 DDP = "ddp,ddp_tuned"
 PARTS = (
+    Part("trainers --jobs digits-2"),
+    Part("trainers --jobs digits-8 --repeats 3 --variant crowded", ("result-crowded",), is_long=True),
+    Part("trainers --jobs transformer --repeats 3 --variant transformer", ("result-transformer",), is_long=True),
     Part(f"step_time --ranks 2 --models cnn,gpt,mlp_adam --contenders mpi_flat,{DDP},ddp_zero,hpctrain"),
     Part("drop_ins --ranks 2 --contenders ddp_gloo,ddp_hpctrain,fsdp2_gloo,fsdp2_hpctrain"),
     Part("finetune --others trl,trl_returning --steps 1", ("result", "result-memory")),
@@ -65,6 +70,7 @@ PARTS = (
     Part("saving --ranks 2"),
     Part("saving --pause --repeats 5", ("result-pause",)),
     Part("saving --load --repeats 5", ("result-load",)),
+    Part("goodput"),
     Part("predict --formats parquet --repeats 5"),
     Part("predict --generate --contenders hpctrain,transformers_64 --repeats 5", ("result-generate",)),
     Part("privacy --ranks 2"),

@@ -8,9 +8,8 @@ backend can gain at most; and without any communication (alone). All keep freed 
 each step (batch), the larger is the share of communication. Either on one machine (link: none), or on four hosts made
 of network namespaces on this machine, each with a link of that speed.
 
-Horovod itself (horovod_original) only runs with an old torch, in an environment of its own, after the others. So its
-steps are compared with the same steps in that environment without communication (alone_original), and those of its API
-on hpctrain with alone.
+Horovod itself (horovod_original) runs in an environment of its own, after the others. So its steps are compared with
+the same steps in that launch without communication (alone_original), and those of its API on hpctrain with alone.
 
 Milliseconds of one step on the slowest rank. Contenders take turns, and ratios are taken inside a turn; all ranks train
 at the same time, alone too. After the last step all who communicate, except Horovod itself, have the same loss to 1e-5:
@@ -29,7 +28,7 @@ from pathlib import Path
 from benchmarks.harness.arguments import parser, positive_numbers, some_of
 from benchmarks.harness.hosts import RATES, hosts
 from benchmarks.harness.launch import PYTHON, finish, start, tuned
-from benchmarks.harness.machine import horovod
+from benchmarks.harness.machine import versions
 from benchmarks.harness.namespaces import enter_namespaces
 from benchmarks.harness.peers import add_option, pythons
 from benchmarks.harness.result import Report, publish
@@ -67,8 +66,8 @@ def main() -> None:
     if asked.links != ["none"]:
         enter_namespaces()
     original = pythons(["horovod"] if "horovod_original" in asked.contenders else [], asked.peer)
-    versions = {"Horovod itself": horovod(original["horovod"])} if original else {}
-    report = Report("drop_ins", (__doc__ or "").strip(), "ms", COMPARISONS, CONTENDERS[1:-1], environment=versions)
+    of_peer = {"Horovod itself": versions(original["horovod"], "horovod", "torch")} if original else {}
+    report = Report("drop_ins", (__doc__ or "").strip(), "ms", COMPARISONS, CONTENDERS[1:-1], environment=of_peer)
     publish(measure(asked, original.get("horovod")), report, asked)
 
 

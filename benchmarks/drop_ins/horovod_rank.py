@@ -1,6 +1,4 @@
-"""One rank of Horovod itself, for `drop_ins`: in its own environment, with an old Python, an old torch and another
-MPI.
-"""
+"""One rank of Horovod itself, for `drop_ins`, in its own environment."""
 
 from __future__ import annotations
 
@@ -25,12 +23,12 @@ def main() -> None:
     asked = parser.parse_args()
     torch.set_num_threads(1)
     workload = mlp(MPI.COMM_WORLD.rank, asked.batch)
-    seconds = {"alone_original": measure(workload, unfused_sgd(workload), asked)}
+    seconds = {"alone_original": measure(workload, sgd(workload), asked)}
     import horovod.torch as hvd
 
     hvd.init()  # not earlier: its thread uses the processor even if nothing is sent
     workload = mlp(hvd.rank(), asked.batch)
-    optimizer = hvd.DistributedOptimizer(unfused_sgd(workload), workload.model.named_parameters())
+    optimizer = hvd.DistributedOptimizer(sgd(workload), workload.model.named_parameters())
     seconds["horovod_original"] = measure(workload, optimizer, asked)
     if hvd.rank() == 0:
         case = {"model": "mlp", "ranks": hvd.size(), "batch": asked.batch}
@@ -41,9 +39,8 @@ def main() -> None:
                     file.write(f"{json.dumps(sample)}\n")
 
 
-def unfused_sgd(workload: Workload) -> torch.optim.Optimizer:
-    """This torch has no fused optimizers for CPUs."""
-    return torch.optim.SGD(workload.model.parameters(), lr=0.01, momentum=0.9)
+def sgd(workload: Workload) -> torch.optim.Optimizer:
+    return torch.optim.SGD(workload.model.parameters(), lr=0.01, momentum=0.9, fused=True)
 
 
 def measure(workload: Workload, optimizer: torch.optim.Optimizer, asked: argparse.Namespace) -> list[float]:

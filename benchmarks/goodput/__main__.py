@@ -1,19 +1,21 @@
-"""How much of the time is useful if a rank is killed once a minute?
+"""What does it cost if a rank is killed?
 
 A GPT of 10.9 M weights with fused Adam, on 2 ranks of one thread that keep freed memory. `hpctrain` is the supervisor
 with all defaults, and `hpctrain_mpirun` the same with mpirun. `torchrun` is `torchrun --max-restarts` with DDP over
-Gloo. It saves a copy in the background, without a sync, at the interval of Young and Daly for its measured cost. All
-get SIGKILL at the same random moments, and are measured by the same lines that rank 0 writes after each step. The
-contenders `lightning_...` run one Lightning script, which saves by itself only under torchrun.
+Gloo, and imports without garbage collection and without torch's compiler. It saves a copy in the background, without a
+sync, at the best interval: that of Young and Daly, for its measured cost and the true rate of kills, which hpctrain is
+not told. All get SIGKILL at the same random moments, and are measured by the same lines that rank 0 writes after each
+step. The contenders `lightning_...` run one Lightning script, which saves by itself only under torchrun.
 
-Goodput is the time of the steps that count, divided by the time since the launch. Strict goodput gives each of these
-steps only the median time, so work in the background lowers it, and so does the noise of the machine. Detection lasts
-until all ranks have ended, and a restart from then until a step begins. Saves are all time between steps.
+The cost of a kill is all time after the first start that is not in a step that counts, divided by the kills. Its parts
+follow. Detection lasts until all ranks have ended, and a restart from then until a step begins. Saves are all time
+between steps. Slower steps are what steps take beyond their median, by work in the background or by noise. Goodput is
+the share of the time since the launch that is not lost, so in a short run the first start counts much.
 """
 
 from __future__ import annotations
 
-import json
+import argparse
 import os
 import random
 import signal
@@ -21,19 +23,21 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 from benchmarks.goodput.lost_time import PARTS, Kill, TimedStep, lost_time
 from benchmarks.harness.arguments import parser, positive, some_of
 from benchmarks.harness.launch import KEEPING_FREED_MEMORY
+from benchmarks.harness.machine import ROOT
 from benchmarks.harness.measure import in_turns
-from benchmarks.harness.page import aligned, page
-from benchmarks.harness.result_files import ROOT, read_environment, read_measurements, result_files
+from benchmarks.harness.result import Report, publish
+from benchmarks.harness.samples import Sample
 from hpctrain.comm.local.exit_status import has_ended
 
 RANKS = 2
+PARTS_OF_A_KILL = [part for part in PARTS if part != "first start"]
+UNITS = {"cost of a kill": "s", **dict.fromkeys(PARTS_OF_A_KILL, "s"), "goodput": "%"}
 LONGEST_SECONDS = 300.0  # of a start: what takes longer hangs
 LAUNCHERS = {
     "hpctrain": f"hpctrain.supervise --ranks {RANKS} --",
@@ -53,31 +57,39 @@ SETTINGS = {
 
 
 def main() -> None:
-    """Run the contenders in turn, and write the page after each."""
-    made = parser(__doc__, repeats=1)
-    made.add_argument("--minutes", type=positive, default=10, help="of each run")
-    made.add_argument("--kills", type=positive, default=1, help="in each minute")
+    """Run the contenders in turn."""
+    made = parser(__doc__, repeats=5)
+    made.add_argument("--minutes", type=positive, default=1, help="of each run")
+    made.add_argument("--kills", type=positive, default=2, help="in each minute")
     made.add_argument("--contenders", type=some_of(LAUNCHERS), default="hpctrain,torchrun", help=", ".join(LAUNCHERS))
     asked = made.parse_args()
-    with result_files("goodput", asked) as files:
-        for repeat, name in in_turns(asked.contenders, asked.repeats):
-            with tempfile.TemporaryDirectory() as folder:
-                result = measure(name, Path(folder), asked.minutes * asked.kills, 60 / asked.kills, seed=repeat)
-            if not files.begun:
-                files.begin()
-            with files.data.open("a", encoding="utf-8") as file:
-                print(json.dumps(result), file=file)
-            tables = tables_of(read_measurements(files.data))
-            text = page("goodput", (__doc__ or "").strip(), tables, read_environment(files.data))
-            files.page.write_text(text, encoding="utf-8")
-            print(*map(aligned, tables.values()), sep="\n\n", end="\n\n", flush=True)
+    comparisons = {"times torchrun": {"hpctrain": ["torchrun"], "hpctrain_mpirun": ["torchrun"]}}
+    comparisons["times torchrun"]["lightning_hpctrain"] = ["lightning_torchrun"]
+    publish(samples(asked), Report("goodput", (__doc__ or "").strip(), UNITS, comparisons), asked)
 
 
-def measure(name: str, folder: Path, num_kills: int, period: float, seed: int) -> dict[str, Any]:
-    """One run, with a kill in the middle half of each period; later if the ranks have made no step by then."""
+def samples(asked: argparse.Namespace) -> Iterator[Sample]:
+    num_kills = asked.minutes * asked.kills
+    for repeat, name in in_turns(asked.contenders, asked.repeats):
+        with tempfile.TemporaryDirectory() as folder:
+            seconds, lost = measure(name, Path(folder), num_kills, 60 / asked.kills, seed=repeat)
+        of_a_kill = {part: lost[part] / num_kills for part in PARTS_OF_A_KILL}
+        figures = {"cost of a kill": sum(of_a_kill.values()), **of_a_kill, "goodput": 1 - sum(lost.values()) / seconds}
+        print(f"{name}: a kill costs {figures['cost of a kill']:.1f} s", flush=True)
+        for measured, value in figures.items():
+            yield Sample({"kills in a minute": asked.kills, "measured": measured}, name, repeat, value)
+
+
+def measure(name: str, folder: Path, num_kills: int, period: float, seed: int) -> tuple[float, dict[str, float]]:
+    """The seconds of one run, and its `lost_time`.
+
+    A kill comes in the middle half of each period; later if the ranks have made no step by then.
+    """
     module = "lightning_rank" if name.startswith("lightning") else "rank"
     environment = {**os.environ, **SETTINGS, "HPCTRAIN_SETTINGS": f"run.dir={folder / 'run'}"}
     program = ["-m", f"benchmarks.goodput.{module}", name, str(folder), str(period)]
+    if name == "torchrun":
+        program.insert(1, "benchmarks.harness.quick_imports")
     command, chance, kills = [sys.executable, "-m", *LAUNCHERS[name].split(), *program], random.Random(seed), []
 
     def wait_until(is_so: Callable[[], bool], look: float) -> None:
@@ -112,8 +124,7 @@ def measure(name: str, folder: Path, num_kills: int, period: float, seed: int) -
             launcher.wait(LONGEST_SECONDS)
         finally:
             launcher.kill()
-    counts = {"kills": num_kills, "steps": steps[-1].number + 1, "seconds": steps[-1].ended - launched}
-    return {"contender": name, **counts, "lost": lost_time(launched, steps, kills)}
+    return steps[-1].ended - launched, lost_time(launched, steps, kills)
 
 
 def read_steps(folder: Path, rank: int) -> list[TimedStep]:
@@ -121,19 +132,6 @@ def read_steps(folder: Path, rank: int) -> list[TimedStep]:
     log = folder / f"steps-{rank}"
     lines = map(str.split, log.read_text().split("\n")[:-1] if log.exists() else [])
     return [TimedStep(int(pid), int(number), float(began), float(ended)) for pid, number, began, ended in lines]
-
-
-def tables_of(results: Sequence[Mapping[str, Any]]) -> dict[str, list[list[str]]]:
-    """A line for each run."""
-    goodput = [["contender", "seconds", "kills", "steps that count", "goodput", "strict goodput"]]
-    parts = [["contender", *PARTS, "in all"]]
-    for result in results:
-        name, seconds, lost = result["contender"], result["seconds"], result["lost"]
-        total = sum(lost.values())
-        shares = [f"{1 - value / seconds:.1%}" for value in (total - lost["slower steps"], total)]
-        goodput.append([name, f"{seconds:.0f}", str(result["kills"]), str(result["steps"]), *shares])
-        parts.append([name, *(f"{value:.1f}" for value in (*lost.values(), total))])
-    return {"Goodput": goodput, "Lost seconds": parts}
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -75,6 +76,12 @@ def finish(launched: subprocess.Popen[bytes], seconds: float) -> None:
             launched.wait()
     if code:
         raise SystemExit(f"exit code {code}: {_words(launched)}")
+
+
+def free_port() -> int:
+    """One of loopback, where the ranks of torch can meet."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return int(server.getsockname()[1])
 
 
 def _words(launched: subprocess.Popen[bytes]) -> str:

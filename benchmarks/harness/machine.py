@@ -41,12 +41,10 @@ def mpi(python: Path) -> str:
     return _output([str(python), "-c", ask]) or "not found"
 
 
-def horovod(python: Path) -> str:
-    """Versions of the Horovod that this Python has, and of what it runs on."""
+def versions(python: Path, *packages: str) -> str:
+    """Those that another Python has of some packages."""
     ask = (
-        "import mpi4py; mpi4py.rc.initialize = False; from mpi4py import MPI; from importlib.metadata import version; "
-        "names = [f'{name} {version(name)}' for name in ('horovod', 'torch')]; "
-        "print(*names, MPI.Get_library_version().splitlines()[0], sep=', ')"
+        f"from importlib.metadata import version; print(*(name + ' ' + version(name) for name in {packages}), sep=', ')"
     )
     return _output([str(python), "-c", ask]) or "not found"
 

@@ -1,4 +1,4 @@
-"""Where the other MPIs and Horovod are, which `python -m benchmarks.peers` installs."""
+"""Where the other MPIs and trainers are, which `python -m benchmarks.peers` installs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,14 @@ from benchmarks.harness.machine import ROOT
 HOME = ROOT / ".peers"
 
 MPIS = {"openmpi": "Open MPI", "mpich": "MPICH", "impi": "Intel MPI"}
-TITLES = {**MPIS, "horovod": "Horovod"}
+TRAINERS = {
+    "ddp": "DDP",
+    "lightning": "Lightning",
+    "accelerate": "Accelerate",
+    "deepspeed": "DeepSpeed",
+    "horovod": "Horovod",
+}
+TITLES = MPIS | TRAINERS | {"hpctrain": "hpctrain's own environment"}
 
 
 def add_option(parser: argparse.ArgumentParser) -> None:
@@ -40,6 +47,6 @@ def pythons(wanted: Collection[str], given: Collection[tuple[str, Path]]) -> Map
 
 def _peer(text: str) -> tuple[str, Path]:
     name, _, folder = text.partition("=")
-    if name not in TITLES or not (Path(folder) / "bin" / "mpirun").exists():
-        raise argparse.ArgumentTypeError(f'"{text}": write one of {", ".join(TITLES)}, "=", and a venv with an mpirun')
+    if name not in TITLES or not (Path(folder) / "bin" / "python").exists():
+        raise argparse.ArgumentTypeError(f'"{text}": write one of {", ".join(TITLES)}, "=", and a venv')
     return name, Path(folder)

@@ -6,8 +6,8 @@ a model that costs almost nothing. So has jpeg-workers, which is one epoch on on
 
 `script` uses DDP, holds all data in each rank, and normalises each batch. It reads JPEGs with a DataLoader, on 2 ranks
 with one worker each. `script_prepared` decodes and normalises once, before its first step, into memory that the ranks
-share. It gathers batches into a reused buffer. Neither collects garbage while it imports. `other` is another checkout
-of hpctrain.
+share. It gathers batches into a reused buffer. Both import without garbage collection and without torch's
+compiler. `other` is another checkout of hpctrain.
 
 "step" is the mean of all steps, with their wait for data, and "samples" is their rate. "memory" is the peak of the
 node, with launchers, workers and shared memory, and without pages of files. It is right only on an idle machine.

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 import os
-import socket
 import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
 
-from benchmarks.harness.launch import KEEPING_FREED_MEMORY, finish, start
+from benchmarks.harness.launch import KEEPING_FREED_MEMORY, finish, free_port, start
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.node_memory import NodeMemory
 from benchmarks.whole_jobs.cases import CASES
@@ -53,15 +52,10 @@ def start_script(name: str, contender: str, data: Path, folder: Path) -> subproc
         "script_prepared": "--prepare-once",
     }[contender]
     command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={case.ranks}", f"--log-dir={folder}"]
-    command += ["--master-addr=127.0.0.1", f"--master-port={_free_port()}"]
+    command += ["--master-addr=127.0.0.1", f"--master-port={free_port()}"]
     command += ["-m", "benchmarks.whole_jobs.script", name, str(data), str(folder / "run"), option]
     environment = os.environ | ENVIRONMENT | KEEPING_FREED_MEMORY
     return subprocess.Popen(command, cwd=ROOT, env=environment, stdin=subprocess.DEVNULL)
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return server.getsockname()[1]
 
 
 def measure_job(name: str, contender: str, data: Path, checkout: Path) -> dict[str, float]:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import gc
 from pathlib import Path
 
+from benchmarks.harness.quick_imports import quick_imports
 from benchmarks.whole_jobs.cases import CASES
 
 
@@ -18,12 +18,8 @@ def main() -> None:
     parser.add_argument("--prepare-once", action="store_true")
     asked = parser.parse_args()
 
-    gc.disable()  # hpctrain too imports without collecting garbage
-    import torch._dynamo  # noqa: F401  (DDP would import it later)
-
-    gc.freeze()
-    gc.enable()
-    from benchmarks.whole_jobs.script_training import train
+    with quick_imports():
+        from benchmarks.whole_jobs.script_training import train
 
     train(CASES[asked.case], asked.data, asked.folder, workers=asked.workers, prepare_once=asked.prepare_once)
 

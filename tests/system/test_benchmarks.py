@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import sys
 from collections.abc import Callable
 from math import isfinite
 from pathlib import Path
@@ -42,6 +43,7 @@ TINY = {
     "step_time": "--ranks 2 --models cnn --contenders ddp,hpctrain",
     "strategies": "--cases cnn-node --contenders DDP,all_reduce",
     "tensor": "--ranks 2 --models mlp --contenders dtensor,hpctrain",
+    "trainers": "--jobs digits-2 --contenders hpctrain,ddp_tuned --peer ddp={venv}",
     "unchanged": "",
     "waiting": "--ranks 2 --seconds 1 --programs openmpi,hpctrain",
     "whole_jobs": "--scale 0.02 --cases csv-light,jpeg-light",
@@ -62,7 +64,7 @@ ELSEWHERE = {
     "gpu_cupy": "tests/gpu/test_gpu_cupy_engine.py",
     "gpu_step_time": "commands/test_on_emulated_gpus.py",
     "gpu_tuning": "commands/test_on_emulated_gpus.py",
-    "peers": "measures nothing: it installs other MPIs",
+    "peers": "measures nothing: it installs other MPIs and trainers",
     "reproduce": "accepts only the published data; see below for its scripts, and unit tests for the command",
 }
 
@@ -81,7 +83,13 @@ def test_it_runs_at_a_tiny_size(launch: Callable, request: pytest.FixtureRequest
         from support.tiny_pretrained import save_model
 
         save_model(tmp_path / "gpt2", "gpt2")
-    options = [*TINY[name].format(tmp_path=tmp_path).split(), "--repeats", "1", "--results", str(tmp_path / "results")]
+    options = [
+        *TINY[name].format(tmp_path=tmp_path, venv=sys.prefix).split(),
+        "--repeats",
+        "1",
+        "--results",
+        str(tmp_path / "results"),
+    ]
 
     done = launch("python", "-m", f"benchmarks.{name}", *options, timeout=900)
 

@@ -211,7 +211,9 @@ def test_a_part_that_is_not_timed_has_one_attempt(checkout):
     assert launches(checkout) == ["first"]
 
 
-@pytest.mark.parametrize("part", [part for part in PARTS if part.is_timed], ids=lambda part: part.paths[0])
+@pytest.mark.parametrize(
+    "part", [part for part in PARTS if part.is_timed and not part.is_long], ids=lambda part: part.paths[0]
+)
 def test_a_timed_part_has_enough_repeats_for_a_verdict(part):
     given = re.findall(r"--repeats (\d+)", part.command)
     sources = "".join(file.read_text() for file in (ROOT / "benchmarks" / part.benchmark).glob("*.py"))

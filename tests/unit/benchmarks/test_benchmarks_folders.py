@@ -21,7 +21,7 @@ for name in sys.argv[1:]:
     try:
         importlib.import_module(name)
     except ModuleNotFoundError as error:
-        if error.name not in ("cupy", "horovod", "lightning"):
+        if error.name not in ("accelerate", "cupy", "deepspeed", "horovod", "lightning"):
             raise
     print(name)
 """

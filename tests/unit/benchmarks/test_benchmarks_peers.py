@@ -45,4 +45,4 @@ def test_who_is_not_wanted_is_not_missed(
 def test_what_is_no_peer_is_refused(text: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         given("--peer", text)
-    assert f'"{text}": write one of openmpi, mpich, impi, horovod' in capsys.readouterr().err
+    assert f'"{text}": write one of openmpi, mpich, impi, ddp' in capsys.readouterr().err
