@@ -270,7 +270,7 @@ class Loader:
 
         def batch_of_samples(read: Callable[[Indices], tuple[np.ndarray, ...]], ids: Indices) -> Batch:
             inputs, targets = read(ids)
-            transform = dataset.left_to_device
+            transform = getattr(dataset, "left_to_device", None)  # any object with `read` may be the data set
             return Batch(StoredInputs(inputs, transform) if transform else inputs, targets, ids, *where)
 
         if self.error is None:

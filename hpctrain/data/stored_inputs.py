@@ -56,11 +56,14 @@ class ByteTransform:
         transform, of_inputs = self._transform, replace(domain, gives_rows=False)
 
         def cut(values: Any) -> Any:
+            if not isinstance(values, np.ndarray):
+                return values
             whole = np.broadcast_to(values, (1, *transform.shape))
             return of_inputs.cut(whole, whole)[0][0]
 
-        shift, divisor = (cut(values) if np.ndim(values) else values for values in (transform.shift, transform.divisor))
-        return ByteTransform(Transform(cut(0).shape, self.dtype, None, shift, divisor), self._stored)
+        shape = cut(np.zeros((), self._stored)).shape
+        part = Transform(shape, self.dtype, None, cut(transform.shift), cut(transform.divisor))
+        return ByteTransform(part, self._stored)
 
     def on_host(self, stored: np.ndarray, out: np.ndarray) -> None:
         """Write the inputs into `out`."""
@@ -117,7 +120,7 @@ class StoredInputs:
 
 def _divides_exactly(transform: Transform, stored: np.dtype) -> bool:
     """Bytes have only 256 values, so all can be tried."""
-    if np.ndim(transform.divisor):
+    if isinstance(transform.divisor, np.ndarray) and transform.divisor.ndim:
         return False
     values, divisor = np.arange(256, dtype=np.uint8).view(stored), transform.divisor or 1
     with np.errstate(all="ignore"):
