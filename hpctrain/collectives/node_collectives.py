@@ -31,7 +31,7 @@ from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.collectives.node_barrier import NodeBarrier
 from hpctrain.comm.background import Condition
 from hpctrain.comm.communicator import Communicator, Steps
-from hpctrain.comm.shared_memory import claim_when_used, identity, map_untouched, mappings_left, opened, shared_segments
+from hpctrain.comm.shared_memory import claim_when_used, identity, mappings_left, opened, shared_segments
 from hpctrain.errors import CommunicationError, SharedMemoryError
 from hpctrain.layout.blocks import block, blocks
 
@@ -112,7 +112,7 @@ class NodeCollectives:
         self._barrier = NodeBarrier(node, num_spins=0)
         whole = 2 * self._piece_bytes
         num_bytes, purpose = whole + 8 * (_LEFT + 1), "collectives in the background"
-        segments = shared_segments(node, num_bytes, purpose, mapping=map_untouched, claim=claim_when_used)
+        segments = shared_segments(node, num_bytes, purpose, claim=claim_when_used)
         self._words = [segment[whole:].view(np.int64).data for segment in segments]
         self._num_barriers = 0
         self._wrap, self._last_number = wrap, _UNKNOWN

@@ -34,8 +34,8 @@ from hpctrain.errors import SharedMemoryError
 Backing = Callable[[], tuple[int, str]]
 """Creates an empty file in memory: its descriptor, and the path by which the other ranks open it."""
 
-Mapping = Callable[[int, int], np.ndarray]
-"""Maps a file, given its descriptor and size, as one uint8 array."""
+View = Callable[[int, np.ndarray], np.ndarray]
+"""Returns the uint8 array through which a rank uses a file, given its descriptor and its shared mapping."""
 
 Claim = Callable[[int, int, int, np.ndarray], str]
 """Allocates pages of a file, given its descriptor, a range of bytes and its mapping; returns why that has failed."""
@@ -126,7 +126,7 @@ def shared_segments(
     num_bytes: int,
     purpose: str,
     backings: Sequence[Backing] = (anonymous, in_shm),
-    mapping: Mapping = map_untouched,
+    view: View | None = None,
     claim: Claim = claim_at_once,
 ) -> list[np.ndarray]:
     """One 1-D uint8 array of zeros for each rank of a node, in rank order. All of them can read and write every array.
@@ -136,7 +136,7 @@ def shared_segments(
         num_bytes: how many bytes this rank wants; 0 is allowed.
         purpose: what the memory is for, used in errors.
         backings: kinds of files to try, in order.
-        mapping: called once, with the file that all ranks share.
+        view: called once all ranks have claimed their pages; it may map the file a second time.
         claim: claims the pages of this rank.
 
     All ranks. Raises SharedMemoryError on all of them, with the sizes, if no backing is large enough or a rank cannot
@@ -144,7 +144,7 @@ def shared_segments(
     """
     failures: list[str] = []
     for backing in backings:
-        segments, failure = _share(comm, num_bytes, backing, mapping, claim)
+        segments, failure = _share(comm, num_bytes, backing, view, claim)
         if not failure:
             return segments
         failures.append(failure)
@@ -155,20 +155,12 @@ def shared_segments(
 def copy_on_write(comm: Gathering, content: np.ndarray, purpose: str) -> np.ndarray:
     """Return the bytes of rank 0, which the node holds once until a rank writes to them. See `shared_segments`."""
 
-    def map_private(descriptor: int, num_bytes: int) -> np.ndarray:
-        return np.asarray(FileMapping(descriptor, num_bytes, mmap.MAP_PRIVATE))
+    def map_private(descriptor: int, shared: np.ndarray) -> np.ndarray:
+        if comm.rank == 0:
+            shared[: len(content)] = content
+        return np.asarray(FileMapping(descriptor, len(shared), mmap.MAP_PRIVATE))
 
-    def claim_by_writing(descriptor: int, *_: object) -> str:
-        written = 0
-        try:
-            while comm.rank == 0 and written < len(content):
-                written += os.pwrite(descriptor, content[written:].data, written)
-        except OSError as error:
-            return f"{error.strerror} for {_mebibytes(len(content))}"
-        return ""
-
-    num_bytes = 0 if comm.rank else len(content)
-    return shared_segments(comm, num_bytes, purpose, mapping=map_private, claim=claim_by_writing)[0]
+    return shared_segments(comm, 0 if comm.rank else len(content), purpose, view=map_private)[0]
 
 
 class _Offer(NamedTuple):
@@ -182,7 +174,7 @@ class _Offer(NamedTuple):
 
 
 def _share(
-    comm: Gathering, num_bytes: int, backing: Backing, mapping: Mapping, claim: Claim
+    comm: Gathering, num_bytes: int, backing: Backing, view: View | None, claim: Claim
 ) -> tuple[list[np.ndarray], str]:
     """All segments, or the first error on any rank."""
     descriptor, offer = _make(backing) if comm.rank == 0 else (-1, _Offer())
@@ -200,9 +192,12 @@ def _share(
             descriptor, failure = open_file(offer.path, offer.identity)
         failure = failure or resize(descriptor, starts[-1])
         if not failure:
-            whole, failure = _map(mapping, descriptor, starts[-1])
+            whole, failure = _map(partial(map_untouched, descriptor, starts[-1]), starts[-1])
         failure = failure or claim(descriptor, starts[comm.rank], starts[comm.rank + 1], whole)
         failed = next(filter(None, comm.gather_objects(failure)), "")
+        if view and not failed:
+            whole, failure = _map(partial(view, descriptor, whole), starts[-1])
+            failed = next(filter(None, comm.gather_objects(failure)), "")
         if failed:
             return [], f"{failed}, and {asked}"
     finally:
@@ -253,10 +248,10 @@ def _room(descriptor: int) -> tuple[float, str]:
     return min(limits)
 
 
-def _map(mapping: Mapping, descriptor: int, num_bytes: int) -> tuple[np.ndarray, str]:
+def _map(mapping: Callable[[], np.ndarray], num_bytes: int) -> tuple[np.ndarray, str]:
     """The mapped memory, or the reason why this process cannot map it."""
     try:
-        return mapping(descriptor, num_bytes), ""
+        return mapping(), ""
     except OSError as error:
         return np.empty(0, np.uint8), f"{error.strerror} to map {_mebibytes(num_bytes)}{_limit_behind(error)}"
 
@@ -323,7 +318,7 @@ class GrowingFile:
         offset = self._end
         memory, failure = np.empty(0, np.uint8), claim_at_once(self._descriptor, offset, offset + num_bytes)
         if not failure:
-            memory, failure = _map(partial(map_shared, offset=offset), self._descriptor, num_bytes)
+            memory, failure = _map(partial(map_shared, self._descriptor, num_bytes, offset), num_bytes)
         if failure:
             raise SharedMemoryError(f"no shared memory for {self._purpose}: {failure}")
         self._end += whole_pages(num_bytes)
@@ -349,7 +344,7 @@ def opened(path: str, expected: str, num_bytes: int, offset: int = 0) -> np.ndar
     memory = np.empty(0, np.uint8)
     descriptor, failure = open_file(path, expected)
     if not failure:
-        memory, failure = _map(partial(map_shared, offset=offset), descriptor, num_bytes)
+        memory, failure = _map(partial(map_shared, descriptor, num_bytes, offset), num_bytes)
         os.close(descriptor)
     if failure:
         raise SharedMemoryError(failure)

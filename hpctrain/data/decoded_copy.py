@@ -129,12 +129,11 @@ class DecodedCopy:
             taken = f"{size(self._num_bytes)} of {place}"
             self.notes = (f"{self._names()}: decoded once for each node, into {taken} (data.decoded_copy)",)
 
-    @property
-    def decoded_share(self) -> float:
-        """The share of its bytes that some rank of the node has filled; 0 without a copy."""
+    def has_most_of(self, num_bytes: int) -> bool:
+        """Whether the node has filled more than half of it, and of so many bytes: it may hold only the labels."""
         with_flags = [(array.num_bytes, array.memory.flags) for array in self._arrays if array.memory]
         filled = sum(num_bytes * np.count_nonzero(flags) / len(flags) for num_bytes, flags in with_flags)
-        return filled / max(self._num_bytes, 1)
+        return bool(2 * filled > max(self._num_bytes, num_bytes))
 
     def release(self) -> None:
         """Give the memory back, which is free once all ranks have done so. No thread of this rank may be reading."""

@@ -121,23 +121,24 @@ class OpenedData:
     def free_stored_samples(self, start: float = 0.0) -> None:
         """Let the prepared samples replace the stored ones, if they have memory.
 
-        If most samples are in memory as stored, all are prepared now. Each rank of the node begins at another `start`,
-        a fraction of them.
+        Decoded images are prepared now, and so are all other samples if most are in memory: a chunk is needed until its
+        last row is prepared. Each rank of the node begins at another `start`, a fraction of the samples.
         """
         prepared, copy = self.prepared, self.decoded_copy
         shares = [samples.reader.share for samples in prepared if samples.reader]
         have_memory = bool(prepared) and all(samples.has_memory for samples in prepared)
-        if have_memory and (any(share.loaded for share in shares) or (copy and copy.decoded_share > 0.5)):
+        are_images = all(share.source.decoded_when_read and not share.loaded for share in shares)
+        is_mostly_decoded = copy and copy.has_most_of(sum(samples.stored_bytes for samples in prepared))
+        if have_memory and (are_images or is_mostly_decoded or any(share.loaded for share in shares)):
+            fill = PreparedSamples.fill_decoded_from if are_images else PreparedSamples.fill_from
             for samples in prepared:
                 with suppress(DataError, StoreUnavailableError):  # the batch that needs this sample raises it again
-                    samples.fill_from(int(start * len(samples.ids)))
+                    fill(samples, int(start * len(samples.ids)))
         with ExitStack() as locks:
             for samples in prepared:
                 locks.enter_context(samples.lock)
             are_complete = [samples.close_source_if_complete() for samples in prepared]
-            # An image is needed only for its own sample, whereas a chunk would be decoded again for each of its rows.
-            is_replaced = all(are_complete) or all(share.source.decoded_when_read for share in shares)
-            if have_memory and is_replaced and copy and not self.test_reader:
+            if have_memory and (are_images or all(are_complete)) and copy and not self.test_reader:
                 copy.release()
 
 

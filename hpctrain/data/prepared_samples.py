@@ -39,6 +39,8 @@ class PreparedSamples:
         reader: prepares the samples; None once all are kept, which frees their files and their stored form.
         ids: of the samples that this rank reads.
         num_bytes: of memory that `keep_in` needs.
+        stored_bytes: of the inputs in their source.
+        is_tiny: whether they are not worth sharing; the same whatever their form is on this rank.
         fills_at_start: whether all samples are prepared before training, because that reads no file again.
         transform: of the inputs, if they are kept as bytes.
         lock: is held while a batch is read.
@@ -64,6 +66,8 @@ class PreparedSamples:
         prepared_bytes = len(self.ids) * (_bytes_of_sample(self._inputs) + _bytes_of_sample(self._targets))
 
         stored = source.read(np.empty(0, np.int64))[0].dtype if share.loaded is None else share.loaded[1].dtype
+        self.stored_bytes = len(self.ids) * prod(source.input_shape) * stored.itemsize
+        self.is_tiny = prepared_bytes <= TINY_BYTES
         self.transform = ByteTransform.if_it_pays(reader.prepare.transform, stored, is_for_gpu)
         if self.transform:
             self.transform, self._inputs = self.transform.part(reader.domain), self._inputs.astype(stored)
@@ -74,8 +78,8 @@ class PreparedSamples:
         if is_small is None:
             is_small = is_by_sample and prepared_bytes <= SMALL_BYTES
         self.is_small = is_small
-        is_decoded = any(array.num_bytes * 16 > self.num_bytes for array in source.as_stored().decoded_arrays)
-        is_at_hand = source.files is None or is_decoded or self.num_bytes <= TINY_BYTES
+        is_decoded = any(array.num_bytes * 16 > prepared_bytes for array in source.as_stored().decoded_arrays)
+        is_at_hand = source.files is None or is_decoded or self.is_tiny
         self.fills_at_start = share.is_held or (is_small and bool(share.loaded or (is_at_hand and not is_resumed)))
         may_be_transposed = is_by_sample and not (is_small or share.loaded) and self._inputs.ndim > 2
         self._axes = None if may_be_transposed else [*range(self._inputs.ndim)]
@@ -122,6 +126,16 @@ class PreparedSamples:
             self._axes_in_memory(self.ids[:1])  # while the source is open
             self.fill(RowRange(place, len(self.ids)))
             self.fill(RowRange(0, place))
+
+    def fill_decoded_from(self, place: int) -> None:
+        """The same for only those images that are in the decoded copy."""
+        if self.reader is None:
+            return
+        for array in self.reader.share.source.decoded_arrays:
+            if array.memory:
+                decoded = np.flatnonzero(array.memory.flags[self.reader.rows[self.ids[:]]])
+                self.fill(decoded[decoded >= place])
+                self.fill(decoded[decoded < place])
 
     def _as_kept(self, reader: OnDemandReader) -> OnDemandReader:
         return reader.as_stored(self._inputs.dtype) if self.transform else reader

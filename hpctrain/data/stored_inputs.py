@@ -90,7 +90,7 @@ class ByteTransform:
 
 @dataclass(frozen=True)
 class StoredInputs:
-    """The inputs of a batch for a GPU. Shape and dtype are those that the model gets, as is `np.asarray` of it."""
+    """The inputs of a batch for a GPU. `np.asarray` of it gives what the model gets."""
 
     stored: np.ndarray
     transform: ByteTransform

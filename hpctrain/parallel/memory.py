@@ -14,7 +14,7 @@ import numpy as np
 from hpctrain.arrays.library import dtype_name, gpu_arrays_of, library_of
 from hpctrain.collectives.group import Group
 from hpctrain.comm.copy_on_write import CopyOnWrite
-from hpctrain.comm.shared_memory import Mapping, claim_at_once, joined, map_untouched, shared_segments, whole_pages
+from hpctrain.comm.shared_memory import View, claim_at_once, joined, shared_segments, whole_pages
 from hpctrain.parallel.data.weight_partition import NodeSlices
 from hpctrain.parallel.trainable import one_or_more
 
@@ -41,10 +41,10 @@ class NodeMemory:
         self._group = group
         self._slices = slices
 
-    def per_node(self, like: Any, lengths: Sequence[int], mapping: Mapping = map_untouched) -> list[Any]:
+    def per_node(self, like: Any, lengths: Sequence[int], view: View | None = None) -> list[Any]:
         """1-D arrays for the node, with the dtype of `like`; a page is claimed by the owner of its first byte.
 
-        They lie in one file, because ranks meet several times for each. `mapping`: of `shared_segments`.
+        They lie in one file, because ranks meet several times for each. `view`: of `shared_segments`.
         """
         dtype = host_dtype(like)
         starts = [0, *accumulate(whole_pages(length * dtype.itemsize) for length in lengths)][:-1]
@@ -60,7 +60,7 @@ class NodeMemory:
 
         num_bytes = sum(end - first for first, end in own_pages)
         node, purpose = self._group.node_comm, "weights and optimizer state"
-        share = partial(shared_segments, node, num_bytes, purpose, mapping=mapping, claim=claim)
+        share = partial(shared_segments, node, num_bytes, purpose, view=view, claim=claim)
         memory = joined(self._group.nodes.on_all_nodes(share))
         arrays = (memory[start:].view(dtype)[:length] for start, length in zip(starts, lengths, strict=True))
         return [wrap_like(like, array) for array in arrays]
@@ -89,9 +89,9 @@ class StateViews:
         self.shown: dict[CopyOnWrite, np.ndarray] = {}
         self.num_edits = 0
 
-    def map(self, descriptor: int, num_bytes: int) -> np.ndarray:
-        """Like `map_untouched`, and also make a view."""
-        shared = self._files[CopyOnWrite(descriptor, num_bytes)] = map_untouched(descriptor, num_bytes)
+    def map(self, descriptor: int, shared: np.ndarray) -> np.ndarray:
+        """Implements `View`: it returns the shared mapping, and keeps a second one."""
+        self._files[CopyOnWrite(descriptor, len(shared))] = shared
         return shared
 
     def view_of(self, flat: Any) -> Any:

@@ -103,7 +103,7 @@ class NodeSamples:
         """Keep shards and small data, before the model takes its memory. Raises DataError."""
         ranks = self.world.rank_group
         wanted = [samples for samples in data.prepared if samples.is_held or samples.is_small]
-        is_tiny = all(samples.num_bytes <= TINY_BYTES and not samples.is_held for samples in wanted)
+        is_tiny = all(samples.is_tiny and not samples.is_held for samples in wanted)
         if is_tiny or self._is_private(is_held=wanted[0].is_held):
             ranks.each(data.keep_in_this_process)
         else:

@@ -13,6 +13,8 @@ from hpctrain.data.order import Indices
 from hpctrain.data.sources.files import Place, reading
 
 _CALL_BYTES = 2**14  # reading so many more bytes costs about as much as another call
+_MOST_SPAN_BYTES = 2**22  # beyond this, the rows in between take memory that matters, so fewer are read
+_PAGE_BYTES = 2**12
 
 
 class ContiguousRows:
@@ -27,7 +29,8 @@ class ContiguousRows:
     def __getitem__(self, rows: Indices) -> np.ndarray:
         """At least one row. Raises DataError."""
         first, stop = int(rows.min()), int(rows.max()) + 1
-        if len(rows) < stop - first <= len(rows) * _CALL_BYTES // self._row_bytes:
+        span_bytes = max(min(len(rows) * _CALL_BYTES, _MOST_SPAN_BYTES), len(rows) * _PAGE_BYTES)
+        if len(rows) < stop - first <= span_bytes // self._row_bytes:
             return self._read([first], [0, stop - first]).take(rows - first, axis=0)
         starts = [0, *(np.flatnonzero(rows[1:] != rows[:-1] + 1) + 1).tolist()]
         return self._read(rows[starts].tolist(), [*starts, len(rows)])

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
@@ -84,7 +84,7 @@ class BuiltInTask:
     def open_data(self, job: Job, mesh: Mesh) -> OpenedData:
         """From the section `data`."""
         source = JobData(job.data, job.training, job.predicts, job.sees_images, job.draws, self._saved)
-        source = replace(source, has_gpu=partial(self._has_gpu, job))
+        source = replace(source, has_gpu=cache(partial(self._has_gpu, job)))
         open_source = partial(source.open, self._run.world, mesh, self._staged, self._retries)
         try:
             data = open_source()

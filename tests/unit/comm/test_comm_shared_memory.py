@@ -16,20 +16,20 @@ import pytest
 from hpctrain.comm import shared_memory
 from hpctrain.comm.local import rendezvous
 from hpctrain.comm.local.communicator import LocalCommunicator
-from hpctrain.comm.shared_memory import map_shared, shared_segments
+from hpctrain.comm.shared_memory import shared_segments
 from hpctrain.comm.window import SharedLocks
 from hpctrain.errors import EnvironmentProblem, SharedMemoryError
 
 
 def test_all_ranks_learn_that_one_cannot_map_it(on_ranks: Callable) -> None:
     def work(comm: LocalCommunicator) -> str:
-        def mapping(descriptor: int, num_bytes: int) -> np.ndarray:
+        def mapping(descriptor: int, shared: np.ndarray) -> np.ndarray:
             if comm.rank == 1:
                 raise OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
-            return map_shared(descriptor, num_bytes)
+            return shared
 
         with pytest.raises(SharedMemoryError) as caught:
-            shared_segments(comm, 2**20, "weights", mapping=mapping)
+            shared_segments(comm, 2**20, "weights", view=mapping)
         return str(caught.value)
 
     (words,) = {*on_ranks(3, work)}
@@ -91,6 +91,18 @@ def test_pages_that_cannot_be_populated_are_claimed_or_refused(on_ranks, monkeyp
     assert "No space left on device for 1.0 MiB" in result if is_full else result == 2**20
 
 
+def test_only_the_file_that_all_ranks_share_gets_a_view(on_ranks, tmp_path):
+    def unreachable():
+        return shared_memory.anonymous()[0], str(tmp_path / "in another container")
+
+    def work(comm):
+        viewed = []
+        shared_segments(comm, 1, "weights", [unreachable, shared_memory.anonymous], lambda _, a: viewed.append(a) or a)
+        return len(viewed)
+
+    assert on_ranks(2, work) == [1, 1]
+
+
 def test_the_limit_of_mappings_is_named(on_ranks: Callable, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def mapping(descriptor: int, num_bytes: int) -> np.ndarray:
         raise OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
@@ -98,7 +110,7 @@ def test_the_limit_of_mappings_is_named(on_ranks: Callable, tmp_path: Path, monk
     (tmp_path / "max_map_count").write_text("10\n")
     monkeypatch.setattr(shared_memory, "_MAX_MAP_COUNT", tmp_path / "max_map_count")
     with pytest.raises(SharedMemoryError, match=r"vm\.max_map_count .* comm\.bucket_bytes"):
-        on_ranks(1, lambda comm: shared_segments(comm, 1, "weights", mapping=mapping))
+        on_ranks(1, lambda comm: shared_segments(comm, 1, "weights", view=mapping))
 
 
 def test_locks_are_not_taken_on_another_file(

@@ -131,6 +131,29 @@ def test_the_prepared_form_replaces_the_stored_one_without_reading_a_file(open_o
     np.testing.assert_equal(batches(data), expected)
 
 
+def test_decoded_labels_are_no_reason_to_read_all_inputs(open_one, tmp_path):
+    with pytest.importorskip("h5py").File(tmp_path / "data", "w") as file:
+        file["x"] = X
+        file.create_dataset("label", data=LABELS, compression="gzip")
+    data = open_one(source="hdf5", path=str(tmp_path / "data"))
+    keep(data)
+    data.free_stored_samples()
+    assert not any(samples._is_kept.any() for samples in data.prepared)
+
+
+def test_images_that_are_decoded_are_not_decoded_again(open_one, tmp_path, monkeypatch):
+    data, decode, files = open_one(**write("images", tmp_path), normalize="none"), images.decode_image, []
+    (array,) = data.train.reader.reader.share.source.decoded_arrays
+    array.memory.flags[:] = 0
+    monkeypatch.setattr(images, "decode_image", lambda file, *more: files.append(file) or decode(file, *more))
+    data.train.read(np.arange(10))
+    keep(data)
+    data.free_stored_samples()
+    assert (len(files), data.decoded_copy.spare_bytes) == (10, 0)
+    batches(data)
+    assert len(files) == len({*files}) == len(data.train)
+
+
 @pytest.mark.parametrize(("source", "is_kept"), [("hdf5", True), ("images", False)])
 def test_a_nearly_empty_decoded_copy_stays_only_for_chunks(open_one, tmp_path, source, is_kept):
     data = open_one(**write(source, tmp_path), normalize="none")

@@ -69,6 +69,11 @@ def test_floats_are_kept_only_if_a_host_would_normalise_each_batch(tmp_path, set
     assert sum(samples.num_bytes for samples in data.prepared) // BYTES.size == itemsize
 
 
+def test_ranks_agree_on_sharing_whether_or_not_they_have_a_gpu(tmp_path):
+    values = np.zeros((4000, 3, 8, 6), np.uint8)
+    assert [opened(tmp_path, values, for_gpu).prepared[0].is_tiny for for_gpu in (False, True)] == [False, False]
+
+
 def test_a_divisor_that_float32_would_round_takes_float64():
     def is_cheap(divisor):
         return ByteTransform(Transform((), np.dtype(np.float32), divisor=divisor), BYTES.dtype).is_cheap

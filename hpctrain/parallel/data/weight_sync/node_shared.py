@@ -26,7 +26,6 @@ from hpctrain.arrays.library import bits_of, on_host
 from hpctrain.collectives.group import Group
 from hpctrain.comm.copy_on_write import CopyOnWrite, open_pagemap, runs
 from hpctrain.comm.rank_ranges import named
-from hpctrain.comm.shared_memory import map_untouched
 from hpctrain.errors import ModelError
 from hpctrain.parallel.data.weight_partition import NodeSlices
 from hpctrain.parallel.data.weight_sync.weight_sync import OneModel
@@ -91,9 +90,9 @@ class NodeWeights(OneModel):
             weakref.finalize(self, os.close, self._pagemap)
         views: list[CopyOnWrite] = []
 
-        def map_twice(descriptor: int, num_bytes: int) -> np.ndarray:
-            views.append(CopyOnWrite(descriptor, num_bytes))
-            return map_untouched(descriptor, num_bytes)
+        def map_twice(descriptor: int, shared: np.ndarray) -> np.ndarray:
+            views.append(CopyOnWrite(descriptor, len(shared)))
+            return shared
 
         (weights,) = self._memory.per_node(like, [length], map_twice)
         shared = on_host(bits_of(weights)).view(host_dtype(like))
