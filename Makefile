@@ -181,7 +181,7 @@ clean:  ## remove the created files, except runs/
 		nvidia-cuda-nvrtc nvidia-cuda-runtime
 	@touch $@
 
-.peers/.ready: constraints.txt
+.peers/.ready: constraints.txt $(wildcard benchmarks/peers/*.py)
 	$(IN_VENV) python -m benchmarks.peers
 	@touch $@
 

@@ -10,7 +10,7 @@ from copy import deepcopy
 from itertools import count
 from math import sqrt
 from pathlib import Path
-from statistics import median
+from statistics import median, median_high
 from typing import Any
 
 import torch
@@ -55,6 +55,7 @@ def with_ddp(folder: Path, seconds_between_kills: float) -> None:
         optimizer.load_state_dict(moments)
     model, due = nn.parallel.DistributedDataParallel(work.model, gradient_as_bucket_view=True), first + interval
     writer = ThreadPoolExecutor(1)
+    written = writer.submit(lambda: 0.0)
     for step in count(first):
         steps.append(timed_step(step, work, model, optimizer, folder / f"steps-{rank}"))
         if step + 1 < due:
@@ -62,18 +63,21 @@ def with_ddp(folder: Path, seconds_between_kills: float) -> None:
         if rank == 0:
             began = time.monotonic()
             state = deepcopy((work.model.state_dict(), optimizer.state_dict(), step + 1, interval, costs))
-            writer.submit(write, state, checkpoint)
-            costs.append(time.monotonic() - began)
-            interval = max(1, round((sqrt(2 * median(costs) * seconds_between_kills) - median(costs)) / median(steps)))
+            # All cores train, so the last write has delayed the steps by its processor time.
+            costs.append(time.monotonic() - began + (written.result() if written.done() else 0.0))
+            written = writer.submit(write, state, checkpoint)
+            cost = median_high(costs)  # the first save of a start has no earlier write
+            interval = max(1, round((sqrt(2 * cost * seconds_between_kills) - cost) / median(steps)))
         distributed.broadcast(told := torch.tensor(interval), 0)
         due += int(told)
 
 
-def write(state: Any, checkpoint: Path) -> None:
-    """A kill leaves the last checkpoint whole."""
-    draft = checkpoint.with_suffix(".new")
+def write(state: Any, checkpoint: Path) -> float:
+    """A kill leaves the last checkpoint whole. Returns the processor seconds."""
+    draft, began = checkpoint.with_suffix(".new"), time.thread_time()
     torch.save(state, draft)
     os.replace(draft, checkpoint)
+    return time.thread_time() - began
 
 
 if __name__ == "__main__":

@@ -1,12 +1,13 @@
 """How long does one job take under hpctrain, and under the tools that people would pick instead?
 
-The jobs are the CNN of `make train` on 2 and 8 ranks, and a transformer of 12.7 M weights on 2 ranks, with so many
-epochs that the fastest tool trains for a minute. All use fused AdamW on one thread a rank, and validate and save after
-each epoch. Only hpctrain syncs and checksums its saves. Each tool has its own environment, with the same torch.
+The jobs are the CNN of `make train` on 2 and 8 ranks, and a transformer of 12.7 M weights on 2 ranks. That one gets so
+many epochs that the fastest tool trains for a minute. All use fused AdamW on one thread a rank, and validate and save
+after each epoch. Only hpctrain syncs and checksums its saves. Each tool has its own environment, with the same torch.
 
 `ddp` runs under torchrun, `lightning` starts its own ranks, and the others run under mpirun. The `tuned` scripts get
-all that hpctrain does by itself: they keep freed memory, import without garbage collection and without torch's
-compiler, save in a thread, and exit without Python's clean-up. DDP also gets channels_last.
+what hpctrain does by itself, except that each rank updates all weights: they keep freed memory, gather whole batches,
+import without garbage collection and without torch's compiler, save in a thread, and exit without Python's clean-up.
+DDP also gets channels_last.
 
 "job" lasts from launch to exit, and "step" is the median within epochs. "memory" is the peak of the node, with
 launchers and without pages of files. It is right only on an idle machine.

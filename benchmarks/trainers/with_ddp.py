@@ -14,13 +14,13 @@ from benchmarks.trainers import work
 def main(save: Callable[[Any, str], None] = torch.save, *, is_tuned: bool = False) -> None:
     distributed.init_process_group("gloo")
     rank = distributed.get_rank()
-    train, test = work.loader("train", rank), work.loader("test", rank)
+    train, test = (work.loader(part, rank, is_tuned=is_tuned) for part in ("train", "test"))
     module = work.network().to(memory_format=torch.channels_last) if is_tuned else work.network()
     model = nn.parallel.DistributedDataParallel(module, gradient_as_bucket_view=True)
     optimizer = work.adamw(model)
     schedule = work.cosine(optimizer)
     for epoch in range(work.job().epochs):
-        train.sampler.set_epoch(epoch)
+        work.set_epoch(train, epoch)
         for images, labels in train:
             optimizer.zero_grad()
             nn.functional.cross_entropy(model(images), labels).backward()

@@ -19,7 +19,7 @@ def main() -> None:
     engine, *_ = deepspeed.initialize(model=model, optimizer=work.adamw(model), lr_scheduler=work.cosine, config=config)
     train, test = work.loader("train", engine.global_rank), work.loader("test", engine.global_rank)
     for epoch in range(work.job().epochs):
-        train.sampler.set_epoch(epoch)
+        work.set_epoch(train, epoch)
         for images, labels in train:
             engine.backward(nn.functional.cross_entropy(engine(images), labels))
             engine.step()

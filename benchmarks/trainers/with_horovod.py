@@ -14,13 +14,13 @@ from benchmarks.trainers import work
 
 def main(save: Callable[[Any, str], None] = torch.save, *, is_tuned: bool = False) -> None:
     hvd.init()
-    train, test = work.loader("train", hvd.rank()), work.loader("test", hvd.rank())
+    train, test = (work.loader(part, hvd.rank(), is_tuned=is_tuned) for part in ("train", "test"))
     model = work.network()
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     optimizer = hvd.DistributedOptimizer(work.adamw(model), model.named_parameters())
     schedule = work.cosine(optimizer)
     for epoch in range(work.job().epochs):
-        train.sampler.set_epoch(epoch)
+        work.set_epoch(train, epoch)
         for images, labels in train:
             optimizer.zero_grad()
             nn.functional.cross_entropy(model(images), labels).backward()

@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, TensorDataset
 
 from benchmarks.trainers.jobs import NUM_TEST_SAMPLES, Job
 
@@ -94,11 +94,19 @@ def samples(part: str) -> TensorDataset:
         return TensorDataset(torch.from_numpy(arrays[f"x_{part}"]), torch.from_numpy(arrays[f"y_{part}"]))
 
 
-def loader(part: str, rank: int) -> DataLoader[tuple[Tensor, ...]]:
-    """A rank's batches of "train" or "test"."""
+def loader(part: str, rank: int, *, is_tuned: bool = False) -> DataLoader[tuple[Tensor, ...]]:
+    """A rank's batches of "train" or "test". A tuned one gathers each at once."""
     dataset = samples(part)
     sampler: DistributedSampler[int] = DistributedSampler(dataset, job().ranks, rank, job().shuffle and part == "train")
-    return DataLoader(dataset, job().batch_size // job().ranks, sampler=sampler)
+    batch_size = job().batch_size // job().ranks
+    if is_tuned:
+        return DataLoader(dataset, None, sampler=BatchSampler(sampler, batch_size, drop_last=False))
+    return DataLoader(dataset, batch_size, sampler=sampler)
+
+
+def set_epoch(batches: DataLoader[tuple[Tensor, ...]], epoch: int) -> None:
+    sampler = batches.sampler.sampler if isinstance(batches.sampler, BatchSampler) else batches.sampler
+    sampler.set_epoch(epoch)
 
 
 def part_of_test_loss(model: nn.Module, batches: DataLoader[tuple[Tensor, ...]]) -> Tensor:
