@@ -13,12 +13,16 @@ import numpy as np
 
 from hpctrain.data.transform import Transform
 from hpctrain.errors import DataError
+from hpctrain.layout.blocks import blocks
 from hpctrain.layout.slabs import DomainPart
 
 Upload = Callable[[np.ndarray], Any]
 """Copies an array to a device."""
 Cast = Callable[[Any, np.dtype], Any]
-"""Returns an array of the device with another dtype, and with the same layout."""
+"""Returns an array of the device with a dtype, and with the same layout; the same array if it has that dtype."""
+# In float64, a block then takes no more of the device's memory than the batch does as bytes.
+_MOST_BLOCKS = 8
+_LEAST_BLOCK_VALUES = 2**18
 
 
 class ByteTransform:
@@ -80,12 +84,19 @@ class ByteTransform:
             operands = self._transform.shift, self._transform.divisor
             self._on_device = [None if its is None else upload(np.array(its, exact, ndmin=1)) for its in operands]
         shift, divisor = self._on_device
-        values = cast(upload(stored), exact)
-        if shift is not None:
-            values -= shift
-        if divisor is not None:
-            values /= divisor
-        return cast(values, self.dtype)
+        inputs = cast(upload(stored), self.dtype)  # which holds each byte exactly
+        is_in_place = exact == self.dtype
+        num_blocks = 1 if is_in_place else min(stored.size // _LEAST_BLOCK_VALUES + 1, _MOST_BLOCKS)
+        for cut in blocks(len(stored), num_blocks):
+            values = cast(inputs[cut], exact)
+            if shift is not None:
+                values -= shift
+            if divisor is not None:
+                values /= divisor
+            if not is_in_place:
+                inputs[cut] = values
+            del values  # before the next block is made
+        return inputs
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,9 @@ import pytest
 from gpu_jobs import train
 from libraries import is_emulated
 
+from hpctrain.data.stored_inputs import ByteTransform, StoredInputs
+from hpctrain.data.transform import Transform
+
 pytestmark = pytest.mark.gpu
 
 IMAGES = np.random.default_rng(0).integers(0, 256, (80, 3, 32, 32), np.uint8)
@@ -41,6 +44,22 @@ def test_torch(torch_library, group, tmp_path, model, data):
     assert results["uint8"] == results["uint16"]
     if is_emulated():  # in each of 2 epochs, a number takes 1 byte and not 4; mean and deviation are sent once
         assert 0 <= 2 * 3 * IMAGES.size - (sent["uint16"] - sent["uint8"]) <= 2 * 2 * 8 * IMAGES[0].size
+
+
+def test_a_batch_needs_at_most_a_quarter_more_memory_than_its_floats(torch_library):
+    from hpctrain.train.engines.torch_batch_buffers import input_tensor
+
+    cuda, stored = torch_library.torch.cuda, np.tile(IMAGES, (10, 1, 1, 1))
+    transform = Transform(
+        stored.shape[1:], np.dtype(np.float32), None, np.full((3, 1, 1), 120.1), np.full((3, 1, 1), 60.3)
+    )
+    cuda.reset_peak_memory_stats()
+    before = cuda.memory_allocated()
+    inputs = input_tensor(
+        StoredInputs(stored, ByteTransform(transform, stored.dtype)), torch_library.torch.device("cuda")
+    )
+    assert cuda.max_memory_allocated() - before < 1.25 * inputs.nbytes + 2**21
+    np.testing.assert_array_equal(inputs.cpu().numpy(), transform(stored), strict=True)
 
 
 def test_cupy(cupy_library, group, tmp_path):

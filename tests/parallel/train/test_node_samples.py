@@ -24,6 +24,7 @@ LABELS = np.arange(len(X)) % 3
 @pytest.fixture(autouse=True)
 def files(world, folder, monkeypatch):
     monkeypatch.setattr(node_samples, "TINY_BYTES", 0)
+    monkeypatch.setattr("hpctrain.data.prepared_samples.TINY_BYTES", 0)
     monkeypatch.setattr("hpctrain.data.share.CHUNK_BYTES", 1000)
 
     def write():

@@ -44,6 +44,7 @@ def inputs_of(dataset):
 )
 def test_host_and_device_give_the_bits_of_floats(tmp_path, monkeypatch, settings, stored, small_bytes):
     monkeypatch.setattr(prepared_samples, "SMALL_BYTES", small_bytes)
+    monkeypatch.setattr("hpctrain.data.stored_inputs._LEAST_BLOCK_VALUES", 500)
     values = BYTES.view(stored)
     data = opened(tmp_path, values, for_gpu=True, **settings)
     transform = Transform(
@@ -58,7 +59,7 @@ def test_host_and_device_give_the_bits_of_floats(tmp_path, monkeypatch, settings
         np.testing.assert_array_equal(np.concatenate(inputs_of(part)), expected, strict=True)
         lazy = inputs_of(left_to_device(part))
         assert {inputs.stored.dtype for inputs in lazy} == {values.dtype}
-        on_device = [inputs.on_device(np.array, np.ndarray.astype) for inputs in lazy]
+        on_device = [inputs.on_device(np.array, np.asarray) for inputs in lazy]
         np.testing.assert_array_equal(np.concatenate(on_device), expected, strict=True)
         np.testing.assert_array_equal(np.concatenate([*map(np.asarray, lazy)]), expected, strict=True)
 
