@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
+from math import prod
 from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
@@ -129,11 +130,11 @@ class DecodedCopy:
             taken = f"{size(self._num_bytes)} of {place}"
             self.notes = (f"{self._names()}: decoded once for each node, into {taken} (data.decoded_copy)",)
 
-    def has_most_of(self, num_bytes: int) -> bool:
-        """Whether the node has filled more than half of it, and of so many bytes: it may hold only the labels."""
-        with_flags = [(array.num_bytes, array.memory.flags) for array in self._arrays if array.memory]
-        filled = sum(num_bytes * np.count_nonzero(flags) / len(flags) for num_bytes, flags in with_flags)
-        return bool(2 * filled > max(self._num_bytes, num_bytes))
+    def has_most_of(self, num_values: int) -> bool:
+        """Whether the node has decoded more than half of it, and of so many values: it may hold only the labels."""
+        copied = [(prod(array.shape), array.memory.flags) for array in self._arrays if array.memory]
+        num_decoded = sum(length * np.count_nonzero(flags) / len(flags) for length, flags in copied)
+        return bool(2 * num_decoded > max(sum(length for length, _ in copied), num_values))
 
     def release(self) -> None:
         """Give the memory back, which is free once all ranks have done so. No thread of this rank may be reading."""

@@ -128,7 +128,7 @@ class OpenedData:
         shares = [samples.reader.share for samples in prepared if samples.reader]
         have_memory = bool(prepared) and all(samples.has_memory for samples in prepared)
         are_images = all(share.source.decoded_when_read and not share.loaded for share in shares)
-        is_mostly_decoded = copy and copy.has_most_of(sum(samples.stored_bytes for samples in prepared))
+        is_mostly_decoded = copy and copy.has_most_of(sum(samples.num_values for samples in prepared))
         if have_memory and (are_images or is_mostly_decoded or any(share.loaded for share in shares)):
             fill = PreparedSamples.fill_decoded_from if are_images else PreparedSamples.fill_from
             for samples in prepared:

@@ -39,7 +39,7 @@ class PreparedSamples:
         reader: prepares the samples; None once all are kept, which frees their files and their stored form.
         ids: of the samples that this rank reads.
         num_bytes: of memory that `keep_in` needs.
-        stored_bytes: of the inputs in their source.
+        num_values: of all inputs in their source.
         is_tiny: whether they are not worth sharing; the same whatever their form is on this rank.
         fills_at_start: whether all samples are prepared before training, because that reads no file again.
         transform: of the inputs, if they are kept as bytes.
@@ -66,7 +66,7 @@ class PreparedSamples:
         prepared_bytes = len(self.ids) * (_bytes_of_sample(self._inputs) + _bytes_of_sample(self._targets))
 
         stored = source.read(np.empty(0, np.int64))[0].dtype if share.loaded is None else share.loaded[1].dtype
-        self.stored_bytes = len(self.ids) * prod(source.input_shape) * stored.itemsize
+        self.num_values = len(self.ids) * prod(source.input_shape)
         self.is_tiny = prepared_bytes <= TINY_BYTES
         self.transform = ByteTransform.if_it_pays(reader.prepare.transform, stored, is_for_gpu)
         if self.transform:

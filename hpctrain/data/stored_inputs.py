@@ -20,7 +20,7 @@ Upload = Callable[[np.ndarray], Any]
 """Copies an array to a device."""
 Cast = Callable[[Any, np.dtype], Any]
 """Returns an array of the device with a dtype, and with the same layout; the same array if it has that dtype."""
-# In float64, a block then takes no more of the device's memory than the batch does as bytes.
+# In float64, a block of a large batch then takes about as much of the device's memory as the batch does as bytes.
 _MOST_BLOCKS = 8
 _LEAST_BLOCK_VALUES = 2**18
 
@@ -60,13 +60,15 @@ class ByteTransform:
         transform, of_inputs = self._transform, replace(domain, gives_rows=False)
 
         def cut(values: Any) -> Any:
-            if not isinstance(values, np.ndarray):
-                return values
             whole = np.broadcast_to(values, (1, *transform.shape))
             return of_inputs.cut(whole, whole)[0][0]
 
+        def cut_if_it_varies(values: Any) -> Any:
+            height = (1, 1, *np.shape(values))[-1 - domain.width_axes]
+            return cut(values) if height > 1 or (domain.features and np.ndim(values)) else values
+
         shape = cut(np.zeros((), self._stored)).shape
-        part = Transform(shape, self.dtype, None, cut(transform.shift), cut(transform.divisor))
+        part = Transform(shape, self.dtype, None, *map(cut_if_it_varies, (transform.shift, transform.divisor)))
         return ByteTransform(part, self._stored)
 
     def on_host(self, stored: np.ndarray, out: np.ndarray) -> None:

@@ -141,6 +141,16 @@ def test_decoded_labels_are_no_reason_to_read_all_inputs(open_one, tmp_path):
     assert not any(samples._is_kept.any() for samples in data.prepared)
 
 
+def test_packed_chunks_are_replaced_too(open_one, tmp_path):
+    settings = write("hdf5", tmp_path)
+    with pytest.importorskip("h5py").File(settings["path"], "a") as file:
+        file["x"].attrs["scale_factor"] = 0.5
+    data = open_one(**settings)
+    keep(data)
+    data.free_stored_samples()
+    assert data.is_in_memory
+
+
 def test_images_that_are_decoded_are_not_decoded_again(open_one, tmp_path, monkeypatch):
     data, decode, files = open_one(**write("images", tmp_path), normalize="none"), images.decode_image, []
     (array,) = data.train.reader.reader.share.source.decoded_arrays

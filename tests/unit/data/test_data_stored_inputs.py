@@ -75,6 +75,13 @@ def test_ranks_agree_on_sharing_whether_or_not_they_have_a_gpu(tmp_path):
     assert [opened(tmp_path, values, for_gpu).prepared[0].is_tiny for for_gpu in (False, True)] == [False, False]
 
 
+def test_a_part_of_the_rows_keeps_one_mean_for_each_channel():
+    of_channels, uploaded = np.full((3, 1, 1), 2.0), []
+    transform = ByteTransform(Transform((3, 8, 6), np.dtype(np.float32), None, of_channels, of_channels), BYTES.dtype)
+    transform.part(DOMAINS[1]).on_device(BYTES[:, :, 4:], lambda array: uploaded.append(array) or array, np.asarray)
+    assert [array.size for array in uploaded[:2]] == [3, 3]
+
+
 def test_a_divisor_that_float32_would_round_takes_float64():
     def is_cheap(divisor):
         return ByteTransform(Transform((), np.dtype(np.float32), divisor=divisor), BYTES.dtype).is_cheap
