@@ -12,12 +12,13 @@ from benchmarks.all_reduce import __main__ as all_reduce
 from benchmarks.campaign.parts import PARTS
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.page import SCALES, digits, markdown
-from benchmarks.harness.peers import MPIS
+from benchmarks.harness.peers import MPIS, TRAINERS
 from benchmarks.harness.result_files import KEPT, read_environment
 from benchmarks.harness.samples import read_samples
 from benchmarks.harness.summary import Spread, summarise
 from benchmarks.harness.verdict import MEMORY, TIME, verdict
 from benchmarks.reproduce import summary as reproduced
+from benchmarks.trainers import __main__ as trainers
 
 PAGES = [ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "reproduced.md"]
 BLOCK = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -43,10 +44,8 @@ NAMES = {
     "1gbit": "1 Gbit/s",
     "100mbit": "100 Mbit/s",
     "loop": "plain loop",
-    "lightning": "Lightning",
     "bare": "bare loop",
     "short": "the short series",
-    "ddp": "DDP",
     "ddp_tuned": "DDP",
     "ddp_zero": "DDP with ZeRO",
     "ddp_gloo": "Gloo",
@@ -71,6 +70,10 @@ NAMES = {
     "transformers_64": "`generate`, batches of 64",
     "async_save": "`async_save`",
     "async_save_cached": "`async_save`",
+    "horovod_tuned": "Horovod",
+    "digits-2": "digits, 2 ranks",
+    "digits-8": "digits, 8 ranks",
+    **TRAINERS,
 }
 NAMES |= {f"{mpi} {form}": mpi for mpi in MPIS.values() for form in all_reduce.PEER_FORMS.values()}
 # Results, with their commits, whose peers lacked one of our optimisations. A new measurement ends the mark.
@@ -111,17 +114,18 @@ class Pair:
                 case["ranks"] = "1 rank" if case["ranks"] == 1 else f"{case['ranks']} ranks"
             yield [
                 self.title.format(**case),
-                self._cell(row.value, with_quartiles),
-                f"{NAMES.get(peer.contender, peer.contender)}{mark}: {self._cell(peer.value, with_quartiles)}",
+                cell(row.value, self.unit, with_quartiles),
+                f"{NAMES.get(peer.contender, peer.contender)}{mark}: {cell(peer.value, self.unit, with_quartiles)}",
                 verdict(row.turns["peer"], words),
             ]
 
-    def _cell(self, value: Spread, with_quartiles: bool) -> str:
-        median, low, high = (digits(SCALES[self.unit] * number) for number in (value.median, value.low, value.high))
-        cell = f"{median} {self.unit.replace('us', 'µs')}"
-        if with_quartiles and low != high:
-            cell += f" ({low}\N{EN DASH}{high})"
-        return cell
+
+def cell(value: Spread, unit: str, with_quartiles: bool) -> str:
+    median, low, high = (digits(SCALES[unit] * number) for number in (value.median, value.low, value.high))
+    text = f"{median} {unit.replace('us', 'µs')}"
+    if with_quartiles and low != high:
+        text += f" ({low}\N{EN DASH}{high})"
+    return text
 
 
 def table(pairs: Collection[Pair], *, with_quartiles: bool) -> str:
@@ -145,6 +149,21 @@ def commands(*results: str) -> str:
             command = f"`python -m benchmarks.{part.command}`"
             lines.append(command if place == usual_place() else f"{command}; {place}")
     return f"<small>{'<br>'.join(lines)}</small>"
+
+
+def tools() -> str:
+    """A row for each tool, and a column for each job."""
+    header, cells = ["tool"], {name: list[str]() for name in trainers.CONTENDERS}
+    for result in OF_TOOLS:
+        rows = summarise(read_samples(KEPT / f"{result}.jsonl"), {}, ())
+        values = {(row.contender, row.case["measured"]): row.value for row in rows}
+        job = str(rows[0].case["job"])
+        header.append(NAMES.get(job, job))
+        for name, of_tool in cells.items():
+            figures = (cell(values[name, key], trainers.UNITS[key], key == "job") for key in ("job", "step", "memory"))
+            of_tool.append(", ".join(figures))
+    lines = [[NAMES.get(name, name) + ", tuned" * (name in trainers.TUNED), *cells[name]] for name in cells]
+    return markdown([header, *lines])
 
 
 def machine() -> str:
@@ -199,6 +218,7 @@ def excerpt(result: str, heading: str, columns: Mapping[str, str], **only: Colle
 DDP = ["ddp", "ddp_tuned", "ddp_zero"]
 TRL = ["trl", "trl_returning"]
 DATA_LOADERS = ["DataLoader", "DataLoader, all chunks cached", "DataLoader, in memory", "DataLoader, cached"]
+OF_TOOLS = [path for part in PARTS if part.benchmark == "trainers" for path in part.paths]
 SCRIPTS = ["script", "script_prepared"]
 JOB = Pair("whole_jobs/result", "{case}", SCRIPTS, {"case": ["table", "jpeg"], "measured": ["job"]}, unit="s")
 LIGHT_STEP = Pair(
@@ -251,6 +271,15 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "readme_reproduced": readme_reproduced,
     "reproduced": lambda: markdown(reproduced.table(KEPT / "reproduce")),
     "reproduced_place": reproduced_place,
+    "tools": tools,
+    "best_tools": partial(
+        compare,
+        *(
+            Pair(result, title, peers, {"measured": ["job"]}, unit="s")
+            for title, peers in (("{job}", TRAINERS), ("{job}, beside tuned scripts", trainers.TUNED))
+            for result in OF_TOOLS
+        ),
+    ),
     "steps": partial(
         compare,
         STEP,
@@ -316,6 +345,10 @@ TABLES: Mapping[str, Callable[[], str]] = {
         Pair("saving/result", "encrypted save, 302 MB", ["together"], {"place": ["disk"]}, "encrypted"),
         RESUME,
         replace(RESUME, title="resume, `parallel.gradient_sync=replicated`", ours="replicas"),
+    ),
+    "goodput": partial(
+        compare,
+        Pair("goodput/result", "{measured}", ["torchrun"], {"measured": ["cost of a kill", "restarts"]}, unit="s"),
     ),
     "input": partial(
         compare,

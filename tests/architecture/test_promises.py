@@ -61,8 +61,9 @@ the hours for a proposal | unit/study/test_study_runs_commands.py | a_request_sh
 PROMISES = [("README.md", row) for row in IN_README.strip().splitlines()]
 PROMISES += [("docs/index.md", row) for row in IN_INDEX.strip().splitlines()]
 
-MOST_WORDS = 67_000
+MOST_WORDS = 64_316  # without generated pages and tables
 GENERATED = "<!-- Written by scripts/make_reference.py"
+GENERATED_TABLE = re.compile(r"<!-- table: .*?<!-- end -->", re.DOTALL)
 # These pages describe no feature, or only a part of one.
 WITHOUT_EVIDENCE = (
     "architecture compatibility evidence index install metrics optimizers pitfalls runs samplers silent_errors "
@@ -91,5 +92,5 @@ def test_the_table_of_evidence_has_every_feature(repository):
 
 def test_the_manual_is_short(repository):
     pages = [page.read_text() for page in repository.glob("docs/**/*.md")]
-    num_words = sum(len(page.split()) for page in pages if GENERATED not in page)
+    num_words = sum(len(GENERATED_TABLE.sub("", page).split()) for page in pages if GENERATED not in page)
     assert num_words <= MOST_WORDS, "leave out repetition, and what few readers need"

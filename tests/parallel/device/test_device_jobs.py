@@ -386,8 +386,8 @@ def test_auto_makes_its_trial_on_the_gpu(train, monkeypatch, rival):
 def test_inputs_are_gathered_into_pinned_memory_which_micro_batches_share(train):
     trainer, _ = train("pinned", "training.max_steps=1")
     batch, *_ = trainer.train_loader.epoch(0, 0, 1)
-    whole = input_tensor(batch.inputs, trainer.run.device)
-    part = input_tensor(batch.inputs[1:], trainer.run.device)
+    whole = input_tensor(batch.inputs.stored, trainer.run.device)
+    part = input_tensor(batch.inputs[1:].stored, trainer.run.device)
     assert part.is_pinned()
-    assert part.untyped_storage().data_ptr() == whole.data_ptr() == batch.inputs.ctypes.data
-    assert (part.numpy() == batch.inputs[1:]).all()
+    assert part.untyped_storage().data_ptr() == whole.data_ptr() == batch.inputs.stored.ctypes.data
+    assert (part.numpy() == batch.inputs.stored[1:]).all()
