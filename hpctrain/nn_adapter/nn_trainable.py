@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.freed_memory import give_back_freed_memory
+from hpctrain.collectives.broadcast.hierarchical import from_first_node
 from hpctrain.errors import ModelError
 from hpctrain.layout.buckets import BucketParameter, Slot
 from hpctrain.nn_adapter.nn_parameters import ABSENT, NnPlace
@@ -98,10 +99,15 @@ class NnTrainable:
         weights, seen = plan.weight_sync.allocate_weights(like, plan.bucket_length(slots, like.itemsize))
         places = [(slot.start, self._parameters[slot.index].value.shape) for slot in slots]
         gradient_buffer = plan.gradient_sync.allocate(like, len(weights), places)
+        for slot in slots if self._group.rank == 0 else ():
+            _moved(self._parameters[slot.index].value, weights, slot.start)
+        if weights is seen:
+            self._group.broadcast(weights)
+        else:
+            from_first_node(self._group.nodes, weights)
         for slot in slots:
             parameter = self._parameters[slot.index]
-            self._group.broadcast(parameter.value)  # ranks that share the memory of the weights all write it
-            value = _moved(parameter.value, weights, slot.start)
+            value = weights[slot.start : slot.stop].reshape(parameter.value.shape)
             parameter.value = seen[slot.start : slot.stop].reshape(value.shape)
             self._weights.append((parameter, parameter.value, value))
             if self._transient:

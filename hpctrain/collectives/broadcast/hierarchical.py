@@ -25,6 +25,7 @@ from hpctrain.collectives.combine import pieces
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.collectives.scratch import PIECE_BYTES
 from hpctrain.comm.communicator import Buffer
+from hpctrain.layout.blocks import block
 
 # Range of sizes for which shared memory is faster on one node: there MPI's own broadcast takes up to twice as long. For
 # shorter arrays the barrier costs more than it gains, and longer ones MPI copies once, shared memory twice.
@@ -61,6 +62,19 @@ def hierarchical(nodes: Nodes, buffer: Buffer, root: int) -> None:
         broadcast(across, buffer, home)
     if not root_shares_first:
         node_shared(nodes, buffer, leader)
+
+
+def from_first_node(nodes: Nodes, shared: Buffer) -> None:
+    """Copy a 1-D buffer that the ranks of each node share from the first node to the others. All ranks.
+
+    It begins when all ranks of the first node have come, so any of them may have written it.
+    """
+    nodes.barrier()
+    if nodes.topology.num_nodes > 1:
+        across = nodes.across  # created by all ranks together
+        if nodes.is_leader:
+            broadcast(across, shared[block(len(shared), nodes.num_leaders, nodes.node.rank)], 0)
+        nodes.barrier()
 
 
 def node_shared(nodes: Nodes, buffer: Buffer, root: int, call: int = 0) -> None:

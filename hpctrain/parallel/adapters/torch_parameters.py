@@ -17,10 +17,9 @@ import numpy as np
 import torch
 
 from hpctrain.arrays.library import bits_of, dtype_name, library_of
-from hpctrain.collectives.broadcast import broadcast
+from hpctrain.collectives.broadcast.hierarchical import from_first_node
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
-from hpctrain.layout.blocks import block
 from hpctrain.torch_support.tracing.torch_deferred_init import (
     future_dtype,
     is_deferred,
@@ -90,17 +89,10 @@ def fill_shared_bucket(places: Sequence[ParameterPlace], shared: torch.Tensor, g
 
     `reader` must be on the first node.
     """
-    nodes = group.nodes
     _end_deferral(places, is_reader=group.rank == reader)
     if group.rank == reader:
         _copy_into(shared, places)
-    nodes.barrier()
-    if group.num_nodes > 1:
-        across = nodes.across
-        if nodes.is_leader:
-            part = shared[block(len(shared), nodes.num_leaders, nodes.node.rank)]
-            broadcast(across, part.view(torch.uint8).numpy(), 0)
-        nodes.barrier()
+    from_first_node(group.nodes, shared.view(torch.uint8).numpy())
 
 
 def widest_dtype(places: Sequence[ParameterPlace]) -> torch.dtype:

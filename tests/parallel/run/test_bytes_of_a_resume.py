@@ -9,6 +9,9 @@ from safetensors.torch import save_file
 from torch.overrides import TorchFunctionMode
 
 import hpctrain
+from hpctrain.nn.linear import Linear
+from hpctrain.nn_adapter import nn_trainable
+from hpctrain.optim.sgd import Sgd
 from hpctrain.run.saving import model_state
 from hpctrain.run.saving.tracked_format import num_bytes
 
@@ -64,6 +67,21 @@ def test_on_two_ranks_and_on_all(group, folder, on_ranks, monkeypatch):
             # The initial weights are copied once. The weights and Adam's two arrays are read into their place, and
             # are summed after that and again where the loop begins.
             assert (counts // WEIGHT_BYTES).tolist() == [1, 2 * 3]
+
+
+def test_one_rank_writes_the_shared_weights_of_a_numpy_model(nodes, monkeypatch):
+    model = Linear(np, WIDTH, WIDTH)
+    weight = model.weight
+    weight.value[...] = np.random.default_rng(nodes.rank).random((WIDTH, WIDTH))
+    own, moved, move = weight.value, [], nn_trainable._moved
+    of_first = nodes.comm.gather_objects(own)[0]
+    monkeypatch.setattr(
+        nn_trainable, "_moved", lambda array, *to, **part: moved.append(array) or move(array, *to, **part)
+    )
+    hpctrain.distribute(model, Sgd(model.named_parameters(), 0.1), group=nodes, gradient_sync="node_shared")
+    assert any(array is own for array in moved) == (nodes.rank == 0)
+    np.testing.assert_array_equal(weight.value, of_first)
+    hpctrain.close(model)
 
 
 def test_a_change_of_one_element_is_still_noticed(group, folder):
