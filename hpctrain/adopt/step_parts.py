@@ -1,4 +1,7 @@
-"""`StepParts`: profiles a few steps of an unchanged script in a study, to find how long they communicate."""
+"""`StepParts`: profiles a few steps of an unchanged script in a study, to find how long they communicate.
+
+Each rank measures how long collectives run while nothing computes, so ranks need no common clock.
+"""
 
 from __future__ import annotations
 
