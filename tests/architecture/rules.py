@@ -49,7 +49,7 @@ MAY_IMPORT = {
     "data": {"layout", "arrays"},
     "models": {"layout", "arrays", "nn", "torch_support", "assembly", "model_parallel"},
     # Features of `distribute`
-    "nn_adapter": {"layout", "arrays", "nn", "optim", "parallel"},
+    "nn_adapter": {"layout", "arrays", "collectives", "nn", "optim", "parallel"},
     "sharding": {*REPLICAS, "nn_adapter"},
     "strategies": {*REPLICAS, "nn_adapter", "sharding", "compress", "optim"},
     "assembly": {*REPLICAS, "data", "nn"},
