@@ -77,12 +77,16 @@ class Nodes:
         """The leaders for the same slice, in the order of nodes; for a rank that is not a leader, only itself."""
         if self.topology.num_nodes == 1:
             return Solo()
+        if self.topology.num_nodes == self.comm.size:  # a split takes MPI several round trips
+            return self.channel()
         alone = self.num_leaders + self.comm.rank
         return self.comm.split(self.node.rank if self.is_leader else alone, self.topology.nodes[self.comm.rank])
 
     @cached_property
     def background_across(self) -> Communicator:
         """A copy of `across` for background communication."""
+        if self.topology.num_nodes == self.comm.size:
+            return self._background
         return self.across.split(0, self.across.rank)
 
     @cached_property
@@ -205,7 +209,8 @@ class Nodes:
         """Release shared memory and communicators. All ranks."""
         for name in ("barrier", "node_barrier", "scratch"):
             self.__dict__.pop(name, None)
-        for name in ("background_across", "across", "background_node"):
+        has_own_across = self.topology.num_nodes < self.comm.size
+        for name in ("background_across", "across") * has_own_across + ("background_node",):
             if name in self.__dict__:
                 self.__dict__[name].close()
         self._background.close()

@@ -82,7 +82,7 @@ class Expected:
 
 
 def num_channels(comm: Communicator) -> int:
-    """How many channels it has tags for: at least 1024, and millions with most MPI libraries."""
+    """How many channels it has tags for: at least 1023, and millions with most MPI libraries."""
     return (comm.largest_tag + 1) // _TAGS_OF_A_CHANNEL
 
 

@@ -131,7 +131,7 @@ class Communicator(Protocol):
 
     @property
     def largest_tag(self) -> int:
-        """MPI_TAG_UB, at least 32767."""
+        """At least 32766."""
 
     @property
     def native(self) -> NativeCollectives | None:

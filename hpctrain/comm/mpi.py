@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
-from itertools import accumulate
 from typing import Any, ClassVar, NoReturn, TypeVar, cast
 from zlib import crc32
 
@@ -26,7 +25,7 @@ from mpi4py import MPI  # noqa: E402
 
 from hpctrain.comm.backoff import Backoff, idle  # noqa: E402
 from hpctrain.comm.communicator import Buffer, PreparedAllReduce, bytes_of, flush_output  # noqa: E402
-from hpctrain.comm.object_gather import broadcast_bytes, gather_pickled  # noqa: E402
+from hpctrain.comm.object_gather import ObjectGather  # noqa: E402
 from hpctrain.comm.operation import Op  # noqa: E402
 from hpctrain.comm.shared_memory import shared_segments  # noqa: E402
 from hpctrain.errors import CommunicationError, EnvironmentProblem, SettingsError  # noqa: E402
@@ -384,14 +383,16 @@ class MpiCommunicator:
 
     _several_hosts: ClassVar[bool] = False  # as far as is known
 
-    def __init__(self, comm: MPI.Intracomm, *, stays_open: bool = False) -> None:
-        """`stays_open`: later calls of `world` use it again."""
+    def __init__(self, comm: MPI.Intracomm, on_node: MPI.Group | None = None, *, stays_open: bool = False) -> None:
+        """`on_node`: the ranks of its parent on this node. `stays_open`: later calls of `world` use it again."""
         self._comm = comm
+        self._on_node = on_node
         self._stays_open = stays_open
         self.rank = comm.rank
         self.size = comm.size
         self.library = library()
-        self.largest_tag = cast(int, MPI.COMM_WORLD.Get_attr(MPI.TAG_UB))
+        self._object_tag = cast(int, MPI.COMM_WORLD.Get_attr(MPI.TAG_UB))
+        self.largest_tag = self._object_tag - 1
         self.native = MpiCollectives(comm) if thread_level() == "multiple" else MpiCollectivesWithoutThreads(comm)
 
     def send(self, buffer: Buffer, dest: int, tag: int = 0) -> None:
@@ -430,31 +431,18 @@ class MpiCommunicator:
         self._comm.Iprobe(awaited)
 
     def gather_objects(self, value: T, root: int | None = None) -> list[T]:
-        """Pickled values: see `object_gather.py`."""
-        _meet(self._comm)
-        return gather_pickled(MpiCollectives(self._comm), self._gather_bytes, self.rank, self.size, value, root)
+        """By messages. MPI's collectives would need a meeting before them, and another for the lengths."""
+        return ObjectGather(self.rank, self.size, self._send_object, self._receive_object).gather(value, root)
 
-    def _gather_bytes(self, mine: bytes, longest: int, root: int | None) -> Iterator[memoryview]:
-        """MPI_(All)Gatherv; a broadcast from each rank if they are long together."""
-        receives, own = root in (None, self.rank), np.array([len(mine)], np.int64)
-        if root is None or longest * self.size > MOST_BYTES:
-            self._comm.Allgather(own, lengths := np.empty(self.size, np.int64))
-        else:
-            self._comm.Gather(own, lengths := np.empty(self.size if receives else 0, np.int64), root)
-        counts = lengths.tolist()
-        if (total := sum(counts)) > MOST_BYTES:
-            for source, count in enumerate(counts):
-                content = broadcast_bytes(self.native, self.rank, mine, count, source)
-                if receives:
-                    yield content
-            return
-        joined = memoryview(bytearray(total if receives else 0))
-        if root is None:
-            self._comm.Allgatherv(mine, [joined, counts, MPI.BYTE])
-        else:
-            self._comm.Gatherv(mine, [joined, counts, MPI.BYTE] if receives else None, root)
-        if receives:
-            yield from (joined[end - count : end] for count, end in zip(counts, accumulate(counts), strict=True))
+    def _send_object(self, message: bytes, dest: int) -> MpiRequest:
+        return self.isend(np.frombuffer(message, np.uint8), dest, self._object_tag)
+
+    def _receive_object(self, source: int) -> memoryview:
+        status = MPI.Status()
+        _wait(lambda: self._comm.Iprobe(source, self._object_tag, status))
+        message = np.empty(status.Get_elements(MPI.BYTE), np.uint8)
+        self.recv(message, source, self._object_tag)
+        return message.data
 
     def shared_memory(self, num_bytes: int, purpose: str = "an array") -> list[np.ndarray]:
         """Uses mapped files, not an MPI window; `docs/architecture.md` explains why."""
@@ -467,20 +455,24 @@ class MpiCommunicator:
     def split(self, color: int, key: int = 0) -> MpiCommunicator:
         """MPI_Comm_split."""
         _meet(self._comm)
-        return MpiCommunicator(cast(MPI.Intracomm, self._comm.Split(color, key)))
+        return MpiCommunicator(cast(MPI.Intracomm, self._comm.Split(color, key)), self._on_node)
 
     def create_group(self, ranks: Sequence[int]) -> MpiCommunicator:
         """MPI_Comm_create_group."""
         members = self._comm.Get_group().Incl(ranks)
         tag = crc32(str(list(ranks)).encode()) % 2**15  # some of these ranks may create another group at the same time
-        return MpiCommunicator(self._comm.Create_group(members, tag))
+        return MpiCommunicator(self._comm.Create_group(members, tag), self._on_node)
 
     def split_by_node(self) -> MpiCommunicator:
-        """MPI_Comm_split_type with MPI_COMM_TYPE_SHARED."""
+        """MPI_Comm_split_type with MPI_COMM_TYPE_SHARED; after that, its parts need no message between nodes."""
+        if self._on_node is not None:
+            everybody = self._comm.Get_group()
+            return self.create_group(MPI.Group.Intersection(everybody, self._on_node).Translate_ranks(None, everybody))
         _meet(self._comm)
-        node = MpiCommunicator(cast(MPI.Intracomm, self._comm.Split_type(MPI.COMM_TYPE_SHARED)))
+        node = cast(MPI.Intracomm, self._comm.Split_type(MPI.COMM_TYPE_SHARED))
+        self._on_node = node.Get_group()
         MpiCommunicator._several_hosts |= node.size < self.size
-        return node
+        return MpiCommunicator(node, self._on_node)
 
     def abort(self, code: int) -> NoReturn:
         """MPI_Abort, after all output has left this process and its node, because launchers discard buffered output."""

@@ -1,55 +1,87 @@
-"""Gathering of Python objects by the collectives of a library.
+"""Gathering of Python objects by messages, in ceil(log2 p) steps.
 
-In most calls all ranks but the first have the same value: no error, no news, or nothing to broadcast. Ranks find that
-out by one short all-reduce, and then at most two values travel, however many ranks there are.
+In most calls all ranks but the first have the same value: no error, no news, or nothing to broadcast. Equal values
+travel once in a message, so such a call has at most two in each, however many ranks there are.
 """
 
 from __future__ import annotations
 
-import hashlib
 import pickle
-from collections.abc import Callable, Iterable
-from typing import TypeVar
+from collections.abc import Callable
+from typing import NamedTuple, TypeVar
 
-import numpy as np
-
-from hpctrain.comm.communicator import NativeCollectives
-from hpctrain.comm.operation import Op
+from hpctrain.comm.communicator import Request
+from hpctrain.layout.partners import children, parent
 
 T = TypeVar("T")
 
-GatherBytes = Callable[[bytes, int, int | None], Iterable[bytes | memoryview]]
-"""The bytes of all ranks, given those of this one, the length of the longest, and the root, if only one receives."""
+_Runs = list[tuple[bytes, int]]
+"""The pickled values of consecutive ranks, each with the number of ranks in a row that have it."""
 
 
-def gather_pickled(
-    native: NativeCollectives, gather: GatherBytes, rank: int, size: int, value: T, root: int | None
-) -> list[T]:
-    """`Communicator.gather_objects` for rank `rank` of `size`. All ranks."""
-    mine = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
-    mark = np.array([len(mine), *np.frombuffer(hashlib.sha256(mine).digest(), np.int64, 2)], np.int64)
-    marks = np.full((3, len(mark)), np.iinfo(np.int64).min)
-    if rank:
-        marks[1:] = mark, ~mark
-    else:
-        marks[0] = mark
-    native.all_reduce(marks, Op.MAX)
-    of_first, largest, smallest = marks[0].tolist(), marks[1].tolist(), (~marks[2]).tolist()
-    if largest != smallest:
-        return [pickle.loads(pickled) for pickled in gather(mine, max(of_first[0], largest[0]), root)]
-    first = common = memoryview(mine)
-    if of_first != largest:
-        first = first if root == 0 else broadcast_bytes(native, rank, mine, of_first[0], 0)
-        common = broadcast_bytes(native, rank, mine, largest[0], 1)
-    if root not in (None, rank):
+class ObjectGather(NamedTuple):
+    """For rank `rank` of `size`.
+
+    Attributes:
+        send: starts to send a message to a rank.
+        receive: waits for the next message of a rank, which may have any length.
+    """
+
+    rank: int
+    size: int
+    send: Callable[[bytes, int], Request]
+    receive: Callable[[int], memoryview]
+
+    def gather(self, value: T, root: int | None) -> list[T]:
+        """See `Communicator.gather_objects`."""
+        own = [(pickle.dumps(value, pickle.HIGHEST_PROTOCOL), 1)]
+        runs = self._to_all(own) if root is None else self._to_root(own, root)
+        if not runs:
+            return []
+        num_before_first = (self.size - self.rank) % self.size
+        runs = _joined(_cut(runs, num_before_first, self.size), _cut(runs, 0, num_before_first))
+        first, common = runs[0][0], runs[-1][0]
+        if len(runs) == 1 or runs[1:] == [(common, self.size - 1)]:
+            return [pickle.loads(first), *[pickle.loads(common)] * (self.size - 1)]
+        return [pickle.loads(pickled) for pickled, count in runs for _ in range(count)]
+
+    def _to_all(self, runs: _Runs) -> _Runs:
+        """Bruck's all-gather: in each step, a rank learns the values of as many further ranks as it knows."""
+        known = 1
+        while known < self.size:
+            departure = self._send(_cut(runs, 0, self.size - known), (self.rank - known) % self.size)
+            runs = _joined(runs, pickle.loads(self.receive((self.rank + known) % self.size)))
+            departure.wait()
+            known *= 2
+        return runs
+
+    def _to_root(self, runs: _Runs, root: int) -> _Runs:
+        """Up a binomial tree; empty on other ranks."""
+        place = (self.rank - root) % self.size
+        for child in reversed(children(place, self.size)):
+            runs = _joined(runs, pickle.loads(self.receive((child + root) % self.size)))
+        if not place:
+            return runs
+        self._send(runs, (parent(place) + root) % self.size).wait()
         return []
-    values = [pickle.loads(common)] * size
-    values[0] = pickle.loads(first)
-    return values
+
+    def _send(self, runs: _Runs, dest: int) -> Request:
+        distinct = {pickled: pickled for pickled, _ in runs}  # pickle writes an object once
+        shared = [(distinct[pickled], count) for pickled, count in runs]
+        return self.send(pickle.dumps(shared, pickle.HIGHEST_PROTOCOL), dest)
 
 
-def broadcast_bytes(native: NativeCollectives, rank: int, mine: bytes, num_bytes: int, root: int) -> memoryview:
-    """The `num_bytes` bytes that `root` passes as `mine`. All ranks."""
-    content = np.frombuffer(mine, np.uint8) if root == rank else np.empty(num_bytes, np.uint8)
-    native.broadcast(content, root)
-    return content.data
+def _cut(runs: _Runs, start: int, stop: int) -> _Runs:
+    """The part for these of its ranks."""
+    part, first = [], 0
+    for pickled, count in runs:
+        if (num_inside := min(first + count, stop) - max(first, start)) > 0:
+            part.append((pickled, num_inside))
+        first += count
+    return part
+
+
+def _joined(left: _Runs, right: _Runs) -> _Runs:
+    if left and right and left[-1][0] == right[0][0]:
+        return [*left[:-1], (left[-1][0], left[-1][1] + right[0][1]), *right[1:]]
+    return left + right

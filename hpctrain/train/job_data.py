@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from hpctrain.base.formatting import size
 from hpctrain.collectives.group import Group
 from hpctrain.comm.object_tree import reduce_objects
+from hpctrain.comm.solo import Solo
 from hpctrain.data.open import OpenedData, open_data
 from hpctrain.data.saved_preparation import SavedPreparation
 from hpctrain.data.share import LoadRows, read_rows
@@ -60,8 +61,9 @@ class JobData:
         for axis in ("pipeline", "tensor", "domain"):
             place = place * mesh.axes[axis] + at[axis]
         number = at["data"] * mesh.axes["experts"] + at["experts"]  # of the replica
-        replicas = world.comm.split(place, number)
-        same_replica = world.comm.split(number, place)
+        num_replicas = mesh.axes["data"] * mesh.axes["experts"]  # a split takes MPI several round trips
+        replicas = world.comm.split(place, number) if num_replicas > 1 else Solo()
+        same_replica = world.comm.split(number, place) if num_replicas < world.size else Solo()
         everyone = world.comm.split(0)  # for messages of its own
         readers, everybody, replica = (
             RankGroup(comm.rank, comm.size, comm.gather_objects, partial(reduce_objects, comm))

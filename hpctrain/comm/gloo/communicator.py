@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 import secrets
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
@@ -11,7 +10,9 @@ from typing import TYPE_CHECKING, NoReturn, TypeVar
 import numpy as np
 
 from hpctrain.comm.backoff import Backoff, idle
+from hpctrain.comm.communicator import Request
 from hpctrain.comm.local.labelled import LabelledMessages
+from hpctrain.comm.object_gather import ObjectGather
 from hpctrain.comm.shared_memory import shared_segments
 from hpctrain.comm.window import SharedWindow
 from hpctrain.errors import EnvironmentProblem
@@ -26,9 +27,6 @@ GLOO = "Gloo"
 """The beginning of `library`."""
 
 _GATHER_TAG, _BARRIER_TAG = -1, -2
-
-_Runs = list[tuple[bytes, int]]
-"""The pickled values of consecutive ranks, each with the number of ranks in a row that have it."""
 
 
 @dataclass(frozen=True)
@@ -69,40 +67,16 @@ class GlooCommunicator(LabelledMessages):
             distance *= 2
 
     def gather_objects(self, value: T, root: int | None = None) -> list[T]:
-        """Up a binomial tree to rank 0, and down again. Equal values of neighbours travel once."""
-        span = self.rank & -self.rank or self.size  # this rank collects the values of so many, from itself on
-        parent = self.rank - span
-        strides = [2**level for level in range((span - 1).bit_length())]
-        children = [self.rank + stride for stride in strides if self.rank + stride < self.size]
-        runs = [(pickle.dumps(value, pickle.HIGHEST_PROTOCOL), 1)]
-        for child in children:
-            runs = _joined(runs, self._receive_runs(child))
-        if self.rank:
-            self._send_runs(runs, [parent])
-        if root is None:
-            runs = self._receive_runs(parent) if self.rank else runs
-            self._send_runs(runs, children[::-1])
-        elif root != self.rank:
-            self._send_runs(runs, [] if self.rank else [root])
-            return []
-        elif root:
-            runs = self._receive_runs(0)
-        first, common = runs[0][0], runs[-1][0]
-        if len(runs) == 1 or runs[1:] == [(common, self.size - 1)]:
-            return [pickle.loads(first), *[pickle.loads(common)] * (self.size - 1)]
-        return [pickle.loads(pickled) for pickled, count in runs for _ in range(count)]
+        """By messages, as over MPI."""
+        return ObjectGather(self.rank, self.size, self._send_object, self._receive_object).gather(value, root)
 
-    def _send_runs(self, runs: _Runs, ranks: Sequence[int]) -> None:
-        if ranks:
-            message = memoryview(pickle.dumps(runs, pickle.HIGHEST_PROTOCOL))
-            for send in [self._send(message, rank, _GATHER_TAG) for rank in ranks]:
-                self._mailbox.wait(send)
+    def _send_object(self, message: bytes, dest: int) -> Request:
+        return self.isend(np.frombuffer(message, np.uint8), dest, _GATHER_TAG)
 
-    def _receive_runs(self, source: int) -> _Runs:
+    def _receive_object(self, source: int) -> memoryview:
         receive = self._receive(None, source, _GATHER_TAG)
         self._mailbox.wait(receive)
-        runs: _Runs = pickle.loads(receive.message)
-        return runs
+        return receive.message
 
     def shared_memory(self, num_bytes: int, purpose: str = "an array") -> list[np.ndarray]:
         """Uses mapped files, as over MPI."""
@@ -142,10 +116,3 @@ class GlooCommunicator(LabelledMessages):
 
     def close(self) -> None:
         """A group has no resources of its own."""
-
-
-def _joined(left: _Runs, right: _Runs) -> _Runs:
-    (last, last_count), (first, first_count) = left[-1], right[0]
-    if last == first:
-        return [*left[:-1], (last, last_count + first_count), *right[1:]]
-    return left + right

@@ -11,7 +11,7 @@ import math
 import pickle
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache
 from typing import Any, NoReturn, TypeVar
@@ -19,7 +19,6 @@ from typing import Any, NoReturn, TypeVar
 import numpy as np
 
 from hpctrain.comm.communicator import Buffer, Communicator, PreparedAllReduce, bytes_of
-from hpctrain.comm.object_gather import gather_pickled
 from hpctrain.comm.operation import Op
 from hpctrain.comm.solo import CompletedRequest
 
@@ -69,7 +68,7 @@ def _caller() -> str:
     return frame.f_code.co_qualname
 
 
-_WRAPPERS = ("gather_objects", "gather_pickled", "<listcomp>", "each", "collect", "isend", "irecv", "send", "recv")
+_WRAPPERS = ("gather_objects", "<listcomp>", "each", "collect", "isend", "irecv", "send", "recv")
 
 
 @dataclass
@@ -172,21 +171,21 @@ class CountingCommunicator:
         self._real.progress(self._twins[awaited])
 
     def gather_objects(self, value: T, root: int | None = None) -> list[T]:
-        """The algorithm of MPI's communicator, if the real ranks can show that values differ."""
-        if self._real.size < 4:
-            return [*map(pickle.loads, self._gather_bytes(pickle.dumps(value), 0, root))]
-        return gather_pickled(self, self._gather_bytes, self.rank, self.size, value, root)
-
-    def _gather_bytes(self, mine: bytes, longest: int, root: int | None) -> Iterator[bytes]:
-        of_twins = self._real.gather_objects(mine)
+        """Counts as `ObjectGather` sends, if the real ranks can show that values differ."""
+        of_twins = self._real.gather_objects(pickle.dumps(value))
+        are_alike = self._real.size == 4 and len({*of_twins[1:]}) == 1
         if root not in (None, self.rank):
-            self._count(len(mine))
-            return iter(())
+            self._count(len(pickle.dumps(value)))
+            return []
+        if are_alike:
+            self._count(2 * sum(map(len, {*of_twins})))
+            return [pickle.loads(of_twins[0]), *[pickle.loads(of_twins[1])] * (self.size - 1)]
         self._count(sum((8 + len(pickled)) * self._twins.count(twin) for twin, pickled in enumerate(of_twins)))
         if own := _OWN_VALUES.get(_caller()):
             values = [*map(pickle.loads, of_twins)]
-            return map(pickle.dumps, map(own, map(values.__getitem__, self._twins), self._members))
-        return map(of_twins.__getitem__, self._twins)
+            of_ranks = map(pickle.dumps, map(own, map(values.__getitem__, self._twins), self._members))
+            return [*map(pickle.loads, of_ranks)]
+        return [*map(pickle.loads, map(of_twins.__getitem__, self._twins))]
 
     def shared_memory(self, num_bytes: int, purpose: str = "an array") -> list[np.ndarray]:
         """That of the twins."""
