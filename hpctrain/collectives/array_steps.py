@@ -43,9 +43,7 @@ Read = Callable[[Any], np.ndarray]
 """Returns the contents of an array, contiguous in host memory: the array itself (`on_host`), or a copy."""
 
 _SHORT_BYTES = 64 * 1024
-"""A single transfer up to this size is left to the communication library: waking the worker takes 20 us, as long as the
-transfer.
-"""
+"""A single transfer up to this size is left to MPI: waking the worker takes 20 us, as long as the transfer."""
 
 
 class ArrayCall(Protocol[T_co]):
@@ -89,10 +87,10 @@ class ArraySteps(NamedTuple, Generic[V, T]):
 
 
 class ArrayTransfer(NamedTuple, Generic[T]):
-    """Implements `ArrayCall` for a transfer of this many bytes that the communicator has already started."""
+    """Implements `ArrayCall` for a transfer that the communicator has already started."""
 
     request: Request
-    num_bytes: int
+    needs_polling: bool
     result: Callable[[Any], T]
 
     def run(self) -> T:
@@ -100,8 +98,8 @@ class ArrayTransfer(NamedTuple, Generic[T]):
         return self.result(self.request.wait())
 
     def start(self, worker: BackgroundWorker) -> Request:
-        """The worker polls long transfers, because MPI makes progress only during calls."""
-        is_left = self.num_bytes > _SHORT_BYTES and not self.request.test()
+        """The worker polls long transfers, because they make progress only during calls."""
+        is_left = self.needs_polling and not self.request.test()
         return worker.start(steps_of(self.request)) if is_left else self.request
 
 
@@ -131,7 +129,7 @@ def all_reduce(comm: Communicator, array: Any, op: Op) -> ArrayCall[Any]:
     """
     buffer, result = _combined_in_place(comm, array, op)
     if comm.native:
-        return ArrayTransfer(comm.native.all_reduce_async(buffer, op), buffer.nbytes, result)
+        return ArrayTransfer(comm.native.all_reduce_async(buffer, op), buffer.nbytes > _SHORT_BYTES, result)
     return ArraySteps(by_size.all_reduce_steps(comm, buffer, op.pairwise), result)
 
 
@@ -195,7 +193,7 @@ def send(comm: Communicator, array: Any, dest: int, tag: int, read: Read = copie
     """Starts immediately: messages between two ranks arrive in the order in which they are sent."""
     buffer = sendable(read(bits_of(array)))
     sent = _All(send_labelled(comm, buffer, array, dest, tag))
-    return ArrayTransfer(sent, buffer.nbytes, lambda _: None)
+    return ArrayTransfer(sent, buffer.nbytes > _SHORT_BYTES or comm.native is None, lambda _: None)
 
 
 def recv(

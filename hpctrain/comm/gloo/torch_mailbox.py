@@ -4,45 +4,43 @@ Gloo cannot tell whether a transfer is complete without blocking, and crashes on
 buffer. So each rank keeps some receives of a fixed length posted for each other rank, and polls their first bytes.
 
     short message    header and content ──>  a posted slot, and from there to the buffer of the receive
-    long message     header             ──>  a posted slot; the matching receive asks Gloo for the rest
-                     content            ──>  the buffer of the receive, whose end has a random mark until then
-                                        <──  receipt
+    long message     header             ──>  a posted slot
+                     content            ──>  the buffer of the receive: see `torch_long_messages.py`
 
-No Python thread is needed: Gloo's own thread moves the bytes, also while the rank computes.
+Gloo's own thread moves the bytes, also while the rank computes.
 """
 
 from __future__ import annotations
 
 import mmap
-import os
 import struct
 import threading
 import time
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 
 import numpy as np
 
 from hpctrain.comm.backoff import Backoff
-from hpctrain.comm.gloo.torch_connections import FIRST_LONG_TAG, SHORT_TAG, GlooConnections, GlooTransfer
+from hpctrain.comm.gloo.torch_connections import SHORT_TAG, GlooConnections, GlooTransfer
+from hpctrain.comm.gloo.torch_long_messages import Landing, LongMessages, MessageId
 from hpctrain.comm.local.message import IncomingMessage, Key, Pending, PostedReceive, PostedSend, pop_oldest
 
-_HEADER = struct.Struct("=Bqqqq")  # kind, label, tag, length, Gloo's tag for the content of a long message
-_SHORT, _LONG, _RECEIPT, _SLOTS_READ = range(1, 5)  # kinds; 0 is an empty slot
+_HEADER = struct.Struct("=Bqqqqi")  # kind, label, tag, length; and for "ready" the message's number and Gloo's tag
+_SHORT, _LONG, _READY, _SLOTS_READ = range(1, 5)  # kinds; 0 is an empty slot
 
 _SLOTS = 8  # for each other rank; further messages wait in Gloo, at their sender
 _SLOT_BYTES = 16 * 1024
 SHORT_BYTES = _SLOT_BYTES - _HEADER.size
-_MARK_BYTES = 16
 
 _SECONDS_TO_YIELD, _LONGEST_SLEEP = 1e-4, 5e-4  # as with MPI
 _SECONDS_UNTIL_BUFFERING = 0.2
 
 
 class _Arrival(IncomingMessage):
-    """With `gloo_tag`, under which the sender offers the content of a long message."""
+    """With its `number` among those of its key."""
 
-    __slots__ = ("gloo_tag",)
-    gloo_tag: int
+    __slots__ = ("number",)
+    number: int
 
 
 class GlooMailbox:
@@ -54,9 +52,11 @@ class GlooMailbox:
         self._posted: dict[Key, deque[PostedReceive]] = {}  # receives whose header has not arrived
         self._unexpected: dict[Key, deque[_Arrival]] = {}  # messages that no receive has matched
         self._short_sends: defaultdict[int, deque[GlooTransfer]] = defaultdict(deque)  # by destination, until read
-        self._long_sends: dict[int, tuple[PostedSend, GlooTransfer]] = {}  # by Gloo's tag, until the receipt
-        self._long_receives: dict[_Arrival, tuple[memoryview, bytes, GlooTransfer]] = {}  # the end, and its mark
-        self._last_long_tag = FIRST_LONG_TAG
+        self._num_sent: Counter[Key] = Counter()  # with the destination in place of the source
+        self._num_arrived: Counter[Key] = Counter()
+        self._long = LongMessages(connections)
+        self._landings: dict[MessageId, Landing] = {}  # posted before the header has arrived
+        self._long_receives: dict[_Arrival, Landing] = {}
         # Pages that no message has reached take no memory.
         self._slots = memoryview(mmap.mmap(-1, connections.size * _SLOTS * _SLOT_BYTES, mmap.MAP_PRIVATE))
         self._slot_bytes = np.frombuffer(self._slots, np.uint8)
@@ -68,31 +68,35 @@ class GlooMailbox:
 
     def send(self, send: PostedSend) -> None:
         """A short message, and any message to this rank itself, is copied and done at once."""
-        length = len(send.payload)
+        length, key = len(send.payload), (send.label, send.dest, send.tag)
         with self._lock:
+            self._num_sent[key] += 1
             if send.dest == self.connections.rank:
-                self._deliver(_Arrival((send.label, send.dest, send.tag), length), send.payload)
+                self._deliver(_Arrival(key, length), send.payload)
                 send.done = True
             elif length <= SHORT_BYTES:
-                self._send_short(send.dest, _HEADER.pack(_SHORT, send.label, send.tag, length, 0) + send.payload)
+                self._send_short(send.dest, _HEADER.pack(_SHORT, send.label, send.tag, length, 0, 0) + send.payload)
                 send.done = True
             else:
-                gloo_tag = self._last_long_tag = max(FIRST_LONG_TAG, (self._last_long_tag + 1) % 2**31)
-                self._send_short(send.dest, _HEADER.pack(_LONG, send.label, send.tag, length, gloo_tag))
-                transfer = self.connections.send(send.payload, send.dest, gloo_tag, is_long=True)
-                self._long_sends[gloo_tag] = send, transfer
+                self._long.send((key, self._num_sent[key], length), send)
+                self._send_short(send.dest, _HEADER.pack(_LONG, send.label, send.tag, length, 0, 0))
 
     def receive(self, key: Key, receive: PostedReceive) -> None:
         """Start to receive the oldest unmatched message with this key."""
         with self._lock:
-            if key not in self._unexpected:
-                self._posted.setdefault(key, deque()).append(receive)
+            if key in self._unexpected:
+                arrival = pop_oldest(self._unexpected, key)
+                is_only_announced = arrival.target is None
+                arrival.match(receive)
+                if is_only_announced:
+                    self._fetch(arrival)
                 return
-            arrival = pop_oldest(self._unexpected, key)
-            is_only_announced = arrival.target is None
-            arrival.match(receive)
-            if is_only_announced:
-                self._fetch(arrival)
+            self._posted.setdefault(key, deque()).append(receive)
+            buffer, is_own = receive.buffer, receive.source == self.connections.rank
+            if buffer is not None and len(buffer) > SHORT_BYTES and receive.at_least is None and not is_own:
+                # If that message has another length, nothing is ever sent to this landing.
+                message = key, self._num_arrived[key] + len(self._posted[key]), len(buffer)
+                self._landings[message] = self._ask_for(message, buffer)
 
     def progress(self) -> bool:
         """Take all that has arrived; returns whether there was anything."""
@@ -101,7 +105,7 @@ class GlooMailbox:
             for source in sources:
                 while self._read_slot(source):
                     pass
-            fetched = [arrival for arrival, (end, mark, _) in self._long_receives.items() if end != mark]
+            fetched = [arrival for arrival, landing in self._long_receives.items() if landing.is_filled]
             for arrival in fetched:
                 self._finish_fetch(arrival)
         return bool(sources or fetched)
@@ -144,17 +148,19 @@ class GlooMailbox:
         offset = int(self._next_offsets[source])
         if not self._slots[offset] or not self._slot_receives[offset].wait():  # the rest follows the first byte
             return False
-        kind, label, tag, length, gloo_tag = _HEADER.unpack_from(self._slots, offset)
+        kind, label, tag, length, number, gloo_tag = _HEADER.unpack_from(self._slots, offset)
+        key = label, source, tag
         if kind == _SHORT:
-            self._deliver(_Arrival((label, source, tag), length), self._slots[offset + _HEADER.size :][:length])
+            self._num_arrived[key] += 1
+            self._deliver(_Arrival(key, length), self._slots[offset + _HEADER.size :][:length])
         elif kind == _LONG:
-            arrival = _Arrival((label, source, tag), length)
-            arrival.gloo_tag = gloo_tag
+            self._num_arrived[key] += 1
+            arrival = _Arrival(key, length)
+            arrival.number = self._num_arrived[key]
             if self._match(arrival):
                 self._fetch(arrival)
-        elif kind == _RECEIPT:
-            send, _ = self._long_sends.pop(gloo_tag)
-            send.done = True
+        elif kind == _READY:
+            self._long.note_ready((key, number, length), gloo_tag)
         else:
             for _ in range(_SLOTS):
                 self._short_sends[source].popleft()
@@ -163,7 +169,7 @@ class GlooMailbox:
         offset += _SLOT_BYTES
         if offset == (source + 1) * _SLOTS * _SLOT_BYTES:
             offset -= _SLOTS * _SLOT_BYTES
-            self._send_short(source, _HEADER.pack(_SLOTS_READ, 0, 0, 0, 0))
+            self._send_short(source, _HEADER.pack(_SLOTS_READ, 0, 0, 0, 0, 0))
         self._next_offsets[source] = offset
         return True
 
@@ -184,18 +190,21 @@ class GlooMailbox:
         arrival.finish()
 
     def _fetch(self, arrival: _Arrival) -> None:
-        """Ask for the content of a long message."""
+        """Ask for the content of a long message, unless its receive has done so."""
         assert arrival.target is not None
-        end, mark = arrival.target[-_MARK_BYTES:], os.urandom(_MARK_BYTES)
-        end[:] = mark
-        transfer = self.connections.receive(arrival.target, arrival.key[1], arrival.gloo_tag, is_long=True)
-        self._long_receives[arrival] = end, mark, transfer
+        message = arrival.key, arrival.number, arrival.length
+        landing = self._landings.pop(message, None)
+        self._long_receives[arrival] = landing or self._ask_for(message, arrival.target)
+
+    def _ask_for(self, message: MessageId, buffer: memoryview) -> Landing:
+        (label, source, tag), number, length = message
+        landing = self._long.landing(buffer, source)
+        self._send_short(source, _HEADER.pack(_READY, label, tag, length, number, landing.gloo_tag))
+        return landing
 
     def _finish_fetch(self, arrival: _Arrival) -> None:
-        *_, transfer = self._long_receives.pop(arrival)
-        if not transfer.wait():  # at most for the rest of the mark
+        if not self._long_receives.pop(arrival).transfer.wait():
             return
-        self._send_short(arrival.key[1], _HEADER.pack(_RECEIPT, 0, 0, 0, arrival.gloo_tag))
         arrival.filled = arrival.length
         arrival.finish()
 

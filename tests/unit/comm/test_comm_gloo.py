@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
+from threading import Event
 
 import numpy as np
 import pytest
 
-from hpctrain.comm.communicator import sendrecv
+from hpctrain.comm.communicator import sendrecv, wait_for
 from hpctrain.comm.gloo.communicator import GlooCommunicator
 from hpctrain.comm.gloo.torch_mailbox import SHORT_BYTES
 from hpctrain.errors import CommunicationError, EnvironmentProblem
@@ -56,7 +57,67 @@ def test_messages_in_one_direction_keep_their_order_and_are_freed(on_gloo_ranks:
         comm.barrier()
         comm.barrier()
         assert len(comm._mailbox._short_sends[1 - comm.rank]) < 16
-        assert comm._mailbox._long_sends == comm._mailbox._long_receives == comm._mailbox._unexpected == {}
+        mailbox = comm._mailbox
+        assert mailbox._long._waiting == mailbox._long._ready == mailbox._landings == {}
+        assert mailbox._long_receives == mailbox._unexpected == {}
+
+    on_gloo_ranks(2, work)
+
+
+def test_a_posted_receive_gets_a_long_message_without_another_call_of_its_rank(on_gloo_ranks: Callable) -> None:
+    has_sent = Event()
+
+    def work(comm: GlooCommunicator) -> None:
+        if comm.rank == 0:
+            for number in (1, 2):
+                comm.send(np.full(LONG, number), 1)
+            has_sent.set()
+            return
+        received = np.zeros((2, LONG), np.int64)
+        requests = [comm.irecv(row, 0) for row in received]
+        assert has_sent.wait(60)
+        wait_for(requests)
+        assert (received == [[1], [2]]).all()
+
+    on_gloo_ranks(2, work)
+
+
+@pytest.mark.parametrize("first", [8, LONG - 1, LONG + 1])
+def test_no_later_message_reaches_the_buffer_of_a_refused_receive(on_gloo_ranks: Callable, first: int) -> None:
+    def work(comm: GlooCommunicator) -> None:
+        if comm.rank == 0:
+            comm.barrier()
+            comm.send(np.full(first, 1, np.uint8), 1)
+            comm.send(np.full(LONG, 2, np.uint8), 1)
+            return
+        refused, received = np.zeros((2, LONG), np.uint8)
+        request = comm.irecv(refused, 0)
+        comm.barrier()
+        with pytest.raises(CommunicationError, match=f"of {first} bytes"):
+            request.wait()
+        refused[...] = 7
+        comm.recv(received, 0)
+        assert (received == 2).all()
+        assert (refused == 7).all()
+
+    on_gloo_ranks(2, work)
+
+
+def test_messages_of_any_lengths_and_tags_meet_their_receives_in_any_order(on_gloo_ranks: Callable) -> None:
+    draws = np.random.default_rng(0)
+    lengths, tags = draws.choice([1, 2 * SHORT_BYTES, LONG], 200), draws.integers(0, 3, 200).tolist()
+    order = sorted(range(200), key=lambda number: (number // 10, -tags[number]))  # each tag keeps its own
+    is_exact = draws.random(200) < 0.7
+
+    def work(comm: GlooCommunicator) -> None:
+        peer, requests = 1 - comm.rank, []
+        received = [np.zeros(length, np.uint8) for length in lengths]
+        for sent, awaited in enumerate(order):
+            requests.append(comm.isend(np.full(lengths[sent], sent + 1, np.uint8), peer, tags[sent]))
+            requests.append(comm.irecv(received[awaited], peer, tags[awaited], None if is_exact[awaited] else 1))
+            requests[-1].test()
+        wait_for(requests)
+        assert all((array == number + 1).all() for number, array in enumerate(received))
 
     on_gloo_ranks(2, work)
 
