@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from hpctrain.assembly.tensor_exchanges import TensorExchanges
+from hpctrain.collectives.all_reduce import STABLE
 from hpctrain.collectives.all_reduce.split_phase import SplitPhaseSum
 from hpctrain.collectives.device import operations
 from hpctrain.collectives.group import Group
@@ -90,13 +91,13 @@ def tensor_axis(group: Group, communication: str = "distributed") -> TensorAxis:
         return TensorAxis(group.rank, group.size, partial(group.all_reduce, algorithm="naive"))
     exchanges = TensorExchanges(group, SplitPhaseSum(group).start)
     return TensorAxis(
-        group.rank, group.size, group.all_reduce, exchanges.start_sum, group.all_to_all, stack=exchanges.stack
+        group.rank, group.size, _stable_sum(group), exchanges.start_sum, group.all_to_all, stack=exchanges.stack
     )
 
 
 def domain_axis(group: Group) -> DomainAxis:
     """All ranks of the group."""
-    return DomainAxis(group.rank, group.size, Neighbours(group).swap, group.all_reduce, group.all_to_all)
+    return DomainAxis(group.rank, group.size, Neighbours(group).swap, _stable_sum(group), group.all_to_all)
 
 
 def expert_axis(group: Group) -> ExpertAxis:
@@ -104,8 +105,14 @@ def expert_axis(group: Group) -> ExpertAxis:
     return ExpertAxis(group.rank, group.size, group.all_to_all)
 
 
+def _stable_sum(group: Group) -> Callable[..., Any]:
+    return partial(group.all_reduce, algorithm=STABLE)
+
+
 def _sum(group: Group, array: Any) -> Any:
-    return group.all_reduce_async(array, compare=False).wait() if group.transport(array) else group.all_reduce(array)
+    if group.transport(array):
+        return group.all_reduce_async(array, compare=False).wait()
+    return group.all_reduce(array, algorithm=STABLE)
 
 
 def _all_to_all(group: Group, arrays: Sequence[Any], lengths: Sequence[int] = ()) -> list[Any]:

@@ -136,7 +136,8 @@ class Group:
         self.local_rank = self.node_comm.rank
         self.local_size = self.node_comm.size
         self.tuning = tuning or Tuning()
-        self.thresholds = agreed_thresholds(self.nodes, self.tuning)
+        choices = agreed_thresholds(self.nodes, self.tuning)
+        self.thresholds = choices[0]
         self._shared_arrays = SharedArrays(
             [self.calls.world_ranks[rank] for rank in self.topology.ranks_on(self.node)],
             None if parent is None else parent._shared_arrays,
@@ -150,7 +151,7 @@ class Group:
         self.places_on_node = [(self.local_rank, self.local_size)] if parent is None else parent.places_on_node
         self.worker = BackgroundWorker() if parent is None else parent.worker
         self._has_own_worker = parent is None
-        self._all_reducer = AllReducer(self.nodes, self._shared_arrays, self._device_paths, self.thresholds, self.calls)
+        self._all_reducer = AllReducer(self.nodes, self._shared_arrays, self._device_paths, choices, self.calls)
 
     def __repr__(self) -> str:
         return f"Group(rank {self.rank} of {self.size}, on node {self.node} of {self.num_nodes}, {self.comm.library})"

@@ -27,7 +27,6 @@ from hpctrain.arrays.library import bits_of, host_buffer, library_of, on_host
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import wait_for
-from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.parallel.trainable import Notes, Trainable
 
@@ -76,6 +75,11 @@ class TiedWeights:
         of_stages = self._pipeline.comm.gather_objects([*names])
         self.counted_elsewhere = set(names) & set(chain(*of_stages[: self._pipeline.rank]))
         self.names = [name for name, number in Counter(chain(*of_stages)).items() if number > 1]
+        self._sharing = [
+            stage
+            for stage, its in enumerate(of_stages)
+            if stage != self._pipeline.rank and not {*names}.isdisjoint(its)
+        ]
         self._updated = dict(_updated(trainable))
         self._places = {name: place for name, place in self._updated.items() if name in self.names}
         self.buckets = {place.bucket for place in self._places.values()}
@@ -176,11 +180,14 @@ class TiedWeights:
             wait_for([*starmap(self._world.comm.irecv, receives), *starmap(self._world.comm.isend, sends)])
 
     def share_marks(self, notes: Notes) -> None:
-        """If a parameter has a gradient on one stage, mark it on all stages. All ranks of the pipeline."""
+        """If a parameter has a gradient on one stage, mark it on all that have it. All ranks of the pipeline."""
         marked = {name: index for index, name in enumerate(self._trainable.marked)}
         marks = np.array([notes[marked[name]] if name in marked else 0.0 for name in self.names])
-        self._pipeline.all_reduce(marks, Op.MAX)
-        for name, mark in zip(self.names, marks, strict=True):
+        comm, of_others = self._pipeline.comm, np.empty((len(self._sharing), len(marks)))
+        with self._world.calls.piece("marks of weights that stages share"):
+            receives = [*map(comm.irecv, of_others, self._sharing)]
+            wait_for([*receives, *(comm.isend(marks, stage) for stage in self._sharing)])
+        for name, mark in zip(self.names, np.max([marks, *of_others], axis=0), strict=True):
             if name in marked:
                 notes[marked[name]] = mark
 

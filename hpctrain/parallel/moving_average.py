@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.library import library_of, on_host
+from hpctrain.collectives.all_reduce import STABLE
 from hpctrain.comm.operation import Op
 from hpctrain.errors import CheckpointError
 from hpctrain.layout.blocks import blocks
@@ -66,7 +67,7 @@ class MovingAverage:
             return self._averages or ()
         num_readers = self._synchronizer.plan.num_readers  # the weights of a dedicated server lag behind
         own = (average * (self._group.rank < num_readers) for average in self._averages or ())
-        return [self._group.all_reduce(array, Op.SUM) / num_readers for array in own]
+        return [self._group.all_reduce(array, Op.SUM, STABLE) / num_readers for array in own]
 
     @contextmanager
     def in_model(self) -> Iterator[None]:

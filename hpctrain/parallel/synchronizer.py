@@ -277,7 +277,8 @@ class Synchronizer:
     def batch(self, *, steps_next: bool = False) -> Iterator[None]:
         """Context in which `forward_backward` makes the passes of the schedule, and learns that all ranks have.
 
-        `steps_next`: whether the caller then makes the step, without running code of the user in between.
+        `steps_next`: whether the caller then makes the step, without running code of the user in between. It must
+        `settle` the batch before, which spares the ranks their meetings.
         """
         loop_gradients = self._loop_gradients
         with self.division.batch():
@@ -297,7 +298,17 @@ class Synchronizer:
                 self._is_in_batch = False
                 self._trainable.expect_passes(1)
             if loop_gradients:
-                loop_gradients.end_batch(steps_next=steps_next and not self._has_user_hooks())
+                loop_gradients.end_batch(steps_next=steps_next and not self._has_user_hooks(), settles=steps_next)
+
+    def flags(self) -> list[bool]:
+        """After `batch`: numbers for a sum over all ranks that the caller makes anyway, and passes to `settle`."""
+        return self._loop_gradients.flags() if self._loop_gradients else []
+
+    def settle(self, sums: Sequence[float], *, adds_passes: bool) -> None:
+        """See `flags`. `adds_passes`: whether some ranks make a further backward pass before the step."""
+        if self._loop_gradients:
+            self._loop_gradients.settle(sums)
+            self._loop_gradients.steps_next &= not adds_passes
 
     def _has_user_hooks(self) -> bool:
         """Whether code of the user may run between the average and the step of the last optimizer."""
@@ -514,7 +525,7 @@ class Synchronizer:
 
         Returns a number that is finite if this rank's part of the mean is finite. All ranks that step together.
         """
-        if self._loop_gradients and not self._loop_gradients.steps_next:
+        if self._loop_gradients and not (self._loop_gradients.steps_next or self._loop_gradients.is_unsettled):
             self._loop_gradients.means(STEP, lambda: bool(self._to_step))
         elif not self._to_step:
             self._notes, self._passes = self._exchange(), 0

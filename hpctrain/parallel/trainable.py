@@ -71,6 +71,9 @@ class LoopGradients(Protocol):
     steps_next: bool
     """Whether no code of the user runs between the present average and the step. Afterwards: on any rank."""
 
+    is_unsettled: bool
+    """Whether ranks have yet to `settle` the last batch."""
+
     def end_pass(self) -> None:
         """A backward pass has ended on this rank."""
 
@@ -83,8 +86,14 @@ class LoopGradients(Protocol):
     def begin_batch(self) -> None:
         """These passes begin."""
 
-    def end_batch(self, *, steps_next: bool) -> None:
+    def end_batch(self, *, steps_next: bool, settles: bool) -> None:
         """They have ended on all ranks: average their gradients, and show them. See `Synchronizer.batch`."""
+
+    def flags(self) -> list[bool]:
+        """What the other ranks must learn of this one's batch before the step; as many on each. This rank alone."""
+
+    def settle(self, sums: Sequence[float]) -> None:
+        """Take the sums of `flags` over all ranks."""
 
     def forget(self) -> None:
         """Remove all gradients on this rank, because a pass has raised an exception."""

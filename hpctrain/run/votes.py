@@ -61,11 +61,13 @@ class AgreedVotes:
 
     Attributes:
         gradient: the sum of one number from each rank, finite if all gradients are finite.
+        flags: the sums of those that were passed.
     """
 
     sums: MetricSums
     votes: Votes
     gradient: float
+    flags: Sequence[float] = ()
 
     @property
     def has_finite_loss(self) -> bool:
@@ -78,14 +80,17 @@ class AgreedVotes:
         return self.has_finite_loss and isfinite(self.gradient)
 
 
-def agree(mode: ExecutionMode, sums: MetricSums, votes: Votes, gradient: float = 0.0) -> AgreedVotes:
+def agree(
+    mode: ExecutionMode, sums: MetricSums, votes: Votes, gradient: float = 0.0, flags: Sequence[bool] = ()
+) -> AgreedVotes:
     """Exchange sums, votes and a number that is finite if this rank's gradient is finite. Once in each step.
 
-    All ranks that step together.
+    All ranks that step together; only if these are all, they may pass `flags`.
     """
-    metrics, numbers = np.concatenate([sums.array(), [gradient]]), votes.array()
+    metrics, numbers = np.concatenate([sums.array(), [gradient]]), np.concatenate([votes.array(), flags])
     mode.agree(metrics, numbers)
-    return AgreedVotes(sums.with_totals(metrics[:-1]), Votes.of(numbers), float(metrics[-1]))
+    of_votes, of_flags = numbers[: Votes.LENGTH], numbers[Votes.LENGTH :].tolist()
+    return AgreedVotes(sums.with_totals(metrics[:-1]), Votes.of(of_votes), float(metrics[-1]), of_flags)
 
 
 class AgreedStep(NamedTuple):

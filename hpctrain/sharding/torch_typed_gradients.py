@@ -23,6 +23,7 @@ import numpy as np
 import torch
 
 from hpctrain.collectives.agreement import DifferentCallsError, fingerprint
+from hpctrain.collectives.all_reduce import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
@@ -135,7 +136,7 @@ class TypedGradients:
         self._is_closed = False
         self.is_shown = True
         self.is_beginning = False
-        self.steps_next = False
+        self.steps_next = self.is_unsettled = False
         self._average_is_meeting = (
             self._ranks is plan.axes["data"] is plan.world and plan.num_replicas == plan.world.size
         )
@@ -245,17 +246,23 @@ class TypedGradients:
             for entry in self._trained:
                 entry.has_gradient = entry.has_gradient or self._gradients.has(entry.parameter)
                 entry.parameter.grad = None
-        if self._in_stages and not self._local:
-            own = np.array([entry.has_gradient and entry.is_here for entry in self._entries], np.int32)
-            marks = self._ranks.all_reduce(own, Op.MAX)
-            for entry, mark in zip(self._entries, marks.tolist(), strict=True):
-                entry.has_gradient = bool(mark)
+        if not self.is_unsettled and (marks := self._marks()):
+            self._take_marks(self._ranks.all_reduce(np.array(marks, np.int32), Op.MAX).tolist())
         for entry in self._entries:
             if entry.earlier is not None:
                 entry.layout.in_means(means).add_(entry.earlier)
                 entry.earlier = None
             if entry.shown is not None and (source := entry.shown()) is not None:
                 source.means = means
+
+    def _marks(self) -> list[bool]:
+        """Which parameters have a gradient here, if other stages need to know."""
+        is_needed = self._in_stages and not self._local
+        return [entry.has_gradient and entry.is_here for entry in self._entries if is_needed]
+
+    def _take_marks(self, of_all_ranks: Sequence[float]) -> None:
+        for entry, mark in zip(self._entries, of_all_ranks, strict=False):
+            entry.has_gradient = bool(mark)
 
     def _drop_unused(self) -> None:
         """Set gradients to None that were shown because another rank might have had them, and show missing ones."""
@@ -308,9 +315,9 @@ class TypedGradients:
                     held = layout.in_order(gradient.detach().to_dense()).reshape(-1)
                     held = held.to(layout.no_elements.dtype, copy=True)
                 # Replicas may have computed it from their own samples.
-                piece = (self._plan.axes["data"].all_reduce(held, Op.MEAN) if self._has_replicas else held)[
-                    layout.elements
-                ]
+                if self._has_replicas:
+                    self._plan.axes["data"].all_reduce(held, Op.MEAN, STABLE)
+                piece = held[layout.elements]
             pieces[entry] = piece.to(layout.no_elements.dtype, copy=True)
         return pieces
 
@@ -392,17 +399,30 @@ class TypedGradients:
         self._swap()
         self._is_in_batch = True
 
-    def end_batch(self, *, steps_next: bool) -> None:
+    def end_batch(self, *, steps_next: bool, settles: bool) -> None:
         """See `LoopGradients`."""
         self._is_in_batch = False
-        self.steps_next = steps_next and self._average_is_meeting
+        self.is_unsettled = settles and self._ranks is self._plan.world and not self._plan.is_plain
+        self.steps_next = steps_next and (self._average_is_meeting or self.is_unsettled)
         try:
             self._take_means()
         except DifferentCallsError:
             raise ModelError(_not_all_ranks(_BATCH) + self._advice) from None
         finally:
             self._swap()
-        self._drop_unused()
+        if not self.is_unsettled:
+            self._drop_unused()
+
+    def flags(self) -> list[bool]:
+        """See `LoopGradients`."""
+        return [not self.steps_next, *self._marks()] if self.is_unsettled else []
+
+    def settle(self, sums: Sequence[float]) -> None:
+        """See `LoopGradients`."""
+        if self.is_unsettled:
+            self.is_unsettled, self.steps_next = False, not sums[0]
+            self._take_marks(sums[1:])
+            self._drop_unused()
 
     def forget(self) -> None:
         """See `LoopGradients`."""
@@ -413,7 +433,7 @@ class TypedGradients:
                 entry.let_go()
             self._gradients.forget()
         self._computed.clear()
-        self._means, self._is_in_batch, self.is_shown = None, False, True
+        self._means, self._is_in_batch, self.is_shown, self.is_unsettled = None, False, True, False
 
     # Steps
 

@@ -14,6 +14,7 @@ from hpctrain.arrays.library import dtype_name, namespace_of
 from hpctrain.arrays.packing import Packing
 from hpctrain.arrays.portable import astype
 from hpctrain.collectives import by_size, direct
+from hpctrain.collectives.all_reduce import STABLE
 from hpctrain.collectives.all_to_all import all_to_all, all_to_all_steps
 from hpctrain.collectives.device.transport import DeviceTransport, Message
 from hpctrain.collectives.group import Group
@@ -93,7 +94,7 @@ class GroupCollectives:
 
     def mean(self, array: np.ndarray) -> Steps[None]:
         """Uses the fastest all-reduce."""
-        self._group.all_reduce(array, Op.MEAN)
+        self._group.all_reduce(array, Op.MEAN, STABLE)
         yield from ()
 
     def all_gather(self, parts: Sequence[np.ndarray]) -> Steps[None]:

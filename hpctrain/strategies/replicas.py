@@ -10,6 +10,7 @@ from typing import TypeVar
 import numpy as np
 
 from hpctrain.arrays.library import library_of
+from hpctrain.collectives.all_reduce import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.parallel.data.gradient_sync.gradient_sync import PrivateGradientBuffers
@@ -52,7 +53,7 @@ class Replicas(PrivateWeights, StatelessWeightSync):
             values = private(bucket.weights, len(bucket.weights))
             values[...] = bucket.weights
             self._contribute(number, bucket)
-            self._group.all_reduce(bucket.weights, Op.MEAN)
+            self._group.all_reduce(bucket.weights, Op.MEAN, STABLE)
             squares += library_of(values).norm(values - bucket.weights) ** 2
             own.append(values)
         self._distance = math.sqrt(self._group.all_reduce(squares, Op.MEAN).item())

@@ -55,11 +55,11 @@ def train_step(
                 step.compute_gradients(synchronizer, timer.passes.timed)
             if synchronizer.privacy:
                 synchronizer.privacy.end_batch()
-        with timer.section("optimizer"):
-            gradient, norm = synchronizer.average(), synchronizer.norm_for_step()
-            # The only wait for a GPU. It precedes the update, which cannot be undone, and which then hides the reports.
-            gradient, *norms = sums.read(gradient, *([] if norm is None else [norm]))
-    agreed = sums.agree(carried.total, gradient)
+        gradient, norms = _average(synchronizer, sums, timer)
+    agreed = sums.agree(carried.total, gradient, engine.flags())
+    if engine.settle(agreed.flags):
+        gradient, norms = _average(synchronizer, sums, timer)
+        agreed = sums.agree(None, gradient, ())
     timer.passes.end_step()
     if agreed.is_finite:
         with timer.section("optimizer"):
@@ -70,6 +70,15 @@ def train_step(
         synchronizer.drop_step()
         put_buffers_back()
     return agreed
+
+
+def _average(synchronizer: Synchronizer, sums: StepSums, timer: StepTimer) -> tuple[float, list[float]]:
+    """Returns the result of `Synchronizer.average`, and the norm if the step needs it."""
+    with timer.section("optimizer"):
+        gradient, norm = synchronizer.average(), synchronizer.norm_for_step()
+        # The only wait for a GPU. It precedes the update, which cannot be undone, and which then hides the reports.
+        finite, *norms = sums.read(gradient, *([] if norm is None else [norm]))
+    return finite, norms
 
 
 def _evaluate(

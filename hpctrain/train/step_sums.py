@@ -6,7 +6,7 @@ all-reduce that precedes their gradients anyway. Other plans need one of their o
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -49,10 +49,10 @@ class StepSums:
         self._of_gpus = numbers[len(others) :]
         return numbers[: len(others)]
 
-    def agree(self, carried: np.ndarray | None, gradient: float) -> AgreedVotes:
-        """`carried`: the sum of `local`, if the average has made it. All ranks, after `read`."""
+    def agree(self, carried: np.ndarray | None, gradient: float, flags: Sequence[bool]) -> AgreedVotes:
+        """`carried`: the sum of `local`, if the average has made it, without `flags`. All ranks, after `read`."""
         if carried is None:
-            return agree(self._plan.execution_mode, self._on_host(), self._votes(), gradient)
+            return agree(self._plan.execution_mode, self._on_host(), self._votes(), gradient, flags)
         names = self._step.names
         if self._transport:
             carried[: len(names)] += self._of_gpus

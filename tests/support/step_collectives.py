@@ -1,4 +1,4 @@
-"""Counts the collectives in which all hosts wait for each other, besides those of gradients."""
+"""Counts the collectives in which hosts wait for each other, besides those of gradients and activations."""
 
 import traceback
 from contextlib import contextmanager
@@ -10,16 +10,18 @@ from hpctrain.comm.operation import Op
 
 
 @contextmanager
-def small_collectives(group):
-    """Yields a list that gets the calling function of each."""
+def small_collectives(group=None):
+    """Yields a list that gets the calling function of each, in this group or in any with several ranks."""
     callers = []
 
     def recorded(owner, name):
         original = getattr(owner, name)
 
         def call(self, *args, **kwargs):
-            is_gradient = any(argument is Op.MEAN for argument in args)
-            if self in (group, group.comm) and not is_gradient:
+            is_of_model = any(argument is Op.MEAN for argument in args)
+            if group is None:
+                is_of_model = owner is Group and any(str(getattr(x, "dtype", "")).endswith("float32") for x in args)
+            if (self in (group, group.comm) if group else self.size > 1) and not is_of_model:
                 callers.append(traceback.extract_stack(limit=2)[0].name)
             return original(self, *args, **kwargs)
 

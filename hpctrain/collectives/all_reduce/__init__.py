@@ -6,11 +6,13 @@ With every algorithm, all ranks get bitwise identical results.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from hpctrain.collectives.agreement import all_reduce_fingerprint, fingerprint
+from hpctrain.collectives.all_reduce.between_nodes import in_few_steps
 from hpctrain.collectives.all_reduce.hierarchical_ring import hierarchical_ring
 from hpctrain.collectives.all_reduce.naive import naive
 from hpctrain.collectives.all_reduce.native import native, prepared_native
@@ -35,6 +37,11 @@ from hpctrain.errors import CommunicationError
 
 AllReduce = Callable[[Nodes, Buffer, Op], None]
 
+STABLE = "stable"
+"""In place of "auto" for the sums of training: they follow the tables alone, so their bits are those of any release."""
+
+AUTOMATIC = ("auto", STABLE)
+
 
 def _by_messages(algorithm: Callable[[Communicator, Buffer, Op], None]) -> AllReduce:
     """An algorithm that does not depend on the placement of ranks."""
@@ -51,6 +58,7 @@ ALGORITHMS: Mapping[str, AllReduce] = {
     "swing": _by_messages(swing),
     "node_shared": node_shared,
     "hierarchical": hierarchical_ring,
+    "circulant": partial(hierarchical_ring, between=in_few_steps),
 }
 
 
@@ -63,18 +71,23 @@ def applicable(nodes: Nodes) -> tuple[str, ...]:
     return tuple(name for name in ALGORITHMS if not missing.get(name))
 
 
-def agreed_thresholds(nodes: Nodes, tuning: Tuning) -> Thresholds:
-    """The choice of "auto" for these ranks, from the tables of rank 0. All ranks."""
-    thresholds = None
-    if nodes.comm.rank == 0:
-        shape = Shape.of(nodes.topology, tuning.crowded)
-        thresholds = tuning.thresholds(nodes.comm.library, shape, applicable(nodes), otherwise="ring")
-    agreed = nodes.comm.gather_objects(thresholds)[0]
-    assert agreed is not None, "rank 0 always finds one"
-    if nodes.topology.num_nodes == 1:
-        return agreed
+def agreed_thresholds(nodes: Nodes, tuning: Tuning) -> tuple[Thresholds, ...]:
+    """The choice of each of `AUTOMATIC` for these ranks, from the tables of rank 0. All ranks."""
+    return nodes.comm.gather_objects(() if nodes.comm.rank else _thresholds(nodes, tuning))[0]
+
+
+def _thresholds(nodes: Nodes, tuning: Tuning) -> tuple[Thresholds, Thresholds]:
+    shape, library = Shape.of(nodes.topology, tuning.crowded), nodes.comm.library
+    auto = stable = tuning.thresholds(library, shape, applicable(nodes), otherwise="ring")
+    if shape.num_nodes == 1:
+        return auto, stable
+    if not any(table.shape.num_nodes > 1 for table in tuning.tables):
+        # The packaged tables have timed MPI_Allreduce. `native` must poll, and MPI_Iallreduce takes twice as long.
+        timed = tuning.thresholds(library, shape, {*applicable(nodes), "native"}, otherwise="ring")
+        auto = Thresholds(timed.bounds, tuple("circulant" if name == "native" else name for name in timed.names))
     # Short arrays are combined while nodes compare their calls, which comes before any other algorithm.
-    return Thresholds((), ("hierarchical",)).then(short_between_nodes(nodes), agreed)
+    short = partial(Thresholds((), ("hierarchical",)).then, short_between_nodes(nodes))
+    return short(auto), short(stable)
 
 
 def prepare(name: str, nodes: Nodes, num_bytes: int, dtype: np.dtype[Any], op: Op) -> PreparedAllReduce:
@@ -87,7 +100,7 @@ def prepare(name: str, nodes: Nodes, num_bytes: int, dtype: np.dtype[Any], op: O
         found = prepared_native(nodes, num_bytes, dtype, op)
     elif name == "node_shared":
         found = prepared_node_shared(nodes, num_bytes, dtype, op) or prepared_in_pieces(nodes, num_bytes, dtype, op)
-    elif name == "hierarchical" and not on_one_node:
+    elif name in ("hierarchical", "circulant") and not on_one_node:
         found = prepared_node_shared(nodes, num_bytes, dtype, op)
     if found is not None:
         return found
@@ -101,12 +114,12 @@ def prepare(name: str, nodes: Nodes, num_bytes: int, dtype: np.dtype[Any], op: O
 
 
 def choose(algorithm: str, num_bytes: int, nodes: Nodes, thresholds: Thresholds) -> str:
-    """The name of the algorithm for this number of bytes: for "auto" that of the thresholds, otherwise the given one.
+    """The name of the algorithm for this number of bytes: for `AUTOMATIC` that of the thresholds, else the given one.
 
     Raises CommunicationError for an unknown name, for "native" where nothing native exists, and for "node_shared" on
     several nodes.
     """
-    if algorithm == "auto":
+    if algorithm in AUTOMATIC:
         return thresholds.at(num_bytes)
     if algorithm not in ALGORITHMS:
         raise CommunicationError(

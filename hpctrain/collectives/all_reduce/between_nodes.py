@@ -11,11 +11,15 @@ the ring is faster.
 
 from __future__ import annotations
 
+from functools import partial
+
+from hpctrain.collectives import circulant
 from hpctrain.collectives.all_reduce.rabenseifner import rabenseifner
 from hpctrain.collectives.all_reduce.recursive_doubling import recursive_doubling
 from hpctrain.collectives.all_reduce.ring import ring
-from hpctrain.comm.communicator import Buffer, Communicator
+from hpctrain.comm.communicator import Buffer, Communicator, run
 from hpctrain.comm.operation import Op
+from hpctrain.layout.blocks import block_start
 
 SHORT_BYTES = 16 * 1024
 
@@ -28,3 +32,10 @@ def between_nodes(across: Communicator, buffer: Buffer, op: Op) -> None:
         rabenseifner(across, buffer, op)
     else:
         ring(across, buffer, op)
+
+
+def in_few_steps(across: Communicator, buffer: Buffer, op: Op) -> None:
+    """The same for a 1-D buffer, with the bytes of a ring in 2 ceil(log2 N) steps."""
+    starts = partial(block_start, buffer.size, across.size)
+    run(circulant.reduce_scatter_steps(across, buffer, starts, op))
+    run(circulant.all_gather_steps(across, buffer, starts))

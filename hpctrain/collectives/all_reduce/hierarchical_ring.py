@@ -16,7 +16,13 @@ import numpy as np
 
 from hpctrain.collectives.all_gather import all_gather_steps
 from hpctrain.collectives.all_reduce.between_nodes import between_nodes
-from hpctrain.collectives.all_reduce.hierarchical import LONG_PIECE_BYTES, add_up_on_node, hierarchical, leader_slice
+from hpctrain.collectives.all_reduce.hierarchical import (
+    LONG_PIECE_BYTES,
+    Between,
+    add_up_on_node,
+    hierarchical,
+    leader_slice,
+)
 from hpctrain.collectives.combine import pieces
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.collectives.reduce_scatter import reduce_scatter_steps
@@ -30,11 +36,11 @@ SHORT_BLOCK_BYTES = 256 * 1024
 """Up to this size, blocks are sent faster than the barriers that their rows would need."""
 
 
-def hierarchical_ring(nodes: Nodes, buffer: Buffer, op: Op) -> None:
-    """Combine the contiguous `buffer` of all ranks, in place. All ranks."""
+def hierarchical_ring(nodes: Nodes, buffer: Buffer, op: Op, between: Between = between_nodes) -> None:
+    """Combine the contiguous `buffer` of all ranks, in place; `between` sums short blocks. All ranks."""
     for long_piece in pieces(buffer.reshape(-1), LONG_PIECE_BYTES):
         if long_piece.nbytes <= SHORT_BLOCK_BYTES * nodes.topology.num_nodes:
-            hierarchical(nodes, long_piece, op, between_nodes)
+            hierarchical(nodes, long_piece, op, between)
         else:
             _row_by_row(nodes, long_piece, op)
 

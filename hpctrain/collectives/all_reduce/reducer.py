@@ -9,7 +9,7 @@ Finding plans by the identity of an array is no faster, and inlining the recorde
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from types import CodeType
 from typing import Any
@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.library import device_arrays_of, dtype_name, gpu_arrays_of, library_of, package_of
-from hpctrain.collectives.all_reduce import choose, prepare
+from hpctrain.collectives.all_reduce import AUTOMATIC, choose, prepare
 from hpctrain.collectives.all_reduce.between_nodes import between_nodes
 from hpctrain.collectives.all_reduce.in_window import InWindow
 from hpctrain.collectives.bounded_cache import BoundedCache
@@ -65,9 +65,9 @@ class AllReducer:
     """Runs the all-reduces of one group, with a plan for each kind of call. All ranks must create it."""
 
     def __init__(
-        self, nodes: Nodes, arrays: SharedArrays, device_paths: DevicePaths, thresholds: Thresholds, calls: Calls
+        self, nodes: Nodes, arrays: SharedArrays, device_paths: DevicePaths, choices: Sequence[Thresholds], calls: Calls
     ) -> None:
-        """`thresholds`: used by "auto" for arrays outside shared memory."""
+        """`choices`: those of `AUTOMATIC`, for arrays outside shared memory."""
         self._plans: BoundedCache[Kind, PlannedCall] = BoundedCache(_MOST_KINDS)
         self._prepared: BoundedCache[Kind, PreparedAllReduce] = BoundedCache(_MOST_KINDS)
         self._find_plan = self._plans.get
@@ -77,7 +77,7 @@ class AllReducer:
         self._device_paths = device_paths
         self._on_device = DeviceCollectives(nodes, device_paths)
         self._takes_cpu_tensors = device_paths.chosen != "gloo"
-        self._thresholds = thresholds
+        self._thresholds = dict(zip(AUTOMATIC, choices, strict=True))
         self._in_window = InWindow(nodes, arrays, between=between_nodes)
 
     def run_plan(self, array: Any, target: Any, op: str | Op, algorithm: str) -> bool:
@@ -128,7 +128,12 @@ class AllReducer:
             if source and result:
                 _check_apart(source, result, array.nbytes)
         library = library_of(target)
-        if algorithm == "auto" and source and result and self._reduce_in_window(array, source, result, op):
+        if (
+            algorithm in AUTOMATIC
+            and source
+            and result
+            and self._reduce_in_window(array, source, result, op, algorithm)
+        ):
             return
         if result and result[0].of_node:
             self._into_node(array, target, self._arrays.sharing(result[0]), op, algorithm)
@@ -153,7 +158,8 @@ class AllReducer:
         prepared = self._prepared.get(kind)
         if prepared is None:
             op.check(buffer.dtype)
-            name = choose(algorithm, buffer.nbytes, self._nodes, self._thresholds)
+            thresholds = self._thresholds.get(algorithm, self._thresholds["auto"])
+            name = choose(algorithm, buffer.nbytes, self._nodes, thresholds)
             prepared = self._prepared[kind] = prepare(name, self._nodes, buffer.nbytes, buffer.dtype, op)
         self._calls.traffic.bytes_sent += prepared.num_sent
         prepared.reduce(buffer)
@@ -169,13 +175,15 @@ class AllReducer:
         self._plans.clear()
         self._arrays.cache.clear()
 
-    def _reduce_in_window(self, array: Any, source: SharedLocation, result: SharedLocation, op: Op) -> bool:
+    def _reduce_in_window(
+        self, array: Any, source: SharedLocation, result: SharedLocation, op: Op, algorithm: str
+    ) -> bool:
         """Combine arrays where they are in shared memory; returns whether that is possible. All ranks."""
         buffer = np.asarray(array) if isinstance(array, np.ndarray) else library_of(array).view(array)
         if buffer is None or (prepared := self._in_window.prepare(buffer, source, result, op)) is None:
             return False
         prepared.reduce(buffer)
-        self._plan(self._arrays.cache, (source, result), buffer, op, "auto", prepared)
+        self._plan(self._arrays.cache, (source, result), buffer, op, algorithm, prepared)
         return True
 
     def _plan(

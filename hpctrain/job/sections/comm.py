@@ -23,10 +23,11 @@ class Comm(Section):
         "swing",
         "node_shared",
         "hierarchical",
+        "circulant",
     ] = Field(
         "auto",
-        description="all-reduce algorithm; native: that of MPI; naive: the simple reference; auto: the fastest "
-        "one measured for the number of bytes and ranks",
+        description="all-reduce of the gradients, with parallel.gradient_sync=replicated; native: that of MPI; naive: "
+        "the simple reference; auto: the fastest one measured for the number of bytes and ranks",
     )
     tuning_file: FilePath = Field(
         "",

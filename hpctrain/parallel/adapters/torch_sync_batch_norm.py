@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 import torch
 
+from hpctrain.collectives.all_reduce import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.parallel.plan import Plan
@@ -57,7 +58,9 @@ class SyncedLayers:
         group, per_sample = plan.axes["data"], plan.axes["domain"].size
         if group.size <= per_sample:
             return
-        over_ranks = differentiable(lambda x: group.all_reduce(x.clone(memory_format=torch.contiguous_format)))
+        over_ranks = differentiable(
+            lambda x: group.all_reduce(x.clone(memory_format=torch.contiguous_format), algorithm=STABLE)
+        )
         for name, layer in _named_layers(model):
             reason = _obstacle(layer, plan)
             refusal = reason and f'the layer "{name}" (SyncBatchNorm) needs the samples of all replicas, but {reason}'

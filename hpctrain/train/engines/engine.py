@@ -36,6 +36,14 @@ class EngineDefaults(Protocol):
         """Context in which the outputs of a pass are predictions, also if those of an evaluation are losses."""
         return nullcontext()
 
+    def flags(self) -> list[bool]:
+        """After the passes of a step: what all ranks must learn of each other before the update. As many on each."""
+        return []
+
+    def settle(self, sums: Sequence[float]) -> bool:
+        """Take the sums of `flags` over all ranks; returns whether gradients were added. All ranks."""
+        return False
+
 
 class Engine(Chunks, EngineDefaults, Protocol):
     """What a job needs besides the passes of `Chunks`: the model, its optimizer and their device.

@@ -10,7 +10,6 @@ from operator import add
 from typing import TYPE_CHECKING, Any, cast
 from zlib import crc32
 
-import numpy as np
 import torch
 
 from hpctrain.arrays.global_generators import seed_generator
@@ -18,7 +17,6 @@ from hpctrain.arrays.host_transfers import to_device
 from hpctrain.arrays.nest import map_arrays
 from hpctrain.assembly.torch_passes import TorchPass
 from hpctrain.collectives.group import Group
-from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.model_parallel.forward_backward.torch_loop_passes import LoopChunks
 from hpctrain.model_parallel.forward_backward.torch_predict import with_all_classes
@@ -164,8 +162,19 @@ class TaskEngine(LoopChunks, EngineDefaults):
             yield
         # Between batches all ranks draw alike, so that a hook makes the same choice on each.
         self._seed_numpy_and_python(*self._last_trained, trains)
-        if stage and trains and plan.world.all_reduce(np.array([stage.has_borrowed], np.int64), Op.MAX)[0]:
+
+    def flags(self) -> list[bool]:
+        """In stages, the last one says whether the loss has used weights of others."""
+        return self.synchronizer.flags() + ([self._stage.has_borrowed] if self._stage else [])
+
+    def settle(self, sums: Sequence[float]) -> bool:
+        """Those stages then get the gradients."""
+        stage = self._stage
+        has_borrowed = bool(stage and sums[-1])
+        self.synchronizer.settle(sums[:-1] if stage else sums, adds_passes=has_borrowed)
+        if stage and has_borrowed:
             stage.repay()
+        return has_borrowed
 
     def _factors_of(self, parts: Sequence[CollatedBatch], global_size: int) -> list[Any]:
         """The step divides by the samples of the global batch, so a term needs their number over its weight."""
@@ -175,7 +184,7 @@ class TaskEngine(LoopChunks, EngineDefaults):
         rows = ([len(part), *self._terms.weights(part.collated, len(part))[:num_terms]] for part in parts)
         sums: Sequence[Any] = [reduce(add, column) for column in zip([0.0] * (num_terms + 1), *rows, strict=True)]
         if plan.execution_mode.together:  # else the own samples stand for all; ranks of a replica count alike
-            sums = sums_over_ranks(plan.world, sums, self._torch_device)
+            sums = sums_over_ranks(plan.axes["data"] if self._stage else plan.world, sums, self._torch_device)
         return [_per_weight(sums[0], weight) for weight in sums[1:]]
 
     def _collated(self, batch: Batch) -> CollatedBatch:

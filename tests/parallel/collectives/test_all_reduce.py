@@ -6,9 +6,11 @@ import time
 
 import numpy as np
 import pytest
+from support.several_nodes import NodesOfOne
 
 from hpctrain import Group, Op
-from hpctrain.collectives.all_reduce import ALGORITHMS, applicable, choose
+from hpctrain.collectives import circulant
+from hpctrain.collectives.all_reduce import ALGORITHMS, STABLE, applicable, choose
 from hpctrain.collectives.all_reduce.native import PIECE_BYTES
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.collectives.scratch import PIECE_BYTES as SHARED_BYTES
@@ -197,6 +199,23 @@ def test_auto_uses_the_thresholds(group: Group) -> None:
     assert choose("tree", 40, group.nodes, thresholds) == "tree"
     assert len(set(group.comm.gather_objects(group.thresholds))) == 1
     assert set(group.thresholds.names) <= set(algorithms(group))
+
+
+@pytest.mark.mpi(min_size=3)
+def test_between_nodes_auto_takes_few_steps_and_training_keeps_its_bits(group: Group, monkeypatch) -> None:
+    hosts = Group(NodesOfOne(group.comm.split(0, group.rank)))
+    values = np.random.default_rng(group.rank).random(2**16, np.float32)
+    of_tables = "native" if hosts.comm.native else "ring"
+    np.testing.assert_array_equal(
+        hosts.all_reduce(values.copy(), algorithm=STABLE), hosts.all_reduce(values.copy(), algorithm=of_tables)
+    )
+    hosts.all_reduce(values.copy())  # which makes shared memory
+    rounds, shift = [], circulant._shift
+    monkeypatch.setattr(circulant, "_shift", lambda *arguments: rounds.append(None) or shift(*arguments))
+    total = hosts.all_reduce(values.copy())
+    assert len(rounds) == 2 * (group.size - 1).bit_length()
+    np.testing.assert_allclose(total, np.sum(group.comm.gather_objects(values), axis=0), rtol=1e-6)
+    hosts.close()
 
 
 def test_native_needs_mpi(group: Group) -> None:

@@ -1,21 +1,23 @@
-"""How often plain replicas wait for each other in a step, and that they still notice what they did with more waits."""
+"""How often ranks wait for each other in a step, and that they still notice what they did with more waits."""
 
 from dataclasses import replace
 from functools import partial
 
 import pytest
 import torch
-from support.several_nodes import SeveralNodes
+from support.several_nodes import NodesOfOne, SeveralNodes
 from support.step_collectives import small_collectives
 from torch import nn
 
 import hpctrain
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
+from hpctrain.job.sections.parallel import AXES
 from hpctrain.run import lifecycle
 from hpctrain.run.start.load import load_continued
 from hpctrain.train.run import run_job, run_of
 from hpctrain.train.trainer import Trainer
+from scripts.step_collectives import COUNTS
 
 pytestmark = pytest.mark.mpi(min_size=2)
 COMMON = "run.curves=false run.progress=none run.log_every=1 training.batch_size=16 training.max_steps=7"
@@ -25,7 +27,17 @@ each_loss = partial(nn.functional.cross_entropy, reduction="none")
 
 @pytest.fixture
 def nodes(world, on_ranks, monkeypatch):
-    group = Group(SeveralNodes(world.group.comm.split(0, world.group.rank)))
+    yield from placed(world, SeveralNodes, monkeypatch)
+
+
+@pytest.fixture
+def hosts(world, on_ranks, monkeypatch):
+    """Also in the groups of a mesh, each rank has a node of its own."""
+    yield from placed(world, NodesOfOne, monkeypatch)
+
+
+def placed(world, kind, monkeypatch):
+    group = Group(kind(world.group.comm.split(0, world.group.rank)))
     apart = replace(world, group=group, comm=group.comm)
     monkeypatch.setattr(lifecycle, "joined_world", lambda: apart)
     yield apart
@@ -70,6 +82,92 @@ class Scheduled(Plain):
         return [hpctrain.Callback()]
 
 
+class Layers(nn.Sequential):
+    def __init__(self, input_shape=(6,), num_outputs=3):
+        inputs = torch.Size(input_shape).numel()
+        super().__init__(nn.Flatten(), nn.Linear(inputs, 8), nn.Tanh(), nn.Linear(8, num_outputs))
+
+    def tensor_placements(self):
+        return {"1": hpctrain.column(), "3": hpctrain.row()}
+
+
+class Divisible(Plain):
+    def model(self):
+        self.network = Layers()
+        return self.network
+
+
+class Weighted(Divisible):
+    def weights(self, batch):
+        return batch[1] + 1.0
+
+
+class Tied(Divisible):
+    def model(self):
+        self.network = nn.Sequential(nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 6))
+        self.network[2].weight = self.network[0].weight
+        return self.network
+
+
+ACROSS_NODES = f"parallel.order=[{','.join(AXES)}]"
+
+
+def collectives_of_a_job(world, folder, monkeypatch, settings, task=None, group=None):
+    steps, run_step = [], Trainer._run_step
+
+    def step(trainer, batch):
+        steps.append(len(callers))
+        return run_step(trainer, batch)
+
+    monkeypatch.setattr(Trainer, "_run_step", step)
+    with small_collectives(group) as callers:
+        train(world, folder, settings, task and task())
+    return callers[steps[STEADY] : steps[STEADY + 1]]
+
+
+@pytest.mark.most_ranks(2)
+@pytest.mark.parametrize("mesh", COUNTS)
+@pytest.mark.parametrize(
+    ("column", "model", "task"),
+    [(0, "model.kind=mlp", None), (1, f"model.factory={__name__}:Layers", None), (1, "", Divisible)],
+)
+def test_a_job_has_the_collectives_of_the_manual(hosts, folder, monkeypatch, mesh, column, model, task):
+    settings = f"run.log_every=100 {ACROSS_NODES} {model} {mesh and f'parallel.{mesh}'}"
+    callers = collectives_of_a_job(hosts, folder, monkeypatch, settings, task)
+    assert len(callers) == COUNTS[mesh][column], callers
+
+
+@pytest.mark.most_ranks(2)
+@pytest.mark.parametrize("mesh", COUNTS)
+def test_a_loop_has_the_collectives_of_the_manual(hosts, folder, mesh):
+    key, _, value = mesh.partition("=")
+    options = {key: int(value) if value.isdigit() else value} if mesh else {}
+    model, steps = Layers(), []
+    if key == "tensor":
+        options |= {"placements": model.tensor_placements(), "example_inputs": (torch.randn(2, 6),), "order": [*AXES]}
+    with hpctrain.Run("loop", dir=folder) as run:
+        optimizer = torch.optim.Adam(model.parameters())
+        hpctrain.distribute(model, optimizer, group=hosts.group, read_gradients=not mesh, **options)
+        run.track(model=model, optimizer=optimizer)
+        with small_collectives() as callers:
+            for inputs, targets in run.loader(samples(), batch_size=16):
+                steps.append(len(callers))
+                optimizer.zero_grad()
+                loss = hpctrain.forward_backward(model, each_loss, inputs, targets)
+                optimizer.step()
+                run.step(loss=loss)
+    hpctrain.close(model)
+    of_step = callers[steps[STEADY] : steps[STEADY + 1]]
+    assert len(of_step) == COUNTS[mesh][2], of_step
+
+
+@pytest.mark.most_ranks(2)
+@pytest.mark.parametrize("task", [Weighted, Tied])
+def test_weights_of_samples_and_tied_weights_add_no_collective_to_a_pipeline(hosts, folder, monkeypatch, task):
+    callers = collectives_of_a_job(hosts, folder, monkeypatch, "run.log_every=100 parallel.pipeline=2", task)
+    assert callers == ["_meet", "agree"]
+
+
 @pytest.mark.parametrize("memory", ["node_shared", "replicated"])
 @pytest.mark.parametrize(
     ("settings", "task"),
@@ -80,16 +178,8 @@ class Scheduled(Plain):
     ],
 )
 def test_a_job_has_one_collective(nodes, folder, monkeypatch, memory, settings, task):
-    steps, run_step = [], Trainer._run_step
-
-    def step(trainer, batch):
-        steps.append(len(callers))
-        return run_step(trainer, batch)
-
-    monkeypatch.setattr(Trainer, "_run_step", step)
-    with small_collectives(nodes.group) as callers:
-        train(nodes, folder, f"{settings} parallel.gradient_sync={memory}", task and task())
-    assert callers[steps[STEADY] : steps[STEADY + 1]] == ["finish"]
+    settings += f" parallel.gradient_sync={memory}"
+    assert collectives_of_a_job(nodes, folder, monkeypatch, settings, task, nodes.group) == ["finish"]
 
 
 @pytest.mark.parametrize("kind", ["backward", "read_gradients=False", "forward_backward", "run.mean"])
@@ -156,8 +246,12 @@ def test_a_stop_in_a_pass_of_one_rank_ends_that_step(nodes, folder):
 
 
 @pytest.mark.parametrize("hook", ["register_step_pre_hook", "register_step_post_hook"])
-def test_a_rank_that_reads_a_gradient_alone_is_told(world, folder, hook):
-    class Reading(Plain):
+@pytest.mark.parametrize("mesh", ["", "parallel.shard=optimizer", "parallel.tensor=2", "parallel.pipeline=2"])
+def test_a_rank_that_reads_a_gradient_alone_is_told(world, folder, hook, mesh):
+    if "=2" in mesh and world.group.size % 2:
+        pytest.skip("needs an even number of ranks")
+
+    class Reading(Divisible):
         def optimizer(self, model):
             optimizer = torch.optim.SGD(model.parameters(), 0.1)
             steps = []
@@ -171,5 +265,5 @@ def test_a_rank_that_reads_a_gradient_alone_is_told(world, folder, hook):
                 getattr(optimizer, hook)(read)
             return optimizer
 
-    with pytest.raises(ModelError, match="but another rank does something else"):
-        train(world, folder, task=Reading())
+    with pytest.raises(ModelError, match=r"but another rank does something else|but rank \d+ is not"):
+        train(world, folder, mesh, Reading())

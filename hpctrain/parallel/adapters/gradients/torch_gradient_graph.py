@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from hpctrain.collectives.all_reduce import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.torch_support.torch_autograd import refuse_second_derivative
@@ -53,7 +54,7 @@ class _Mean(torch.autograd.Function):
         refuse_second_derivative("p.grad, the mean over ranks,", "differentiate p.grad without create_graph")
 
         def mean(tensor: torch.Tensor) -> Any:
-            return ctx.replicas.all_reduce(tensor.clone(memory_format=torch.contiguous_format), Op.MEAN)
+            return ctx.replicas.all_reduce(tensor.clone(memory_format=torch.contiguous_format), Op.MEAN, STABLE)
 
         pairs = [(own, mean(vector)) for own, vector in zip(ctx.own, vectors, strict=True)]
         pairs = [(own, vector) for own, vector in pairs if own is not None]

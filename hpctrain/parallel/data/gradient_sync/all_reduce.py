@@ -14,7 +14,7 @@ import numpy as np
 
 from hpctrain.arrays.library import host_buffer, namespace_of
 from hpctrain.collectives import by_size
-from hpctrain.collectives.all_reduce import choose
+from hpctrain.collectives.all_reduce import STABLE, choose
 from hpctrain.collectives.device import operations
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
@@ -42,6 +42,7 @@ class AllReduceGradients(PrivateGradientBuffers):
         super().__init__(group)
         self._algorithm = algorithm
         choose(algorithm, 0, group.nodes, group.thresholds)  # an unknown name is refused here, not in the first step
+        self.way = "round a ring, after backward" if algorithm == "ring" else "by an all-reduce after backward"
 
     @property
     def description(self) -> str:
@@ -52,8 +53,9 @@ class AllReduceGradients(PrivateGradientBuffers):
     def finish(self, notes: Notes) -> None:
         """Average every gradient buffer over all ranks."""
         self._group.all_reduce(notes, Op.SUM)
+        algorithm = STABLE if self._algorithm == "auto" else self._algorithm
         for gradient_buffer in self._gradient_buffers:
-            self._group.all_reduce(gradient_buffer, Op.MEAN, self._algorithm)
+            self._group.all_reduce(gradient_buffer, Op.MEAN, algorithm)
 
 
 class DeviceAllReduce(PrivateGradientBuffers):
@@ -64,6 +66,7 @@ class DeviceAllReduce(PrivateGradientBuffers):
 
     overlaps_backward = True
     fewest_buckets = BUCKETS_ON_DEVICE
+    way = "from device to device, during backward"
 
     def __init__(self, group: Group, transport: DeviceTransport) -> None:
         super().__init__(group)
@@ -150,6 +153,7 @@ class BackwardAllReduce(PrivateGradientBuffers):
 
     overlaps_backward = True
     fewest_buckets = BUCKETS_IN_BACKWARD
+    way = "by messages, during backward"
 
     def __init__(self, group: Group) -> None:
         super().__init__(group)
