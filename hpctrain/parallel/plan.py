@@ -32,7 +32,7 @@ from hpctrain.layout.schedules.schedule import Schedule, forward_only
 from hpctrain.parallel.data.components import ShardGroups, StrategyInputs
 from hpctrain.parallel.data.execution_mode import ExecutionMode, Synchronous
 from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, GradientSync, InPlaceAccumulation
-from hpctrain.parallel.data.strategies import SIZE_CHECKS, STRATEGIES, shard_groups_of
+from hpctrain.parallel.data.strategies import SIZE_CHECKS, STRATEGIES, notes_on_algorithm, shard_groups_of
 from hpctrain.parallel.data.weight_partition import NodeSlices, ReplicatedPartition, WeightPartition
 from hpctrain.parallel.data.weight_sync.node_shared import NodeWeights
 from hpctrain.parallel.data.weight_sync.weight_sync import ReplicatedWeights, WeightSync
@@ -334,7 +334,7 @@ class Plan:
             bucket_bytes=0 if micro_batches else bucket_bytes,
             verify_every=verify_every,
             verify_action=verify_action,
-            notes=(*components.notes, *_fallback_warnings(axes, device_array)),
+            notes=(*components.notes, *notes_on_algorithm(inputs, components), *_fallback_warnings(axes, device_array)),
             parts=parts or {},
             has_sync_batch_norm=stages == 1 and _has_sync_batch_norm(model),
             transport=transport,

@@ -32,6 +32,8 @@ def facts_of_world(world: World, synchronizer: Synchronizer | None) -> dict[str,
         "startup_seconds": world.startup.total,
         "startup_breakdown_seconds": dict(world.startup.seconds),
     }
+    if synchronizer and synchronizer.plan.axes["data"].size > 1:
+        facts["gradients"] = synchronizer.plan.gradient_sync.way
     if synchronizer and (settings := synchronizer.settings):
         plan = synchronizer.plan
         mesh = Plan.fit(settings, plan.world.size)

@@ -60,6 +60,18 @@ def _private_gradients(inputs: StrategyInputs) -> GradientSync:
     return AllReduceGradients(group, inputs.algorithm)
 
 
+def notes_on_algorithm(inputs: StrategyInputs, components: Components) -> tuple[str, ...]:
+    """Say how to get the all-reduce that was asked for, if the gradients take another way."""
+    sync = components.gradient_sync
+    if inputs.algorithm == "auto" or inputs.group.size == 1 or isinstance(sync, AllReduceGradients):
+        return ()
+    if not components.is_plain:
+        remedy = "it only serves parallel.strategy=all_reduce without shards, compression and training.reproducible"
+        return (f"comm.algorithm={inputs.algorithm} has no effect: {remedy}",)
+    remedy = "comm.device_path=staged" if inputs.transport else "parallel.gradient_sync=replicated"
+    return (f"comm.algorithm={inputs.algorithm} has no effect, because gradients go {sync.way}: add {remedy}",)
+
+
 def _central(inputs: StrategyInputs) -> Components:
     from hpctrain.strategies.central import build_central
 

@@ -139,6 +139,8 @@ def header(info: RunInfo) -> Rows:
     if info.schedule:
         yield "schedule", info.schedule
     yield "strategy", info.strategy
+    if info.gradients:
+        yield "gradients", info.gradients
     yield "model", info.model
     if info.levers:
         yield "levers", info.levers

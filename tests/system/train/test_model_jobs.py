@@ -18,6 +18,7 @@ REACHED = {
     "digits_denoising": {"test_reconstruction_error": 0.30},
     "digits_gan": {"test_accuracy": 0.85},
     "digits_mlp": {"test_accuracy": 0.97},
+    "digits_ring": {"test_accuracy": 0.97},
     "digits_rnn": {"test_accuracy": 0.94},
     "functions_tree": {"test_accuracy": 0.99},
     "pipeline_gpt": {"test_loss": 2.3},  # one process: 2.230 on the files of Python 3.11.7, 2.266 on Debian's 3.11.2

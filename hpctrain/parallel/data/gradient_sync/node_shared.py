@@ -47,6 +47,8 @@ class NodeSharedGradients(StatelessGradientSync):
     Sums are computed after backward, because all cores are busy until then.
     """
 
+    way = "through shared memory"
+
     def __init__(self, group: Group, slices: NodeSlices) -> None:
         super().__init__(group)
         self._slices = slices
@@ -128,6 +130,7 @@ class HierarchicalNodeSharedGradients(NodeSharedGradients):
 
     overlaps_backward = True
     fewest_buckets = BUCKETS_IN_BACKWARD
+    way = "through shared memory, and by messages between nodes, during backward"
 
     def __init__(self, group: Group, slices: NodeSlices) -> None:
         super().__init__(group, slices)
