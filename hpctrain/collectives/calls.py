@@ -12,6 +12,7 @@ from typing import Any, Generic, NoReturn, Protocol, TypeVar
 
 from hpctrain.arrays.library import dtype_name
 from hpctrain.collectives.agreement import require_same_call
+from hpctrain.collectives.all_reduce import AUTOMATIC
 from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.collectives.call_watchers import WATCHERS, announce
 from hpctrain.comm.background import BackgroundTask, BackgroundWorker
@@ -220,7 +221,7 @@ class Calls:
             + (f"({op.value})" if op else "")
             + (f" of {dtype_name(payload.dtype)} {shape}".rstrip() if payload.dtype else ""),
             f"from rank {root}" if root != NOBODY else "",
-            *(self._ways(payload, out) if algorithm == "auto" else [f"algorithm {algorithm}"] if algorithm else []),
+            *(self._ways(payload, out) if algorithm in AUTOMATIC else [f"algorithm {algorithm}"] if algorithm else []),
             f"call {self.number}",
             where(frame.f_code, frame.f_lineno),
         )

@@ -12,10 +12,12 @@ The gradient of a parameter depends on which ranks hold it:
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import chain
 from typing import Any
 
 from hpctrain.collectives.agreement import fingerprint
+from hpctrain.collectives.all_reduce import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.errors import SettingsError
 from hpctrain.layout.parts import num_holders
@@ -36,7 +38,7 @@ class TensorGradients:
         Raises SettingsError, on all of them, if they own different parts of a parameter that several of them have.
         """
         self._group = group
-        self._make_alike = group.all_reduce if axis == "experts" else group.broadcast
+        self._make_alike = partial(group.all_reduce, algorithm=STABLE) if axis == "experts" else group.broadcast
         holders = [num_holders(parts.get(its.names[0], ())) or group.size for its in trainable.buckets]
         shared = [number for number, its in enumerate(holders) if its > 1]
         self.counted_elsewhere = {

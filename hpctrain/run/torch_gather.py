@@ -9,6 +9,7 @@ import numpy as np
 import torch
 
 from hpctrain.arrays.host_transfers import to_device
+from hpctrain.collectives.all_reduce import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.run.loading.batch_source import LoadedBatch
@@ -111,7 +112,7 @@ class _SumOfRanks(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, values: torch.Tensor, world: Group) -> Any:
         ctx.world = world
-        return world.all_reduce(values.detach().clone(memory_format=torch.contiguous_format))
+        return world.all_reduce(values.detach().clone(memory_format=torch.contiguous_format), algorithm=STABLE)
 
     @staticmethod
     def backward(ctx: Any, gradient: torch.Tensor) -> Any:

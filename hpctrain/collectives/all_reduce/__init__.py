@@ -67,6 +67,7 @@ def applicable(nodes: Nodes) -> tuple[str, ...]:
     missing = {
         "native": nodes.comm.native is None,
         "node_shared": nodes.topology.num_nodes > 1,
+        "circulant": nodes.topology.num_nodes == 1,  # where it is `hierarchical`
     }
     return tuple(name for name in ALGORITHMS if not missing.get(name))
 

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.library import device_arrays_of, dtype_name, gpu_arrays_of, library_of, package_of
-from hpctrain.collectives.all_reduce import AUTOMATIC, choose, prepare
+from hpctrain.collectives.all_reduce import AUTOMATIC, STABLE, choose, prepare
 from hpctrain.collectives.all_reduce.between_nodes import between_nodes
 from hpctrain.collectives.all_reduce.in_window import InWindow
 from hpctrain.collectives.bounded_cache import BoundedCache
@@ -216,6 +216,7 @@ class AllReducer:
     def _on_gpu(self, array: Any, target: Any, op: Op, algorithm: str) -> None:
         """Combine into an array in GPU memory, or one that Gloo carries."""
         check_writable("all_reduce", target)
+        algorithm = STABLE if algorithm == "auto" else algorithm  # these are mostly gradients
         arrays = device_arrays_of(target)
         if target is not array:
             if package_of(array) == package_of(target) and array.device == target.device:

@@ -45,7 +45,7 @@ class LongMessages:
         self._last_tag = FIRST_LONG_TAG
         self._waiting: dict[MessageId, PostedSend] = {}  # for "ready"
         self._ready: dict[MessageId, int] = {}  # Gloo's tags for messages that are not sent yet
-        self._leaving: SimpleQueue[tuple[PostedSend, GlooTransfer]] | None = None
+        self._leaving: dict[int, SimpleQueue[tuple[PostedSend, GlooTransfer]]] = {}  # by destination
 
     def landing(self, buffer: memoryview, source: int) -> Landing:
         """Post a buffer for a message of exactly its length. The caller tells the source."""
@@ -69,10 +69,10 @@ class LongMessages:
             self._ready[message] = gloo_tag
 
     def _start(self, send: PostedSend, gloo_tag: int) -> None:
-        if self._leaving is None:
-            self._leaving = SimpleQueue()
-            threading.Thread(target=_complete, args=(self._leaving,), name="hpctrain long sends", daemon=True).start()
-        self._leaving.put((send, self._connections.send(send.payload, send.dest, gloo_tag, is_long=True)))
+        if send.dest not in self._leaving:  # a thread for each, because a suspended rank must hold up no other
+            leaving = self._leaving[send.dest] = SimpleQueue()
+            threading.Thread(target=_complete, args=(leaving,), name="hpctrain long sends", daemon=True).start()
+        self._leaving[send.dest].put((send, self._connections.send(send.payload, send.dest, gloo_tag, is_long=True)))
 
 
 def _complete(leaving: SimpleQueue[tuple[PostedSend, GlooTransfer]]) -> None:

@@ -16,6 +16,7 @@ from zlib import crc32
 import numpy as np
 import torch
 
+from hpctrain.collectives.all_reduce import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
@@ -126,7 +127,7 @@ class Buffers:
         flat = torch.cat([tensor.detach().double().cpu().reshape(-1) for tensor in tensors]).numpy()
         if self._group.rank >= self._num_readers:
             flat[...] = 0  # it has never had a sample
-        self._group.all_reduce(flat, Op.SUM)
+        self._group.all_reduce(flat, Op.SUM, STABLE)
         means = torch.split(torch.from_numpy(flat / self._num_readers), [tensor.numel() for tensor in tensors])
         for tensor, mean in zip(tensors, means, strict=True):
             tensor.copy_(mean.view(tensor.shape))

@@ -30,7 +30,7 @@ def numbers(rank: int, length: int, dtype: str) -> np.ndarray:
 
 def algorithms(group: Group) -> list[str]:
     """All that work here: a world of one that was started alone has no MPI."""
-    assert set(ALGORITHMS) - set(applicable(group.nodes)) <= {"native"}
+    assert set(ALGORITHMS) - set(applicable(group.nodes)) <= {"native", "circulant"}
     return list(applicable(group.nodes))
 
 

@@ -22,6 +22,7 @@ from scripts.step_collectives import COUNTS
 pytestmark = pytest.mark.mpi(min_size=2)
 COMMON = "run.curves=false run.progress=none run.log_every=1 training.batch_size=16 training.max_steps=7"
 STEADY = 5  # so many steps precede the one that is counted
+ON_TWO_RANKS = partial(pytest.param, marks=pytest.mark.most_ranks(2))
 each_loss = partial(nn.functional.cross_entropy, reduction="none")
 
 
@@ -246,11 +247,10 @@ def test_a_stop_in_a_pass_of_one_rank_ends_that_step(nodes, folder):
 
 
 @pytest.mark.parametrize("hook", ["register_step_pre_hook", "register_step_post_hook"])
-@pytest.mark.parametrize("mesh", ["", "parallel.shard=optimizer", "parallel.tensor=2", "parallel.pipeline=2"])
+@pytest.mark.parametrize(
+    "mesh", ["", "parallel.shard=optimizer", *map(ON_TWO_RANKS, ["parallel.tensor=2", "parallel.pipeline=2"])]
+)
 def test_a_rank_that_reads_a_gradient_alone_is_told(world, folder, hook, mesh):
-    if "=2" in mesh and world.group.size % 2:
-        pytest.skip("needs an even number of ranks")
-
     class Reading(Divisible):
         def optimizer(self, model):
             optimizer = torch.optim.SGD(model.parameters(), 0.1)

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from datetime import timedelta
 from threading import Event
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+from hpctrain.comm.backoff import Backoff
 from hpctrain.comm.communicator import sendrecv, wait_for
 from hpctrain.comm.gloo.communicator import GlooCommunicator
+from hpctrain.comm.gloo.torch_long_messages import LongMessages
 from hpctrain.comm.gloo.torch_mailbox import SHORT_BYTES
+from hpctrain.comm.local.message import PostedSend
 from hpctrain.errors import CommunicationError, EnvironmentProblem
 
 LONG = 10 * SHORT_BYTES
@@ -120,6 +125,20 @@ def test_messages_of_any_lengths_and_tags_meet_their_receives_in_any_order(on_gl
         assert all((array == number + 1).all() for number, array in enumerate(received))
 
     on_gloo_ranks(2, work)
+
+
+def test_a_send_that_does_not_leave_holds_up_none_to_another_rank() -> None:
+    has_resumed = Event()
+    transfers = {1: SimpleNamespace(wait=has_resumed.wait), 2: SimpleNamespace(wait=lambda: True)}
+    messages = LongMessages(SimpleNamespace(send=lambda payload, dest, tag, is_long: transfers[dest]))
+    sends = [PostedSend(0, dest, 0, memoryview(bytes(LONG))) for dest in transfers]
+    for send in sends:
+        messages.note_ready(((0, send.dest, 0), 1, LONG), gloo_tag=5)
+        messages.send(((0, send.dest, 0), 1, LONG), send)
+    deadline = time.monotonic() + 60
+    Backoff().until(lambda: sends[1].done or time.monotonic() > deadline)
+    assert [send.done for send in sends] == [False, True]
+    has_resumed.set()
 
 
 def test_objects_reach_any_root_and_equal_ones_travel_once(on_gloo_ranks: Callable) -> None:
