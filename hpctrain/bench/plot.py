@@ -22,7 +22,7 @@ _COLORS = {
     "native": "#222222",
     "node_shared": "#0072b2",
     "hierarchical": "#56b4e9",
-    "circulant": "#7b3294",
+    "few_steps": "#7b3294",
     "ring": "#009e73",
     "rabenseifner": "#e69f00",
     "recursive_doubling": "#d55e00",

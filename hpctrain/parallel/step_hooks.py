@@ -5,9 +5,9 @@ The record goes into the flight recorder, from which the stall watch reports ran
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from functools import wraps
+from functools import cache, wraps
 from types import MethodType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
@@ -91,9 +91,10 @@ class StepHooks:
     def has_user_code(self, *, also_after: bool) -> bool:
         """Whether a hook or a wrapper of the user runs before a step."""
         begin, end, *_ = self._hooks
-        functions = [*begin.hooks_dict_ref().values()]
+        before_all, after_all = _global_hooks()
+        functions = [*begin.hooks_dict_ref().values(), *before_all.values()]
         if also_after:
-            functions += end.hooks_dict_ref().values()
+            functions += [*end.hooks_dict_ref().values(), *after_all.values()]
         for wrapper in (self._own, self._optimizer.step):
             if wrapper not in (None, self._step) and not hasattr(wrapper, "_wrapped_by_lr_sched"):
                 return True
@@ -149,6 +150,17 @@ class StepHooks:
             del self._optimizer.step
             if self._own:
                 self._optimizer.step = self._own
+
+
+@cache
+def _global_hooks() -> list[Mapping[int, Any]]:
+    """torch's own tables of the hooks before and after the steps of all optimizers, which only a handle gives away."""
+    from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+    handles: list[Any] = [register_optimizer_step_pre_hook(print), register_optimizer_step_post_hook(print)]
+    for handle in handles:
+        handle.remove()
+    return [handle.hooks_dict_ref() for handle in handles]
 
 
 def _has_closure(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:

@@ -35,6 +35,7 @@ class CentralGradients(PrivateGradientBuffers):
     """Implements `GradientSync`: after `finish`, rank 0 has the mean gradients."""
 
     description = "central (rank 0 updates)"
+    way = "to rank 0"
     node_sums: NodeSums | None
 
     def __init__(self, group: Group, route: Route) -> None:

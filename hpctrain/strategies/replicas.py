@@ -24,6 +24,8 @@ T = TypeVar("T")
 class OwnGradients(PrivateGradientBuffers):
     """Implements `GradientSync`: each rank uses its own gradients; ranks exchange weights instead."""
 
+    way = "stay on their rank; weights travel instead"
+
     def __init__(self, group: Group, description: str) -> None:
         super().__init__(group)
         self.description = description

@@ -58,7 +58,7 @@ ALGORITHMS: Mapping[str, AllReduce] = {
     "swing": _by_messages(swing),
     "node_shared": node_shared,
     "hierarchical": hierarchical_ring,
-    "circulant": partial(hierarchical_ring, between=in_few_steps),
+    "few_steps": partial(hierarchical_ring, between=in_few_steps),
 }
 
 
@@ -67,7 +67,7 @@ def applicable(nodes: Nodes) -> tuple[str, ...]:
     missing = {
         "native": nodes.comm.native is None,
         "node_shared": nodes.topology.num_nodes > 1,
-        "circulant": nodes.topology.num_nodes == 1,  # where it is `hierarchical`
+        "few_steps": nodes.topology.num_nodes == 1,  # where it is `hierarchical`
     }
     return tuple(name for name in ALGORITHMS if not missing.get(name))
 
@@ -85,7 +85,7 @@ def _thresholds(nodes: Nodes, tuning: Tuning) -> tuple[Thresholds, Thresholds]:
     if not any(table.shape.num_nodes > 1 for table in tuning.tables):
         # The packaged tables have timed MPI_Allreduce. `native` must poll, and MPI_Iallreduce takes twice as long.
         timed = tuning.thresholds(library, shape, {*applicable(nodes), "native"}, otherwise="ring")
-        auto = Thresholds(timed.bounds, tuple("circulant" if name == "native" else name for name in timed.names))
+        auto = Thresholds(timed.bounds, tuple("few_steps" if name == "native" else name for name in timed.names))
     # Short arrays are combined while nodes compare their calls, which comes before any other algorithm.
     short = partial(Thresholds((), ("hierarchical",)).then, short_between_nodes(nodes))
     return short(auto), short(stable)
@@ -101,7 +101,7 @@ def prepare(name: str, nodes: Nodes, num_bytes: int, dtype: np.dtype[Any], op: O
         found = prepared_native(nodes, num_bytes, dtype, op)
     elif name == "node_shared":
         found = prepared_node_shared(nodes, num_bytes, dtype, op) or prepared_in_pieces(nodes, num_bytes, dtype, op)
-    elif name in ("hierarchical", "circulant") and not on_one_node:
+    elif name in ("hierarchical", "few_steps") and not on_one_node:
         found = prepared_node_shared(nodes, num_bytes, dtype, op)
     if found is not None:
         return found

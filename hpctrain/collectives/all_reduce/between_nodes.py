@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from hpctrain.collectives import circulant
+from hpctrain.collectives import circulant, direct
 from hpctrain.collectives.all_reduce.rabenseifner import rabenseifner
 from hpctrain.collectives.all_reduce.recursive_doubling import recursive_doubling
 from hpctrain.collectives.all_reduce.ring import ring
@@ -35,7 +35,10 @@ def between_nodes(across: Communicator, buffer: Buffer, op: Op) -> None:
 
 
 def in_few_steps(across: Communicator, buffer: Buffer, op: Op) -> None:
-    """The same for a 1-D buffer, with the bytes of a ring in 2 ceil(log2 N) steps."""
+    """The same for a 1-D buffer, with the bytes of a ring in 2 steps, or on many nodes in 2 ceil(log2 N)."""
+    if direct.suits(across, [buffer]):
+        run(direct.all_reduce_steps(across, buffer, op))
+        return
     starts = partial(block_start, buffer.size, across.size)
     run(circulant.reduce_scatter_steps(across, buffer, starts, op))
     run(circulant.all_gather_steps(across, buffer, starts))

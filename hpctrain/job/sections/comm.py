@@ -23,7 +23,7 @@ class Comm(Section):
         "swing",
         "node_shared",
         "hierarchical",
-        "circulant",
+        "few_steps",
     ] = Field(
         "auto",
         description="all-reduce of the gradients, with parallel.gradient_sync=replicated; native: that of MPI; naive: "

@@ -179,6 +179,8 @@ class PulledWeights(StaleWeights):
 class PushedGradients(OwnGradients):
     """Implements `GradientSync`: gradients stay on their rank until they are pushed."""
 
+    way = "to the servers"
+
     def __init__(self, group: Group, weights: PulledWeights) -> None:
         consistency = f"bounded by {weights.bound:g}" if math.isfinite(weights.bound) else "asynchronous"
         super().__init__(group, f"parameter_server ({consistency}, {weights.servers.words})")

@@ -44,6 +44,8 @@ from hpctrain.strategies.parameter_server.worker import PushCodec
 class GradientsToServers(PushCodec, PrivateGradientBuffers):
     """Implements `GradientSync`: after `finish`, each server has the mean of its part, in its own gradient buffers."""
 
+    way = "to the servers"
+
     def __init__(self, group: Group, route: Route, servers: Servers, settings: Parallel, seed: int) -> None:
         PushCodec.__init__(self, settings, seed)
         PrivateGradientBuffers.__init__(self, group)

@@ -9,7 +9,7 @@ import pytest
 from support.several_nodes import NodesOfOne
 
 from hpctrain import Group, Op
-from hpctrain.collectives import circulant
+from hpctrain.collectives import direct
 from hpctrain.collectives.all_reduce import ALGORITHMS, STABLE, applicable, choose
 from hpctrain.collectives.all_reduce.native import PIECE_BYTES
 from hpctrain.collectives.nodes import Nodes
@@ -30,7 +30,7 @@ def numbers(rank: int, length: int, dtype: str) -> np.ndarray:
 
 def algorithms(group: Group) -> list[str]:
     """All that work here: a world of one that was started alone has no MPI."""
-    assert set(ALGORITHMS) - set(applicable(group.nodes)) <= {"native", "circulant"}
+    assert set(ALGORITHMS) - set(applicable(group.nodes)) <= {"native", "few_steps"}
     return list(applicable(group.nodes))
 
 
@@ -210,11 +210,13 @@ def test_between_nodes_auto_takes_few_steps_and_training_keeps_its_bits(group: G
         hosts.all_reduce(values.copy(), algorithm=STABLE), hosts.all_reduce(values.copy(), algorithm=of_tables)
     )
     hosts.all_reduce(values.copy())  # which makes shared memory
-    rounds, shift = [], circulant._shift
-    monkeypatch.setattr(circulant, "_shift", lambda *arguments: rounds.append(None) or shift(*arguments))
+    rounds, exchange = [], direct.all_to_all_steps
+    monkeypatch.setattr(direct, "all_to_all_steps", lambda *arguments: rounds.append(None) or exchange(*arguments))
     total = hosts.all_reduce(values.copy())
-    assert len(rounds) == 2 * (group.size - 1).bit_length()
+    assert len(rounds) == 2
     np.testing.assert_allclose(total, np.sum(group.comm.gather_objects(values), axis=0), rtol=1e-6)
+    longer = hosts.all_reduce(np.arange(150_001, dtype=np.float32))  # too long for direct messages
+    np.testing.assert_array_equal(longer, group.size * np.arange(150_001))
     hosts.close()
 
 

@@ -401,5 +401,5 @@ def test_too_large_a_shared_array_is_refused_with_its_size(group: Group) -> None
 def test_every_algorithm_has_been_tried(group: Group) -> None:
     part = Group(SeveralNodes(group.comm.split(0, group.rank)))
     tried = set(applicable(group.nodes)) | set(applicable(part.nodes))
-    assert set(ALGORITHMS) - tried <= ({"native"} if group.size > 1 else {"native", "circulant"})
+    assert set(ALGORITHMS) - tried <= ({"native"} if group.size > 1 else {"native", "few_steps"})
     part.close()

@@ -8,6 +8,7 @@ import torch
 from support.several_nodes import NodesOfOne, SeveralNodes
 from support.step_collectives import small_collectives
 from torch import nn
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 import hpctrain
 from hpctrain.collectives.group import Group
@@ -267,3 +268,16 @@ def test_a_rank_that_reads_a_gradient_alone_is_told(world, folder, hook, mesh):
 
     with pytest.raises(ModelError, match=r"but another rank does something else|but rank \d+ is not"):
         train(world, folder, mesh, Reading())
+
+
+@pytest.mark.most_ranks(2)
+def test_so_is_one_that_does_so_in_a_hook_of_all_optimizers(world, folder):
+    task, steps = Tied(), []
+
+    def read(*_):
+        steps.append(None)
+        if world.group.rank == 0 and len(steps) > 4:
+            float(task.network[0].bias.grad.norm())
+
+    with register_optimizer_step_pre_hook(read), pytest.raises(ModelError, match="another rank does something else"):
+        train(world, folder, "parallel.pipeline=2", task)

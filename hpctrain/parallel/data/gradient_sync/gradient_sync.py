@@ -57,7 +57,7 @@ class GradientSync(Protocol):
         has_node_state: whether `state` belongs to the node, and so only fits ranks that are placed in the same way.
         read_gradients: whether each pass ends with `finish_everywhere`; set before buffers are allocated.
         device_queue: decides when buffers start on a transport, if they take turns with other calls.
-        way: how gradients travel, for the header; empty if the `description` says so.
+        way: how gradients travel, for the header.
     """
 
     overlaps_backward: bool
@@ -153,7 +153,7 @@ class StatelessGradientSync:
     node_sums: LocalAggregation | None = None
     read_gradients = False
     device_queue: DeviceBucketQueue | None = None
-    way = ""
+    way = "by messages between the replicas"
 
     def __init__(self, group: Group) -> None:
         self._group = group
