@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from statistics import mode
+from statistics import median, mode
 
 from benchmarks.all_reduce import __main__ as all_reduce
 from benchmarks.campaign.parts import PARTS
@@ -17,10 +17,14 @@ from benchmarks.harness.result_files import KEPT, read_environment
 from benchmarks.harness.samples import read_samples
 from benchmarks.harness.summary import Spread, summarise
 from benchmarks.harness.verdict import MEMORY, TIME, verdict
+from benchmarks.latency import __main__ as latency
 from benchmarks.reproduce import summary as reproduced
 from benchmarks.trainers import __main__ as trainers
+from scripts import step_collectives
 
-PAGES = [ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "reproduced.md"]
+PAGES = [
+    ROOT / page for page in ("README.md", "docs/performance.md", "docs/reproduced.md", "docs/reference/parallelism.md")
+]
 BLOCK = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 HEADER = ["case", "hpctrain", "baseline", "verdict"]
 # How the pages call the cases and peers of the results.
@@ -54,6 +58,7 @@ NAMES = {
     "trl": "TRL",
     "trl_returning": "TRL",
     "torch_1f1b": "torch's 1F1B",
+    "pipelining": "torch's 1F1B",
     "dtensor": "DTensor",
     "threads": "2 threads",
     "fully_shard": "FSDP2",
@@ -121,8 +126,8 @@ class Pair:
 
 
 def cell(value: Spread, unit: str, with_quartiles: bool) -> str:
-    median, low, high = (digits(SCALES[unit] * number) for number in (value.median, value.low, value.high))
-    text = f"{median} {unit.replace('us', 'µs')}"
+    middle, low, high = (digits(SCALES[unit] * number) for number in (value.median, value.low, value.high))
+    text = f"{middle} {unit.replace('us', 'µs')}"
     if with_quartiles and low != high:
         text += f" ({low}\N{EN DASH}{high})"
     return text
@@ -164,6 +169,22 @@ def tools() -> str:
             of_tool.append(", ".join(figures))
     lines = [[NAMES.get(name, name) + ", tuned" * (name in trainers.TUNED), *cells[name]] for name in cells]
     return markdown([header, *lines])
+
+
+def with_latency() -> str:
+    """With the round trip that was measured."""
+    result, steps = "latency/result", {"measured": ["step"]}
+    pings = (
+        sample.value for sample in read_samples(KEPT / f"{result}.jsonl") if sample.contender == latency.ROUND_TRIP
+    )
+    pairs = [
+        Pair(result, "all-reduce, {of}", latency.PEERS, {"measured": ["all-reduce"]}),
+        Pair(result, "step, {of}", latency.PEERS, steps),
+        Pair(result, "step, {of} without MPI", ["ddp"], steps, ours="hpctrain_no_mpi"),
+        Pair(result, "validation and save, {of}", latency.PEERS, {"measured": ["validation and save"]}),
+        Pair(result, "start, {of}", latency.PEERS, {"measured": ["before the first step"]}, unit="s"),
+    ]
+    return f"A round trip took {digits(1e3 * median(pings))} ms.\n\n{compare(*pairs)}"
 
 
 def machine() -> str:
@@ -304,6 +325,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
         Pair("drop_ins/result", "MLP, FSDP2 on hpctrain's backend", ["fsdp2_gloo"], ours="fsdp2_hpctrain"),
     ),
     "hosts": partial(compare, RING, HOSTS, Pair("hosts_step_time/result-without-mpi", "{model} without MPI", DDP)),
+    "latency": with_latency,
+    "step_collectives": step_collectives.table,
     "large": partial(
         compare,
         SHARDED,

@@ -98,6 +98,12 @@ def hierarchical(length: int) -> Reducer:
     return Reducer(array, array, lambda: group.all_reduce(array, algorithm="hierarchical"))
 
 
+def ring(length: int) -> Reducer:
+    """hpctrain, in place on private arrays, by its ring."""
+    group, array = _group(), np.zeros(length, np.float32)
+    return Reducer(array, array, lambda: group.all_reduce(array, algorithm="ring"))
+
+
 def native(length: int) -> Reducer:
     """MPI_Allreduce in place, reached through hpctrain's communicator: what `auto` must not lose against."""
     import hpctrain
@@ -144,6 +150,7 @@ REDUCERS: Mapping[str, Callable[[int], Reducer]] = {
         window_in_place,
         auto,
         hierarchical,
+        ring,
         native,
         yard_stick,
     )

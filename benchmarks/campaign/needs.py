@@ -6,6 +6,7 @@ import os
 import shutil
 from importlib.util import find_spec
 
+from benchmarks.harness import delay
 from benchmarks.harness.namespaces import PROGRAMS
 from benchmarks.harness.peers import TITLES, pythons
 
@@ -19,6 +20,8 @@ def missing() -> list[str]:
         lacking.append("root, to make hosts out of network namespaces")
     if programs := [name for name in PROGRAMS if not shutil.which(name)]:
         lacking.append(f"{', '.join(programs)}: install iproute2 and util-linux")
+    if programs := [name for name in delay.PROGRAMS if not shutil.which(name)]:
+        lacking.append(f"{', '.join(programs)}: install vde-switch, vde-wirefilter and iputils-ping")
     if packages := [name for name in PEER_PACKAGES if not find_spec(name)]:
         lacking.append(f"{', '.join(packages)}, which `make campaign` installs")
     # Without them all_reduce and trainers would compare with a slower peer.

@@ -49,6 +49,7 @@ PARTS = (
         ("result-without-mpi",),
     ),
     Part("hosts_all_reduce --links 1gbit --ranks-per-host 1 --sizes 16MiB --repeats 5"),
+    Part("latency"),
     Part("sharded_parameters --ranks 2 --models gpt,mlp"),
     Part("tensor --links memory,1gbit --ranks 2 --models gpt --contenders threads,dtensor,hpctrain"),
     Part(

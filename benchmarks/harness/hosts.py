@@ -4,7 +4,8 @@
       │ tbf       │ tbf       │ tbf       │ tbf
       └───────────┴── bridge ─┴───────────┘       all of it in namespaces of the benchmark (`namespaces.py`)
 
-They share the cores of this machine, and its disks. Shared memory does not cross from one to another.
+They share the cores of this machine, and its disks. Shared memory does not cross from one to another. Links may
+have latency (`delay.py`).
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from pathlib import Path
 from subprocess import Popen
 
 from benchmarks.harness.control_groups import together
+from benchmarks.harness.delay import delayed_bridge, round_trip
 from benchmarks.harness.launch import finish, start, tuned
 from benchmarks.harness.namespaces import NAMESPACES, run
 
@@ -75,6 +77,10 @@ class Hosts:
         """Of that host."""
         return next(iter(self.addresses.values()))
 
+    def round_trip(self) -> float:
+        """Seconds from the first host to the second and back, measured now."""
+        return round_trip(self.first, [*self.addresses.values()][1])
+
     def options(self, ranks_per_host: int) -> list[str]:
         """For mpirun on the first host, so that it starts ranks on all of them."""
         places = ",".join(f"{name}:{ranks_per_host}" for name in self.addresses)
@@ -89,13 +95,15 @@ class Hosts:
 
 
 @contextmanager
-def hosts(rate: str, number: int = 4) -> Iterator[Hosts]:
+def hosts(rate: str, number: int = 4, round_trip_ms: float = 0.0) -> Iterator[Hosts]:
     """Hosts, until the end of the block, with links of `rate` both ways. After `enter_namespaces`."""
     addresses = {f"host{index}": f"10.77.0.{10 + index}" for index in range(1, number + 1)}
     with ExitStack() as stack:
         sharing = stack.enter_context(together())
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         lines = ["127.0.0.1 localhost", *(f"{address} {name}" for name, address in addresses.items())]
+        # torch looks up the name of whoever connects to its store, in this form. No name server would answer.
+        lines += [f"::ffff:{address} {name}-mapped" for name, address in addresses.items()]
         (folder / "hosts").write_text("\n".join([*lines, ""]))
         run("mount", "--bind", str(folder / "hosts"), "/etc/hosts")
         stack.callback(run, "umount", "/etc/hosts")
@@ -106,9 +114,18 @@ def hosts(rate: str, number: int = 4) -> Iterator[Hosts]:
         for name, address in addresses.items():
             process = stack.enter_context(_namespaces(name))
             (folder / name).write_text(process)
-            _link(name, process, address, rate)
+            if round_trip_ms:  # which passes the links of two hosts twice
+                bridge, way_out = stack.enter_context(delayed_bridge(name, "bridge", round_trip_ms / 4, folder))
+                _delayed_link(name, process, address, bridge)
+                # vde drops the packets of a burst. The queue is outside the host, as a switch's is.
+                run("tc", "qdisc", "add", "dev", way_out, *_bucket(rate), "limit", "16mb")
+            else:
+                _link(name, process, address, rate)
             stack.callback(run, "ip", "link", "delete", name)  # the kernel takes its time to do so by itself
-        yield Hosts(addresses, folder, sharing)
+        made = Hosts(addresses, folder, sharing)
+        for address in [*addresses.values()][1:] if round_trip_ms else ():
+            round_trip(made.first, address)  # until all links carry packets
+        yield made
 
 
 def mca(parameters: dict[str, str]) -> list[str]:
@@ -144,11 +161,27 @@ def _namespaces(name: str) -> Iterator[str]:
 
 def _link(name: str, process: str, address: str, rate: str) -> None:
     """Join a host to the bridge: what it sends is shaped at its end, what it gets at the bridge's."""
-    shape = ["root", "tbf", "rate", rate, "burst", RATES[rate], "latency", LATENCY]
-    run(
-        "ip", "link", "add", name, "master", "bridge", "up", "type", "veth", "peer", "name", INTERFACE, "netns", process
-    )
+    shape = [*_bucket(rate), "latency", LATENCY]
+    _plug_in(name, process, address, "bridge")
     run("tc", "qdisc", "add", "dev", name, *shape)
+    run(*on(process), "tc", "qdisc", "add", "dev", INTERFACE, *shape)
+
+
+def _delayed_link(name: str, process: str, address: str, bridge: str) -> None:
+    """TCP starts with open windows and keeps them, so that round trips are the programs', not those of slow start."""
+    _plug_in(name, process, address, bridge)
+    windows = ["initcwnd", "1000", "initrwnd", "1000", "congctl", "reno"]
+    run(*on(process), "ip", "route", "replace", NETWORK, "dev", INTERFACE, *windows)
+    buffers = "4096 4194304 16777216"
+    for key, value in {"slow_start_after_idle": "0", "no_metrics_save": "1", "rmem": buffers, "wmem": buffers}.items():
+        run(*on(process), "sh", "-c", f"echo {value} >/proc/sys/net/ipv4/tcp_{key}")
+
+
+def _plug_in(name: str, process: str, address: str, bridge: str) -> None:
+    run("ip", "link", "add", name, "master", bridge, "up", "type", "veth", "peer", "name", INTERFACE, "netns", process)
     run(*on(process), "ip", "address", "add", f"{address}/24", "dev", INTERFACE)
     run(*on(process), "ip", "link", "set", INTERFACE, "up")
-    run(*on(process), "tc", "qdisc", "add", "dev", INTERFACE, *shape)
+
+
+def _bucket(rate: str) -> list[str]:
+    return ["root", "tbf", "rate", rate, "burst", RATES[rate]]

@@ -32,7 +32,7 @@ from benchmarks.harness.peers import TRAINERS, add_option, pythons
 from benchmarks.harness.result import Report, publish
 from benchmarks.harness.samples import Sample
 from benchmarks.trainers.jobs import JOBS, Job
-from benchmarks.trainers.launches import UNITS, Outcome, run_job
+from benchmarks.trainers.launches import UNITS, check_losses, run_job
 
 TUNED = ("ddp_tuned", "horovod_tuned")
 CONTENDERS = ("hpctrain", *TRAINERS, *TUNED)
@@ -41,7 +41,6 @@ COMPARISONS = {
     "times best tool": {"hpctrain": [*TRAINERS]},
     "times best tuned": {"hpctrain": TUNED},
 }
-LOSS_TOLERANCE = 1e-4
 LOSS_OF_GUESSING = math.log(10)
 
 
@@ -83,18 +82,6 @@ def measure(name: str, python_of: Mapping[str, Path], asked: argparse.Namespace)
             raise SystemExit(f"{contender} has not learnt in the job {name}")
         for measured, value in figures.items():
             yield Sample({"job": name, "epochs": job.epochs, "measured": measured}, contender, repeat, value)
-
-
-def check_losses(outcomes: Mapping[str, Outcome]) -> None:
-    """SystemExit unless all tools have done the same work."""
-    first = next(iter(outcomes.values()))
-    differences = [
-        abs(a - b) for outcome in outcomes.values() for a, b in zip(outcome.losses, first.losses, strict=True)
-    ]
-    if not all(difference <= LOSS_TOLERANCE for difference in differences):
-        shown = "; ".join(f"{contender} {outcome.losses}" for contender, outcome in outcomes.items())
-        raise SystemExit(f"losses differ by more than {LOSS_TOLERANCE}: {shown}")
-    print(f"losses agree to {max(differences):.1e}", flush=True)
 
 
 def long_enough(job: Job, step_seconds: float) -> Job:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
@@ -21,6 +22,7 @@ class Job:
         steps: of an epoch.
         batch_size: over all ranks.
         least_seconds: the fastest tool trains for at least so long, in more epochs if need be.
+        cut: the first layer of each further stage, if the ranks form a pipeline.
     """
 
     model: str
@@ -34,6 +36,8 @@ class Job:
     shuffle: bool = True
     batch_size: int = 64
     least_seconds: float = 0.0
+    cut: Sequence[int] = ()
+    micro_batches: int = 1
 
     def without_draws(self) -> Job:
         """Six steps, which all tools must compute alike."""
@@ -47,6 +51,7 @@ class Job:
         train, test = slice(self.steps * self.batch_size), slice(-NUM_TEST_SAMPLES, None)
         np.savez(folder / "data.npz", x_train=x[train], y_train=y[train], x_test=x[test], y_test=y[test])
         (folder / "job.json").write_text(json.dumps(asdict(self)))
+        stages = f"pipeline = {self.ranks}, cut = {[*self.cut]}, micro_batches = {self.micro_batches}"
         (folder / "job.toml").write_text(
             f"""
             run = {{dir = "run", curves = false}}
@@ -56,6 +61,7 @@ class Job:
             optimizer = {{name = "adamw", lr = {self.lr}, weight_decay = {self.weight_decay}}}
             schedule = {{name = "cosine", warmup_steps = {self.warmup_steps}}}
             checkpoint = {{every_steps = {self.steps}}}
+            parallel = {{{stages if self.cut else ""}}}
             """
         )
 

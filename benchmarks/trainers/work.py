@@ -66,7 +66,7 @@ def transformer() -> list[nn.Module]:
     return [RowsAsTokens(), *blocks, nn.LayerNorm(WIDTH), nn.Flatten(), nn.Linear(8 * WIDTH, 10)]
 
 
-def network() -> nn.Module:
+def network() -> nn.Sequential:
     """With the same weights in every tool."""
     with torch.random.fork_rng():
         torch.manual_seed(0)

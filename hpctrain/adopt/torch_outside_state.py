@@ -3,7 +3,8 @@
 Such as weights in the loss, a reference model, or the counter of a callback. Each slot (`torch_slots.py`) that has
 changed is saved if it can be, and else named. That is a plain note, since a resumed script may make it again: the
 `ResumeCheck` warns if it does not. An object of a new class gets a warning at once, since the resume may fail.
-What has not changed is left to the resumed script, which may be edited.
+What has not changed is left to the resumed script, which may be edited. A list of trainer classes would miss the next
+one. One budget bounds the search, because limits for each container multiply.
 
     create  ->  hooks of the start  ->  mark_begun  ->  [load]  ->  look_early  ->  steps  ->  collect
 """

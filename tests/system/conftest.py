@@ -138,6 +138,13 @@ def hosts() -> None:
 
 
 @pytest.fixture(scope="session")
+def hosts_with_latency(hosts: None) -> None:
+    """The same for links with latency."""
+    if missing := [name for name in ("vde_switch", "wirefilter", "ping") if not shutil.which(name)]:
+        pytest.skip(f"no {', '.join(missing)}: install vde-switch, vde-wirefilter and iputils-ping")
+
+
+@pytest.fixture(scope="session")
 def apptainer() -> Path:
     """That program, if an ordinary user can run it: else skipped, or failed where HPCTRAIN_EXPECT_APPTAINER=1."""
     if problem := why_no_containers():

@@ -27,6 +27,7 @@ TINY = {
     "hosts_step_time": "--links 1gbit --ranks-per-host 1 --models cnn --contenders ddp,hpctrain",
     "hours": "--ranks 1 --seconds 1",
     "input": "--samples 256",
+    "latency": "--round-trip 2 --sizes 4KiB",
     "main_step": "--ranks 2 --steps 3",
     "manifest": "--ranks 4",
     "memory": "--ranks 1 --contenders hpctrain",
@@ -54,6 +55,7 @@ NEEDS = {
     "host_overhead": "emulated_gpus",
     "hosts_all_reduce": "hosts",
     "hosts_step_time": "hosts",
+    "latency": "hosts_with_latency",
     "sending_less": "hosts",
 }
 ELSEWHERE = {
