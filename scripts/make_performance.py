@@ -181,7 +181,7 @@ def with_latency() -> str:
         Pair(result, "all-reduce, {of}", latency.PEERS, {"measured": ["all-reduce"]}),
         Pair(result, "step, {of}", latency.PEERS, steps),
         Pair(result, "step, {of} without MPI", ["ddp"], steps, ours="hpctrain_no_mpi"),
-        Pair(result, "validation and save, {of}", latency.PEERS, {"measured": ["validation and save"]}),
+        Pair(result, "validation and save", latency.PEERS, {"measured": ["validation and save"], "of": ["replicas"]}),
         Pair(result, "start, {of}", latency.PEERS, {"measured": ["before the first step"]}, unit="s"),
     ]
     return f"A round trip took {digits(1e3 * median(pings))} ms.\n\n{compare(*pairs)}"
