@@ -51,7 +51,7 @@ COMPARISONS = {
 def main() -> None:
     """Measure worlds of each size, and publish."""
     asked = _arguments()
-    installed = pythons(asked.programs, asked.peer)
+    installed = pythons(MPIS.keys() & asked.programs, asked.peer)
     report = Report(
         name="all_reduce",
         question=(__doc__ or "").strip(),

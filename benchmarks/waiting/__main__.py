@@ -41,7 +41,7 @@ def main() -> None:
     made.add_argument("--programs", type=some_of(programs), default=",".join(programs), help="launches in a repeat")
     add_option(made)
     asked = made.parse_args()
-    installed = pythons(asked.programs, asked.peer)
+    installed = pythons(MPIS.keys() & asked.programs, asked.peer)
     report = Report(
         name="waiting",
         question=(__doc__ or "").strip(),
