@@ -8,14 +8,19 @@ import sys
 from dataclasses import asdict
 from functools import cache
 from importlib import metadata
+from pathlib import Path
 from typing import Any
 
 from hpctrain.base.url import without_credentials
+from hpctrain.base.whole_file import read_json_object
 from hpctrain.comm.communicator import Communicator
 from hpctrain.launch.cores import usable_cores
 from hpctrain.launch.environment import Launcher, recorded
 from hpctrain.launch.host import by_node, gather_hosts
 from hpctrain.version import __version__
+
+FROZEN_GIT_STATE = ".python/git.json"
+"""Where `submit --snapshot` leaves the `git_state` of the code that it copies, beside the copy of hpctrain."""
 
 _PACKAGES = (
     "numpy",
@@ -67,6 +72,9 @@ def package_versions() -> dict[str, str]:
 
 def git_state() -> dict[str, Any] | None:
     """Commit of the working directory, and whether tracked files differ from it; None outside of git."""
+    if frozen := read_json_object(Path(__file__).parents[2] / FROZEN_GIT_STATE):
+        of_submission: dict[str, Any] | None = frozen["git"]
+        return of_submission
     commit = _git("rev-parse", "HEAD")
     if commit is None:
         return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import sys
@@ -19,12 +20,15 @@ _MOST_CHECKSUMS = 500  # further files count as changed if their time has
 _MOST_LISTED = 10
 
 
-def write_record(record: Path, files: Sequence[Path], possible_outputs: Collection[Path]) -> None:
+def write_record(
+    record: Path, files: Sequence[Path], possible_outputs: Collection[Path], frozen: Collection[Path] = ()
+) -> None:
     """`possible_outputs` are compared only until the job has started. Raises OSError."""
     entries = {}
     for place, path in enumerate(files):
         checksum = _checksum(path) if place < _MOST_CHECKSUMS else None
-        entries[str(path)] = {"stamp": _stamp(path), "checksum": checksum, "may_be_output": path in possible_outputs}
+        kind = {"may_be_output": path in possible_outputs, "is_frozen": path in frozen}
+        entries[str(path)] = {"stamp": _stamp(path), "checksum": checksum, **kind}
     with whole_file(record) as file:
         os.fchmod(file.fileno(), 0o600)  # a checksum would let others test guesses of a password
         file.write(json.dumps({"format": 1, "files": entries}).encode())
@@ -41,17 +45,24 @@ def name_edits(record: Path) -> None:
         has_run = False
     except OSError:
         has_run = True
-    changed = []
+    changed: list[Path] = []
+    frozen: list[Path] = []
     for name, entry in entries.items():
         path = Path(name)
         if (has_run and entry["may_be_output"]) or _stamp(path) == entry["stamp"]:
             continue
         if entry["checksum"] is None or _checksum(path) != entry["checksum"]:
-            changed.append(path)
+            (frozen if entry.get("is_frozen") else changed).append(path)
     if changed:
         say(
             f"hpctrain: warning: changed or removed since the submission: {first_paths(changed)}. The job uses these "
             "files as they are now, because no `submit --snapshot` has frozen them",
+            file=sys.stderr,
+        )
+    if frozen:
+        say(
+            f"hpctrain: warning: changed or removed since the submission: {first_paths(frozen)}. Python reads the "
+            "frozen copies, but compiled libraries and other programs read these files as they are now",
             file=sys.stderr,
         )
 
@@ -75,7 +86,8 @@ def _stamp(path: Path) -> list[int]:
 def _checksum(path: Path) -> int | None:
     with suppress(OSError):
         if path.stat().st_size <= MAX_FILE_BYTES:
-            return zlib.crc32(path.read_bytes())
+            with io.FileIO(path) as file:  # in a job with a snapshot, `open` would give the copy
+                return zlib.crc32(file.read())
     return None
 
 

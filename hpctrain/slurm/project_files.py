@@ -74,6 +74,11 @@ class ProjectFiles:
             return False
         return path.parent in self._data_folders or bool(_OUTPUT.search(relative))
 
+    def may_collect_results(self, path: Path) -> bool:
+        """Whether several jobs may add to this file. One that is named like settings is an input, wherever it is."""
+        is_settings = path in self.named and _CONFIGURATION.search(path.name)
+        return path.suffix == ".json" and self.may_be_written(path) and not is_settings
+
     def may_be_written(self, path: Path) -> bool:
         """Whether a change of this file may be the job's own work. Most JSON is written by programs."""
         if path.suffix == ".json" and path not in self.named and not _CONFIGURATION.search(os.path.relpath(path)):

@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hpctrain.base.whole_file import write_json
+from hpctrain.launch.environment_json import FROZEN_GIT_STATE, git_state
 from hpctrain.security.access import Access
 from hpctrain.slurm.later_edits import MAX_FILE_BYTES, first_paths
 from hpctrain.slurm.project_files import PACKAGE, SETTINGS_SUFFIXES, ProjectFiles
@@ -46,13 +47,15 @@ class CodeSnapshot:
                 self._left_out["may be secret"].append(path)
             elif path.suffix not in (*SETTINGS_SUFFIXES, ".txt", ".xml"):
                 self._left_out["neither Python nor settings"].append(path)
-            elif may_be_output and not is_named:
+            elif (may_be_output and not is_named) or project.may_collect_results(path):
                 self._left_out["may be outputs or data"].append(path)
             elif path.stat().st_size > min(MAX_FILE_BYTES, _MAX_SETTINGS_BYTES - settings_bytes):
                 self._left_out["too large"].append(path)
             else:
                 settings_bytes += path.stat().st_size
                 self.frozen.append(path)
+        unfrozen = set(project.files).difference(self.frozen)
+        self._other_modules = sorted(str(path.resolve()) for path in unfrozen if path.suffix in (".py", ".so"))
 
     def take(self, target: Path, access: Access) -> None:
         """Copy the frozen files and hpctrain to a new folder."""
@@ -73,7 +76,9 @@ class CodeSnapshot:
             files[str(path)] = files[str(original)]  # a link may lead elsewhere later
         without = shutil.ignore_patterns("__pycache__")
         shutil.copytree(PACKAGE, target / PACKAGE.name, ignore=without, copy_function=shutil.copy, dirs_exist_ok=True)
-        write_json(target / HOOK_FOLDER / INDEX, {"format": 1, "project": os.getcwd(), "files": files})
+        index = {"format": 1, "project": os.getcwd(), "files": files, "other_modules": self._other_modules}
+        write_json(target / HOOK_FOLDER / INDEX, index)
+        write_json(target / FROZEN_GIT_STATE, {"format": 1, "git": git_state()})
         for path in target.iterdir():
             access.restrict_tree(path)
         for original in map(Path.resolve, self.frozen):

@@ -20,11 +20,13 @@ import stat
 import sys
 import time
 import tokenize
-from collections.abc import Callable
+import zlib
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial, update_wrapper
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.util import spec_from_file_location
 from types import CodeType, ModuleType
 from typing import Any
 
@@ -41,8 +43,9 @@ _IS_RESOLVING = ContextVar("is_resolving", default=False)  # realpath calls lsta
 class FrozenFiles:
     """Python's file functions for a snapshot. A file that the job changes is an output, and no longer frozen."""
 
-    def __init__(self, files: dict[str, dict[str, Any]]) -> None:
-        self._files = files
+    def __init__(self, files: dict[str, dict[str, Any]], other_modules: Sequence[str]) -> None:
+        """`other_modules`: the files of those that were there at the submission, but are not frozen."""
+        self._files, self._other_modules = files, set(other_modules)
         self._start_time = time.time()
         self._files_below: dict[str, list[str]] = {}  # for each frozen file, and each folder above it
         for file in files:
@@ -79,28 +82,67 @@ class FrozenFiles:
             return f"{_SNAPSHOT}/{self._files[key]['copy']}"
         return ""
 
+    def _mark(self, kind: str, key: str) -> bool:
+        """Tell all processes of the job. Returns whether this one is the first."""
+        with suppress(OSError):
+            os.mkdir(f"{_HERE}/{WRITTEN}/{kind}-{_checksum(key)}")
+            return True
+        return False
+
+    def _is_marked(self, kind: str, key: str) -> bool:
+        return f"{kind}-{_checksum(key)}" in _listdir(f"{_HERE}/{WRITTEN}")
+
+    def _before_change(self, path: Any) -> None:
+        """Keep the original if the job has read an older copy: what it writes would lack the newer content."""
+        key = self._key(path)
+        if key.endswith(".py"):
+            self._mark("made", key)
+        if self.copy_of(path) and self._is_marked("outdated", key) and _access(key, os.R_OK):
+            kept, mode = f"{key}.newer-{_checksum(_SNAPSHOT)}", stat.S_IMODE(_stat(key).st_mode)
+            with io.FileIO(key) as newer, suppress(FileExistsError):  # another rank keeps it
+                content = newer.readall()
+                with io.BufferedWriter(io.FileIO(_open(kept, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w")) as file:
+                    file.write(content)
+                sys.stderr.write(
+                    f"hpctrain: warning: the job replaces {key}, but has read its older frozen copy. The newer content "
+                    f"is kept as {kept}: merge the two, and let git ignore the file, which unfreezes it\n"
+                )
+
     def _release(self, path: Any) -> None:
         for file in self._frozen_below(self._key(path)):
             os.close(_open(f"{_HERE}/{WRITTEN}/{self._files[file]['id']}", os.O_CREAT | os.O_WRONLY, 0o660))
 
     def _open_descriptor(self, original: Callable[..., int], path: Any, flags: int, mode: int = 0o777) -> int:
         if flags & (os.O_WRONLY | os.O_RDWR):
+            if not flags & os.O_APPEND:
+                self._before_change(path)
             self._release(path)
         elif copy := self.copy_of(path):
-            # The writer may have been a program of this job that is not Python.
             with suppress(OSError):
-                if not copy.endswith(".py") and _stat(path).st_mtime > self._start_time:
-                    os.mkdir(f"{_HERE}/noted-{self._files[self._key(path)]['id']}")  # succeeds for one rank
-                    sys.stderr.write(f"hpctrain: note: {path!r} has just changed, but the job reads its frozen copy\n")
+                self._note_read(path, _stat(path).st_mtime)
             path = copy
         return original(path, flags, mode)
 
+    def _note_read(self, path: Any, time_of_original: float) -> None:
+        key = self._key(path)
+        if time_of_original != self._files[key]["time"]:
+            with io.FileIO(path) as original, io.FileIO(self.copy_of(path)) as copy:
+                frozen = copy.readall()
+                if original.read(len(frozen) + 1) != frozen:
+                    self._mark("outdated", key)
+        # The writer may have been a program of this job that is not Python.
+        if time_of_original > self._start_time and not key.endswith(".py") and self._mark("noted", key):
+            sys.stderr.write(f"hpctrain: note: {path!r} has just changed, but the job reads its frozen copy\n")
+
     def _open_file(self, original: Callable[..., Any], file: Any, *args: Any, **kwargs: Any) -> Any:
-        if self._key(file) in self._files and len(args) < _PLACE_OF_OPENER and not kwargs.get("opener"):
+        key = self._key(file)
+        if (key in self._files or key.endswith(".py")) and len(args) < _PLACE_OF_OPENER and not kwargs.get("opener"):
             kwargs["opener"] = partial(self._open_descriptor, _open, mode=0o666)  # so the file object keeps its name
         return original(file, *args, **kwargs)
 
     def _change(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        for path in (*args, *kwargs.values()):
+            self._before_change(path)
         original(*args, **kwargs)
         for path in (*args, *kwargs.values()):
             self._release(path)
@@ -144,9 +186,27 @@ class FrozenFiles:
             names = original(path)
         return names + sorted(frozen.difference(names))
 
-    def find_spec(self, name: str, *_: Any) -> ModuleSpec | None:
-        """Only hpctrain is imported from the snapshot itself."""
-        return PathFinder.find_spec(name, [_SNAPSHOT]) if name == "hpctrain" else None
+    def find_spec(self, name: str, path: Sequence[str] | None = None, *_: Any) -> ModuleSpec | None:
+        """Only hpctrain is imported from the snapshot itself. A module that was added later displaces no frozen one."""
+        if name == "hpctrain":
+            return PathFinder.find_spec(name, [_SNAPSHOT])
+        last = name.rpartition(".")[2]
+        if self._names.isdisjoint((last, f"{last}.py")) or not self._is_added(PathFinder.find_spec(name, path)):
+            return None
+        for folder in sys.path if path is None else path:
+            for file in (os.path.join(folder, last, "__init__.py"), os.path.join(folder, f"{last}.py")):
+                if self.copy_of(file):
+                    return spec_from_file_location(name, os.path.abspath(file))
+        return None
+
+    def _is_added(self, spec: ModuleSpec | None) -> bool:
+        """Whether that module has come into a folder with frozen files since the submission, and not by this job."""
+        if spec is None or not spec.origin:
+            return False
+        file = os.path.realpath(spec.origin)
+        folder = os.path.dirname(os.path.dirname(file) if spec.submodule_search_locations else file)
+        is_known = self._key(spec.origin) in self._files or file in self._other_modules
+        return folder in self._files_below and not (is_known or self._is_marked("made", file))
 
     def install(self) -> None:
         """Replace the functions for the life of this process."""
@@ -173,6 +233,10 @@ class FrozenFiles:
         _Replacement(os.listdir, self._list).install(os, posix)
         for function in (os.rename, os.replace, os.remove, os.unlink, os.rmdir):
             _Replacement(function, self._change).install(os, posix)
+
+
+def _checksum(path: str) -> str:
+    return f"{zlib.crc32(os.fsencode(path)):08x}"
 
 
 class _Replacement:
@@ -218,7 +282,7 @@ def _start() -> None:
     except (OSError, ValueError) as error:  # after an exception Python would go on, with the edited code
         sys.stderr.write(f"hpctrain: the snapshot in {_SNAPSHOT} is damaged, so submit the job again: {error}\n")
         os._exit(2)
-    files = FrozenFiles(index["files"])
+    files = FrozenFiles(index["files"], index["other_modules"])
     if files.copy_of(sys.argv[0]) and hasattr(sys, "orig_argv"):  # a tool may use an older Python
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1 : -len(sys.argv)], *_RUN_SCRIPT, *sys.argv])
     files.install()

@@ -103,7 +103,8 @@ def _complete_held_job(
 
 def record_unfrozen(record: Path, batch: SlurmResources, project: ProjectFiles, snapshot: CodeSnapshot | None) -> None:
     """Write the record by which a starting job names later edits."""
-    unwatched = set(snapshot.frozen if snapshot else ())
+    frozen = set(snapshot.frozen if snapshot else ())
+    unwatched = {path for path in frozen if path.suffix == ".py"}  # a compiled library may read any other
     if batch.job_text is not None:
         unwatched.update(project.programs)
     for path in set(project.files).difference(project.named):
@@ -112,7 +113,7 @@ def record_unfrozen(record: Path, batch: SlurmResources, project: ProjectFiles, 
     files = [path for path in project.files if path not in unwatched]
     try:
         if files:
-            write_record(record, files, set(filter(project.may_be_written, files)))
+            write_record(record, files, set(filter(project.may_be_written, files)), frozen)
     except OSError as error:
         _warn(f"the job will not notice later edits, because {record} cannot be written: {error.strerror}")
 

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from hpctrain.launch import environment_json
 from hpctrain.security.access import Access
 from hpctrain.slurm import project_files, snapshot
 from hpctrain.slurm.later_edits import name_edits
@@ -127,24 +128,113 @@ if __name__ == "__main__":
 @pytest.mark.parametrize(
     "change",
     [
-        "Path('a/count.json').write_text('2')",
-        "Path('draft').write_text('2'); os.replace('draft', 'a/count.json')",
-        "shutil.rmtree('a'); assert not os.path.exists('a'); os.mkdir('a'); os.system('echo 2 >a/count.json')",
+        "Path('a/count.yaml').write_text('2')",
+        "Path('draft').write_text('2'); os.replace('draft', 'a/count.yaml')",
+        "shutil.rmtree('a'); assert not os.path.exists('a'); os.mkdir('a'); os.system('echo 2 >a/count.yaml')",
     ],
 )
 def test_the_next_start_reads_what_the_job_has_written(change):
-    write("a/count.json", text="1")
+    write("a/count.yaml", text="1")
     submit("--snapshot")
     rank("-c", f"import os, shutil; from pathlib import Path; {change}")
-    assert rank("-c", "print(open('a/count.json').read())") == ["2"]
-    assert (CODE / "a/count.json").read_text() == "1"
+    assert rank("-c", "print(open('a/count.yaml').read())") == ["2"]
+    assert (CODE / "a/count.yaml").read_text() == "1"
+
+
+def test_jobs_that_wait_together_all_add_to_a_table_of_results():
+    write("results.json", text="0")
+    submit("--snapshot", arguments=("--results", "results.json"))
+    write("results.json", text="0 1")
+    rank("-c", "from pathlib import Path; table = Path('results.json'); table.write_text(table.read_text() + ' 2')")
+    assert Path("results.json").read_text() == "0 1 2"
+
+
+@pytest.mark.parametrize(
+    "store",
+    [
+        "table.write_text(text)",
+        "Path('new').write_text(text); os.replace('new', table)",
+        "table.unlink(); table.write_text(text)",
+        "table.open('r+').write(text)",
+    ],
+)
+def test_what_derives_from_an_outdated_copy_erases_no_newer_content(capfd, store):
+    write("table.yaml", text="0")
+    submit("--snapshot")
+    write("table.yaml", text="0 1")
+    Path("table.yaml").chmod(0o600)
+    read = "import os; from pathlib import Path; table = Path('table.yaml'); text = table.read_text() + ' 2'"
+    for _ in range(2):
+        rank("-c", f"{read}; {store}")
+    (kept,) = Path().absolute().glob("table.yaml.*")
+    assert (Path("table.yaml").read_text(), kept.read_text()) == ("0 2 2", "0 1")
+    assert kept.stat().st_mode & 0o777 == 0o600
+    assert capfd.readouterr().err.count(f"kept as {kept}") == 1
+
+
+def test_named_settings_are_frozen_also_among_outputs():
+    write("outputs/best_config.json", text="0")
+    submit("--snapshot", arguments=("--base", "outputs/best_config.json"))
+    assert "outputs/best_config.json" in copies()
+
+
+def test_a_module_that_the_job_makes_may_displace_a_frozen_one():
+    write("params.py", "made/tool.py")
+    submit("--snapshot")
+    program = "import sys; open('made/params.py', 'w').write('VALUE = 1'); sys.path.insert(0, 'made')"
+    assert rank("-c", f"{program}; import params; print(params.VALUE)") == ["1"]
+
+
+@pytest.mark.parametrize(("program", "content"), [("'w').write('2')", "2"), ("'a').write(' 2')", "0 1 2")])
+def test_a_write_that_needs_no_copy_is_as_without_a_snapshot(program, content):
+    write("table.yaml", text="0")
+    submit("--snapshot")
+    write("table.yaml", text="0 1")
+    rank("-c", f"open('table.yaml', {program}")
+    assert Path("table.yaml").read_text() == content
+    assert not [*Path().glob("table.yaml.*")]
+
+
+def test_later_modules_displace_no_frozen_one():
+    write("model.py", "src/losses.py", "src/settings.py", "src/parts/__init__.py", "src/parts/head.py")
+    write("settings.py", text="VALUE = 'local'")
+    write(".gitignore", text="/settings.py")
+    subprocess.run(["git", "init", "-q"], check=True)
+    submit("--snapshot")
+    os.remove("model.py")
+    edit("model/__init__.py", "losses.py", "parts.py", "src/parts/head/__init__.py", "added.py")
+    names = "model, losses, parts.head, settings, added"
+    assert rank("-c", f"import {names}; print(*(x.VALUE for x in ({names})))", path="src") == [
+        *("old", "old", "old", "local", "new")
+    ]
+
+
+def test_an_edit_of_frozen_settings_is_named_for_compiled_readers(capsys):
+    write("base.yaml", "touched.yaml")
+    submit("--snapshot")
+    edit("base.yaml", "train.py")
+    os.utime("touched.yaml", (1, 1))
+    name_edits(RECORD)
+    assert "submission: base.yaml. Python reads the frozen copies, but compiled" in capsys.readouterr().err
+
+
+def test_a_frozen_job_records_the_commit_of_its_submission(monkeypatch):
+    commit = ["git", "-c", "user.name=a", "-c", "user.email=a@example.org", "commit", "-q", "--allow-empty", "-m", "a"]
+    subprocess.run(["git", "init", "-q"], check=True)
+    subprocess.run(commit, check=True)
+    submitted = environment_json.git_state()
+    submit("--snapshot")
+    subprocess.run(commit, check=True)
+    assert environment_json.git_state() != submitted
+    monkeypatch.setattr(environment_json, "__file__", str(CODE.absolute() / "hpctrain/launch/environment_json.py"))
+    assert environment_json.git_state() == submitted
 
 
 def test_a_change_by_another_program_is_noted_once(capfd):
-    write("count.json", text="1")
+    write("count.yaml", text="1")
     submit("--snapshot")
-    rank("-c", "import os; os.utime('count.json', (2**32, 2**32)); open('count.json'); open('count.json')")
-    assert capfd.readouterr().err.count("'count.json' has just changed") == 1
+    rank("-c", "import os; os.utime('count.yaml', (2**32, 2**32)); open('count.yaml'); open('count.yaml')")
+    assert capfd.readouterr().err.count("'count.yaml' has just changed") == 1
 
 
 @pytest.mark.parametrize("purged", ["train.py", ".python/frozen.json"])
