@@ -25,13 +25,14 @@ from unittest.mock import patch
 
 import numpy as np
 
-from hpctrain.comm import object_tree, shared_memory
+from hpctrain.comm import object_tree
 from hpctrain.comm.connect import connect
 from hpctrain.comm.flight_log import NOBODY, words_of
 from hpctrain.comm.flight_recorder import FlightRecorder
 from hpctrain.comm.traffic_counter import TrafficCounter
 from hpctrain.launch.environment import detect_launcher, local_process
 from hpctrain.launch.watchdog import Watchdog
+from hpctrain.nn_adapter import nn_trainable
 from hpctrain.resilience.rank_status import RankStatus
 from hpctrain.resilience.stall import StallWatch
 from hpctrain.resilience.status_links import blocks_of, ends_of, pack
@@ -136,8 +137,8 @@ def simulate(comm: CountingCommunicator, meter: PhaseMeter, folder: Path, case: 
     with ExitStack() as stack:
         for name, value in replaced.items():
             stack.enter_context(patch(name, value))
-        # Simulated ranks claim no pages.
-        stack.enter_context(_around(shared_memory, "_map", lambda _, file, num_bytes: os.ftruncate(file, num_bytes)))
+        # Messages from simulated ranks have no values, so all nodes get the same initial weights here.
+        stack.enter_context(_around(nn_trainable, "from_first_node", lambda *_: None, lambda _, got: got.fill(0.01)))
         stack.enter_context(_around(os, "stat", lambda path: meter.count_file("stat", path)))
         if case == "planted":
             stack.enter_context(_around(Trainer, "_record", _planted_faults))
