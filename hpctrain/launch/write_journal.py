@@ -38,6 +38,7 @@ class JournalEntry:
 
     path: Path
     copy: FileCopy | None
+    was_folder: bool = False
 
 
 class WriteJournal:
@@ -59,6 +60,8 @@ class WriteJournal:
             if path.is_symlink() or path.is_file():
                 shutil.copy2(path, draft / "original", follow_symlinks=False)
                 (draft / "inode").write_bytes(b"%d" % shared_inode(path))
+            elif path.is_dir():
+                (draft / "folder").touch()
             draft.rename(entry)
         except OSError:
             shutil.rmtree(draft, ignore_errors=True)
@@ -80,7 +83,7 @@ class WriteJournal:
             original = folder / "original"
             path = Path(os.fsdecode((folder / "path").read_bytes()))
             copy = FileCopy(path, original, int((folder / "inode").read_bytes())) if os.path.lexists(original) else None
-            entries.append(JournalEntry(path, copy))
+            entries.append(JournalEntry(path, copy, (folder / "folder").exists()))
         return sorted(entries, key=lambda entry: entry.path)
 
 

@@ -47,6 +47,7 @@ class FileInventory:
         self._num_changes: Counter[Path] = Counter()
         self._run_seconds: list[float] = []
         self._put_back: dict[Path, str] = {}  # with what had happened
+        self._moved: list[Path] = []  # the hidden folder of each
         self.holds_files = False
 
     def take(self) -> list[str]:
@@ -85,6 +86,14 @@ class FileInventory:
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(path, copy, follow_symlinks=False)
         return copy
+
+    def move_aside(self, new_folder: Path, old_folder: Path) -> None:
+        """Hide it in a folder above, which needs no room. Another process may have put files there. Raises OSError."""
+        hidden = old_folder / f".moved-by-{self._folder.name}"
+        place = hidden / str(len(self._moved)) / new_folder.name
+        place.parent.mkdir(parents=True)
+        new_folder.rename(place)
+        self._moved.append(hidden)
 
     def after_run(self, seconds: float) -> None:
         """Count the changes that the journal has not undone. A removed file comes back at once: that replaces none."""
@@ -137,6 +146,8 @@ class FileInventory:
             f"Checked: {len(self._copies.keys() - changed):,} of {len(self._copies):,} copied files are as before."
         ]
         lines += _section("Put back:", put_back)
+        if hidden := sorted({*map(_shown, self._moved)}):
+            lines.append(f"New folders with files that Python has not written were moved to {listed(hidden)}.")
         lines += _section("Changed, perhaps by another process, and not put back:", changed)
         if new := sorted(self._new_files()):
             lines.append(f"New files that stay: {some_names(new)}")

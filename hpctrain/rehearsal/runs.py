@@ -100,6 +100,6 @@ class RehearsalRuns:
                         "give it an empty output folder"
                     )
             finally:
-                self.not_restored += written.undo()
+                self.not_restored += written.undo(self.inventory.move_aside)
                 self.not_restored.remove(unfinished)
                 self.inventory.after_run(time.time() - began)

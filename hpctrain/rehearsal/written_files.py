@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -68,20 +68,31 @@ class ProgramFiles:
         """The files like checkpoints that were there before, and that the program has overwritten or removed."""
         return [entry.path for entry in self._entries if entry.copy and looks_like_save(entry.path.name)]
 
-    def undo(self) -> list[str]:
+    def _is_left_by_training(self, new_folder: Path) -> bool:
+        """Whether it was made after the set-up, and has files. An older one among them would be the user's."""
+        if not self._has_trained or str(new_folder) in self._set_up:
+            return False
+        times = [path.lstat().st_mtime for path in new_folder.rglob("*")]
+        return bool(times) and min(times) >= self._began
+
+    def undo(self, move_aside: Callable[[Path, Path], None]) -> list[str]:
         """Remove new outputs, and put back what was there. Returns a line for each file that could not be put back.
 
         Only paths in the journal are touched. A new folder with an output loses the files of the set-up too, since a
-        logger's folder would be damaged without a part of its files.
+        logger's folder would be damaged without a part of its files. If compiled code has written into a folder of the
+        training, a later start would take that for a checkpoint: `move_aside` gets it, and the old folder above it.
         """
-        new = [entry.path for entry in self._entries if entry.copy is None]
+        new = [entry.path for entry in self._entries if entry.copy is None and not entry.was_folder]
         new = [path for path in new if path.parent.resolve() == path.parent]  # a later link may lead to other files
         outputs = {path for path in new if self._is_output(path)}
         output_folders = {path.parent for path in outputs}.intersection(new)
         for path in reversed(new):
             with suppress(OSError):  # as for a folder that is not empty
                 if path.is_dir() and not path.is_symlink():
-                    path.rmdir()
+                    if self._is_left_by_training(path):
+                        move_aside(path, next(parent for parent in path.parents if parent not in new))
+                    else:
+                        path.rmdir()
                 elif path in outputs or not output_folders.isdisjoint(path.parents):
                     path.unlink()
         problems = []

@@ -1,5 +1,6 @@
 """What a rehearsal does with the files that a program writes."""
 
+import json
 import os
 import pickle
 import subprocess
@@ -15,6 +16,7 @@ from hpctrain.launch.rehearsal_orders import RehearsalOrders
 from hpctrain.rehearsal import file_search
 from hpctrain.rehearsal.compare_files import compare_files
 from hpctrain.rehearsal.file_content import FileContent, read_content
+from hpctrain.rehearsal.file_inventory import FileInventory
 from hpctrain.rehearsal.written_files import ProgramFiles
 
 STEP = '["step", "run", 1, {"epoch": 0, "batch_size": 0, "samples": 0, "has_drawn": false, "arrays": {}, '
@@ -72,10 +74,38 @@ def test_only_the_changes_of_the_ranks_are_undone(orders):
     subprocess.run([sys.executable, "-m", "hpctrain.services.recording", "train.py"], check=True)
     files = ProgramFiles(orders, began)
     assert {"model.safetensors", "history.txt", "new/step-1/state", "of_another_program"} <= files.read([]).keys()
-    assert files.undo() == []
+    assert files.undo(pytest.fail) == []
     Path("of_another_program").unlink()
     assert tree(Path()) == before
     assert not Path("new").exists()
+
+
+def test_folders_of_the_training_with_files_of_other_writers_are_moved_aside(orders):
+    script = """import contextlib, os
+for folder in ("downloads", "out/step-1", "out/step-2"):
+    os.makedirs(folder)
+    os.system(f"echo 1 >{folder}/compiled")
+open("out/step-1/model.pt", "w").close()
+with contextlib.suppress(OSError):
+    os.remove("data")
+os.mkdir("archive")
+os.system("mv old.h5 archive")
+"""
+    Path("train.py").write_text(script)
+    Path("old.h5").touch()
+    os.utime("old.h5", (1, 1))
+    Path("data").mkdir()
+    Path("data/samples").touch()
+    set_up = {"files": {str(Path(name).absolute()): "" for name in ("downloads", "out")}, "weights": {}}
+    orders.recording.write_text(f"{json.dumps(['set-up', 'run', 0, set_up])}\n{STEP}")
+    inventory, began = FileInventory([], Path(orders.folder).parent), time.time()
+    inventory.take()
+    subprocess.run([sys.executable, "-m", "hpctrain.services.recording", "train.py"], check=True)
+    assert ProgramFiles(orders, began).undo(inventory.move_aside) == []
+    moved = {".moved-by-rehearsal/0/step-2/compiled", ".moved-by-rehearsal/1/step-1/compiled"}
+    assert {*map(str, tree(Path()))} == {"train.py", "data/samples", "downloads/compiled", "archive/old.h5", *moved}
+    assert not Path("out").exists()
+    assert any(line.endswith("moved to .moved-by-rehearsal.") for line in inventory.check())
 
 
 def test_the_files_of_hpctrain_are_left_out(orders, monkeypatch):
