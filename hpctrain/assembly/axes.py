@@ -13,8 +13,8 @@ from functools import partial
 from typing import Any
 
 from hpctrain.assembly.tensor_exchanges import TensorExchanges
-from hpctrain.collectives.all_reduce import STABLE
 from hpctrain.collectives.all_reduce.split_phase import SplitPhaseSum
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.device import operations
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.neighbours import Neighbours

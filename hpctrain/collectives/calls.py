@@ -12,7 +12,6 @@ from typing import Any, Generic, NoReturn, Protocol, TypeVar
 
 from hpctrain.arrays.library import dtype_name
 from hpctrain.collectives.agreement import require_same_call
-from hpctrain.collectives.all_reduce import AUTOMATIC
 from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.collectives.call_watchers import WATCHERS, announce
 from hpctrain.comm.background import BackgroundTask, BackgroundWorker
@@ -23,6 +22,11 @@ from hpctrain.comm.flight_recorder import Call, FlightRecorder
 from hpctrain.comm.operation import Op
 from hpctrain.comm.traffic_counter import MeteredCommunicator, TrafficCounter
 from hpctrain.errors import CommunicationError
+
+STABLE = "stable"
+"""In place of "auto" for the sums of training: they follow the tables alone, so their bits are those of any release."""
+
+AUTOMATIC = ("auto", STABLE)
 
 T = TypeVar("T")
 

@@ -17,7 +17,7 @@ from itertools import chain
 from typing import Any
 
 from hpctrain.collectives.agreement import fingerprint
-from hpctrain.collectives.all_reduce import STABLE
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.errors import SettingsError
 from hpctrain.layout.parts import num_holders

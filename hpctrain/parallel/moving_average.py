@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.library import library_of, on_host
-from hpctrain.collectives.all_reduce import STABLE
+from hpctrain.collectives.calls import STABLE
 from hpctrain.comm.operation import Op
 from hpctrain.errors import CheckpointError
 from hpctrain.layout.blocks import blocks

@@ -5,9 +5,9 @@ The record goes into the flight recorder, from which the stall watch reports ran
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from functools import cache, wraps
+from functools import wraps
 from types import MethodType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
@@ -15,6 +15,7 @@ from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.parallel.memory import is_standard
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
+from hpctrain.torch_support import patches
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -91,7 +92,7 @@ class StepHooks:
     def has_user_code(self, *, also_after: bool) -> bool:
         """Whether a hook or a wrapper of the user runs before a step."""
         begin, end, *_ = self._hooks
-        before_all, after_all = _global_hooks()
+        before_all, after_all = patches.global_step_hooks()
         functions = [*begin.hooks_dict_ref().values(), *before_all.values()]
         if also_after:
             functions += [*end.hooks_dict_ref().values(), *after_all.values()]
@@ -150,17 +151,6 @@ class StepHooks:
             del self._optimizer.step
             if self._own:
                 self._optimizer.step = self._own
-
-
-@cache
-def _global_hooks() -> list[Mapping[int, Any]]:
-    """torch's own tables of the hooks before and after the steps of all optimizers, which only a handle gives away."""
-    from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
-
-    handles: list[Any] = [register_optimizer_step_pre_hook(print), register_optimizer_step_post_hook(print)]
-    for handle in handles:
-        handle.remove()
-    return [handle.hooks_dict_ref() for handle in handles]
 
 
 def _has_closure(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:

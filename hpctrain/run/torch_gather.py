@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from hpctrain.arrays.host_transfers import to_device
-from hpctrain.collectives.all_reduce import STABLE
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.run.loading.batch_source import LoadedBatch

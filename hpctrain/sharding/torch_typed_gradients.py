@@ -23,7 +23,7 @@ import numpy as np
 import torch
 
 from hpctrain.collectives.agreement import DifferentCallsError, fingerprint
-from hpctrain.collectives.all_reduce import STABLE
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError

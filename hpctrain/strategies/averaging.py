@@ -14,8 +14,8 @@ from hpctrain.arrays.library import dtype_name, namespace_of
 from hpctrain.arrays.packing import Packing
 from hpctrain.arrays.portable import astype
 from hpctrain.collectives import by_size, direct
-from hpctrain.collectives.all_reduce import STABLE
 from hpctrain.collectives.all_to_all import all_to_all, all_to_all_steps
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.device.transport import DeviceTransport, Message
 from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import Communicator, Steps, run, wait_for

@@ -10,7 +10,7 @@ from typing import TypeVar
 import numpy as np
 
 from hpctrain.arrays.library import library_of
-from hpctrain.collectives.all_reduce import STABLE
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.parallel.data.gradient_sync.gradient_sync import PrivateGradientBuffers

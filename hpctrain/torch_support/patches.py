@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import gc
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import Enum
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from inspect import getattr_static
 from typing import Any
 
@@ -387,6 +387,20 @@ def hook_optimizers(hook: Callable[..., None]) -> None:
 
     if OPTIMIZER_HOOK not in _applied:
         on_undo(OPTIMIZER_HOOK, register_optimizer_step_pre_hook(hook).remove)
+
+
+@cache
+def global_step_hooks() -> list[Mapping[int, Any]]:
+    """torch's own tables of the hooks before and after the steps of all optimizers, which only a handle gives away."""
+    from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+    handles: list[Any] = [
+        register_optimizer_step_pre_hook(lambda *_: None),
+        register_optimizer_step_post_hook(lambda *_: None),
+    ]
+    for handle in handles:
+        handle.remove()
+    return [handle.hooks_dict_ref() for handle in handles]
 
 
 def hook_submodules(hook: Callable[..., None]) -> None:

@@ -27,6 +27,7 @@ from hpctrain.collectives.all_reduce.recursive_doubling import recursive_doublin
 from hpctrain.collectives.all_reduce.ring import ring
 from hpctrain.collectives.all_reduce.swing import swing
 from hpctrain.collectives.all_reduce.tree import tree
+from hpctrain.collectives.calls import AUTOMATIC
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.collectives.tuning.shape import Shape
 from hpctrain.collectives.tuning.thresholds import Thresholds
@@ -36,11 +37,6 @@ from hpctrain.comm.operation import Op
 from hpctrain.errors import CommunicationError
 
 AllReduce = Callable[[Nodes, Buffer, Op], None]
-
-STABLE = "stable"
-"""In place of "auto" for the sums of training: they follow the tables alone, so their bits are those of any release."""
-
-AUTOMATIC = ("auto", STABLE)
 
 
 def _by_messages(algorithm: Callable[[Communicator, Buffer, Op], None]) -> AllReduce:

@@ -17,12 +17,12 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.library import device_arrays_of, dtype_name, gpu_arrays_of, library_of, package_of
-from hpctrain.collectives.all_reduce import AUTOMATIC, STABLE, choose, prepare
+from hpctrain.collectives.all_reduce import choose, prepare
 from hpctrain.collectives.all_reduce.between_nodes import between_nodes
 from hpctrain.collectives.all_reduce.in_window import InWindow
 from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.collectives.call_watchers import announce
-from hpctrain.collectives.calls import Calls
+from hpctrain.collectives.calls import AUTOMATIC, STABLE, Calls
 from hpctrain.collectives.device.choose import DevicePaths
 from hpctrain.collectives.device.collectives import DeviceCollectives
 from hpctrain.collectives.nodes import Nodes

@@ -16,7 +16,7 @@ from zlib import crc32
 import numpy as np
 import torch
 
-from hpctrain.collectives.all_reduce import STABLE
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError

@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 import torch
 
-from hpctrain.collectives.all_reduce import STABLE
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.parallel.plan import Plan

@@ -63,7 +63,7 @@ def _private_gradients(inputs: StrategyInputs) -> GradientSync:
 def notes_on_algorithm(inputs: StrategyInputs, components: Components) -> tuple[str, ...]:
     """Say how to get the all-reduce that was asked for, if the gradients take another way."""
     sync = components.gradient_sync
-    if inputs.algorithm == "auto" or inputs.group.size == 1 or isinstance(sync, AllReduceGradients):
+    if inputs.algorithm == "auto" or isinstance(sync, AllReduceGradients):
         return ()
     if not components.is_plain:
         remedy = "it only serves parallel.strategy=all_reduce without shards, compression and training.reproducible"

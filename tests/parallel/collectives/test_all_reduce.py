@@ -10,8 +10,9 @@ from support.several_nodes import NodesOfOne
 
 from hpctrain import Group, Op
 from hpctrain.collectives import direct
-from hpctrain.collectives.all_reduce import ALGORITHMS, STABLE, applicable, choose
+from hpctrain.collectives.all_reduce import ALGORITHMS, applicable, choose
 from hpctrain.collectives.all_reduce.native import PIECE_BYTES
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.collectives.scratch import PIECE_BYTES as SHARED_BYTES
 from hpctrain.collectives.tuning.thresholds import Thresholds

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from hpctrain.collectives.all_reduce import STABLE
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.torch_support.torch_autograd import refuse_second_derivative

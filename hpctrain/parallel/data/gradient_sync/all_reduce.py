@@ -14,7 +14,8 @@ import numpy as np
 
 from hpctrain.arrays.library import host_buffer, namespace_of
 from hpctrain.collectives import by_size
-from hpctrain.collectives.all_reduce import STABLE, choose
+from hpctrain.collectives.all_reduce import choose
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.device import operations
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
