@@ -3,24 +3,19 @@
 from __future__ import annotations
 
 import platform
-import subprocess
 import sys
 from dataclasses import asdict
 from functools import cache
 from importlib import metadata
-from pathlib import Path
 from typing import Any
 
 from hpctrain.base.url import without_credentials
-from hpctrain.base.whole_file import read_json_object
 from hpctrain.comm.communicator import Communicator
 from hpctrain.launch.cores import usable_cores
 from hpctrain.launch.environment import Launcher, recorded
+from hpctrain.launch.git_state import git_state
 from hpctrain.launch.host import by_node, gather_hosts
 from hpctrain.version import __version__
-
-FROZEN_GIT_STATE = ".python/git.json"
-"""Where `submit --snapshot` leaves the `git_state` of the code that it copies, beside the copy of hpctrain."""
 
 _PACKAGES = (
     "numpy",
@@ -68,23 +63,3 @@ def package_versions() -> dict[str, str]:
         except metadata.PackageNotFoundError:
             continue
     return versions
-
-
-def git_state() -> dict[str, Any] | None:
-    """Commit of the working directory, and whether tracked files differ from it; None outside of git."""
-    if frozen := read_json_object(Path(__file__).parents[2] / FROZEN_GIT_STATE):
-        of_submission: dict[str, Any] | None = frozen["git"]
-        return of_submission
-    commit = _git("rev-parse", "HEAD")
-    if commit is None:
-        return None
-    changes = _git("status", "--porcelain", "--untracked-files=no")
-    return {"commit": commit, "dirty": None if changes is None else bool(changes)}
-
-
-def _git(*arguments: str) -> str | None:
-    try:
-        done = subprocess.run(["git", *arguments], capture_output=True, text=True, timeout=10, check=True)
-    except (OSError, subprocess.SubprocessError):  # no git, no repository, or a file system too slow to wait for
-        return None
-    return done.stdout.strip()

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hpctrain.base.whole_file import write_json
-from hpctrain.launch.environment_json import FROZEN_GIT_STATE, git_state
+from hpctrain.launch.git_state import FROZEN_GIT_STATE, git_state
 from hpctrain.security.access import Access
 from hpctrain.slurm.later_edits import MAX_FILE_BYTES, first_paths
 from hpctrain.slurm.project_files import PACKAGE, SETTINGS_SUFFIXES, ProjectFiles

@@ -10,7 +10,8 @@ import pytest
 
 from hpctrain.comm.solo import Solo
 from hpctrain.launch.environment import detect_launcher
-from hpctrain.launch.environment_json import environment_facts, git_state, package_versions
+from hpctrain.launch.environment_json import environment_facts, package_versions
+from hpctrain.launch.git_state import git_state
 
 
 def test_facts_of_a_world_of_one() -> None:

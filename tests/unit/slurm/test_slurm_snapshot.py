@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from hpctrain.launch import environment_json
+from hpctrain.launch import git_state
 from hpctrain.security.access import Access
 from hpctrain.slurm import project_files, snapshot
 from hpctrain.slurm.later_edits import name_edits
@@ -222,12 +222,12 @@ def test_a_frozen_job_records_the_commit_of_its_submission(monkeypatch):
     commit = ["git", "-c", "user.name=a", "-c", "user.email=a@example.org", "commit", "-q", "--allow-empty", "-m", "a"]
     subprocess.run(["git", "init", "-q"], check=True)
     subprocess.run(commit, check=True)
-    submitted = environment_json.git_state()
+    submitted = git_state.git_state()
     submit("--snapshot")
     subprocess.run(commit, check=True)
-    assert environment_json.git_state() != submitted
-    monkeypatch.setattr(environment_json, "__file__", str(CODE.absolute() / "hpctrain/launch/environment_json.py"))
-    assert environment_json.git_state() == submitted
+    assert git_state.git_state() != submitted
+    monkeypatch.setattr(git_state, "__file__", str(CODE.absolute() / "hpctrain/launch/git_state.py"))
+    assert git_state.git_state() == submitted
 
 
 def test_a_change_by_another_program_is_noted_once(capfd):
