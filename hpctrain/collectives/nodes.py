@@ -209,8 +209,8 @@ class Nodes:
         """Release shared memory and communicators. All ranks."""
         for name in ("barrier", "node_barrier", "scratch"):
             self.__dict__.pop(name, None)
-        has_own_across = self.topology.num_nodes < self.comm.size
-        for name in ("background_across", "across") * has_own_across + ("background_node",):
+        own_across = ("background_across", "across") if self.topology.num_nodes < self.comm.size else ()
+        for name in (*own_across, "background_node"):
             if name in self.__dict__:
                 self.__dict__[name].close()
         self._background.close()

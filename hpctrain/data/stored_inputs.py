@@ -84,7 +84,9 @@ class ByteTransform:
         if self._on_device is None:
             # Also a single number is uploaded: torch would multiply by the reciprocal of one in the host's memory.
             operands = self._transform.shift, self._transform.divisor
-            self._on_device = [None if its is None else upload(np.array(its, exact, ndmin=1)) for its in operands]
+            self._on_device = [
+                None if operand is None else upload(np.array(operand, exact, ndmin=1)) for operand in operands
+            ]
         shift, divisor = self._on_device
         inputs = cast(upload(stored), self.dtype)  # which holds each byte exactly
         is_in_place = exact == self.dtype

@@ -77,8 +77,8 @@ class TiedWeights:
         self.names = [name for name, number in Counter(chain(*of_stages)).items() if number > 1]
         self._sharing = [
             stage
-            for stage, its in enumerate(of_stages)
-            if stage != self._pipeline.rank and not {*names}.isdisjoint(its)
+            for stage, of_stage in enumerate(of_stages)
+            if stage != self._pipeline.rank and not set(names).isdisjoint(of_stage)
         ]
         self._updated = dict(_updated(trainable))
         self._places = {name: place for name, place in self._updated.items() if name in self.names}
