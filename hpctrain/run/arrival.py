@@ -22,7 +22,8 @@ from hpctrain.run.position import LoopPosition
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.optimizer_edits import OptimizerEdits
 from hpctrain.run.saving.set_up_changes import SetUpChanges
-from hpctrain.run.saving.set_up_edits import SetUpEdits, checksum_of_program
+from hpctrain.run.saving.set_up_edits import SetUpEdits
+from hpctrain.run_dir.code_record import checksum_of_program
 
 _BEGINNING = ("epochs", 0)
 LOOP_OVER_ALL = "Let the script loop over all folds or rounds, in the same order: Run skips the finished ones itself"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import logging
 import sys
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from functools import partial
@@ -20,7 +21,7 @@ from hpctrain.base.whole_file import json_bytes, write_json, write_whole
 from hpctrain.comm.clocks import clock_offsets
 from hpctrain.comm.trace_json import Trace, trace_json
 from hpctrain.launch.environment_json import environment_facts
-from hpctrain.launch.startup import words
+from hpctrain.launch.startup import process_age_seconds, words
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.gpu import Gpu
 from hpctrain.run.missing_gpu import notes_on_idle_gpus
@@ -73,6 +74,7 @@ class RunReports:
         facts = environment_facts(run.world.comm, run.session.world.launcher)
         self.record, run.session.owns_summary = record, run.loaded.start.is_first
         if self._transaction.starter:
+            run.code.add_modules()
             run_dir = run.run_dir
             files = {run_dir.job: json_bytes(record), run_dir.environment: json_bytes(facts)}
             if preparation:
@@ -109,6 +111,7 @@ class RunReports:
             from hpctrain.run.reporters.build import reporters_of
 
             run.reporters = reporters_of(run, tables)
+            run.code.add_modules()
         self._transaction.write(partial(self._write_info, info))
         self.report(lambda reporter: reporter.on_start(info))
         log.info("startup %.2f s: %s", run.startup.total, words(run.startup.seconds))
@@ -209,6 +212,11 @@ class RunReports:
         summary |= self.usage.summary(steady_rate(summary))
         summary |= run.flops.summary(group, summary.get("mesh", {}), summary["samples_per_second"])
         summary["notes"] = run.session.notes.entries()
+        if group.rank == 0:
+            run.code.add_modules()
+            if run.loaded.start.request.is_script:  # the settings of a job are compared by their values
+                run.code.add_settings(launch_time=time.time() - process_age_seconds())
+            summary["code"] = run.code.entry()
         return summary
 
     def _report_end(self) -> None:

@@ -28,6 +28,7 @@ from hpctrain.run.start.loaded_job import LoadedJob
 from hpctrain.run.timing.step_statistics import StepStatistics
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.usage.flops import ModelFlops
+from hpctrain.run_dir.code_record import CodeRecord
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.security.keyring import Keyring
 
@@ -70,6 +71,7 @@ class RunState(ABC):
         self.stop_request = StopRequest()
         self.reporters: Sequence[Reporter] = ()
         self.statistics = StepStatistics()
+        self.code = CodeRecord()
         self.checkpoint: Checkpoint | None = None  # that is continued
         self.best: BestCheckpoint | None = None  # with checkpoint.keep_best
         self.services: list[Service] = []  # in the order of their opening

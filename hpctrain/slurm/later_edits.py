@@ -6,7 +6,6 @@ import io
 import json
 import os
 import sys
-import zlib
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -14,8 +13,8 @@ from pathlib import Path
 from hpctrain.base.fresh_files import afresh, fresh_status
 from hpctrain.base.printable import say
 from hpctrain.base.whole_file import read_json_object, whole_file
+from hpctrain.run_dir.code_record import MAX_FILE_BYTES, CodeRecord
 
-MAX_FILE_BYTES = 2**20
 _MOST_CHECKSUMS = 500  # further files count as changed if their time has
 _MOST_LISTED = 10
 
@@ -24,11 +23,11 @@ def write_record(
     record: Path, files: Sequence[Path], possible_outputs: Collection[Path], frozen: Collection[Path] = ()
 ) -> None:
     """`possible_outputs` are compared only until the job has started. Raises OSError."""
-    entries = {}
-    for place, path in enumerate(files):
-        checksum = _checksum(path) if place < _MOST_CHECKSUMS else None
+    code, entries = _read(files[:_MOST_CHECKSUMS]), {}
+    for path in files:
+        of_bytes, of_code = code.checksums.get(str(path), (None, None))
         kind = {"may_be_output": path in possible_outputs, "is_frozen": path in frozen}
-        entries[str(path)] = {"stamp": _stamp(path), "checksum": checksum, **kind}
+        entries[str(path)] = {"stamp": _stamp(path), "checksum": of_bytes, "code": of_code, **kind}
     with whole_file(record) as file:
         os.fchmod(file.fileno(), 0o600)  # a checksum would let others test guesses of a password
         file.write(json.dumps({"format": 1, "files": entries}).encode())
@@ -51,7 +50,8 @@ def name_edits(record: Path) -> None:
         path = Path(name)
         if (has_run and entry["may_be_output"]) or _stamp(path) == entry["stamp"]:
             continue
-        if entry["checksum"] is None or _checksum(path) != entry["checksum"]:
+        submitted, present = CodeRecord({name: [entry["checksum"], entry.get("code")]}), _read([path])
+        if not present.checksums or present.edited_since(submitted):
             (frozen if entry.get("is_frozen") else changed).append(path)
     if changed:
         say(
@@ -83,12 +83,14 @@ def _stamp(path: Path) -> list[int]:
     return []
 
 
-def _checksum(path: Path) -> int | None:
-    with suppress(OSError):
-        if path.stat().st_size <= MAX_FILE_BYTES:
-            with io.FileIO(path) as file:  # in a job with a snapshot, `open` would give the copy
-                return zlib.crc32(file.read())
-    return None
+def _read(paths: Sequence[Path]) -> CodeRecord:
+    code = CodeRecord()
+    for path in paths:
+        with suppress(OSError):
+            if path.stat().st_size <= MAX_FILE_BYTES:
+                with io.FileIO(path) as file:  # in a job with a snapshot, `open` would give the copy
+                    code.add(str(path), path, file.read())
+    return code
 
 
 if __name__ == "__main__":

@@ -11,13 +11,13 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
+from hpctrain.run_dir.code_record import CONFIGURATION
 from hpctrain.slurm.resources import SlurmResources
 from hpctrain.slurm.snapshot_hook import HOOK_FOLDER
 
 PACKAGE = Path(__file__).resolve().parents[1]
 SETTINGS_SUFFIXES = {".yaml", ".yml", ".toml", ".json", ".jsonnet", ".ini", ".cfg", ".conf", ".gin", ".nml", ".args"}
 _COMPILED_OR_SHELL = {".so", ".c", ".cpp", ".cu", ".h", ".pyx", ".sh"}
-_CONFIGURATION = re.compile(r"(?i)conf(?!us)|cfg|setting|param|recipe")
 _SUFFIXES = (".py", ".env", *SETTINGS_SUFFIXES, *_COMPILED_OR_SHELL)
 _OUTPUT = re.compile(
     r"(?i)(?<![a-z])(out|outputs?|results?|metrics|logs?|runs|mlruns|state|status|progress|summary|history|best|last"
@@ -59,7 +59,7 @@ class ProjectFiles:
         self._data_folders: set[Path] = set()
         folders = [Path.cwd(), *_import_folders(script, setup)]
         for option, word in zip(["", *words], words, strict=False):
-            if _CONFIGURATION.search(word) or re.fullmatch(r"--config.(dir|path)|-c[dp]", option):
+            if CONFIGURATION.search(word) or re.fullmatch(r"--config.(dir|path)|-c[dp]", option):
                 folders += _paths_in([word], Path())
         # A search that only serves a warning must not delay each submission.
         searched = self._search(folders, effort=10 if batch.snapshot else 1)
@@ -70,18 +70,18 @@ class ProjectFiles:
     def looks_like_output(self, path: Path) -> bool:
         """Whether it has a name such as results.json, or describes the data or weights beside it."""
         relative = os.path.relpath(path)
-        if path.suffix in (".py", *_COMPILED_OR_SHELL) or _CONFIGURATION.search(os.path.dirname(relative)):
+        if path.suffix in (".py", *_COMPILED_OR_SHELL) or CONFIGURATION.search(os.path.dirname(relative)):
             return False
         return path.parent in self._data_folders or bool(_OUTPUT.search(relative))
 
     def may_collect_results(self, path: Path) -> bool:
         """Whether several jobs may add to this file. One that is named like settings is an input, wherever it is."""
-        is_settings = path in self.named and _CONFIGURATION.search(path.name)
+        is_settings = path in self.named and CONFIGURATION.search(path.name)
         return path.suffix == ".json" and self.may_be_written(path) and not is_settings
 
     def may_be_written(self, path: Path) -> bool:
         """Whether a change of this file may be the job's own work. Most JSON is written by programs."""
-        if path.suffix == ".json" and path not in self.named and not _CONFIGURATION.search(os.path.relpath(path)):
+        if path.suffix == ".json" and path not in self.named and not CONFIGURATION.search(os.path.relpath(path)):
             return True
         return self.looks_like_output(path) or not path.name.endswith(_SUFFIXES)
 
@@ -100,7 +100,7 @@ class ProjectFiles:
                 paths = [Path(entry) for entry in entries if entry.name.endswith(_SUFFIXES)]
                 if sum(path.suffix == ".json" for path in paths) > _MOST_JSON_FILES:
                     self.unsearched.append(folder)
-                    paths = [path for path in paths if path.suffix != ".json" or _CONFIGURATION.search(path.name)]
+                    paths = [path for path in paths if path.suffix != ".json" or CONFIGURATION.search(path.name)]
                 files += sorted(filter(os.path.isfile, paths))
                 below = [entry for entry in entries if not entry.name.startswith(".") and _is_folder(entry)]
                 for entry in below:

@@ -14,8 +14,9 @@ from pathlib import Path
 
 from hpctrain.base.whole_file import write_json
 from hpctrain.launch.git_state import FROZEN_GIT_STATE, git_state
+from hpctrain.run_dir.code_record import MAX_FILE_BYTES
 from hpctrain.security.access import Access
-from hpctrain.slurm.later_edits import MAX_FILE_BYTES, first_paths
+from hpctrain.slurm.later_edits import first_paths
 from hpctrain.slurm.project_files import PACKAGE, SETTINGS_SUFFIXES, ProjectFiles
 from hpctrain.slurm.snapshot_hook import HOOK_FOLDER, INDEX, WRITTEN
 

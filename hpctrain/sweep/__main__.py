@@ -161,7 +161,7 @@ def _run(grid: Grid, record: SweepRecord, supervisors: dict[RunSlot, list[str]])
         say(f"\n{scheduler.comparison.text()}\n\nthe figures are in {record.folder / 'results.csv'}")
         completed = [result for result in scheduler.comparison.runs if result.status == "completed"]
         file = grid.script.file if grid.script else grid.job_file
-        for name, number in Counter(edited_inputs(completed, file.parent if file else Path())).items():
+        for name, number in Counter(edited_inputs(completed, file)).items():
             say(f"WARNING: {name} was written after {counted(number, 'run')} began: if it differs, use another --out")
     statuses = [run.status for run in runs]
     if "waiting" in statuses or "unfinished" in statuses:

@@ -1,8 +1,7 @@
-"""Finds the modules and the data that have changed since the completed runs of a sweep were trained."""
+"""Finds the code and the data that have changed since the completed runs of a sweep were trained."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cache
@@ -10,31 +9,22 @@ from glob import iglob
 from itertools import chain, islice
 from pathlib import Path
 from stat import S_ISREG
-from zlib import crc32
 
+from hpctrain.run_dir.code_record import code_on_disk
 from hpctrain.sweep.results import RunResult
 
 _MOST_FILES = 10_000  # of a data path
 
 
-def edited_inputs(runs: Sequence[RunResult], folder: Path) -> Iterator[str]:
-    """Yield the name of each, once for each run that has used it. `folder`: of the job file or the script."""
-    checksums, last_change = cache(_checksums), cache(_last_change)
+def edited_inputs(runs: Sequence[RunResult], program: Path | None) -> Iterator[str]:
+    """Yield the path of each, once for each run that has used it. `program` is the job file or the script."""
+    present, last_change = code_on_disk([run.code for run in runs], program), cache(_last_change)
     for run in runs:
+        yield from present.edited_since(run.code)
         with suppress(OSError):
-            for module, (saved, *_) in run.modules.items():
-                present = checksums(module, folder)
-                if present and saved not in present and not module.startswith("__"):
-                    yield f"the module {module}"
             for path in map(run.value, ("data.path", "data.test_path")):
                 if path and last_change(Path(str(path)).expanduser()) > run.run_dir.job.stat().st_ctime:
                     yield str(path)
-
-
-def _checksums(module: str, folder: Path) -> set[int]:
-    places = [Path(root, *module.split(".")) for root in (str(folder), ".", *sys.path)]
-    files = [file for place in places for file in (place.with_suffix(".py"), place / "__init__.py")]
-    return {crc32(file.read_bytes()) for file in files if file.is_file()}
 
 
 def _last_change(path: Path) -> float:

@@ -14,6 +14,7 @@ from hpctrain.base.whole_file import read_json_object
 from hpctrain.checkpoint import manifest
 from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.record import JobRecord, read_record
+from hpctrain.run_dir.code_record import CodeRecord, recorded_code
 from hpctrain.run_dir.identity import RunIdentity
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.status import RunStatus, read_status
@@ -37,7 +38,7 @@ class RunResult:
         data: how the run has described its data.
         steps: those of its "last" and its "best" checkpoint, if its summary has them.
         warnings: their ids.
-        validation, modules: the digests of these samples and files in its last checkpoint, unless that is encrypted.
+        validation: the digest of these samples in its last checkpoint, unless that is encrypted.
         digest_kind: digests of other kinds differ even for the same samples.
     """
 
@@ -54,7 +55,7 @@ class RunResult:
     warnings: list[str] = field(default_factory=list)
     validation: str = ""
     digest_kind: str = ""
-    modules: dict[str, list[int]] = field(default_factory=dict)
+    code: CodeRecord = field(default_factory=CodeRecord)
 
     def value(self, name: str) -> Any:
         """The value of a setting; empty if the run has none."""
@@ -69,6 +70,7 @@ def read_result(run_dir: RunDir, planned: SweepRun | None = None, *, is_trained_
     if status.name in ("completed", "failed"):
         result.status = status.name
     if status.name == "completed":
+        result.code = recorded_code(run_dir, summary)
         _add_digests(result)
     result.warnings = sorted(warning_ids(summary))
     result.settings = _settings(run_dir, record, planned.script if planned else ())
@@ -116,7 +118,6 @@ def _add_digests(result: RunResult) -> None:
     with suppress(HpctrainError, OSError, LookupError):
         name = manifest.newest_first(result.run_dir.storage)[0]
         state = read_json_object(result.run_dir.checkpoints / name / manifest.STATE) or {}
-        result.modules = state.get("fingerprints", {}).get("files", {})
         if state.get("test_data"):
             result.validation = str(state["test_data"])
             result.digest_kind = "held" if "-held-" in result.validation else "read"

@@ -28,16 +28,15 @@ from hpctrain.base.user_objects import attributes_of, is_array, is_generator, pa
 from hpctrain.checks.resume.influence import Influence
 from hpctrain.checks.resume.next_steps import NextSteps
 from hpctrain.checks.resume.origins import Origins
-from hpctrain.checks.resume.source_files import SourceFiles, without_large_packages
-from hpctrain.checks.resume.source_names import SourceNames
+from hpctrain.checks.resume.source_names import SourceNames, without_large_packages
 from hpctrain.checks.resume.switches import Switches
 from hpctrain.resilience.signal_flags import names_in_signal_handlers
 from hpctrain.run.following.fingerprints import Fingerprints, LeftOut, digest_of_batch, has_state_dict, key_name
 from hpctrain.run.reporters.reporter import StepRecord
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
-from hpctrain.run.saving.set_up_edits import checksum_of_program
 from hpctrain.run.service import Service
+from hpctrain.run_dir.code_record import CodeRecord, checksum_of_program
 
 FORMAT = 1
 _MOST_FINGERPRINTS = 2000  # of one save
@@ -123,7 +122,7 @@ class ResumeCheck(Service):
         self._baseline: dict[str, int] = {}
         self._switches = Switches({})
         self._constants: dict[str, int] = {}  # such as one that the script takes from the environment
-        self._files = SourceFiles()
+        self._saved_code: dict[str, list[int]] = {}
         self._program = 0
         self._has_stepped = False
         self._first: dict[str, int] = {}  # just before the first step
@@ -139,7 +138,7 @@ class ResumeCheck(Service):
         if stored.get("format") == FORMAT:
             self._trainings, self._resumes = dict(stored["trainings"]), [*stored["resumes"]]
             self._of_checkpoint = dict(self._trainings)
-            self._files.saved = stored.get("files", {})
+            self._saved_code = stored.get("files", {})
         elif self.run.checkpoint:
             self._note_not_compared(self.run.checkpoint.step)
 
@@ -166,7 +165,7 @@ class ResumeCheck(Service):
             self._number = str(number)
             self.saved = self._of_checkpoint.pop(self._number, {})
             self._next_steps = NextSteps(self.run.run_dir, self.saved.get("name", ""))
-            self._files.look()
+            self.run.code.add_modules()
             self._program = self._program or checksum_of_program()
         self._variables = variables
 
@@ -240,7 +239,7 @@ class ResumeCheck(Service):
             trainings.pop(self._number, None)
         if name := trainings.get(self._number, {}).get("name"):
             self._waiting.append((name, False))
-        stored = {"format": FORMAT, "trainings": trainings, "resumes": [*self._resumes], "files": self._files.saved}
+        stored = {"format": FORMAT, "trainings": trainings, "resumes": [*self._resumes], "files": self._saved_code}
         return {self._key: stored}
 
     def on_snapshot(self, step: int) -> None:
@@ -274,21 +273,22 @@ class ResumeCheck(Service):
 
     def _compare_files(self) -> None:
         """Only a step trains with the new code, and it may import more."""
-        self._files.look()
-        if self.run.checkpoint and (edited := self._files.edited()):
+        self.run.code.add_modules()
+        edited = self.run.code.edited_since(CodeRecord(self._saved_code))
+        if self.run.checkpoint and edited:
             text = (
                 f"you have edited {listed(_shortened(edited))} since the save of step {self.run.checkpoint.step:,}, "
                 "and the run goes on with the new code. For a new experiment, use another run.dir"
             )
             self.run.note(warning("resume-edited-code", text))
-        self._files.saved = {**self._files.present}
+        self._saved_code = {**self.run.code.checksums}
 
     def _setting(self) -> dict[str, Any]:
         """What may change results on purpose, if it changes."""
         info = self.run.info
         facts = (info.mesh, info.device[:3], info.threads, info.epochs, info.total_steps) if info else ()
         constants = {} if self.run.privacy else self._constants
-        files = {name: of_bytes for name, (of_bytes, _) in self._files.present.items()}
+        files = {name: of_bytes for name, (of_bytes, _) in self.run.code.checksums.items()}
         return {"<ranks>": self.run.world.size, "<run>": str(facts), **files, "__main__": self._program, **constants}
 
     def _begins_anew(self, path: str, value: Any) -> bool:

@@ -7,11 +7,15 @@ are set by a computed key are `total[]`.
 from __future__ import annotations
 
 import ast
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
 
+from hpctrain.base.own_modules import file_of
 from hpctrain.run.following.fingerprints import key_name
 from hpctrain.run.following.source_loops import name_of_call, scope_and_loops_at
+from hpctrain.run_dir.code_record import MOST_PARSED_BYTES
 
 CLOCKS = {"time", "monotonic", "perf_counter", "process_time", "default_timer", "now", "elapsed_time"}
 KEEPING_UNITS = {"min", "max", "sum", "round", "float", "int", "total_seconds"}
@@ -113,6 +117,15 @@ class SourceNames:
             case ast.Call():
                 return name_of_call(node).removesuffix("_ns") in CLOCKS
         return spelled(node) in self.timers - {""}
+
+
+def without_large_packages(modules: set[str]) -> set[str]:
+    """Those count as installed: the analysis of a framework that lies beside the script would take minutes."""
+    sizes: Counter[str] = Counter()
+    for name in modules:
+        with suppress(OSError):
+            sizes[name.partition(".")[0]] += Path(file_of(name)).stat().st_size
+    return {name for name in modules if sizes[name.partition(".")[0]] <= MOST_PARSED_BYTES}
 
 
 def spelled(node: ast.AST) -> str:

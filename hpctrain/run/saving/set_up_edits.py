@@ -6,20 +6,16 @@ the loaded rate by ten. So checkpoints record what the set-up did to each number
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from copy import copy
 from math import isclose
-from pathlib import Path
 from typing import Any, NamedTuple
-from zlib import crc32
 
 from hpctrain.run.saving.tracked import TrackedState
 from hpctrain.run.saving.tracked_format import LOOP
 
-_MOST_BYTES = 2**20  # a longer file among the arguments holds data, not settings
 _MOST_PLACES = 32  # a script may have thousands of loops
 _MOST_ENTRIES = 256  # a longer dict or list holds results, not options
 
@@ -201,15 +197,3 @@ def _is_same_edit(edit: tuple[Any, Any], earlier: tuple[Any, Any]) -> bool:
 def shown(value: Any) -> str:
     """An option as a short text."""
     return f"{value:.6g}" if isinstance(value, float) else f"{value!s:.60}"
-
-
-def checksum_of_program() -> int:
-    """That of the script, its arguments, and the files of settings among them."""
-    checksum = crc32(ascii(sys.argv[1:]).encode())
-    script = getattr(sys.modules["__main__"], "__file__", None) or ""
-    configs = [word.rpartition("=")[2] for word in sys.argv[1:] if word.endswith((".json", ".toml", ".yaml", ".yml"))]
-    for path in map(Path, [script, *configs]):
-        with suppress(OSError):
-            if path.is_file() and path.stat().st_size <= _MOST_BYTES:
-                checksum = crc32(path.read_bytes(), checksum)
-    return checksum

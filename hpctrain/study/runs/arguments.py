@@ -51,6 +51,7 @@ Timings of any other program become a study with:
 _EPILOG = """\
 Exit codes: 0 all runs completed; 1 some did not; 2 bad input; 75 stopped on request, and can be continued.
 See docs/studies.md."""
+_MIX_CODE = "add runs although the code was edited"
 _OF_SITE = ("site", "partition", "account", "enter", "python", "option")
 _LACKING_IN_TABLES = ("ranks_per_node", "global_batch", "batch_per_rank", "tokens_per_sample", "samples_per_epoch")
 _FOR_SUBMIT = ("time", "nodes", *_OF_SITE, "cores_per_rank", "gpus_per_node", "mail")
@@ -63,6 +64,7 @@ class NewStudy:
     asked: StudyOptions
     slurm: SlurmOptions | None
     dry_run: bool
+    mixes_code: bool = False
 
 
 @dataclass(frozen=True)
@@ -84,6 +86,7 @@ class ExistingStudy:
     data: tuple[Path, ...] = ()
     trust_dir: bool = False
     as_json: bool = False
+    mixes_code: bool = False
     arguments: Sequence[str] = field(default=(), compare=False)
 
 
@@ -126,7 +129,7 @@ def parse(arguments: Sequence[str]) -> NewStudy | ExistingStudy | ImportedStudy:
         check_count(max(asked.ranks), RANKS_OF_A_NODE, "ranks on this machine (--ranks without --launcher or --submit)")
     num_runs = len(asked.ranks) * len(asked.modes) * len(asked.variants) * asked.repeats
     check_count(num_runs, RUNS, "runs (--ranks x --mode x --compare x --repeats)")
-    return NewStudy(asked, _slurm(given) if given.submit else None, given.dry_run)
+    return NewStudy(asked, _slurm(given) if given.submit else None, given.dry_run, given.mix_code)
 
 
 def _asked(given: argparse.Namespace, arguments: Sequence[str], script: UserScript | None) -> StudyOptions:
@@ -186,6 +189,7 @@ def _new_parser() -> Parser:
     what.add_argument("--out", type=Path, metavar="DIR", help="default: runs/<job>/study")
     what.add_argument("--forecast", action="append", default=[], choices=[mode.value for mode in Scaling])
     what.add_argument("--link", default="", help="link between nodes for --forecast: hdr200, 4xhdr200 or 2us,24GB/s")
+    what.add_argument("--mix-code", action="store_true", help=_MIX_CODE)
     what.add_argument("--dry-run", action="store_true", help="print the planned runs, and exit")
     samples = parser.add_argument_group("samples in a step of an unchanged script").add_mutually_exclusive_group()
     samples.add_argument("--samples-per-rank", type=positive, metavar="N", help="on each rank (default: counted)")
@@ -238,7 +242,7 @@ def parse_existing(what: str, arguments: Sequence[str]) -> ExistingStudy:
     """Parse the arguments of the command `what`. Raises InputError."""
     parser = Parser(f"{_PROGRAM} {what}", description=_OLD[what])
     parser.add_argument("out", type=Path, metavar="DIR", help="directory of a study")
-    parser.set_defaults(ranks=(), data=(), trust_dir=False, json=False)
+    parser.set_defaults(ranks=(), data=(), trust_dir=False, json=False, mix_code=False)
     if what == "request":
         return _request(parser, arguments)
     if what == "report":
@@ -247,6 +251,7 @@ def parse_existing(what: str, arguments: Sequence[str]) -> ExistingStudy:
         parser.add_argument("--ranks", type=_sizes, default=(), metavar="64,128", help="only these world sizes")
         parser.add_argument("--json", action="store_true", help="print a list with an object for each size")
     if what == "continue":
+        parser.add_argument("--mix-code", action="store_true", help=_MIX_CODE)
         parser.add_argument("--trust-dir", action="store_true", help="continue although strangers can write DIR")
         parser.add_argument("--ranks", type=_sizes, default=(), metavar="1,2,4", help="run only these world sizes")
     elif what == "grade":
@@ -263,7 +268,9 @@ def parse_existing(what: str, arguments: Sequence[str]) -> ExistingStudy:
     given = parser.parse_args(arguments)
     forecast = _forecast(given) if "link" in given else {}
     check_count(max(given.ranks, default=0), RANKS, "ranks (--ranks)")
-    return ExistingStudy(what, given.out, given.ranks, forecast, None, tuple(given.data), given.trust_dir, given.json)
+    return ExistingStudy(
+        what, given.out, given.ranks, forecast, None, tuple(given.data), given.trust_dir, given.json, given.mix_code
+    )
 
 
 def _request(parser: Parser, arguments: Sequence[str]) -> ExistingStudy:

@@ -31,10 +31,13 @@ from hpctrain.study.runs.arguments import ExistingStudy, ImportedStudy, NewStudy
 from hpctrain.study.runs.collect import collect
 from hpctrain.study.runs.continuation import as_it_is_here, continued
 from hpctrain.study.runs.launch import command_of, find_launcher, launch, settings_of_launch
+from hpctrain.study.runs.measured_runs import MeasuredRuns
 from hpctrain.study.runs.options import ForecastOptions, StudyOptions
+from hpctrain.study.runs.read import finished_run
 from hpctrain.study.runs.report_arguments import keep_arguments, last_arguments
 from hpctrain.study.runs.request import compute_request
 from hpctrain.study.runs.run_missing import Launch, read_all, run_missing, write_table
+from hpctrain.study.runs.same_code import notes_on_code, refuse_edited_code
 from hpctrain.study.runs.slurm_jobs import (
     base_batch,
     jobs_of,
@@ -44,7 +47,7 @@ from hpctrain.study.runs.slurm_jobs import (
     python_of,
     submit,
 )
-from hpctrain.study.runs.study_plan import STUDY, StudyPlan, keep_plan, make_plan, read_plan
+from hpctrain.study.runs.study_plan import STUDY, StudyPlan, keep_plan, make_plan, read_plan, threads_of_runs
 from hpctrain.study.runs.table_import import read_timings
 from hpctrain.study.runs.texts import forecast_json, forecast_text, forecasts_of, grade_text
 from hpctrain.study.runs.timings import runs_of
@@ -65,15 +68,17 @@ def run_new(new: NewStudy, start: Launch = launch) -> int:
     launcher = asked.launcher or find_launcher()
     job = asked.load_job()
     _check_script(asked, has_this_python=not asked.launcher)
-    as_asked = make_plan(asked, launcher, shlex.quote(sys.executable), settings_of_launch(asked, job, launcher))
+    each_run = settings_of_launch(asked, job, launcher)
+    as_asked = make_plan(asked, launcher, shlex.quote(sys.executable), each_run)
     _check_writers(job.run, asked.out)
     plan = continued(as_asked, asked.out)
+    _check_code(plan, asked.out, new.mixes_code)
     if new.dry_run:
         say("\n".join(command_of(plan, planned, asked.out) for planned in plan.in_turns()))
         return 0
     with _alone(asked.out, _access_of(asked)):
         keep_plan(as_asked, asked.out)
-        return _run(plan, asked.out, start)
+        return _run(plan, asked.out, start, (), new.mixes_code)
 
 
 def submit_new(new: NewStudy) -> int:
@@ -87,16 +92,20 @@ def submit_new(new: NewStudy) -> int:
     if new.asked.script:
         check_script(new.asked.script, base, site)
     _check_script(new.asked, has_this_python=False)
-    each_run = (f"run.threads={job.run.threads or base.cores_per_rank}",)  # the same in all worlds, and at all sites
+    threads = job.run.threads or threads_of_runs(new.asked.out) or base.cores_per_rank
+    each_run = (f"run.threads={threads}",)  # the same in all worlds, and at all sites
     base = with_gpu_needs(base, site, asks_slurm=not new.dry_run, may_add_cores=not new.slurm.cores_per_rank)
     show_account(base, site, job.cpu_setting, "the largest job of this study holds")
     asked = replace(new.asked, ranks_per_node=base.ranks_per_node)
     as_asked = make_plan(asked, launcher_of(base, site), python_of(base, site), each_run)
     _check_writers(job.run, asked.out)
     plan = continued(as_asked, asked.out)
+    _check_code(plan, asked.out, new.mixes_code)
     rows = read_all(plan, asked.out)
     missing = [planned for planned, row in zip(plan.runs, rows, strict=True) if row.status != "completed"]
-    jobs = [replace(each, trust_dir=job.run.trust_dir) for each in jobs_of(plan, missing, base, site, asked.out)]
+    given = {"--trust-dir": job.run.trust_dir, "--mix-code": new.mixes_code}
+    flags = tuple(flag for flag, is_given in given.items() if is_given)
+    jobs = [replace(each, flags=flags) for each in jobs_of(plan, missing, base, site, asked.out)]
     if new.dry_run:
         say("\n".join(job.text() for job in jobs), end="")
         return 0
@@ -119,6 +128,13 @@ def _check_writers(run: Run, out: Path, option: str = "run.trust_dir=true") -> N
     if (out / STUDY).exists():
         patterns = (STUDY, "logs", "runs", "runs/*", "runs/*/job.json")
         check_writers(run, out, (path for pattern in patterns for path in out.glob(pattern)), "study", option)
+
+
+def _check_code(plan: StudyPlan, out: Path, mixes_code: bool) -> None:
+    """Before the stored plan gets further runs, and before a wait in the queue."""
+    finished = [*filter(None, (finished_run(plan, planned, out) for planned in plan.runs))]
+    if len(finished) < len(plan.runs) and not mixes_code:
+        refuse_edited_code(plan, out, finished)
 
 
 def _check_script(asked: StudyOptions, *, has_this_python: bool) -> None:
@@ -162,7 +178,7 @@ def ask_old(old: ExistingStudy, start: Launch = launch) -> int:
                     keep_nodes(out, job_id, say)
                     plan = replace(plan, launcher=launcher_in_job(plan.launcher))
                 with _alone(out, Access()):  # it keeps its permissions
-                    return _run(plan, out, start, old.ranks)
+                    return _run(plan, out, start, old.ranks, old.mixes_code)
         case "report":
             _report(plan, old.out, asked, old.data)
             keep_arguments(old.out, "report", old.arguments)
@@ -226,13 +242,13 @@ def _alone(out: Path, access: Access) -> AbstractContextManager[None]:
     return hold(out, "wait for its end, or give this study another directory with --out")
 
 
-def _run(plan: StudyPlan, out: Path, start: Launch, ranks: Sequence[int] = ()) -> int:
+def _run(plan: StudyPlan, out: Path, start: Launch, ranks: Sequence[int], mixes_code: bool) -> int:
     """Run missing runs, and write the report; return 1 if a run did not complete. Raises Preempted."""
     for number in _STOPPING:
         signal.signal(number, signal.default_int_handler)
     again = f"`python -m hpctrain.study continue {shell_line([str(out)])}`"
     try:
-        rows = run_missing(plan, out, start, say, ranks)
+        rows = run_missing(plan, out, start, say, ranks, mixes_code)
         _try_to_report(plan, out, rows)
     except KeyboardInterrupt:
         raise Preempted(f"stopped; continue with: {again}") from None
@@ -272,4 +288,6 @@ def _report(plan: StudyPlan, out: Path, asked: ForecastOptions, data: Sequence[P
     for remedy in study.remedies:
         title = ", ".join(filter(None, [remedy.variant, f"{remedy.mode.value} scaling"]))
         say(f"{title}: {remedy.text}" + (f"\n  {remedy.command}" if remedy.command else ""))
+    for note in notes_on_code(MeasuredRuns.of(plan, out).finished):
+        say(note)
     say(f"the report is {out}/report.html, its numbers are in {out}/results.csv")

@@ -15,7 +15,7 @@ from itertools import takewhile
 from pathlib import Path
 
 from hpctrain.base.fresh_files import afresh
-from hpctrain.base.printable import shell_line
+from hpctrain.base.printable import say, shell_line
 from hpctrain.base.system_calls import signal_at_end_of_parent
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.job.settings import Job
@@ -34,7 +34,7 @@ from hpctrain.launch.environment import SETTINGS, allocated_cores, for_launcher
 from hpctrain.launch.interpreter import plan_options
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.study.runs.options import StudyOptions
-from hpctrain.study.runs.study_plan import OTHER_PYTHON, PlannedRun, StudyPlan
+from hpctrain.study.runs.study_plan import OTHER_PYTHON, PlannedRun, StudyPlan, threads_of_runs
 from hpctrain.study.runs.variants import Settings
 
 _SECONDS_TO_STOP = 30.0  # time from the request to stop until the run is killed; meanwhile it writes a checkpoint
@@ -72,7 +72,14 @@ def settings_of_launch(asked: StudyOptions, job: Job, launcher: str) -> Settings
     """
     ranks = min(max(asked.ranks), asked.ranks_per_node or max(asked.ranks))
     cores = (allocated_cores() if asked.launcher else None) or cores_of_node()
-    threads = job.run.threads or max(1, cores // ranks)
+    threads = job.run.threads or threads_of_runs(asked.out) or max(1, cores // ranks)
+    if not job.run.threads and threads > max(1, cores // ranks):
+        say(
+            f"hpctrain: warning: the runs in {asked.out} have {threads} threads in each rank, so {ranks} ranks will "
+            f"share {cores} cores among {ranks * threads} threads, and seem slow. For a fair comparison, use another "
+            "directory with --out",
+            file=sys.stderr,
+        )
     return (f"run.threads={threads}", *([] if launcher or asked.script else ["run.local_ranks={ranks}"]))
 
 

@@ -27,6 +27,7 @@ from hpctrain.study.runs.adopted_runs import NO_SAMPLES, notes_on_adopted, too_f
 from hpctrain.study.runs.finished import FinishedRun
 from hpctrain.study.runs.launch import command_of
 from hpctrain.study.runs.read import finished_run, read_run
+from hpctrain.study.runs.same_code import refuse_edited_code
 from hpctrain.study.runs.script_runs import NO_RUN, mode_in_words, with_measured_mode
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
 from hpctrain.study.runs.timings import runs_of
@@ -38,12 +39,18 @@ Launch = Callable[[str, Path], int]
 
 
 def run_missing(
-    plan: StudyPlan, out: Path, launch: Launch, say: Callable[[str], None], ranks: Sequence[int] = ()
+    plan: StudyPlan,
+    out: Path,
+    launch: Launch,
+    say: Callable[[str], None],
+    ranks: Sequence[int] = (),
+    mixes_code: bool = False,
 ) -> list[StudyRun]:
     """Run all runs that have not completed, and update results.csv after each; return all rows, in the plan's order.
 
     A failed run starts again in an empty run directory. With `ranks` only worlds of those sizes run.
-    Raises HpctrainError if the table cannot be written, and InputError for a script that cannot be measured.
+    Raises HpctrainError if the table cannot be written, and InputError for a script that cannot be measured, or
+    for edited code unless the study `mixes_code`.
     """
     rows = {planned.directory: read_run(plan, planned, out) for planned in plan.runs}
     asked = [planned for planned in plan.in_turns() if not ranks or planned.ranks in ranks]
@@ -52,7 +59,10 @@ def run_missing(
         say(f"{len(asked) - len(missing)} of {len(asked)} runs are there")
     write_table(_as_measured(plan, rows.values()), out)
     _check_samples(rows.values())
+    finished = [*filter(None, (finished_run(plan, planned, out) for planned in plan.runs))]
     for number, planned in enumerate(missing, 1):
+        if not mixes_code:
+            refuse_edited_code(plan, out, finished)
         start = time.monotonic()
         run = rows[planned.directory] = _run(plan, planned, out, launch)
         write_table(_as_measured(plan, rows.values()), out)
@@ -63,10 +73,10 @@ def run_missing(
             title = title.replace(f", {planned.mode.value},", ",", 1)
         say(f"[{number}/{len(missing)}] {title}: {_how_it_went(run)}, {time.monotonic() - start:.1f} s")
         _check_samples([run])
+        finished += filter(None, [finished_run(plan, planned, out)])
     add_slurm_energy(filter(None, (finished_run(plan, planned, out) for planned in missing)))
     write_table(runs := read_all(plan, out), out)
     if any(run.is_adopted for run in runs):
-        finished = [*filter(None, (finished_run(plan, planned, out) for planned in plan.runs))]
         say("\n".join([*notes_on_adopted(plan, finished), mode_in_words(runs)]))
     return runs
 

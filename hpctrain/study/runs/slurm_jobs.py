@@ -54,7 +54,7 @@ class StudyJob:
     batch: SlurmResources
     site: Site
     out: Path
-    trust_dir: bool = False
+    flags: tuple[str, ...] = ()  # of `study continue`
 
     def arguments(self, after: queue.JobId | None) -> list[str]:
         """The options of sbatch. A job can only wait for one on its own cluster, and the site may offer several."""
@@ -64,8 +64,7 @@ class StudyJob:
     def text(self, dependency: str = "") -> str:
         """The batch script."""
         batch = replace(self.batch, dependency=dependency)
-        command = ["-m", "hpctrain.study", "continue", str(self.out), "--ranks", str(self.ranks)]
-        command += ["--trust-dir"] * self.trust_dir
+        command = ["-m", "hpctrain.study", "continue", str(self.out), "--ranks", str(self.ranks), *self.flags]
         return "\n".join(
             [
                 "#!/bin/bash -p",

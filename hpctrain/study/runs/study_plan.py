@@ -274,6 +274,16 @@ def _batch(job: Job, mode: Scaling, replicas: int) -> tuple[int, Settings]:
     return training.batch_size, ("training.batch_per_rank=0",)
 
 
+def threads_of_runs(out: Path) -> int:
+    """The threads of a rank in the study that is there; 0 if no run of it has begun."""
+    runs = read_plan(out).runs if (out / STUDY).exists() else ()
+    for planned in runs:
+        threads = [setting.partition("=")[2] for setting in planned.settings if setting.startswith("run.threads=")]
+        if threads and planned.run_dir(out).job.exists():
+            return int(threads[0])  # a variant may set others after it
+    return 0
+
+
 def keep_plan(plan: StudyPlan, out: Path) -> None:
     """Write it into the study's directory. Raises HpctrainError where it cannot be written."""
     runs = [{**asdict(run), "mode": run.mode.value} for run in plan.runs]

@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
-from zlib import crc32
 
 import numpy as np
 
 from hpctrain.arrays.global_generators import generators_kept
-from hpctrain.base.own_modules import is_library
 from hpctrain.data.batch import Batch
 from hpctrain.errors import HpctrainError
 from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.parallel.checks.counted_samples import CountedSamples
+from hpctrain.run_dir.code_record import CodeRecord
 from hpctrain.train.canary.sketch import Sketches
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.task import Task
@@ -169,9 +168,8 @@ def origins_of(module: Any, factory: str, task: object = None) -> dict[str, str]
     libraries = {"torch", "transformers", "peft"} & sys.modules.keys()
     origins = {name: str(sys.modules[name].__version__) for name in sorted(libraries)}
     names = {kind.__module__ for kind in (*type(task).__mro__, *map(type, module.modules()))}
-    for name in sorted({*names, factory.partition(":")[0]}):
-        file = Path(getattr(sys.modules.get(name), "__file__", None) or "")
-        if not is_library(name):
-            with suppress(OSError):
-                origins[file.name] = f"{crc32(file.read_bytes()):x}"
+    code = CodeRecord()
+    code.add_modules({*names, factory.partition(":")[0]})
+    for name, (of_bytes, _) in sorted(code.checksums.items()):
+        origins[Path(code.paths[name]).name] = f"{of_bytes:x}"
     return origins

@@ -251,9 +251,9 @@ def test_doubtful_and_changed_inputs_of_runs_are_named(world, folder, monkeypatc
         assert "validation data may differ" not in Comparison([new, new]).text()
         os.utime(table, (0, 0))  # as after `cp -p`
         (folder / "new/job.json").touch()
-        assert [*edited_inputs([old, new], folder)] == [str(table)]
+        assert [*edited_inputs([old, new], folder / "job.toml")] == [str(table)]
         (folder / "program.py").write_text(source + "RATE = 1")
-        assert [*edited_inputs([new], folder)] == ["the module program"]
+        assert [*edited_inputs([new], folder / "job.toml")] == ["program.py"]
 
 
 @pytest.mark.parametrize("skipped", [0, 2])

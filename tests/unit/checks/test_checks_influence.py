@@ -6,8 +6,7 @@ from types import ModuleType
 import pytest
 
 from hpctrain.checks.resume.influence import Influence
-from hpctrain.checks.resume.source_files import without_large_packages
-from hpctrain.checks.resume.source_names import SourceNames
+from hpctrain.checks.resume.source_names import SourceNames, without_large_packages
 
 REPORTED = [
     "n += 1; table.writerow([n])",
