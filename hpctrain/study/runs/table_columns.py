@@ -57,6 +57,13 @@ class Columns:
         """The cells of a column, from the top."""
         return [cells[column] for cells in self._rows.values()]
 
+    @property
+    def devices(self) -> list[int]:
+        """The columns that describe the hardware. One that --column names, or that is called "device", stands alone."""
+        columns = [column for column, meaning in enumerate(self._meanings) if meaning == "device"]
+        exact = [column for column in columns if plain_name(self.header[column]) == "device"]
+        return self.named.get("device") or exact or columns
+
     def _guess(self, column: int) -> str:
         header, cells = self.header[column], self.cells(column)
         if plain_name(header) in ("device", "gpu_type", "gpu_model", "hardware", "accelerator"):
@@ -98,7 +105,8 @@ class Columns:
         return shell_line(["--column", f"{ours}={self.header[column]}"])
 
     def _choose_size(self) -> Iterator[str]:
-        self._take("device")
+        if self.devices:
+            self.used["device"] = self.devices[0]
         has_ranks, has_per_node = self._take("ranks"), self._take("ranks_per_node")
         has_nodes = not {"ranks", "ranks_per_node"} <= {*self.used} and self._take("nodes")
         if not (has_ranks or has_nodes):

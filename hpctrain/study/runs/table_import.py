@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from itertools import pairwise
@@ -28,12 +29,16 @@ from hpctrain.study.runs.timings import Timing, check_series, named_by_batch
 _SHORTEST, _LONGEST = 1e-9, 1e9  # seconds
 _FAILED = re.compile(r"(?i)\b(oom|out.of.mem|fail|error|crash|time[d ]*out|h[au]ng|cancel|diverge|pending|dnf)")
 _NO_VALUE = re.compile(r"(?i)(#?n[/.]?a|nan|null|none|tb[ad]|x)?\W*")
-_NAMES_SERIES = re.compile(r"variant|series|model( name)?|precision|dtype|system|cluster|dataset|param(eter)?s")
+_OUR_NAMES = ("variant", "series", "device")
+_MACHINE_OR_DATA = ("system", "cluster", "dataset")
+_NAMES_SERIES = re.compile(r"variant|series|model( name)?|precision|dtype|param(eter)?s")
 _NAMES_NO_SERIES = re.compile(  # repeats differ in these
-    r"\b(rep|repeat|repetition|trial|attempt|seed|id|date|day|user|host(name)?s?|nodelist"
+    r"\b(rep|repeat|repetition|trial|attempt|seed|(job)?id|date|day|user|host(name)?s?|nodelist"
+    r"|std(dev|ev|err)?|sd|deviation|spread|util(i[sz]ation)?|power|temperature"
     r"|notes?|comments?|remarks?|status|time|s|ms|loss|accuracy|mem|memory|[mh]fu|tflops?|efficiency|speedup)\b"
 )
 _MAY_COUNT_REPEATS = ("", "run", "job", "step", "epoch", "index", "round", "try", "sample", "measurement")
+_MODE_OR_DATE = re.compile(r"(strong|weak)(.?scaling)?|ss|ws|both|(\d{4}-\d\d-\d\d|\d+[/.]\d+[/.]\d{4}).*|")
 
 
 def read_timings(path: Path, options: TableOptions, tell: Callable[[str], None]) -> tuple[Timing, ...]:
@@ -157,36 +162,56 @@ def _name_series(timings: dict[int, Timing], table: TextTable, columns: Columns)
     words = [*map(words_of, table.header)]
     asked = columns.named.get("variant", [])
     certain = [column for column, name in enumerate(words) if _NAMES_SERIES.fullmatch(name)]
-    certain.sort(key=lambda column: words[column] != "variant")
+    certain += [column for column, name in enumerate(table.header) if plain_name(name) in _MACHINE_OR_DATA]
+    certain.sort(key=lambda column: (words[column] != "variant", column))
     certain += [column for column, name in enumerate(words) if meaning_of(name) == "tokens_per_sample"]
-    certain += [*asked, *(column for name, column in columns.used.items() if name == "device")]
+    certain += [*asked, *columns.devices]
     possible = [column for column, name in enumerate(words) if not _NAMES_NO_SERIES.search(name)]
     naming = []
     for column in dict.fromkeys([*certain, *possible]):
-        cells = {number: row[column] for number, row in table.rows.items()}
-        if table.separator == "|" and words[column] != "variant":  # Markdown cannot merge cells
-            for above, number in pairwise(table.rows):
-                cells[number] = cells[number] or cells[above]
+        header, cells = plain_name(table.header[column]), _merged_cells(table, column)
         if column in columns.named.get("ignore", ()) or len({cells[number] for number in timings}) == 1:
             continue
-        if column not in certain and (
-            column in columns.used.values() or not _is_setting(words[column], cells, timings)
-        ):
+        if column in asked or header in _OUR_NAMES:
+            names_series = True
+        elif header in _MACHINE_OR_DATA or column in columns.devices:
+            names_series = not _restates_size(cells, timings)
+        elif column in certain:
+            names_series = True
+        else:
+            names_series = column not in columns.used.values() and _is_setting(words[column], cells, timings)
+        if not names_series:
             continue
         naming.append(column)
         for number, timing in timings.items():
             label = cells[number]
-            is_name = plain_name(table.header[column]) in ("variant", "series", "device")
-            if not is_name and re.fullmatch(r"(?i)[\d.]+|true|false|yes|no|on|off", label):
+            if header not in _OUR_NAMES and re.fullmatch(r"(?i)[\d.]+|true|false|yes|no|on|off", label):
                 label = f"{table.header[column]} {label}"
             timings[number] = replace(timing, variant=", ".join(filter(None, [timing.variant, label])))
     return naming
 
 
+def _merged_cells(table: TextTable, column: int) -> dict[int, str]:
+    """A cell counts for the empty ones below it in Markdown, and elsewhere if it is the first and only one."""
+    cells = {number: row[column] for number, row in table.rows.items()}
+    may_be_merged = table.separator == "|" or not any([*cells.values()][1:])
+    if may_be_merged and words_of(table.header[column]) != "variant":
+        for above, number in pairwise(table.rows):
+            cells[number] = cells[number] or cells[above]
+    return cells
+
+
+def _restates_size(cells: Mapping[int, str], timings: Mapping[int, Timing]) -> bool:
+    """Whether each size has a value of its own, and these differ only in numbers, as "4xA100" and "8xA100" do."""
+    pairs = {(cells[number], timing.ranks) for number, timing in timings.items()}
+    values, sizes = map(set, zip(*pairs, strict=True))
+    return len(pairs) == len(values) == len(sizes) and len({re.sub(r"[\d.,]+", "", value) for value in values}) == 1
+
+
 def _is_setting(words: str, cells: Mapping[int, str], timings: Mapping[int, Timing]) -> bool:
     """Whether a column differs between rows that would count as repeats, and its values recur, unlike results."""
-    values = {cells[number].lower() for number in timings}
-    if values <= {"strong", "weak", "both", ""}:
+    values = Counter(cells[number].lower() for number in timings)
+    if all(map(_MODE_OR_DATE.fullmatch, values)):
         return False
     if words in _MAY_COUNT_REPEATS and all(re.fullmatch(r"(r|run)?[\W_]?[\d.]+|.?", value) for value in values):
         return False
@@ -194,7 +219,13 @@ def _is_setting(words: str, cells: Mapping[int, str], timings: Mapping[int, Timi
     if len(values) == len(timings) or (not is_text and 2 * len(values) > len(timings) + 1):
         return False
     cases = {n: (timing.variant, timing.ranks, is_text or timing.global_batch) for n, timing in timings.items()}
-    return len({(case, cells[number]) for number, case in cases.items()}) > len({*cases.values()})
+    rows = Counter((case, cells[number]) for number, case in cases.items())
+    # Rounded results and remarks recur too, but unevenly: a setting has equally many repeats at each of its sizes.
+    is_uneven = len({(value, repeats) for (_, value), repeats in rows.items()}) > len({value for _, value in rows})
+    has_fractions = any(re.fullmatch(r"\W?\d*[.,]\d+ ?%?", value) for value in values)
+    if is_uneven and (has_fractions or 2 * values[""] > len(timings)):
+        return False
+    return len(rows) > len({*cases.values()})
 
 
 def _readings(columns: Columns, naming: list[int]) -> Iterator[str]:

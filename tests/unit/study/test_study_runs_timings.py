@@ -245,6 +245,48 @@ def test_a_micro_batch_of_a_split_model_is_not_multiplied_by_the_ranks():
     assert read_timings(path, f"{flags} --column ignore=TP")[0].global_batch == 128
 
 
+@pytest.mark.parametrize(
+    ("header", "cells", "variants"),
+    [
+        ("std", "1 2 1 2 1 2 1 2", [""]),
+        ("jitter", "0.01 0.02 0.01 0.01 0.02 0.01 0.02 0.02", [""]),
+        ("dataset_size", "100 100 200 200 400 400 400 400", [""]),
+        ("dataset", "cube64 cube64 cube80 cube80 cube100 cube100 cube128 cube128", [""]),
+        ("cluster size", "1 1 2 2 4 4 8 8", [""]),
+        ("hardware", "4xA100 4xA100 8xA100 8xA100 16xA100 16xA100 32xA100 32xA100", [""]),
+        ("gpu_type,accelerator", "A100,GPU " * 7 + "A100,GPU", [""]),
+        ("submitted", "2025-05-01 2025-05-02 " * 3 + "2025-05-01 2025-05-02", [""]),
+        ("model", "llama       ", [""]),
+        ("kernel", "a b a a b a b b", ["a", "b"]),
+        ("zero", "1 2 1 1 1 2 1 2", ["zero 1", "zero 2"]),
+        ("width", "0.5 1.0 0.5 1.0 0.5 1.0 0.5 1.0", ["width 0.5", "width 1.0"]),
+        ("dataset_size", "1 2 1 2 1 2 1 2", ["dataset_size 1", "dataset_size 2"]),
+        ("model size", "7B 7B 13B 13B 30B 30B 70B 70B", ["13B", "30B", "70B", "7B"]),
+        ("cluster", "jz1 jz1 jz1 jz1 jz2 jz2 jz2 jz2", ["jz1", "jz2"]),
+    ],
+)
+def test_a_further_column_makes_series_only_if_it_is_a_setting(header, cells, variants):
+    rows = [f"{ranks},4,{64 * ranks},{seconds}" for ranks in (4, 8, 16, 32) for seconds in (0.41, 0.42)]
+    lines = map(",".join, zip([HEADER.strip(), *rows], [header, *cells.split(" ")], strict=True))
+    assert sorted({timing.variant for timing in read_timings(table("\n".join(lines)))}) == variants
+
+
+@pytest.mark.parametrize(
+    ("rows", "variants"),
+    [
+        ("4,4,256,1,ws 8,4,512,1.1,ws 16,4,1024,1.2,ws 8,4,256,0.6,ss 16,4,256,0.4,ss", {""}),
+        ("4,4,256,1, 4,4,256,1, 8,4,512,1, 8,4,512,1.4,busy 16,4,1024,1, 16,4,1024,1,", {""}),
+        ("4,4,256,1,a 8,4,512,1,a 8,4,512,0.7,b 16,4,1024,1,a", {"a", "b"}),
+        ("4,4,256,1,a 8,4,512,1,a 4,4,512,1,b 8,4,1024,1,b", {"a", "b"}),
+        ("4,4,256,1,a 8,4,512,1,a 4,2,256,1,b 8,2,512,1,b", {"a", "b"}),
+    ],
+    ids=["names of the modes", "a remark", "one more run", "other batches", "other nodes"],
+)
+def test_a_label_makes_series_only_of_rows_that_differ(rows, variants):
+    timings = read_timings(table("\n".join([f"{HEADER.strip()},label", *rows.split()])))
+    assert {timing.variant for timing in timings} == variants
+
+
 def test_other_hardware_is_another_series(capsys):
     timings = read_timings(table("gpus,s/it,Hardware\n4,2,V100\n8,1,A100"), WEAK)
     assert [timing.variant for timing in timings] == ["V100", "A100"]
