@@ -13,6 +13,7 @@ from hpctrain.study.runs.table_words import MEANINGS, SECONDS, SPEEDS, meaning_o
 
 _LABELS = ("variant", "device", "ignore")
 _CHANGES_BATCH = re.compile(r"accum|grad acc|\b(gas?|[tpcm]p|tensor|pipeline)\b")
+_GPU_MODEL = re.compile(r"\b(nvidia|amd|tesla|[rg]tx( ?a?\d+)?|(g?[abhklptv]|mi ?)\d+[a-z]?|\d+ ?gb?|sxm\d?|pcie)\b")
 
 
 @dataclass(frozen=True)
@@ -48,6 +49,11 @@ class Columns:
         self.used: dict[str, int] = {}
         self.speed = self.unit = ""
         self._meanings = [self._guess(column) for column in range(len(self.header))]
+        # "H100 GPUs" counts ranks, unless another column does. Beside "A100 GPUs", both may hold speeds.
+        without_model = [meaning_of(_GPU_MODEL.sub("", words_of(name))) for name in self.header]
+        for size in "ranks", "nodes":
+            if without_model.count(size) == 1 and not self._meanings[without_model.index(size)]:
+                self._meanings[without_model.index(size)] = size
         for ours, theirs in options.columns:
             self._name(ours, theirs)
         if problems := [*self._choose_size(), *self._choose_speed(), *self._choose_batch(), *self._check_tokens()]:
@@ -95,13 +101,14 @@ class Columns:
         if len({plain_name(self.header[column]) for column in columns}) < len(columns):
             raise ValueError(f"two columns are called {self.header[columns[0]]}: remove one")
         if len(columns) > 1:
-            flags = " or ".join(self._flag(meaning, column) for column in columns)
+            flags = " or ".join(self.flag(meaning, column) for column in columns)
             raise ValueError(f"several columns give {meaning}: choose one, with {flags}")
         if columns:
             self.used[meaning] = columns[0]
         return bool(columns) or meaning in self._counts
 
-    def _flag(self, ours: str, column: int) -> str:
+    def flag(self, ours: str, column: int) -> str:
+        """The flag that gives a column this meaning."""
         return shell_line(["--column", f"{ours}={self.header[column]}"])
 
     def _choose_size(self) -> Iterator[str]:
@@ -124,7 +131,7 @@ class Columns:
             self.unit = self.header[column]
         elif not self.unit and any(digits and not unit for digits, unit in map(number_and_unit, self.cells(column))):
             other = "step_ms" if self.speed == "step_seconds" else "epoch_minutes"
-            yield f"Its times lack a unit: add {self._flag(self.speed, column)} or {self._flag(other, column)}"
+            yield f"Its times lack a unit: add {self.flag(self.speed, column)} or {self.flag(other, column)}"
         if self.speed == "epoch_seconds" and not self._take("samples_per_epoch"):
             yield "Its times are those of epochs: add --samples-per-epoch N"
 
@@ -153,7 +160,7 @@ class Columns:
             for column in self._batch_factors():
                 yield (
                     f'With "{self.header[column]}", several ranks may compute one micro-batch: add a column '
-                    f"global_batch in its place, or {self._flag('ignore', column)} if each rank has its own"
+                    f"global_batch in its place, or {self.flag('ignore', column)} if each rank has its own"
                 )
             return
         if "batch_per_rank" not in self.named and self._take("global_batch") and "global_batch" in self.used:
@@ -168,13 +175,13 @@ class Columns:
         flags = "--global-batch N or --batch-per-rank N"
         if {"global_batch", "batch_per_rank"} & {*self._counts}:  # one number cannot stand for a batch that changes
             batches = [column for column in batches if others[column] == "batch" and len({*self.cells(column)}) > 1]
-            flags = " ".join(self._flag("ignore", column) for column in batches)
+            flags = " ".join(self.flag("ignore", column) for column in batches)
         elif not batches:
             yield f"It lacks global_batch, the samples of a step: add {flags}, or --column global_batch=HEADER"
         for column in batches:
-            offers = [f"{self._flag('global_batch', column)} if it has all samples of a step"]
+            offers = [f"{self.flag('global_batch', column)} if it has all samples of a step"]
             if [self._meanings[factor] for factor in factors] == ["accumulation"]:
-                offers.append(f"{self._flag('micro_batch', column)} if those of one pass on one rank")
-            offers.append(f"{self._flag('batch_per_rank', column)} if those of a step divided by the ranks")
+                offers.append(f"{self.flag('micro_batch', column)} if those of one pass on one rank")
+            offers.append(f"{self.flag('batch_per_rank', column)} if those of a step divided by the ranks")
             beside = "".join(f' beside "{self.header[factor]}"' for factor in factors[:1])
             yield f'"{self.header[column]}" is ambiguous{beside}: add {", ".join(offers)}, and otherwise {flags}'

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -24,9 +24,10 @@ from hpctrain.study.runs.table_words import (
     whole_number,
     words_of,
 )
-from hpctrain.study.runs.timings import Timing, check_series, named_by_batch
+from hpctrain.study.runs.timings import Timing, by_variant, check_series, named_by_batch
 
 _SHORTEST, _LONGEST = 1e-9, 1e9  # seconds
+_LEVEL = 1.1  # a throughput that grows by less than this factor counts as level
 _FAILED = re.compile(r"(?i)\b(oom|out.of.mem|fail|error|crash|time[d ]*out|h[au]ng|cancel|diverge|pending|dnf)")
 _NO_VALUE = re.compile(r"(?i)(#?n[/.]?a|nan|null|none|tb[ad]|x)?\W*")
 _OUR_NAMES = ("variant", "series", "device")
@@ -75,6 +76,8 @@ def read_timings(path: Path, options: TableOptions, tell: Callable[[str], None])
         tell("no series has two sizes, so none shows scaling. If the rows are one series, add --column ignore=HEADER")
     number, first = next(iter(timings.items()))
     tell(f"so row {number} is a step of {first.global_batch:,} samples in {first.step_seconds:.4g} s")
+    if doubt := _doubt_about_throughput(timings.values(), columns):
+        tell(one_line(doubt))
     return tuple(timings.values())
 
 
@@ -226,6 +229,28 @@ def _is_setting(words: str, cells: Mapping[int, str], timings: Mapping[int, Timi
     if is_uneven and (has_fractions or 2 * values[""] > len(timings)):
         return False
     return len(rows) > len({*cases.values()})
+
+
+def _doubt_about_throughput(timings: Iterable[Timing], columns: Columns) -> str:
+    """A question if no series gains from twice the ranks or more, as when a rate or batch is that of one rank."""
+    series = [(rows[0], rows[-1]) for rows in by_variant(timings) if rows[-1].ranks >= 2 * rows[0].ranks]
+    gains = [last.global_batch / last.step_seconds * first.step_seconds / first.global_batch for first, last in series]
+    if not gains or max(gains) > _LEVEL:
+        return ""
+    if f"{columns.speed}_per_rank" in SPEEDS:
+        flag = columns.flag(f"{columns.speed}_per_rank", columns.used[columns.speed])
+        advice = f"rates are those of one GPU, add {flag}"
+    elif not columns.speed.startswith("step") or any(first.global_batch != last.global_batch for first, last in series):
+        return ""
+    elif "global_batch" in columns.used:
+        advice = f"batch is that of one GPU, add {columns.flag('batch_per_rank', columns.used['global_batch'])}"
+    else:
+        advice = "batch is that of one GPU, use --batch-per-rank"
+    first, last = series[0]
+    return (
+        f"check this reading: {last.ranks:,} ranks together have only {gains[0]:.2f} times the throughput of "
+        f"{first.ranks:,}. If the {advice}"
+    )
 
 
 def _readings(columns: Columns, naming: list[int]) -> Iterator[str]:

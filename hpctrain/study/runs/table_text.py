@@ -13,11 +13,13 @@ from pathlib import Path
 
 from hpctrain.base.text import read_text
 from hpctrain.errors import DataError
+from hpctrain.job.limits import RUNS
 
 Rows = dict[int, list[str]]
 """Cells, by the number of their row in a spreadsheet or an editor."""
 
 _MOST_BYTES = 2**24
+_MOST_LINES = 3 * RUNS  # a table may stand among other text
 _MOST_ROWS_ABOVE_HEADER = 1000
 _RULE = re.compile(r"(?=.*[-=─])[-=─:+|\s]+")
 _MARKUP = re.compile(r"<sup>.{0,40}?</sup>|\[(\^\w+|\d+)\](?!\()|</?(b|i|em|strong)>|[*`\\]|\b_{1,2}|_{1,2}\b")
@@ -42,7 +44,13 @@ def read_tables(path: Path, is_known: Callable[[str], bool]) -> list[TextTable]:
             raise DataError(f"{path} has more than {_MOST_BYTES:,} bytes: give one row for each run, not for each step")
         if path.is_file() and path.read_bytes().startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
             raise DataError(f"{path} is a spreadsheet or an archive: save the table as CSV")
-        text = read_text(path)
+        text = read_text(path).rstrip(",;\t\n")  # a spreadsheet may save a million empty rows
+        lines = sum(1 for _ in re.finditer(r"(?m)^[^#\w\n]*\w", text))  # neither empty nor a comment
+        if lines > _MOST_LINES:
+            raise DataError(
+                f"{path} has {lines:,} lines of text, but a table has at most {RUNS:,} rows: give one row for each "
+                "run, not for each step"
+            )
         tables = [*map(_upright, _markdown_tables(text))]
         if any(is_known(name) for table in tables for name in table.header):
             return tables
@@ -55,7 +63,9 @@ def read_tables(path: Path, is_known: Callable[[str], bool]) -> list[TextTable]:
 
 
 def _markdown_tables(text: str) -> Iterator[TextTable]:
-    for _, block in groupby(enumerate(text.split("\n"), 1), lambda line: "|" in line[1] or "-+-" in line[1]):
+    for has_bars, block in groupby(enumerate(text.split("\n"), 1), lambda line: "|" in line[1] or "-+-" in line[1]):
+        if not has_bars:
+            continue
         lines = dict(block)
         rows = {number: _markdown_cells(line) for number, line in lines.items() if not _RULE.fullmatch(line)}
         start = min(rows, default=0)

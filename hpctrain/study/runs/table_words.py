@@ -45,6 +45,7 @@ MEANINGS = {
     **SPEEDS,
 }
 SECONDS = {"ms": 1e-3, "us": 1e-6, "µs": 1e-6, "μs": 1e-6, "s": 1.0, "h": 3600.0, "min": 60.0}
+_PARTS_OF_DURATION = {**SECONDS, "m": 60.0, "d": 86400.0, "day": 86400.0, "days": 86400.0}
 _MULTIPLES = {"k": 1e3, "thousands": 1e3, "x1000": 1e3, "m": 1e6, "millions": 1e6}
 _SPAN = re.compile(r"\b((?:(?:\d\w*|k|ten|hundred|thousand|million) )+)(step|batch|epoch)")
 _GROUPED = re.compile(r"[1-9]\d{0,2}([,.' ])\d{3}(\1\d{3})*")  # 65,536 or 65.536
@@ -82,9 +83,12 @@ def whole_number(name: str, cell: str) -> int:
     digits, unit = number_and_unit(cell)
     if re.fullmatch(r"\d+[.,]000", digits):
         raise ValueError(f'{name} is "{cell}", which may be thousands or not: write it without a separator')
-    if _GROUPED.fullmatch(digits) and name != "ranks_per_node":
+    factor = 1.0
+    if unit.lower() in _MULTIPLES and re.search("batch|sample", name) and "," not in digits:  # 1k GPUs may be 1,024
+        factor, unit = _MULTIPLES[unit.lower()], ""
+    elif _GROUPED.fullmatch(digits) and name != "ranks_per_node":
         digits = re.sub(r"\D", "", digits)
-    number = _float(digits.replace(",", "."))
+    number = round(factor * _float(digits.replace(",", ".")), 6)
     if not (1 <= number < 2**53 and number.is_integer()) or (unit and meaning_of(unit) != name):
         raise ValueError(f'{name} is "{cell:.40}", but must be a whole number of at least 1')
     return int(number)
@@ -119,12 +123,15 @@ def speed_of(kind: str, cell: str, header: str, decimal: str) -> float:
     """A time in seconds, or a rate; 0 if the cell is neither. `kind` is a key of `SPEEDS`. Raises ValueError."""
     is_time = kind.endswith("_seconds")
     clock = re.fullmatch(r"(?:(\d+):)?(\d+):([0-5]\d(?:\.\d+)?)", cell)
-    clock = clock or re.fullmatch(r"(?:(\d+) ?h ?)?(\d+) ?m(?:in)? ?(?:(\d+(?:\.\d+)?) ?s)?", cell)
     if clock and is_time:
         hours, minutes, seconds = map(float, clock.groups("0"))
         if cell.count(":") == 1 and re.search(r"\bhh?\b(?! mm ss)", words_of(header)):
             hours, minutes, seconds = minutes, seconds, 0
         return 3600 * hours + 60 * minutes + seconds
+    if is_time and re.fullmatch(r"(\d+(\.\d+)? ?[a-zA-Z]+,? ?){2,4}|\d+ ?m", cell):  # "33 hr 13 min"
+        parts = [(float(digits), words_of(unit)) for digits, unit in re.findall(r"([\d.]+) ?([a-zA-Z]+)", cell)]
+        if all(unit in _PARTS_OF_DURATION for _, unit in parts):
+            return sum(number * _PARTS_OF_DURATION[unit] for number, unit in parts)
     digits, unit = number_and_unit(cell)
     factors = SECONDS if is_time else _MULTIPLES
     if unit and words_of(unit) not in factors and meaning_of(unit) not in (kind, kind.removesuffix("_per_rank")):

@@ -40,7 +40,7 @@ def named_by_batch(timing: Timing, mode: Scaling) -> Timing:
 def check_series(path: Path, timings: Mapping[int, Timing]) -> None:
     """Raise DataError for a row that does not fit the others of its variant. The keys are the numbers of rows."""
     numbers = {timing: number for number, timing in timings.items()}
-    for rows in _by_variant(timings.values()):
+    for rows in by_variant(timings.values()):
         per_node = max(timing.ranks_per_node for timing in rows)
         for timing, modes in _modes(rows).items():
             if min(timing.ranks, timing.ranks_per_node) != min(timing.ranks, per_node):
@@ -57,7 +57,8 @@ def check_series(path: Path, timings: Mapping[int, Timing]) -> None:
                 )
 
 
-def _by_variant(timings: Iterable[Timing]) -> list[list[Timing]]:
+def by_variant(timings: Iterable[Timing]) -> list[list[Timing]]:
+    """The rows of each variant, from the smallest size to the largest."""
     variants: dict[str, list[Timing]] = {}
     for timing in timings:
         variants.setdefault(timing.variant, []).append(timing)
@@ -89,7 +90,7 @@ def _modes(timings: Sequence[Timing]) -> dict[Timing, list[Scaling]]:
 
 def runs_of(timings: Sequence[Timing]) -> Iterator[StudyRun]:
     """A run for each row, and for each mode that it belongs to."""
-    for rows in _by_variant(timings):
+    for rows in by_variant(timings):
         modes, per_node = _modes(rows), max(timing.ranks_per_node for timing in rows)
         if not all(modes.values()):  # 0.4.0 has stored series whose batch changes freely
             yield from runs_of([named_by_batch(timing, Scaling.STRONG) for timing in rows])

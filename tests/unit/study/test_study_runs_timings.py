@@ -67,6 +67,8 @@ def test_a_table_as_people_save_it_gives_the_clean_result(text, encoding):
     [
         ("32,4,2048,inf", 'step_seconds is "inf"'),
         ("32,4,2048,12 GB", "must be a number"),
+        ("32,4,2048,1 h 2 GB", "must be a number"),
+        ("1k,4,2048,1", "whole number"),
         ("32,4,2048,0", "above 0"),
         ("32,4,,1", 'global_batch is ""'),
         ("32,4,2048,1,5", "it has 5 cells"),
@@ -107,6 +109,11 @@ WEAK = "--ranks-per-node 4 --batch-per-rank 64"
             "gpus,nodes,tokens,s/it\n8,2,5120,1.5\n16,4,10240,1.75",
             "--column global_batch=tokens --tokens-per-sample 10",
         ),
+        (
+            "gpus,nodes,tokens,s/it\n8,2,0.128M,1.5\n16,4,256k,1.75",
+            "--column global_batch=tokens --tokens-per-sample 250",
+        ),
+        (CLEAN.replace("1024", "1.024k"), ""),
         (CLEAN.replace("512", "512 and 512") + "Total,8,1536,3.25", ""),
         (README.replace("1.50", "9") + README, "--table 4"),
         ("Our GPUs and nodes\n\n# GPUs  time per step\n------  ---\n     8  1.5 s\n    16  1.75 s\n\nThe end", WEAK),
@@ -139,6 +146,11 @@ def test_a_table_as_people_publish_it_gives_the_clean_result(text, flags):
         ("step time", "1.25 s ± 30 ms", 1.25),
         ("epoch time", "1:00:10", 361),
         ("epoch time", "2m 10s", 13),
+        ("epoch time", "33 hr 13 min", 11958),
+        ("epoch time", "1 day, 2 Hours", 9360),
+        ("epoch time", "1h 5.5s", 360.55),
+        ("epoch time", "2m", 12),
+        ("tokens/s", "0.128M", 0.4),
         ("epoch time (h:mm)", "1:30", 540),
         ("Time per epoch (min)", "1.5", 9),
     ],
@@ -285,6 +297,39 @@ def test_a_further_column_makes_series_only_if_it_is_a_setting(header, cells, va
 def test_a_label_makes_series_only_of_rows_that_differ(rows, variants):
     timings = read_timings(table("\n".join([f"{HEADER.strip()},label", *rows.split()])))
     assert {timing.variant for timing in timings} == variants
+
+
+@pytest.mark.parametrize("header", ["H100 GPUs", "# A800 GPUs", "GPUs (NVIDIA A100-80GB)", "MI250X GCDs", "v100_gpus"])
+def test_a_count_of_gpus_may_name_their_model(header):
+    timings = read_timings(table(f"{header},Nodes,s/it\n1,1,8\n2,1,4\n8,2,1"), WEAK)
+    assert [timing.ranks for timing in timings] == [1, 2, 8]
+
+
+def test_speeds_below_the_models_of_gpus_are_no_ranks():
+    path = table("Nodes,A100 GPUs,H100 GPUs\n1,200,400\n2,400,800")
+    timings = read_timings(path, f"{WEAK} --column 'samples_per_second=A100 GPUs'")
+    assert [timing.ranks for timing in timings] == [4, 8]
+
+
+@pytest.mark.parametrize(
+    ("text", "flags"),
+    [
+        ("gpus,Tokens/sec\n8,640\n128,512", f"{WEAK} --tokens-per-sample 10"),
+        ("gpus,gbs,s/it\n8,64,1\n128,64,1.25", "--ranks-per-node 4"),
+    ],
+)
+def test_a_level_throughput_is_queried_and_the_offered_flag_settles_it(text, flags, capsys):
+    read_timings(table(text), flags)
+    said = " ".join(capsys.readouterr().out.split())
+    offer = re.search(r"128 ranks together have only 0.80 times the throughput of 8\..*?add (--column \S+)", said)
+    timings = read_timings(table(text), f"{flags} {offer[1]}")
+    assert [(timing.global_batch, timing.step_seconds) for timing in timings] == [(512, 1), (8192, 1.25)]
+    assert "check this reading" not in capsys.readouterr().out
+
+
+def test_a_log_of_steps_is_refused_before_it_is_parsed():
+    with pytest.raises(InputError, match="has 1,000,001 lines of text, but a table has at most 10,000 rows"):
+        imported(HEADER + "8,4,512,1.5\n" * 10**6)
 
 
 def test_other_hardware_is_another_series(capsys):
