@@ -26,6 +26,7 @@ from hpctrain.base.formatting import listed
 from hpctrain.base.notes import warning
 from hpctrain.base.whole_file import write_json
 from hpctrain.checkpoint.publish import not_finite_error
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.errors import CommunicationError, HpctrainError, Preempted, SettingsError
 from hpctrain.job.describe import written
 from hpctrain.job.record import script_record
@@ -77,8 +78,8 @@ class AdoptedRun(Run):
         self.stop_request = SharedStopRequest()
         self.metric_objects.is_wanted = False
         self.meter = StepMeter(self)
-        self._parts = StepParts(self)
-        self.at_end(self._parts.close)
+        self.step_parts = StepParts(self)
+        self.at_end(self.step_parts.close)
         self._doubts: set[str] = set()
         self._note_once = cache(self.note)
         self.checks: TrainerChecks | None = None  # during a training
@@ -108,9 +109,9 @@ class AdoptedRun(Run):
             raise SettingsError(f"{self.checkpoint.path} is no checkpoint of an unchanged script: use another run.dir")
         self.num_steps = self.checkpoint.step if self.checkpoint else 0
         if self.checkpoint:  # a validation may come before the first step
-            self._epoch = self.checkpoint.state.get("trainer_epoch", 0)
-            self._epochs_done = self.checkpoint.state.get("epochs_done", self._epoch)
-            self._show_doubts(self.checkpoint.state.get("doubts", []))
+            self._epoch = self.checkpoint.state["trainer_epoch"]
+            self._epochs_done = self.checkpoint.state["epochs_done"]
+            self._show_doubts(self.checkpoint.state["doubts"])
         self.resume_words: set[str] = set()  # the options with {newest:PATTERN}, and their matches
         self.start_folder = Path.cwd()  # the script may leave it
         self.library_folders = LibraryFolders(self)
@@ -162,7 +163,7 @@ class AdoptedRun(Run):
             **facts_of_world(self.session.world, None),
         )
         if self.settings.run.count_flops and not self.settings.run.profile:  # as in a study
-            self._parts.choose_steps(info.total_steps, may_end_sooner=not total_steps, on_gpu=bool(gpu))
+            self.step_parts.choose_steps(info.total_steps, may_end_sooner=not total_steps, on_gpu=bool(gpu))
         self.reports.begin(info)
         self.timer.restart()
 
@@ -191,7 +192,7 @@ class AdoptedRun(Run):
             seconds=self.meter.end_step(samples),
         )
         self.step_end.finish_step(record, must_save=False, may_save=False, is_last=False)
-        self._parts.after_step(record.seconds["data"])
+        self.step_parts.after_step(record.seconds["data"])
         self.statistics.epoch_ends.begin_step()  # starting a profiler is no part of an epoch
 
     # For the adapter of a trainer. All ranks.
@@ -273,7 +274,7 @@ class AdoptedRun(Run):
         self._agree(MetricSums.zero(()))
 
     def _agree(self, sums: MetricSums) -> MetricSums:
-        with self._parts.communicating():
+        with self.step_parts.communicating():
             agreed = agree(Synchronous(self.world, self.world), sums, self.step_end.votes())
         self.step_end.accept(agreed.votes)
         return agreed.sums
@@ -319,9 +320,9 @@ class AdoptedRun(Run):
         self.step_end.save()
         self.saver.end()  # snapshots are older, and what follows may need their memory
 
-    def checkpoint_state(self, *, is_snapshot: bool = False) -> dict[str, Any]:
+    def checkpoint_state(self, *, is_snapshot: bool = False) -> CheckpointState:
         """See `SavedLoop`."""
-        epochs = {"trainer_epoch": self._epoch, "epochs_done": self._epochs_done}
+        epochs: CheckpointState = {"trainer_epoch": self._epoch, "epochs_done": self._epochs_done}
         doubts = sorted(set[str]().union(*self.world.comm.gather_objects(self._doubts)))
         self._show_doubts(doubts)
         folders = self.library_folders.state()
@@ -353,7 +354,7 @@ class AdoptedRun(Run):
             "strategy": "",
             "trainer": self.trainer or "torch",
             **self.meter.summary(),
-            **self._parts.summary(),
+            **self.step_parts.summary(),
         }
         self.reports.end("preempted" if is_stopped else "completed", facts)
 

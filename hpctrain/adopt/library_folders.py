@@ -18,13 +18,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from hpctrain.base.fresh_files import afresh, fresh_status
 from hpctrain.base.whole_file import link_or_copy, why_not_written
 from hpctrain.checkpoint.folder import Folder, sync_path
 from hpctrain.checkpoint.library_files import CHECKSUMS_FORMAT, check_file, files_of_rank, reported_shards, sha256_of
 from hpctrain.checkpoint.manifest import LIBRARY_CHECKSUMS, LIBRARY_FOLDERS
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.checkpoint.storage import Location
 from hpctrain.errors import CheckpointError, SettingsError
 from hpctrain.run.run_state import RunState
@@ -105,7 +105,7 @@ class LibraryFolders:
         self._hashes.pop(name, None)
         self._paths.pop(name, None)
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> CheckpointState:
         """Return the entries for the state of a checkpoint; none if there are no folders."""
         checksums = {"format": CHECKSUMS_FORMAT, "sha256": dict(self._hashes)}
         return {LIBRARY_FOLDERS: dict(self._sizes), LIBRARY_CHECKSUMS: checksums} if self._sizes else {}

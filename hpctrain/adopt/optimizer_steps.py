@@ -46,8 +46,10 @@ class OptimizerSteps:
         """When torch is imported."""
         patches.count_steps(self._before, self._after)
 
-    def _before(self, _: Any) -> None:
+    def _before(self, optimizer: Any) -> None:
         self._is_updating = True
+        if self._num_steps and (run := self._open_run()):
+            run.step_parts.before_update(optimizer)
 
     def _after(self, optimizer: Any) -> None:
         was_updating, self._is_updating = self._is_updating, False  # one step may call another

@@ -1,12 +1,14 @@
 """`StepParts`: profiles a few steps of an unchanged script in a study, to find how long they communicate.
 
-Each rank measures how long collectives run while nothing computes, so ranks need no common clock.
+Each rank measures how long collectives run while nothing computes, so ranks need no common clock. If they send
+no tensors, samples of their weights tell ranks that train apart from those that use local SGD or Horovod.
 """
 
 from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from statistics import fmean
@@ -14,13 +16,15 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.run.run_state import RunState
-from hpctrain.run.usage.trace_steps import END_OF_STEP, steps_of
+from hpctrain.run.usage.trace_steps import END_OF_STEP, has_tensor_messages, steps_of
 
 if TYPE_CHECKING:
     from hpctrain.run.usage.torch_profiler import GuestProfiler
 
 _MOST_STEPS = 5  # that count; one more comes first, in which ranks wait for each other's profilers to start
 _EARLY_STEPS = range(5, 9)
+_MOST_SAMPLES = 1000
+_SAMPLED_ELEMENTS = 16
 
 
 class StepParts:
@@ -33,6 +37,8 @@ class StepParts:
         self._profiler: GuestProfiler | None = None
         self._reading: dict[int, float] = {}
         self._found: dict[int, tuple[float, float]] = {}
+        self._has_messages = False
+        self._weight_samples: list[Any] = []  # they stay on the device, so that no step waits for it
 
     def choose_steps(self, last: int, *, may_end_sooner: bool, on_gpu: bool) -> None:
         """They end with step `last`, which is 0 if it is not known, and are at most a third of the run."""
@@ -43,6 +49,16 @@ class StepParts:
         # A GPU launches kernels more slowly once it has been profiled, so there early steps are the last resort.
         if not last or (may_end_sooner and not on_gpu and last >= 3 * _EARLY_STEPS.stop):
             self._wanted.update(_EARLY_STEPS)
+
+    def before_update(self, optimizer: Any) -> None:
+        """Keep a few elements of the last trained weight. At this moment, local SGD has made its average."""
+        if not self._wanted or len(self._weight_samples) == _MOST_SAMPLES:
+            return
+        weights = (weight for group in reversed(optimizer.param_groups) for weight in reversed(group["params"]))
+        weight = next((weight for weight in weights if weight.grad is not None), None)
+        # Subclasses, such as DTensor, are parts of a weight, and may communicate when they are read.
+        if type(weight) is sys.modules["torch"].nn.Parameter and weight is not None and not weight.is_sparse:
+            self._weight_samples.append(weight.detach().flatten()[:_SAMPLED_ELEMENTS].clone())
 
     def after_step(self, reading_seconds: float) -> None:
         """The run has recorded a step."""
@@ -59,7 +75,7 @@ class StepParts:
         elif not self._profiler:
             from hpctrain.run.usage.torch_profiler import GuestProfiler
 
-            self._profiler = GuestProfiler(with_gpu=self._on_gpu)
+            self._profiler = GuestProfiler(with_shapes=not self._on_gpu, with_gpu=self._on_gpu)
         run.timer.restart()
 
     def communicating(self) -> AbstractContextManager[Any]:
@@ -74,12 +90,13 @@ class StepParts:
                 path = Path(folder, "trace.json")
                 profiler.write(path, self._run.world.rank)
                 events = json.loads(path.read_text(encoding="utf-8", errors="replace"))["traceEvents"]
+                self._has_messages |= has_tensor_messages(events)
                 for step, (seconds, exposed) in steps_of(events, on_gpu=self._on_gpu).items():
                     self._found[step] = max(seconds - self._reading[step], exposed), exposed
             profiler.stop()
 
     def summary(self) -> dict[str, Any]:
-        """On rank 0, the entry of summary.json for the last steps that every rank has profiled. All ranks."""
+        """On rank 0, the entries of summary.json for the last steps that every rank has profiled. All ranks."""
         self.close()
         ranks = self._run.world.comm.gather_objects(self._found, root=0)
         steps = [
@@ -91,4 +108,21 @@ class StepParts:
             for step in self._found
             if ranks and all(step in found for found in ranks)
         ]
-        return {"profiled_steps": steps[-_MOST_STEPS:]} if steps else {}
+        digests = [hash(tuple(sample.tolist())) for sample in self._weight_samples]
+        num_weights = self._run.info.num_weights if self._run.info else 0
+        facts = self._run.world.comm.gather_objects((self._has_messages, num_weights, digests), root=0)
+        if not steps:
+            return {}
+        entries: dict[str, Any] = {"profiled_steps": steps[-_MOST_STEPS:]}
+        has_messages, sizes, digests_of_ranks = zip(*facts, strict=True)
+        if len(facts) > 1 and not any(has_messages) and len(set(sizes)) == 1 and all(digests_of_ranks):
+            entries["weights_without_messages"] = _compare_weights(digests_of_ranks)
+        return entries
+
+
+def _compare_weights(digests_of_ranks: Sequence[Sequence[int]]) -> str:
+    """Ranks may start from equal weights, so only those that become equal again count as "averaged"."""
+    are_equal = [len(set(digests)) == 1 for digests in zip(*digests_of_ranks, strict=False)]
+    if all(are_equal):
+        return "equal"
+    return "averaged" if any(are_equal[are_equal.index(False) :]) else "different"

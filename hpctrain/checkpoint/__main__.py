@@ -150,11 +150,12 @@ def _show(given: Namespace) -> int:
         if name in too_long:
             continue
         if name == manifest.LIBRARY_FOLDERS:
-            value = ", ".join(value)
+            value = ", ".join(checkpoint.state[manifest.LIBRARY_FOLDERS])
         if name == "pretrained" and isinstance(value, dict):
             value = {key: entry for key, entry in value.items() if key != "files"}
-        is_tracked = name == "tracked" and isinstance(value, dict)  # whole states, with those of random generators
-        say(f"  {name:<13}  {', '.join(value.get('objects', ())) if is_tracked else value}")
+        if name == "tracked" and isinstance(value, dict):  # whole states, with those of random generators
+            value = ", ".join(value.get("objects", ()))
+        say(f"  {name:<13}  {value}")
     rows = [
         (name, its.dtype, " x ".join(map(str, its.shape)) or "a number", f"{its.num_bytes:,}", f"{len(its.parts)}")
         for name, its in checkpoint.arrays.items()

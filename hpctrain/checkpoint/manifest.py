@@ -40,7 +40,7 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Final
 
 from hpctrain.checkpoint.storage import Storage
 from hpctrain.errors import AuthenticationError, CheckpointError
@@ -54,9 +54,9 @@ FORMAT = 3
 ENCRYPTED_FORMAT = 4
 # 1 had only whole arrays, a file for each kind; 1 and 2 list "tensors" for each file.
 READ_FORMATS = (1, 2, 3, 4, 5, 6, 7, 8)
-FROZEN_BASE = "frozen_base"  # an entry of the state
-LIBRARY_FOLDERS = "library_folders"  # another: for each folder that a library has written, the sizes of its files
-LIBRARY_CHECKSUMS = "library_checksums"  # another: "format", and "sha256" with the same folders and files
+FROZEN_BASE: Final = "frozen_base"  # three fields of `CheckpointState`
+LIBRARY_FOLDERS: Final = "library_folders"
+LIBRARY_CHECKSUMS: Final = "library_checksums"
 
 _WITH_BASE = {FORMAT: 5, ENCRYPTED_FORMAT: 6}
 _WITH_COMPLEX128 = {FORMAT: 7, ENCRYPTED_FORMAT: 8}

@@ -29,6 +29,7 @@ from hpctrain.checkpoint.frozen_base import FrozenBase
 from hpctrain.checkpoint.node_copy import NodeCopy
 from hpctrain.checkpoint.snapshot import file_threads
 from hpctrain.checkpoint.span_routes import FileSpan
+from hpctrain.checkpoint.state import CheckpointState, upgraded
 from hpctrain.checkpoint.storage import Location, Storage
 from hpctrain.checkpoint.tensor_file import PIECE_BYTES, find_tensors, read_box
 from hpctrain.comm.communicator import Communicator
@@ -51,7 +52,7 @@ class Checkpoint:
     Attributes:
         path: where it is.
         step: number of completed training steps.
-        state: plain numbers and strings, through JSON (a tuple becomes a list).
+        state: in today's form, whichever release wrote it; through JSON (a tuple becomes a list).
         arrays: by name: "model/0.weight", "optimizer/0.weight/exp_avg", "rank-0003/...".
         written: time of writing, UTC.
         digest: see `manifest.digest`.
@@ -112,15 +113,16 @@ class Checkpoint:
     def _open(self, file: str) -> BinaryIO:
         return _open(self._storage, self._name, manifest.file_context(self.step, self._save, file), file)
 
-    def _parse_state(self) -> dict[str, Any]:
+    def _parse_state(self) -> CheckpointState:
         try:
             state = json.loads(self._state_bytes)
         except (ValueError, RecursionError) as error:
             why = "nested too deeply" if isinstance(error, RecursionError) else error
             raise CheckpointError(f"{self.path}: {manifest.STATE} cannot be read: {why}") from error
-        if not isinstance(state, dict):
-            raise CheckpointError(f"{self.path}: {manifest.STATE} is damaged: it does not contain names with values")
-        return state
+        if isinstance(state, dict):
+            with suppress(AttributeError, LookupError, TypeError, ValueError):  # its checksum is verified later
+                return upgraded(state)
+        raise CheckpointError(f"{self.path}: {manifest.STATE} is damaged: it does not contain names with values")
 
     def names(self, kind: str) -> list[str]:
         """The names of the arrays of one kind, "model" for instance, without the kind."""

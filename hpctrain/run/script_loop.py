@@ -7,6 +7,7 @@ from math import ceil, isfinite
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from hpctrain.base.notes import warning
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.errors import Preempted, SettingsError
 from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.run.arrival import LOOP_OVER_ALL, LoopArrival
@@ -159,7 +160,7 @@ class ScriptLoop:
         """A script tracks all its arrays."""
         yield from ()
 
-    def checkpoint_state(self, *, is_snapshot: bool = False) -> dict[str, Any]:
+    def checkpoint_state(self, *, is_snapshot: bool = False) -> CheckpointState:
         """See `SavedLoop`."""
         if self.private:
             self.private.restore_generators()

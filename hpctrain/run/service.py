@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from hpctrain.checkpoint.state import CheckpointState
     from hpctrain.parallel.synchronizer import Synchronizer
     from hpctrain.run.following.passes import LoaderPass, SavedPass, UsedBatches
     from hpctrain.run.following.source_loops import SourceLoop
@@ -51,7 +52,7 @@ class Service:
     def on_results(self, results: Mapping[str, float]) -> None:
         """An evaluation has ended, or the script has logged values. Any rank."""
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> CheckpointState:
         """Return its entries in the state of a checkpoint. All ranks."""
         return {}
 

@@ -11,13 +11,14 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from math import isfinite, nan
-from typing import Any, Protocol
+from typing import Protocol
 
 from hpctrain.base.formatting import listed
 from hpctrain.base.notes import warning
 from hpctrain.base.whole_file import finite
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.best import keep
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.checkpoint.storage import Location
 from hpctrain.comm.rank_ranges import named as named_ranks
 from hpctrain.comm.rank_ranges import ranks_by_text
@@ -43,7 +44,7 @@ class SavedLoop(Protocol):
     saves_generators: bool
     advice: str
 
-    def checkpoint_state(self, *, is_snapshot: bool = False) -> Mapping[str, Any]:
+    def checkpoint_state(self, *, is_snapshot: bool = False) -> CheckpointState:
         """Its numbers and strings. A snapshot in memory needs only those for a restart. All ranks."""
 
     def snapshots(self) -> Snapshots:
@@ -258,7 +259,7 @@ class StepEnd:
         run.saver.agree(run.wants_checkpoint)
         run.timer.restart()
 
-    def write_checkpoint(self, state: Mapping[str, Any], *more: Snapshots, is_periodic: bool = False) -> None:
+    def write_checkpoint(self, state: CheckpointState, *more: Snapshots, is_periodic: bool = False) -> None:
         """Write one of the current step, with this `state`, the tracked objects and `more` arrays. All ranks.
 
         One that `is_periodic` may be completed in the background.
@@ -274,7 +275,7 @@ class StepEnd:
         run.statistics.add_pause("saves", run.num_steps, time.perf_counter() - began)
         run.timer.restart()  # time of the checkpoint does not belong to the next step
 
-    def write_snapshot(self, state: Mapping[str, Any], *more: Snapshots) -> None:
+    def write_snapshot(self, state: CheckpointState, *more: Snapshots) -> None:
         """The same in the memory of the nodes, when one is due. All ranks."""
         run = self._run
         if run.saver.save_snapshot(run.num_steps, lambda: self._collect(state, more)):
@@ -293,7 +294,7 @@ class StepEnd:
         for service in self._run.services:
             service.on_published(step)
 
-    def _collect(self, state: Mapping[str, Any], more: Sequence[Snapshots]) -> tuple[Mapping[str, Any], Snapshots]:
+    def _collect(self, state: CheckpointState, more: Sequence[Snapshots]) -> tuple[CheckpointState, Snapshots]:
         run = self._run
         entry, tracked = run.tracked.collect(with_generators=self._loop.saves_generators)
         diverged = run.tracked.find_diverged(run.num_steps)

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 from hpctrain.base.fresh_files import afresh, version_of
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.checkpoint.storage import Location
 from hpctrain.launch.supervision import PROGRESS, OpenedRun, Supervision
 from hpctrain.run.reporters.reporter import Reporter, RunInfo, StepRecord
@@ -89,7 +90,7 @@ class SupervisedRun(Service, Reporter):
         """The supervisor learns of a step first."""
         return (self, *reporters)
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> CheckpointState:
         """For a checkpoint: steps after it will not count if they are made again."""
         return {"step_seconds_since": [self._history.began, self._step_seconds]}
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.job.composition import check_composition
@@ -183,7 +183,7 @@ def import_engine(job: Job, run: Run) -> None:
     run.startup.end("import")
 
 
-def _with_earlier_choice(job: Job, group: Group, before: Mapping[str, Any]) -> tuple[Job, list[str]]:
+def _with_earlier_choice(job: Job, group: Group, before: CheckpointState) -> tuple[Job, list[str]]:
     """The job with the strategy that the continued run chose, if that had the same ranks and nodes; and a note."""
     from hpctrain.train.forecast.strategy_candidates import chosen_before, in_words
 

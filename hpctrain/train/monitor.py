@@ -8,6 +8,7 @@ from typing import Any
 
 from hpctrain.base.formatting import listed
 from hpctrain.base.notes import warning
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.job.settings import Schedule, Training
 from hpctrain.run.run import Run
 from hpctrain.run.saving.keep_best import BestCheckpoint
@@ -81,11 +82,11 @@ class MetricMonitor:
             return figures
         return {name: value for name, value in figures.items() if not isnan(value)}
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> CheckpointState:
         """Its entries in a checkpoint."""
         return {**self.plateaus.state(), **self.logged.state(), **self.changes.state()}
 
-    def load(self, state: Mapping[str, Any]) -> None:
+    def load(self, state: CheckpointState) -> None:
         """Restore them."""
         self.plateaus.load(state)
         self.logged.load(state)
@@ -144,7 +145,7 @@ class MetricChanges:
             return False
         return metric.partition("_")[2] not in self._redefined
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> CheckpointState:
         """The entries for a checkpoint."""
         if not self.comparable_after:
             return {}
@@ -190,7 +191,7 @@ class LoggedFigures:
                 )
             )
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> CheckpointState:
         """The entry for a checkpoint."""
         if not self.names:
             return {}
@@ -198,7 +199,7 @@ class LoggedFigures:
         values = {key: final[key] for key in self._keys().values() if isfinite(final[key])}
         return {"logged": {"values": values, "called_step": self.called_step}}
 
-    def load(self, state: Mapping[str, Any]) -> None:
+    def load(self, state: CheckpointState) -> None:
         """Restore the figures of the step at which the run is resumed."""
         if entry := state.get("logged"):
             self.called_step = entry["called_step"]

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from math import inf, isfinite
 from typing import Any
 
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.job.metrics import WatchedMetric, watched_metric
 from hpctrain.job.sections.training import EarlyStopping
 from hpctrain.job.settings import Schedule, Training
@@ -103,10 +104,14 @@ class Plateaus:
             return {}
         return {"metric": count.metric.name, "value": count.best, "step": count.best_step, "since": count.num_worse}
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> CheckpointState:
         """Entries for a checkpoint."""
-        states = {name: count.state() for name, count in self._counts.items()}
-        return {**states, **({"lr_factor": self.factor} if "plateau" in states else {})}
+        state = CheckpointState()
+        if count := self._counts.get("early_stopping"):
+            state["early_stopping"] = count.state()
+        if count := self._counts.get("plateau"):
+            state["plateau"], state["lr_factor"] = count.state(), self.factor
+        return state
 
     def forget(self, metrics: Collection[str]) -> None:
         """The counts of these metrics begin again. The learning rate stays as it is."""

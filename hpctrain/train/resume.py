@@ -26,7 +26,7 @@ log = logging.getLogger("hpctrain")
 
 _POSITION = ("seed", "batch_size", "samples", "shuffle", "split_seed", "test_fraction", "optimizer")
 _OF_SWEEPS = ("optimizer.", "schedule.", "model.")
-_WHEN_LACKING = {"split": "random", "split_column": "", "drop_last": False}  # in older checkpoints
+_SELECTED_BY = ("split", "split_column", "drop_last")
 _PREPARED_BY = (
     "features",
     "categories",
@@ -65,11 +65,11 @@ def first_release_settings(
 
 def with_order_of(data: Data, checkpoint: Checkpoint) -> Data:
     """The settings with the order that the run began with, also if its record is gone. Raises SettingsError."""
-    order = checkpoint.state.get("order", "sorted")
+    order = checkpoint.state.get("order", data.order)  # `resume` refuses the checkpoint of a script
     if "order" in data.model_fields_set:
         _check_position({"data.order": order}, {"data.order": data.order})
-    if order == "chunks" and "chunk_order" not in data.model_fields_set:
-        data = data.model_copy(update={"chunk_order": checkpoint.state.get("chunk_order", "lanes")})
+    if "chunk_order" in checkpoint.state and "chunk_order" not in data.model_fields_set:
+        data = data.model_copy(update={"chunk_order": checkpoint.state["chunk_order"]})
     return data.model_copy(update={"order": order})
 
 
@@ -85,8 +85,8 @@ def resume(
     `changed`: the setting data.changed. `is_newest`: see `Trainer.start_at`.
     """
     now = trainer.state
-    fixed = {key: now[key] for key in (*_POSITION, *_WHEN_LACKING, *_PREPARED_BY) if key in now}
-    _check_position({**_WHEN_LACKING, **checkpoint.state}, fixed)
+    fixed = {key: now[key] for key in (*_POSITION, *_SELECTED_BY, *_PREPARED_BY) if key in now}
+    _check_position(checkpoint.state, fixed)
     if changed == "refuse" and _is_of_first_release(checkpoint):
         check_class_order(trainer.data.preparation)
     elif changed == "refuse":
@@ -148,8 +148,8 @@ def position_keys(data: Data, seed: int, optimizer: str, batch_size: int, num_sa
     trained with.
     """
     position = seed, batch_size, num_samples, data.shuffle, data.split_seed, data.test_fraction, optimizer
-    newer = {key: getattr(data, key) for key in _WHEN_LACKING}
-    return {**dict(zip(_POSITION, position, strict=True)), "order": data.order, **newer, **_prepared_by(data)}
+    selection = {key: getattr(data, key) for key in _SELECTED_BY}
+    return {**dict(zip(_POSITION, position, strict=True)), "order": data.order, **selection, **_prepared_by(data)}
 
 
 def _prepared_by(data: Data) -> dict[str, Any]:

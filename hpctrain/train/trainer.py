@@ -12,9 +12,10 @@ from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cache
 from math import isfinite, nan
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from hpctrain.base.notes import warning
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.checkpoint.weights import EMA
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
@@ -206,7 +207,7 @@ class Trainer:
         """The epoch of the next step, from 0."""
         return self.step // self.train_loader.batches_per_epoch
 
-    def start_at(self, step: int, state: Mapping[str, Any], *, is_newest: bool) -> None:
+    def start_at(self, step: int, state: CheckpointState, *, is_newest: bool) -> None:
         """Continue an earlier run after this number of steps.
 
         `state`: that of its checkpoint. `is_newest`: whether the run directory needs no copy of that checkpoint.
@@ -601,11 +602,11 @@ class Trainer:
 
     # Checkpoints
 
-    def checkpoint_state(self, *, is_snapshot: bool = False) -> dict[str, Any]:
+    def checkpoint_state(self, *, is_snapshot: bool = False) -> CheckpointState:
         """See `SavedLoop`."""
         sums = {name: total if isfinite(total) else f"{total}" for name, total in self._epoch_sums.metrics.items()}
         epoch = {**sums, "samples": self._epoch_sums.samples}  # JSON has no NaN, which a metric may be
-        state = {"epoch": epoch, **self.state, **self.monitor.state()}
+        state: CheckpointState = {"epoch": epoch, **cast(CheckpointState, self.state), **self.monitor.state()}
         if self.unfreezing:
             state |= self.unfreezing.state()
         if self.canary and not is_snapshot:

@@ -19,12 +19,13 @@ from functools import cache, wraps
 from itertools import accumulate
 from math import isclose, isnan, nan
 from types import FunctionType
-from typing import Any, Concatenate, NamedTuple, ParamSpec
+from typing import Any, Concatenate, NamedTuple, ParamSpec, cast
 
 from hpctrain.base.formatting import listed
 from hpctrain.base.notes import named_note, warning
 from hpctrain.base.own_modules import file_of, is_of_script
 from hpctrain.base.user_objects import attributes_of, is_array, is_generator, package_of_class
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.checks.resume.influence import Influence
 from hpctrain.checks.resume.next_steps import NextSteps
 from hpctrain.checks.resume.origins import Origins
@@ -134,7 +135,7 @@ class ResumeCheck(Service):
 
     @harmless
     def _load(self) -> None:
-        stored = self.run.checkpoint.state.get(self._key, {}) if self.run.checkpoint else {}
+        stored: Any = self.run.checkpoint.state.get(self._key, {}) if self.run.checkpoint else {}
         if stored.get("format") == FORMAT:
             self._trainings, self._resumes = dict(stored["trainings"]), [*stored["resumes"]]
             self._of_checkpoint = dict(self._trainings)
@@ -227,7 +228,7 @@ class ResumeCheck(Service):
                 names[id(owner), parts[-1]] = _spelled(root if is_whole else path)
         return {*names.values()}
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> CheckpointState:
         """See `Service`. Checkpoints have that of rank 0."""
         if self._unsaved:
             names, self._unsaved = listed(_shortened(sorted(self._unsaved))), set()
@@ -240,7 +241,7 @@ class ResumeCheck(Service):
         if name := trainings.get(self._number, {}).get("name"):
             self._waiting.append((name, False))
         stored = {"format": FORMAT, "trainings": trainings, "resumes": [*self._resumes], "files": self._saved_code}
-        return {self._key: stored}
+        return cast(CheckpointState, {self._key: stored})
 
     def on_snapshot(self, step: int) -> None:
         """See `Service`."""

@@ -14,6 +14,7 @@ import numpy as np
 
 from hpctrain.base.own_modules import file_of, is_of_script
 from hpctrain.base.user_objects import is_array, is_generator
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.checks.resume.origins import Origins
 from hpctrain.checks.resume.resume_check import LoopVariables, ResumeCheck, harmless
 from hpctrain.checks.resume.source_names import SourceNames
@@ -83,7 +84,7 @@ class TaskCheck(ResumeCheck):
 
     def _saved_by_0_4(self, roots: Mapping[str, Any]) -> dict[str, Any]:
         """It has stored digests of numbers and generators, with whole numbers as `int`."""
-        state = self.run.checkpoint.state if self.run.checkpoint else {}
+        state: Mapping[str, Any] = self.run.checkpoint.state if self.run.checkpoint else {}
         variables = {}
         for name, digest in state.get(self._key.replace("fingerprints", "changed_attributes"), {}).items():
             owner, attribute = name.split(".")
@@ -96,7 +97,7 @@ class TaskCheck(ResumeCheck):
                 variables[f"{owner} .{attribute}"] = digest, self._first.get(f"{owner} .{attribute}")
         return {"variables": variables, "setting": self._setting()} if variables else {}
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> CheckpointState:
         """See `Service`."""
         if not self.saved:  # else there was no step, and the record of the checkpoint holds
             self._switches.look()  # callbacks follow the end of a step

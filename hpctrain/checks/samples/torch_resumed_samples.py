@@ -6,13 +6,14 @@ order counts. If an edit has added or removed one, a warning needs a saved one t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from torch.utils.data import IterableDataset, Subset, SubsetRandomSampler
 
 from hpctrain.base.notes import named_note, warning
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.checks.samples.torch_sample_digest import SampleDigest
 from hpctrain.run.run_state import RunState
 from hpctrain.run.service import Service
@@ -24,13 +25,6 @@ OTHER_SAMPLES = (
 )
 
 
-def stored_digests(state: Mapping[str, Any]) -> dict[str, list[SampleDigest]]:
-    """Return those in the state of a checkpoint, by the numbers of their trainings."""
-    stored = state.get("sample_digests", {})
-    trainings = stored["trainings"] if stored.get("format") in (1, FORMAT) else {}
-    return {number: [*map(SampleDigest.from_stored, digests)] for number, digests in trainings.items()}
-
-
 class ResumedSamples(Service):
     """Only rank 0 looks at the data, and nothing communicates."""
 
@@ -38,8 +32,11 @@ class ResumedSamples(Service):
         self._run = run
         state = run.checkpoint.state if run.checkpoint else {}
         stored = state.get("sample_digests", {})
-        self._trainings = stored_digests(state)
-        if stored and stored.get("format") not in (1, FORMAT):
+        self._trainings: dict[str, list[SampleDigest]] = {}  # by their numbers
+        if stored.get("format") == FORMAT:
+            for number, digests in stored["trainings"].items():
+                self._trainings[number] = [SampleDigest(*digest) for digest in digests]
+        elif stored:
             self._note_not_compared("a newer version of hpctrain has written the checkpoint")
         # An unchanged script may give each rank a data set with only its part.
         self._may_differ_in_length = run.is_adopted and state.get("world_size") != run.world.size
@@ -113,7 +110,7 @@ class ResumedSamples(Service):
         self._conclude()
         return {}
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> CheckpointState:
         """See `Service`."""
         trainings = {number: [*map(list, digests)] for number, digests in self._trainings.items()}
         return {"sample_digests": {"format": FORMAT, "trainings": trainings}}

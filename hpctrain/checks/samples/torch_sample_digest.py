@@ -52,12 +52,6 @@ class SampleDigest(NamedTuple):
                     held[f"a dict of classes of {checksum(sorted(names)):x}"] = [0, checksum(names)]
         return cls(length, _indices_checksum(dataset), held)
 
-    @classmethod
-    def from_stored(cls, stored: list[Any]) -> SampleDigest:
-        """Format 1 has a list of samples that were read, which nothing can be compared with."""
-        length, indices, held = stored
-        return cls(length, indices, held if isinstance(held, dict) else {})
-
     @property
     def suffix(self) -> str:
         """What tells it from others of its length in a name, such as "400-held-1f3a"."""

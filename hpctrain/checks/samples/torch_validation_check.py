@@ -7,13 +7,14 @@ it. Random noise must not count then, so only those fields do that were equal in
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
 from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.base.notes import warning
-from hpctrain.checks.samples.torch_resumed_samples import OTHER_SAMPLES, stored_digests
+from hpctrain.checkpoint.state import CheckpointState
+from hpctrain.checks.samples.torch_resumed_samples import OTHER_SAMPLES
 from hpctrain.checks.samples.torch_sample_digest import Fields, SampleDigest, differing_fields, fields_of
 from hpctrain.run.loading.torch_reader import ReadWatcher, SampleReader
 from hpctrain.run.run_state import RunState
@@ -26,20 +27,19 @@ FORMAT = 1
 class ValidationCheck(Service):
     """Only rank 0 has one."""
 
-    def __init__(self, run: RunState, dataset: Any, reader: SampleReader, state: Mapping[str, Any]) -> None:
+    def __init__(self, run: RunState, dataset: Any, reader: SampleReader, state: CheckpointState) -> None:
         """`state`: that of the checkpoint, or an empty one."""
         self._run = run
         self.digest = SampleDigest.of(dataset)
         self._first_sample: Fields = {}
         self._is_constant = False  # whether two evaluations have agreed on it
         self._has_read = False
-        earlier = stored_digests(state).get("0", [])[1:]  # all that 0.5.0 has
+        self.difference, self.has_changed = "", False
         stored = state.get("validation_digest", {})
         if stored.get("format") == FORMAT:
-            earlier = [SampleDigest(*stored["held"])]
+            earlier = SampleDigest(*stored["held"])
             self._first_sample, self._is_constant = stored["first_sample"], stored["is_constant"]
-        self.difference = "".join(map(self.digest.difference, earlier))
-        self.has_changed = any(self._differs_from(digest, reader) for digest in earlier)
+            self.difference, self.has_changed = self.digest.difference(earlier), self._differs_from(earlier, reader)
         if self.has_changed:
             self._first_sample, self._is_constant = {}, False
         reader.watch(_FirstSample(), self._compare)
@@ -66,7 +66,7 @@ class ValidationCheck(Service):
             self._first_sample = {name: sample[name] for name in self._first_sample if name in sample}
         self._has_read = True
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> CheckpointState:
         """See `Service`."""
         first_sample = {"first_sample": self._first_sample, "is_constant": self._is_constant}
         return {"validation_digest": {"format": FORMAT, "held": [*self.digest], **first_sample}}

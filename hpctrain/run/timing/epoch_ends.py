@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict, deque
+from math import inf
 from typing import Any
 
 _PROFILED_STEP = 2  # in which a study counts FLOPs
@@ -30,6 +31,7 @@ class EpochEnds:
         self._intervals: dict[str, float] = {}
         self._totals: dict[str, float] = defaultdict(int)
         self._disturbed_totals: dict[str, float] = defaultdict(int)  # which count only if there are no others
+        self._shortest, self._longest = inf, 0.0  # of the ends in `_totals`, with their pauses
 
     def begin_step(self) -> None:
         """Call it when the last step is recorded."""
@@ -47,9 +49,14 @@ class EpochEnds:
         self._step += 1
         is_first = epoch != self._epoch
         if is_first and self._step > _PROFILED_STEP:
-            totals = self._disturbed_totals if is_disturbed else self._totals
+            seconds = time.perf_counter() - self._began
+            totals = self._disturbed_totals
+            # A profiler only slows an end. One that is much shorter all the same shows that not all do the same work.
+            if not is_disturbed or seconds < self._longest / 2:
+                totals = self._totals
+                self._shortest, self._longest = min(self._shortest, seconds), max(self._longest, seconds)
             totals["count"] += 1
-            totals["seconds"] += time.perf_counter() - self._began - sum(self.pauses.values())
+            totals["seconds"] += seconds - sum(self.pauses.values())
             totals["save_seconds"] += self.pauses.get("saves", 0.0)
             self._intervals["steps_per_epoch"] = self._step - self._first_step
         if is_first:
@@ -60,4 +67,5 @@ class EpochEnds:
     def summary(self) -> dict[str, Any]:
         """Its entry in summary.json. "rows" are the first steps of epochs, as negative indices into steps.npz."""
         rows = [row for row, is_first in enumerate(self._is_first, -len(self._is_first)) if is_first]
-        return {"count": 0, "seconds": 0.0, **(self._totals or self._disturbed_totals), **self._intervals, "rows": rows}
+        totals = {"count": 0, "seconds": 0.0, **(self._totals or self._disturbed_totals)}
+        return {**totals, "spread_seconds": max(0.0, self._longest - self._shortest), **self._intervals, "rows": rows}

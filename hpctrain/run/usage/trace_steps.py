@@ -13,6 +13,7 @@ END_OF_STEP = "end of step "
 _COLLECTIVE_OF_HOST = re.compile(r"(gloo|mpi|ucc|hpctrain):\w")  # "nccl:all_reduce" only launches a kernel
 _COLLECTIVE_KERNEL = re.compile(r"(void )?(nccl|rccl|msccl)\w*Kernel")
 _MICROSECOND = 1e-6
+_MOST_METRICS = 8  # elements of a vector that is taken for losses and counts
 
 _Events = Sequence[Mapping[str, Any]]
 
@@ -33,6 +34,18 @@ def steps_of(events: _Events, *, on_gpu: bool) -> dict[int, tuple[float, float]]
         exposed = max(0.0, _covered([*work, *collectives], start, end) - _covered(work, start, end))
         steps[int(mark["name"].removeprefix(END_OF_STEP))] = (end - start) * _MICROSECOND, exposed * _MICROSECOND
     return steps
+
+
+def has_tensor_messages(events: _Events) -> bool:
+    """Whether a collective may have carried more than a few metrics. Without recorded shapes, any may have."""
+    for event in _of_kind(events, "user_annotation", "kernel"):
+        name = event["name"]
+        if name.endswith(":barrier") or not (_COLLECTIVE_OF_HOST.match(name) or _COLLECTIVE_KERNEL.match(name)):
+            continue
+        shapes = event.get("args", {}).get("Input Dims")
+        if not shapes or any(len(shape) > 1 or sum(shape) > _MOST_METRICS for shape in shapes):
+            return True
+    return False
 
 
 def _of_kind(events: _Events, *kinds: str) -> _Events:

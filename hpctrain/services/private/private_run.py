@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.errors import SettingsError
 from hpctrain.privacy.budget import PrivacyBudget
 from hpctrain.privacy.ledger import LedgerFiles
@@ -26,7 +27,7 @@ class PrivateRun(Service):
         self._budget = PrivacyBudget(run.settings.privacy, files, state, ranks, run.note, continues=continues)
         run.privacy = self._budget
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> CheckpointState:
         """See `Service`."""
         return {"privacy": self._budget.state()}
 

@@ -22,8 +22,9 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from copy import copy
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.data.batch import Batch
 from hpctrain.launch.environment import is_cupy_tf32_on
 from hpctrain.layout.rank_group import ALONE, RankGroup
@@ -32,7 +33,7 @@ from hpctrain.train.canary.sketch import Sketches, is_real, named_arrays, relati
 from hpctrain.train.canary.verdicts import CanaryVerdict, CanaryVerdicts
 from hpctrain.train.outputs import SampleOutputs
 
-ENTRY = "canary"
+ENTRY: Final = "canary"
 _NEWEST_FORMAT = 4
 
 _OUTPUT_SUMS = 8
@@ -83,7 +84,7 @@ class Canary:
                 note(f"later commands cannot check the model, because its canary has failed: {reason}")
         return entry
 
-    def check(self, state: Mapping[str, Any], *, has_ema: bool) -> CanaryVerdict | None:
+    def check(self, state: CheckpointState, *, has_ema: bool) -> CanaryVerdict | None:
         """Compare with the canary in the state of the loaded checkpoint; None if no difference is known."""
         verdicts = self.verdicts(state)
         if reason := why_unusable(state):
@@ -98,7 +99,7 @@ class Canary:
             verdict = verdicts.unchecked(str(reason))
         return self.probe.ranks.once(lambda: verdict)
 
-    def verdicts(self, state: Mapping[str, Any]) -> CanaryVerdicts:
+    def verdicts(self, state: CheckpointState) -> CanaryVerdicts:
         """Return those for the checkpoint with this state."""
         return CanaryVerdicts(state.get("step", 0), state.get(ENTRY, {}), self.probe)
 
@@ -180,7 +181,7 @@ class Canary:
             yield outputs_of
 
 
-def why_unusable(state: Mapping[str, Any]) -> str:
+def why_unusable(state: CheckpointState) -> str:
     """Say why the checkpoint with this state has no canary that can be read; empty if it has one."""
     entry = state.get(ENTRY)
     if entry is None:

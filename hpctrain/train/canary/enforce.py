@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Collection, Sequence
 
 from hpctrain.base.formatting import listed
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.train.canary.canary import ENTRY, Canary
 from hpctrain.train.canary.verdicts import CanaryVerdict
 
@@ -15,7 +15,7 @@ _OF_MODEL = ("task.", "model.factory", "model.pretrained", "training.precision",
 
 def enforce_canary(
     canary: Canary,
-    state: Mapping[str, Any],
+    state: CheckpointState,
     settings: Sequence[str],
     note: Callable[[str], None],
     *,

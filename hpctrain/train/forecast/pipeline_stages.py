@@ -8,6 +8,7 @@ from typing import Any
 
 from hpctrain.assembly.divisible import Blocks
 from hpctrain.base.formatting import duration, listed
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.collectives.group import Group
 from hpctrain.job.settings import Parallel, Training
 from hpctrain.layout.schedules.cut import BlockCost, chunk_ranges, fastest_cut
@@ -48,7 +49,7 @@ class ModelInChunks:
     chunks: Sequence[range]
     timings: ModelTimings | None = None
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> CheckpointState:
         """The entries of a checkpoint, so that a resumed run has the same cut."""
         return {"chunk_ends": [its.stop for its in self.chunks]}
 

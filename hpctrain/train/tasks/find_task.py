@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from hpctrain.checkpoint.reader import Checkpoint
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.errors import ModelError, SettingsError
@@ -64,7 +65,7 @@ def saved_of_kind(
     return included.read_resumed(checkpoint, whole.model.pretrained, ranks, is_given=is_given) if included else None
 
 
-def check_arguments(task: Task, whole: job.Job, state: Mapping[str, Any], settings: Sequence[str]) -> list[str]:
+def check_arguments(task: Task, whole: job.Job, state: CheckpointState, settings: Sequence[str]) -> list[str]:
     """A script may have passed `fit` a task with other arguments than the defaults, such as another fold.
 
     `state`: of a checkpoint. `settings`: of the command line. Returns notes, and raises ModelError.

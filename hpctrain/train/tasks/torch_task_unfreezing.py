@@ -7,11 +7,12 @@ Giving every frozen weight a buffer from the start would cost each task with a c
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 import torch
 
 from hpctrain.base.notes import warning
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_unfreezing import can_distribute_again
 from hpctrain.parallel.distribute import close
@@ -21,7 +22,7 @@ from hpctrain.run.run import Run
 from hpctrain.train.tasks.torch_task_engine import TaskEngine, TaskModel
 from hpctrain.train.tasks.torch_task_rates import groups_with_rate
 
-ENTRY = "unfreezing"
+ENTRY: Final = "unfreezing"
 FORMAT = 1
 IS_ADDED = "is_added"  # marks a group of parameters whose options only the checkpoint knows
 
@@ -110,7 +111,7 @@ class TaskUnfreezing:
         self._run.tracked.add({"model": self._module})
         return new
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> CheckpointState:
         """Return its entry in a checkpoint, if callbacks have changed anything."""
         if self._at_start is None:
             return {ENTRY: self.saved} if self.saved else {}
