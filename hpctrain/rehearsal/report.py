@@ -86,7 +86,7 @@ def closing_lines(rows: Sequence[RehearsalRow], notes: Sequence[str]) -> Iterato
         yield f"The rehearsal is incomplete. Failed: {listed(failed)}."
     elif any(row.result == "inexact" for row in rows):
         yield "The script resumes from its own files, but not exactly."
-    elif all(row.result == "not compared" for row in rows[1:]):
+    elif all(row.result in ("ran", "not compared") for row in rows):
         yield "It runs, but nothing could be compared."
     elif left_out := [row.title for row in rows if row.result == "not compared"]:
         yield f"The runs that were compared agree. Not compared: {listed(left_out)}."

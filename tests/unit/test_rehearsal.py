@@ -11,6 +11,7 @@ from hpctrain.rehearsal.compare import compare, varying_names
 from hpctrain.rehearsal.experiment import planned_stops
 from hpctrain.rehearsal.noise import note_on_equal_seeds, shared_noise
 from hpctrain.rehearsal.recording import RecordedDraw, RecordedFacts, RecordedStep, Recording, StepId
+from hpctrain.rehearsal.report import RehearsalRow, closing_lines
 from hpctrain.rehearse import main
 from hpctrain.run.start.load import load_command
 from hpctrain.run.start.request import Command
@@ -25,6 +26,11 @@ def recording(error=lambda step: 0.0, steps=20, **numbers):
         arrays = {"model/weight": weights.tolist()}
         made.steps[StepId("run", step)] = RecordedStep((step - 1) // 8, 4, step, False, arrays, numbers, {})
     return made
+
+
+def test_runs_that_only_ran_are_not_said_to_agree():
+    rows = [RehearsalRow("a run", result, "") for result in ("ran", "not compared", "ran")]
+    assert [*closing_lines(rows, ())][-1] == "It runs, but nothing could be compared."
 
 
 def first_difference(comparison):
