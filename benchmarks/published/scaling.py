@@ -31,7 +31,7 @@ class FixedMargins(Trend):
     """A baseline: the interval of hpctrain 0.4.0, which ignores scatter and lets gains continue."""
 
     def _extrapolated(self, ranks: int) -> Range:
-        first, largest = self._fitted_sizes()[0], self.sizes[-1]
+        first, largest = self.fitted_sizes()[0], self.sizes[-1]
         value, last = super()._extrapolated(ranks).value, self._cost_of(largest).value
         gain = max(0.0, np.log(self._cost_of(first).value / last) / np.log(largest.ranks / first.ranks))
         times = ranks / largest.ranks

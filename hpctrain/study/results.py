@@ -57,6 +57,9 @@ class StudyRun:
         device: on which ranks computed: "CPUs", or the name of a GPU; empty if it is not known.
         ranks_of_full_node: of imported timings, which may not fill one.
         epoch_end_seconds: what an epoch takes besides ordinary steps and `evaluation_seconds`; None if none has ended.
+        num_epoch_ends, epoch_end_spread: of a script, how many were timed, and the seconds between the longest and
+            the shortest, with their evaluations.
+        trains_apart: whether the ranks of a script exchanged no gradients, so that each trained a model of its own.
         command: to run it again, as one line of shell.
         directory: its run directory, relative to the study's.
     """
@@ -116,6 +119,9 @@ class StudyRun:
     device: str = ""
     ranks_of_full_node: int | None = None
     epoch_end_seconds: float | None = None
+    num_epoch_ends: int | None = None
+    epoch_end_spread: float | None = None
+    trains_apart: bool = False
 
     @property
     def is_adopted(self) -> bool:
@@ -240,11 +246,20 @@ class Remedy(NamedTuple):
 
 
 class RequestedHours(NamedTuple):
-    """The hours to apply for: the `text` with all arithmetic, its `paragraph`, and a table whose head comes first."""
+    """The hours to apply for: the `text` with all arithmetic, its `paragraph`, and a table whose head comes first.
+
+    Attributes:
+        variant: that of the series on which the hours rest.
+        subject: the name of that series.
+        warnings: the notes of `text` that make the hours unfit to quote.
+    """
 
     text: str
     paragraph: str
     rows: tuple[tuple[str, ...], ...]
+    variant: str = ""
+    subject: str = ""
+    warnings: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,8 @@ that of a smaller world. So it is also right where ranks share one model, or onl
 With `FEWEST_FOR_BOOTSTRAP` runs or more an interval is the middle 90% of the medians of resampled runs (bootstrap).
 With fewer runs it is the range from the smallest to the largest value of single runs.
 
-Worlds with more ranks than cores, and worlds whose intervals are wider than `MOST_SPREAD`, support no conclusions.
+A world supports no conclusions if it has more ranks than cores, if its ranks train apart, or if its intervals are wider
+than `MOST_SPREAD`.
 """
 
 from __future__ import annotations
@@ -198,6 +199,16 @@ class ScalingPoint:
         """Whether repeats differ too much to conclude anything."""
         return self.seconds.is_noisy or self.efficiency.is_noisy
 
+    @property
+    def trains_apart(self) -> bool:
+        """Whether each rank trained a model of its own."""
+        return any(run.trains_apart for run in self.runs)
+
+    @property
+    def is_conclusive(self) -> bool:
+        """Whether its times say anything about scaling."""
+        return not (self.is_crowded or self.is_noisy or self.trains_apart)
+
 
 @dataclass(frozen=True)
 class Series:
@@ -206,7 +217,7 @@ class Series:
     Attributes:
         worlds: those of which a run completed, ascending; at least one.
         lost: ranks of the worlds of which none did.
-        conclusive: the first of `worlds`, and those after it until ranks share cores or repeats differ too much.
+        conclusive: the first of `worlds`, and those after it until one is not conclusive.
         pays_up_to: ranks of the last of `conclusive` that pays; the first always does.
         unit: of its sizes, "rank" or "node".
     """
@@ -329,7 +340,7 @@ def _series(runs: Sequence[StudyRun]) -> Series:
     mode = runs[0].mode
     worlds = tuple(_world(group, measured[0]) for group in measured)
     lost = tuple(group[0].ranks for group in by_ranks if group not in measured)
-    conclusive = (worlds[0], *takewhile(lambda world: not (world.is_crowded or world.is_noisy), worlds[1:]))
+    conclusive = (worlds[0], *takewhile(lambda world: world.is_conclusive, worlds[1:]))
     shown = ((world.ranks, Range(*world.seconds[:3]), Range(*world.efficiency[:3])) for world in conclusive)
     last, _ = pays_up_to(shown, mode)
     return Series(runs[0].variant, mode, worlds, lost, conclusive, last)

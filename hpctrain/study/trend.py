@@ -86,7 +86,7 @@ class Trend:
         return Range(value, min(before.low, after.low), max(before.high, after.high))
 
     def _extrapolated(self, ranks: int) -> Range:
-        fitted, largest = self._fitted_sizes(), self.sizes[-1]
+        fitted, largest = self.fitted_sizes(), self.sizes[-1]
         last = self._cost_of(largest)
         slope = 0.0
         if len(fitted) > 1:
@@ -119,7 +119,7 @@ class Trend:
         full = [size for size in self.sizes if size.nodes > 1 or size.ranks >= largest.ranks / largest.nodes]
         return full if len(full) > 1 else self.sizes
 
-    def _fitted_sizes(self) -> Sequence[MeasuredSize]:
+    def fitted_sizes(self) -> Sequence[MeasuredSize]:
         """The last ones of the same kind: in weak scaling, the step to the network comes once too."""
         full = self._full_sizes()
         with_network = [size for size in full if size.nodes > 1 or self.mode is Scaling.STRONG]

@@ -22,6 +22,12 @@ class Verdict(enum.Enum):
     ONE_SIZE = enum.auto()
     CROWDED = enum.auto()  # all larger sizes had more ranks than cores
     NOISY = enum.auto()
+    APART = enum.auto()  # each rank trained a model of its own
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the runs tell how the job scales."""
+        return self in (Verdict.SCALES, Verdict.COSTLY, Verdict.FLAT, Verdict.SLOWER)
 
 
 def verdict_of(series: Series) -> tuple[Verdict, ScalingPoint]:
@@ -29,6 +35,8 @@ def verdict_of(series: Series) -> tuple[Verdict, ScalingPoint]:
     first, *larger = series.worlds
     if not larger:
         return Verdict.ONE_SIZE, first
+    if larger[0].trains_apart:
+        return Verdict.APART, larger[0]
     if len(series.conclusive) == 1:
         return Verdict.CROWDED if larger[0].is_crowded else Verdict.NOISY, larger[0]
     if (largest := job_sizes(series)["largest"]) is not first:

@@ -19,6 +19,7 @@ _ANSWERS = {
     Verdict.SLOWER: "more {unit}s make the training slower",
     Verdict.ONE_SIZE: "unknown, because only one size was measured. Add others with --ranks",
     Verdict.CROWDED: "unknown, because the larger runs had more ranks than cores",
+    Verdict.APART: "unknown, because the ranks exchanged no gradients",
     Verdict.NOISY: "the times vary between runs, so the efficiency on {size} may be from {low:.0%} to {high:.0%}",
 }
 
@@ -50,7 +51,7 @@ def answer(found: Findings) -> list[str]:
         return ["No run completed, so there is no answer yet. The errors are listed below."]
     sentences = [f"Of {formatting.count(len(found.names), 'variant')}, {choice(found)}"] if found.compares else []
     for series in found.headline:
-        of = f" of {found.names[series.variant]}" if found.compares else ""
+        of = found.of_variants([series.variant])
         sentences.append(f"{series.mode.value.capitalize()} scaling{of}: {_how_far(series)}.")
     return sentences
 
@@ -76,15 +77,16 @@ def key_numbers(found: Findings) -> list[KeyNumber]:
     shown = []
     for series in found.headline:
         verdict, world = verdict_of(series)
-        if verdict not in (Verdict.ONE_SIZE, Verdict.CROWDED, Verdict.NOISY):
+        if verdict.is_known:
             where = _where(found, f"{series.size(world)}, relative to {series.size(series.worlds[0])}")
             what = f"efficiency, {series.mode.value} scaling"
             shown.append(KeyNumber(world.efficiency.text(formatting.percent), what, where))
     if found.cheapest and (cost := found.cheapest[1].node_hours):
-        where = _where(found, formatting.count(found.cheapest[1].ranks, "rank"))
+        series, world = found.cheapest
+        where = _where(found, f"{formatting.count(world.ranks, 'rank')}, {series.mode.value} scaling")
         shown.append(KeyNumber(cost.text(formatting.node_hours), f"to {found.study.target}", where))
     world = job_sizes(found.main)["typical"]
-    where = _where(found, f"typical job: {found.main.size(world)}")
+    where = _where(found, f"typical job: {found.main.size(world)}, {found.main.mode.value} scaling")
     if found.has_samples:
         flops = world.flops_per_second
         what = "samples a second" + f", {formatting.flops(flops)}" * bool(flops)
@@ -92,23 +94,25 @@ def key_numbers(found: Findings) -> list[KeyNumber]:
     else:
         shown.append(KeyNumber(world.seconds.text(formatting.seconds), "a step", where))
     if joules := world.energy("joules_per_sample"):
-        shown.append(KeyNumber(formatting.energy(joules), f"a sample, by {world.energy_source}", "typical job"))
+        shown.append(KeyNumber(formatting.energy(joules), f"a sample, by {world.energy_source}", where))
     if memory := world.most("node_memory_bytes"):
-        shown.append(KeyNumber(formatting.size(memory), "memory per node", "typical job"))
+        shown.append(KeyNumber(formatting.size(memory), "memory per node", where))
     return shown[:_MOST_NUMBERS]
 
 
 def choice(found: Findings) -> str:
     """The variant that the report describes, and why, as the end of a sentence. Needs a series."""
-    chosen, name = found.choice, found.names[found.choice.variant]
+    chosen, name = found.choice, found.names[found.variant]
+    if found.variant != chosen.variant:
+        return f"{name} is described here, because the request is for it."
     if not chosen.ranks:
         return f"{name} is described here. They share no size above one rank, so they are not compared."
     where = f"with {formatting.count(chosen.ranks, 'rank')} in {chosen.mode.value} scaling"
-    worlds = {series.variant: series.at(chosen.ranks) for series in found.compared(chosen.mode)[1]}
+    worlds = {series.variant: series.at(chosen.ranks) for series in chosen.compared}
     if len(worlds) == 1:
-        return f"{name} alone ran with more than one rank in {chosen.mode.value} scaling."
+        return f"{name} is described here. No other has enough sizes in {chosen.mode.value} scaling to be compared."
     missing = [other for variant, other in found.names.items() if variant not in worlds]
-    without = f" No run of {formatting.listed(missing)} with more than one rank completed." if missing else ""
+    without = f" That leaves out {formatting.listed(missing)}, with too few sizes in this mode." if missing else ""
     reaches = f"reaches {found.study.target} in the fewest node-hours"
     speed = f"{'samples' if found.has_samples else 'steps'} a second"
     if not chosen.rivals:
@@ -164,4 +168,4 @@ def ranks_in_words(sizes: Sequence[int]) -> str:
 
 
 def _where(found: Findings, size: str) -> str:
-    return f"{size}, {found.names[found.choice.variant]}" if found.compares else size
+    return f"{size}, {found.names[found.variant]}" if found.compares else size

@@ -12,6 +12,7 @@ from hpctrain.study.verdict import Verdict, verdict_of
 
 _IMPLAUSIBLE_EFFICIENCY = 1.25
 _LOADED = 0.1  # share of the cores; launchers and the kernel take a little
+_NOTABLE_END = 0.05  # share of the steps of an epoch
 
 
 class Caveat(NamedTuple):
@@ -26,6 +27,7 @@ def caveats(found: Findings) -> Iterator[Caveat]:
     worlds = [world for series in found.series for world in series.worlds]
     if not worlds:
         return
+    yield from ranks_apart(found)
     if not found.has_samples:
         reason = "The script does not use run.loader"
         if found.study.own_communication:
@@ -56,6 +58,7 @@ def caveats(found: Findings) -> Iterator[Caveat]:
         yield Caveat(text, "" if is_told else "Some of the times varied by more than a factor of two between runs.")
     for text in _other_cores(found):
         yield Caveat(text, "The number of cores per rank was not the same at all sizes, which affects the speed-up.")
+    yield from _epoch_ends(found)
     if crowded := [world for world in worlds if world.is_crowded]:
         least = formatting.count(min(world.ranks for world in crowded), "rank")
         most = max(world.ranks_per_core for world in crowded)
@@ -96,6 +99,40 @@ def caveats(found: Findings) -> Iterator[Caveat]:
         yield Caveat(text, text)
 
 
+def ranks_apart(found: Findings) -> Iterator[Caveat]:
+    """One caveat if the ranks of a script did not train together."""
+    variants = [series.variant for series in found.series if any(world.trains_apart for world in series.worlds)]
+    if variants:
+        of = found.of_variants(variants)
+        yield Caveat(
+            f"The ranks{of} exchanged no gradients: each trains a model of its own, so the speed-up means nothing. "
+            "Call the model through its wrapper, such as DistributedDataParallel, and measure again. If the ranks "
+            "average their weights only rarely, raise --steps beyond that interval.",
+            f"The ranks{of} exchanged no gradients in our runs, so these times are not those of a parallel training.",
+        )
+
+
+def _epoch_ends(found: Findings) -> Iterator[Caveat]:
+    """One caveat if hours multiply an end of an epoch that may not be typical, as with `if epoch % 10 == 0`."""
+    for world in (world for series in found.lead for world in series.worlds):
+        num_ends, spread = round(world.median("num_epoch_ends")), world.median("epoch_end_spread")
+        mean = world.median("epoch_end_seconds") + world.median("evaluation_seconds")
+        if max(mean, spread) < _NOTABLE_END * world.steps_per_epoch * world.seconds.value:
+            continue
+        where = f"with {formatting.count(world.ranks, 'rank')}{found.of_variants([found.variant])}"
+        if num_ends == 1:
+            fact = f"Only one end of an epoch was timed {where}, and the hours charge it for every epoch."
+        elif spread > mean / 2:
+            fact = (
+                f"The ends of epochs differed by up to {formatting.seconds(spread)} {where}, and the hours rest on "
+                f"the {num_ends} that were timed."
+            )
+        else:
+            continue
+        yield Caveat(f"{fact} If some work comes only in some epochs, measure with enough --steps to see it twice.")
+        return
+
+
 def _noise(found: Findings) -> Iterator[str]:
     """The repeated runs that differ most, if they differ too much.
 
@@ -108,10 +145,9 @@ def _noise(found: Findings) -> Iterator[str]:
     steps = {of: estimate(lambda own: own, seconds) for of, seconds in alike.items()}
     variant, ranks, batch = worst = max(steps, key=lambda of: steps[of].high / steps[of].low)
     if steps[worst].is_noisy:
-        of = f" of {found.names[variant]}" if found.compares else ""
         samples = f" and {formatting.count(batch, 'sample')}" if batch else ""
         yield (
-            f"Repeated runs differ too much for conclusions: a step{of} with "
+            f"Repeated runs differ too much for conclusions: a step{found.of_variants([variant])} with "
             f"{formatting.count(ranks, 'rank')}{samples} takes from {formatting.seconds(steps[worst].low)} to "
             f"{formatting.seconds(steps[worst].high)}. Measure again on an idle machine, with more steps."
         )
@@ -124,8 +160,8 @@ def _other_cores(found: Findings) -> Iterator[str]:
         if len({*cores.values()}) > 1:
             counts = [f"{of:g} with {formatting.count(ranks, 'rank')}" for ranks, of in cores.items()]
             yield (
-                f"A rank did not have as many cores in all worlds: {formatting.listed(counts)}. The speed-up is partly "
-                "that of cores: have the launcher give every rank as many, as mpirun --bind-to none and srun "
-                "--cpus-per-task do."
+                f"A rank did not have as many cores in all worlds{found.of_variants([series.variant])}: "
+                f"{formatting.listed(counts)}. The speed-up is partly that of cores: have the launcher give every "
+                "rank as many, as mpirun --bind-to none and srun --cpus-per-task do."
             )
             return

@@ -45,7 +45,8 @@ class Drawing:
 def drawings(found: Findings) -> Iterator[Drawing]:
     """All of them."""
     if found.series:
-        yield from (_for_form(series) for series in found.headline if series.unit == "node" and series.worlds[1:])
+        by_nodes = (series for series in found.headline if series.unit == "node" and series.worlds[1:])
+        yield from (_for_form(found.names[series.variant] or "measured", series) for series in by_nodes)
     for mode in MODES:
         if found.of_mode(mode):
             yield from _of_mode(found, mode)
@@ -57,11 +58,11 @@ def drawings(found: Findings) -> Iterator[Drawing]:
             yield from _of_forecasts(mode, forecasts)
 
 
-def _for_form(series: Series) -> Drawing:
+def _for_form(name: str, series: Series) -> Drawing:
     """On linear axes, which centres ask for."""
     nodes, mode = [world.nodes for world in series.worlds], series.mode.value
     figure, axes = charts.measured(
-        f"Speed-up, {mode} scaling", [replace(_curve("measured", series, Series.gain), ranks=nodes)]
+        f"Speed-up, {mode} scaling", [replace(_curve(name, series, Series.gain), ranks=nodes)]
     )
     charts.ideal(axes, nodes, [size / nodes[0] for size in nodes])
     charts.from_zero(axes)
@@ -83,7 +84,7 @@ def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
         return charts.measured(f"{what}, {scaling}", [each for each in curves if each.ranks], min(crowded, default=0))
 
     def drawn(name: str, caption: str, figure: Figure, axes: Axes) -> Drawing:
-        legend(figure, axes)
+        legend(figure, axes, has_variants=found.compares)
         return Drawing(mode.value, f"{name}-{mode.value}", caption, figure)
 
     sizes = sorted({world.ranks for series in group for world in series.worlds})

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -20,13 +20,14 @@ _NAME = re.compile(r"(?!true$|false$)[a-z]\w*", re.ASCII)
 
 
 class BestVariant(NamedTuple):
-    """The variant that a report describes first, and the comparison that selected it.
+    """The best variant, and the comparison that selected it.
 
     Attributes:
         variant: its settings.
         mode, ranks: of the comparison; 0 ranks: no comparison was possible.
         rivals: variants whose results do not differ significantly from it.
         by_cost: whether node-hours to the target were compared; otherwise samples a second.
+        compared: the series that took part.
     """
 
     variant: str
@@ -34,6 +35,7 @@ class BestVariant(NamedTuple):
     ranks: int = 0
     rivals: tuple[str, ...] = ()
     by_cost: bool = False
+    compared: tuple[Series, ...] = ()
 
 
 class VariantForecast(NamedTuple):
@@ -69,17 +71,23 @@ class Findings:
         """Whether there are several variants."""
         return len(self.names) > 1
 
+    def of_variants(self, variants: Iterable[str]) -> str:
+        """Words that follow a noun, such as " of gossip"; empty if the study has only one variant."""
+        names = [self.names[variant] for variant in dict.fromkeys(variants)]
+        return f" of {formatting.listed(names)}" if self.compares else ""
+
     def of_mode(self, mode: Scaling) -> tuple[Series, ...]:
         """The series in this mode, in the order of variants."""
         return tuple(series for series in self.series if series.mode is mode)
 
-    def compared(self, mode: Scaling) -> tuple[int, tuple[Series, ...]]:
+    def compared(self, mode: Scaling, fewest_sizes: int = 1) -> tuple[int, tuple[Series, ...]]:
         """The number of ranks with which variants are compared, 0 if there is none, and the variants.
 
         These are all that ran with more than one rank, because with one rank strategies do not differ. It is the
         largest world that they have in common; one in which no ranks share cores is preferred.
         """
         group = tuple(series for series in self.of_mode(mode) if series.worlds[-1].ranks > 1)
+        group = tuple(series for series in group if len(series.worlds) >= fewest_sizes)
         sizes = [{world.ranks for world in series.worlds if world.ranks > 1} for series in group]
         shared = set.intersection(*sizes) if sizes else set()
         roomy = {ranks for ranks in shared if not any(series.at(ranks).is_crowded for series in group)}
@@ -87,13 +95,15 @@ class Findings:
 
     @cached_property
     def choice(self) -> BestVariant:
-        """Select the variant to describe first. Needs a series.
+        """Select the best variant. Needs a series.
 
         It is the variant that reaches the target in the fewest node-hours; without a target, or if none reaches it, the
-        variant with the most samples a second. Strong scaling is preferred for the comparison.
+        variant with the most samples a second. Strong scaling is preferred for the comparison. A series of one size
+        shows no scaling, so it takes part only if all are such.
         """
+        longest = max(self.series, key=lambda series: len(series.worlds))
         for mode in MODES:
-            ranks, group = self.compared(mode)
+            ranks, group = self.compared(mode, fewest_sizes=min(2, len(longest.worlds)))
             if not ranks:
                 continue
             worlds = {series.variant: series.at(ranks) for series in group}
@@ -109,14 +119,18 @@ class Findings:
                 best = (max if self.has_samples else min)(rates, key=lambda variant: rates[variant].value)
                 rivals = [variant for variant, rate in rates.items() if not rate.is_apart_from(rates[best])]
             others = tuple(variant for variant in rivals if variant != best)
-            return BestVariant(best, mode, ranks, others, bool(by_cost))
-        longest = max(self.series, key=lambda series: len(series.worlds))
+            return BestVariant(best, mode, ranks, others, bool(by_cost), group)
         return BestVariant(longest.variant, longest.mode)
+
+    @property
+    def variant(self) -> str:
+        """The variant that is described first: that of the request, or else the best. Needs a series."""
+        return self.study.request.variant if self.study.request else self.choice.variant
 
     @cached_property
     def lead(self) -> tuple[Series, ...]:
         """All modes of the variant that is described first."""
-        return tuple(series for series in self.series if series.variant == self.choice.variant)
+        return tuple(series for series in self.series if series.variant == self.variant)
 
     @cached_property
     def headline(self) -> tuple[Series, ...]:
@@ -126,13 +140,13 @@ class Findings:
     @cached_property
     def main(self) -> Series:
         """The one of these that gives the sizes of jobs: the first that scales, or else that allows a conclusion."""
-        order = {Verdict.SCALES: 0, Verdict.NOISY: 2, Verdict.CROWDED: 2, Verdict.ONE_SIZE: 3}
+        order = {Verdict.SCALES: 0, Verdict.NOISY: 2, Verdict.CROWDED: 2, Verdict.APART: 2, Verdict.ONE_SIZE: 3}
         return min(self.headline, key=lambda series: order.get(verdict_of(series)[0], 1))
 
     @property
     def subject(self) -> str:
         """The name of the job, and of the described variant."""
-        return self.study.name + (f" ({self.names[self.choice.variant]})" if self.compares else "")
+        return self.study.name + (f" ({self.names[self.variant]})" if self.compares else "")
 
     @property
     def cheapest(self) -> tuple[Series, ScalingPoint] | None:
@@ -182,7 +196,7 @@ class Findings:
     @property
     def device(self) -> str:
         """On which the described variant was measured; empty if that is not known. Needs a series."""
-        devices = (run.device for run in self.study.runs if run.device and run.variant == self.choice.variant)
+        devices = (run.device for run in self.study.runs if run.device and run.variant == self.variant)
         return formatting.listed([*dict.fromkeys(devices)])
 
     @property

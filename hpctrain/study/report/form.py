@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from math import ceil
 
 from hpctrain.base import formatting
@@ -36,14 +36,15 @@ def form_tables(found: Findings) -> dict[str, Table]:
 def request_table(request: RequestedHours) -> Table:
     """The hours of the planned jobs."""
     note = "Times are means of the repeats, since slow runs are charged too."
-    return Table("Requested compute time", request.rows[0], request.rows[1:], note)
+    title = f"Requested compute time for {request.subject}"
+    return Table(title, request.rows[0], request.rows[1:], note)
 
 
 def form_files(found: Findings) -> Iterator[tuple[str, str]]:
     """Names and contents. The CSV files of scaling have plain numbers, for a plot."""
     if request := found.study.request:
         yield "request.tex", as_latex(request_table(request).title, request.rows)
-        yield "request.csv", as_csv([cell.replace(",", "") for cell in row] for row in request.rows)
+        yield "request.csv", _named_csv(found, [[cell.replace(",", "") for cell in row] for row in request.rows])
     for name, table in form_tables(found).items():
         yield f"{name}.tex", as_latex(f"{table.title}. {table.note}".strip(), [table.head, *table.rows])
         series = next((each for each in found.headline if name == f"scaling-{each.mode.value}"), None)
@@ -51,7 +52,14 @@ def form_files(found: Findings) -> Iterator[tuple[str, str]]:
         if numbers:
             yield f"{name}.csv", as_csv([numbers[0].keys(), *(row.values() for row in numbers)])
         else:
-            yield f"{name}.csv", as_csv([table.head, *table.rows])
+            yield f"{name}.csv", _named_csv(found, [table.head, *table.rows])
+
+
+def _named_csv(found: Findings, rows: Sequence[Sequence[str]]) -> str:
+    """A CSV file has no title, so in a study of several variants a last column names the one that it is of."""
+    if not found.compares:
+        return as_csv(rows)
+    return as_csv([[*rows[0], "variant"], *([*row, found.variant] for row in rows[1:])])
 
 
 def _numbers(series: Series, world: ScalingPoint) -> dict[str, object]:
@@ -95,6 +103,8 @@ def _scaling(found: Findings, series: Series) -> Table:
     title = f"{series.mode.value.capitalize()} scaling of {found.subject}, relative to {series.size(first)}"
     crowded = " * More ranks than cores." * any(world.is_crowded for world in series.worlds)
     note = f"With {batch(series)}. Times are those of a mean step, without set-up.{crowded}"
+    if any(world.trains_apart for world in series.worlds):
+        note += " The ranks exchanged no gradients, so the speed-up means nothing."
     return table_of(title, rows, note)
 
 
@@ -171,7 +181,8 @@ def _files(found: Findings) -> Table:
         note = "To count the data set, name it with the option --data of the report."
     elif not use.data.files:
         note = "The data are built in."
-    return Table("Files of the typical job", ("what", "files", "size"), rows, f"{note} {saves}")
+    title = f"Files of the typical job{found.of_variants([found.variant])}"
+    return Table(title, ("what", "files", "size"), rows, f"{note} {saves}")
 
 
 def _machine(found: Findings) -> Table:

@@ -32,9 +32,10 @@ def paragraph(found: Findings) -> str:
         return f"No run of {found.study.name} completed, so its scaling is unknown."
     is_alike = len({(series.worlds[0].batch_size, len(series.conclusive) > 1) for series in found.headline}) == 1
     told = [found.main] if is_alike and len(found.main.conclusive) == 1 else found.headline  # else it says all twice
+    is_chosen = found.compares and found.variant == found.choice.variant
     sentences = [
         _method(found),
-        *([f"Of {formatting.count(len(found.names), 'variant')}, {choice(found)}"] if found.compares else []),
+        *([f"Of {formatting.count(len(found.names), 'variant')}, {choice(found)}"] if is_chosen else []),
         *(sentence for series in told for sentence in (_result(series), *_limit(series, found.main))),
         *_plan(found),
         *target(found),
@@ -65,7 +66,7 @@ def _method(found: Findings) -> str:
     medians = f" Times are medians of {'at least ' * (len(repeats) > 1)}{min(repeats)} runs." * (min(repeats) > 1)
     using = "" if found.study.is_imported else f", using {software}"
     device = f" The ranks computed on {found.device}." if found.device else ""
-    return f"We measured the training of {found.study.name} on {where}{node}{using}.{device}{medians}"
+    return f"We measured the training of {found.subject} on {where}{node}{using}.{device}{medians}"
 
 
 def measured_on(found: Findings) -> str:
@@ -77,10 +78,10 @@ def _result(series: Series) -> str:
     (verdict, world), first = verdict_of(series), series.worlds[0]
     base, size, gain = series.size(first), series.size(world), formatting.number(series.gain(world).value)
     before, after = (formatting.seconds(each.seconds.value) for each in (first, world))
-    if verdict in (Verdict.ONE_SIZE, Verdict.CROWDED):
+    if verdict in (Verdict.ONE_SIZE, Verdict.CROWDED, Verdict.APART):
         rate = formatting.number(first.samples_per_second.value)
         step = f"A step of {formatting.count(first.batch_size, 'sample')}" if first.batch_size else "A step"
-        took = f"{step} takes {before}" + f" on {base}" * (verdict is Verdict.CROWDED)
+        took = f"{step} takes {before}" + f" on {base}" * (verdict is not Verdict.ONE_SIZE)
         took += f", and the job processes {rate} samples per second" * bool(first.batch_size)
         return f"{took}. We have not yet measured how it scales{' to more cores' * (verdict is Verdict.CROWDED)}."
     opening = f"In {series.mode.value} scaling" + f", with {batch(series)}" * bool(first.batch_size)
@@ -131,14 +132,14 @@ def _plan(found: Findings) -> Iterator[str]:
         return
     series = found.main
     verdict, (_, typical, largest) = verdict_of(series)[0], job_sizes(series).values()
-    if verdict is Verdict.NOISY:
+    if verdict in (Verdict.NOISY, Verdict.APART):
         yield "We will repeat the measurement before we choose a job size."
         return
     if verdict is Verdict.SCALES:
         we = f"With {series.mode.value} scaling, we" if len(found.headline) > 1 else "We therefore"
         most = f", and the largest on {series.size(largest)}" * (largest is not typical)
         yield f"{we} plan to run {'most' if most else 'our'} jobs on {series.size(typical)}{most}."
-    elif verdict not in (Verdict.ONE_SIZE, Verdict.CROWDED):
+    elif verdict.is_known:
         yield f"We therefore plan to run each training on {series.size(typical)}, several of them side by side."
     if typical.training_steps and not found.study.target:
         seconds = typical.training_seconds.value
@@ -159,7 +160,7 @@ def roughly(seconds: float) -> str:
 
 def _forecasts(found: Findings) -> Iterator[str]:
     """Of the described variant, for each mode the largest size that pays, at most `FARTHEST` times the measured one."""
-    if verdict_of(found.main)[0] is Verdict.NOISY:
+    if verdict_of(found.main)[0] in (Verdict.NOISY, Verdict.APART):
         return
     sizes = {world.ranks: found.main.size(world) for world in found.main.worlds}
     has_network = any(series.worlds[-1].nodes > 1 for series in found.lead)

@@ -138,10 +138,10 @@ def labelled(sizes: Sequence[int]) -> set[int]:
     return set(kept)
 
 
-def legend(figure: Figure, axes: Axes) -> None:
-    """Under the panels, in as many columns as there is room for; none for a single line."""
+def legend(figure: Figure, axes: Axes, *, has_variants: bool = False) -> None:
+    """Under the panels, in as many columns as there is room for; a single line only if the page `has_variants`."""
     handles, names = axes.get_legend_handles_labels()
-    if len(names) > 1:
+    if len(names) > 1 or (names and has_variants):
         columns = max(1, min(len(names), 62 // (6 + max(map(len, names)))))
         figure.legend(
             handles, names, loc="outside lower left", ncols=columns, fontsize=9, frameon=False, labelcolor=INK

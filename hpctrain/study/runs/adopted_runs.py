@@ -102,7 +102,13 @@ def notes_on_adopted(plan: StudyPlan, runs: Sequence[FinishedRun]) -> Iterator[s
             f"In {count(resumed, 'run')} the script resumed from its own files. Step times hold, but set-up and "
             f"metrics cannot be compared, and later runs may have no steps left: {_FROM_SCRATCH}."
         )
-    if any(run.summary["world_size"] > 1 and not run.summary["backend"] for run in runs):
+    weights = {run.summary.get("weights_without_messages") for run in runs}
+    if "equal" in weights:
+        yield (
+            "The ranks have equal weights, but send no gradients through torch.distributed. Unless they exchange them "
+            "in another way, as with Horovod, they all compute the same batch, and more ranks gain nothing."
+        )
+    elif not any(weights) and any(run.summary["world_size"] > 1 and not run.summary["backend"] for run in runs):
         yield (
             "The script has no process group of torch.distributed. Unless its ranks communicate in another way, each "
             "trains a model of its own, and the speed-up means nothing."

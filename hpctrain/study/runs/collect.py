@@ -10,7 +10,7 @@ from typing import Any
 
 from hpctrain.base.printable import shell_line
 from hpctrain.errors import InputError
-from hpctrain.run_dir.run_log import RunLog
+from hpctrain.study.report.answer import ranks_in_words
 from hpctrain.study.results import FileCount, SeriesForecast, StorageUse, Study, StudyRun
 from hpctrain.study.runs.adopted_runs import communication_of, notes_on_adopted, with_same_parts
 from hpctrain.study.runs.file_sizes import count_data, count_files, total_bytes
@@ -57,6 +57,7 @@ def collect(plan: StudyPlan, out: Path, asked: ForecastOptions | None = None, da
             *notes_on_code(measured.finished),
             *notes_on_adopted(plan, [*finished.values()]),
             *of_script,
+            *_notes_on_algorithms(measured),
             *refusals,
             *_notes_on_machines(measured),
         ),
@@ -118,9 +119,20 @@ def _description(measured: MeasuredRuns) -> Iterator[str]:
 
 def _time(measured: MeasuredRuns, choose: Any) -> str:
     """When the first or the last run ended, by its log, since copying changes the times of files; "" without logs."""
-    ends = (RunLog(run.run_dir.rank_log(0)).newest_start().heard for _, run in measured.finished)
+    ends = (run.log.heard for _, run in measured.finished)
     times = [end for end in ends if end]
     return datetime.fromtimestamp(choose(times)).astimezone().isoformat(timespec="seconds") if times else ""
+
+
+def _notes_on_algorithms(measured: MeasuredRuns) -> Iterator[str]:
+    """Otherwise a comparison of algorithms that no gradient takes would pass for a result."""
+    sizes: dict[str, set[int]] = {}
+    for planned, run in measured.finished:
+        for note in run.notes:
+            if planned.ranks > 1 and note.startswith("comm.algorithm="):
+                sizes.setdefault(note, set()).add(planned.ranks)
+    for note, ranks in sizes.items():
+        yield f"With {ranks_in_words([*ranks])}, {note}."
 
 
 def _notes_on_machines(measured: MeasuredRuns) -> Iterator[str]:

@@ -25,6 +25,8 @@ from hpctrain.slurm.resources import this_python
 from hpctrain.slurm.sizing import show_account, with_gpu_needs
 from hpctrain.slurm.submission import record_unfrozen
 from hpctrain.study.report.answer import ranks_in_words
+from hpctrain.study.report.caveats import ranks_apart
+from hpctrain.study.report.findings import Findings
 from hpctrain.study.results import Study, StudyRun
 from hpctrain.study.runs.adopted_runs import OPENING
 from hpctrain.study.runs.arguments import ExistingStudy, ImportedStudy, NewStudy, parse_existing
@@ -290,4 +292,6 @@ def _report(plan: StudyPlan, out: Path, asked: ForecastOptions, data: Sequence[P
         say(f"{title}: {remedy.text}" + (f"\n  {remedy.command}" if remedy.command else ""))
     for note in notes_on_code(MeasuredRuns.of(plan, out).finished):
         say(note)
+    for caveat in ranks_apart(Findings.of(study)):
+        say(f"hpctrain: warning: {caveat.warning}")
     say(f"the report is {out}/report.html, its numbers are in {out}/results.csv")

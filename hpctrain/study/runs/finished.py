@@ -24,6 +24,7 @@ from hpctrain.job.record import JobRecord, read_record
 from hpctrain.job.settings import Job
 from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.run_dir.run_log import RunLog, RunStart
 from hpctrain.strategies.sync_schedule import SyncSchedule
 from hpctrain.study.measurement import Measurement
 from hpctrain.study.mesh_model import TimedRun
@@ -67,6 +68,23 @@ class FinishedRun:
     def environment(self) -> Mapping[str, Any]:
         """Content of environment.json."""
         return _read(self.run_dir.environment)
+
+    @cached_property
+    def log(self) -> RunStart:
+        """What rank 0 has logged."""
+        return RunLog(self.run_dir.rank_log(0)).newest_start()
+
+    @property
+    def notes(self) -> list[str]:
+        """Those that the run printed when it began."""
+        return [*_read(self.run_dir.begin).get("notes", ())]
+
+    @property
+    def trains_apart(self) -> bool:
+        """Whether each rank trained a model of its own, by a plain script's profile or by the checks of the run."""
+        if self.summary.get("weights_without_messages") == "different":
+            return True
+        return "replicas-other-weights" in self.log.warnings
 
     @cached_property
     def seconds(self) -> Mapping[str, np.ndarray]:

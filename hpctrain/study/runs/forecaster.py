@@ -126,6 +126,9 @@ class Forecaster:
                 notes.append(f"The trend knows nothing of {unknown}, so its interval may be too narrow.")
         assert trend
         notes.append(coverage_text(mode))
+        if mode is Scaling.STRONG and len(trend.fitted_sizes()) == 2:
+            third = count(2 * trend.sizes[-1].ranks, "rank")
+            notes.append(f"A strong forecast from two sizes is often far off: measure a third, such as {third}.")
         return trend.batch_size(ranks), trend.seconds(ranks), Method.TREND
 
     def _beyond_the_trend(self, trend: Trend | None, ranks: int, nodes: int) -> tuple[str, bool]:

@@ -125,6 +125,7 @@ def _row(plan: StudyPlan, planned: PlannedRun, finished: FinishedRun) -> dict[st
         "final": summary["final"],
         "step_seconds_median": _number(summary["step_seconds"]["median"]),
         "device": finished.device,
+        "trains_apart": finished.trains_apart,
         **dict(zip(("slowest_rank", "slowest_part", "slowest_excess"), finished.slowest_rank() or (), strict=False)),
         **_usage(finished),
         **_pauses(finished, steps_per_epoch),
@@ -162,6 +163,8 @@ def _pauses(finished: FinishedRun, steps_per_epoch: float | None) -> dict[str, A
         if not (finished.trainer or finished.job.checkpoint.every_steps or finished.job.checkpoint.every_minutes):
             seconds += ends["save_seconds"]  # by run.save() or checkpoint.keep_best
         columns["epoch_end_seconds"] = max(0.0, seconds / ends["count"] - step)
+        if finished.is_own_loop:  # a job's settings tell how often its work comes
+            columns |= {"num_epoch_ends": ends["count"], "epoch_end_spread": ends.get("spread_seconds")}
     if (evaluations := summary.get("pauses", {}).get("evaluations")) and step:
         seconds = evaluations["seconds"] / evaluations["count"]
         # Of a script only the past is known, and its last evaluation may be its only one.

@@ -13,7 +13,7 @@ from hpctrain.base import formatting
 from hpctrain.errors import DataError, InputError
 from hpctrain.job.limits import RANKS, check_count
 from hpctrain.study.forecast import LEAST_EFFICIENCY, Scaling, growth
-from hpctrain.study.report.caveats import caveats
+from hpctrain.study.report.caveats import caveats, ranks_apart
 from hpctrain.study.report.findings import Findings
 from hpctrain.study.report.proposal import FARTHEST, measured_on, roughly
 from hpctrain.study.results import Method, RequestedHours
@@ -52,7 +52,7 @@ def compute_request(plan: StudyPlan, out: Path, asked: RequestOptions) -> Reques
         runs = tuple(run for run in study.runs if asked.variant in (run.variant, names[run.variant]))
         if not runs:
             raise InputError(f"--variant {asked.variant}: the study has {'; '.join(names.values()) or 'no variants'}")
-        study = replace(study, name=f"{study.name} ({asked.variant})", runs=runs)
+        study = replace(study, name=f"{study.name} ({names[runs[0].variant] or asked.variant})", runs=runs)
     found = Findings.of(study)
     if not found.series:
         raise DataError(f"{out} has no completed run")
@@ -63,6 +63,7 @@ class _ComputeRequest:
     def __init__(self, found: Findings, plan: StudyPlan, out: Path, asked: RequestOptions) -> None:
         self._found, self._plan, self._out, self._asked = found, plan, out, asked
         self._notes: list[str] = []
+        self._warnings: list[str] = []  # notes that come first, and that the page shows too
         self._totals: dict[str, list[float]] = {}
         self._table: list[tuple[str, ...]] = []
         self._reserve = 0.0  # node-hours from the forecasts to the upper ends of their intervals
@@ -79,6 +80,7 @@ class _ComputeRequest:
         self._per_node = asked.ranks_per_node or (full if most > 1 else 0) or advised.ranks_per_node
         check_count(most * self._per_node, RANKS, f"ranks ({most:,} nodes x {self._per_node:,} ranks per node)")
         self._series = self._series_for(main, most * self._per_node)
+        self._subject = f"{found.subject}, {self._series.mode.value} scaling"
 
     def _series_for(self, main: Series, ranks: int) -> Series:
         """With all its sizes, also those that do not fill a node."""
@@ -99,15 +101,17 @@ class _ComputeRequest:
         paragraph = self._paragraph([*jobs.values()], factor) + self._omissions([*jobs.values()])
         lines.append("\nFor the proposal, in place of the plan in the report's paragraph")
         lines.append(textwrap.fill(paragraph, 100, break_on_hyphens=False) + "\n")
-        for note in dict.fromkeys([*self._notes, *(caveat.warning for caveat in caveats(self._found))]):
+        warnings = tuple(dict.fromkeys(self._warnings))
+        for note in dict.fromkeys([*warnings, *self._notes, *(caveat.warning for caveat in caveats(self._found))]):
             lines.append(textwrap.fill(note, 100, initial_indent="- ", subsequent_indent="  ", break_on_hyphens=False))
         head = ("job", "nodes", "runs", "steps per run", "hours per run", *self._totals)
         totals = (_written(sum(hours) * factor) for hours in self._totals.values())
         total = (f"total with {self._asked.margin}% margin", "", "", "", "", *totals)
-        return RequestedHours("\n".join(lines), paragraph, (head, *self._table, total))
+        rows = (head, *self._table, total)
+        return RequestedHours("\n".join(lines), paragraph, rows, self._series.variant, self._subject, warnings)
 
     def _arithmetic(self, jobs: Mapping[str, _RequestedJob], factor: float) -> Iterator[str]:
-        yield f"Compute time for {self._found.subject}, {self._series.mode.value} scaling"
+        yield f"Compute time for {self._subject}"
         for (name, job), runs in zip(jobs.items(), self._asked.runs * len(jobs), strict=False):
             size = f"{formatting.count(job.nodes, 'node')}, {formatting.count(job.ranks, 'rank')}"
             size += f", {formatting.count(job.batch, 'sample')} a step" * bool(job.batch)
@@ -144,19 +148,22 @@ class _ComputeRequest:
         if self._found.study.is_imported:
             self._notes.append("Raise --margin by the share of validation and saves, unless the table's times hold it.")
             return " Work that is done once an epoch, such as validation and saves, was not timed separately."
+        if self._plan.script:
+            steps = min(job.nearest.most("steps") for job in jobs)
+            self._notes.append(
+                f"The hours lack what the script does less often than once in {steps:,} steps. Its own saves are not "
+                "charged, unless they came with the timed steps or ends of epochs: raise --margin by their share."
+            )
         worlds = [job.nearest for job in jobs if self._steps(job) > self._steps_per_epoch(job)]
         worlds = [world for world in worlds if world.runs[0].epoch_end_seconds is None]
         if not worlds:
-            if self._plan.script:
-                steps = min(job.nearest.most("steps") for job in jobs)
-                self._notes.append(f"The hours lack what the script does less often than once in {steps:,} steps.")
             return ""
         fact = "No end of an epoch was timed"
         advice = "enough --steps for several epochs or validations"
         if all(world.is_within_first_epoch for world in worlds):
             fact = "No epoch ended in the measured runs"
             advice = f"--steps {max(round(world.steps_per_epoch) for world in worlds) + _SPARE_STEPS} or more"
-        self._notes.insert(0, f"{fact}: repeat the study in a new directory, with {advice}.")
+        self._warnings.append(f"{fact}: repeat the study in a new directory, with {advice}.")
         work = "restarting the loader" if worlds[0].median("evaluation_share") else "validation and saves"
         return f" {fact}, so these hours may lack work that is done once an epoch, such as {work}."
 
@@ -166,6 +173,7 @@ class _ComputeRequest:
         margin = f"Including {self._margin}, we"
         largest = self._series.uncrowded[-1]
         basis = f"We measured the time of a step{measured_on(self._found)}."
+        basis = " ".join([basis, *(caveat.for_proposal for caveat in ranks_apart(self._found))])
         far = [job for job in jobs if job.ranks > FARTHEST * largest.ranks]
         for method in (Method.TREND, Method.COST_MODEL):
             if near := [job for job in jobs if job.method is method and job not in far]:
@@ -177,8 +185,8 @@ class _ComputeRequest:
             )
             self._notes.append(f"Measure more ranks before you quote a job of over {FARTHEST} times the measured size.")
         return (
-            f"We plan {formatting.listed(self._planned)}. {basis} {margin if self._asked.margin else 'We'} request "
-            f"{amounts[0]}{others}."
+            f"We plan {formatting.listed(self._planned)}, for {self._subject}. {basis} "
+            f"{margin if self._asked.margin else 'We'} request {amounts[0]}{others}."
         )
 
     def _job(self, nodes: int) -> _RequestedJob:
@@ -207,7 +215,12 @@ class _ComputeRequest:
         if ranks < nearest.ranks:
             self._notes.append(f"No run has completed on fewer than {nearest.ranks:,} ranks: it may not fit there.")
         if point.seconds.high > 2 * point.seconds.value:
-            self._notes.insert(0, "A step may take over twice its forecast: measure larger sizes before you apply.")
+            # The interval widens with the distance, so advise a size near the job that has not been measured.
+            advised = min(nodes, max(2 * nearest.nodes, nodes // 4))
+            self._warnings.append(
+                f"On {formatting.count(nodes, 'node')} a step may take over twice its forecast, so a reserve for that "
+                f"exceeds the planned hours: measure {formatting.count(advised, 'node')} before you apply."
+            )
         if point.batch_size > (most := nearest.steps_per_epoch * nearest.batch_size) > 0:
             self._notes.append(
                 f"A step of {point.batch_size:,} samples needs more data: the training set of the study has at most "

@@ -43,6 +43,44 @@ def test_a_study_finds_the_samples_and_a_slow_rank(launch, tmp_path):
     assert "parts of steps profiled" in (tmp_path / "out/logs/weak-2-ranks-1.log").read_text()
 
 
+EXCHANGES = """
+import sys, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+kind, rank = sys.argv[1], dist.get_rank()
+model = torch.nn.Linear(8, 8)
+if kind != "pipeline":
+    wrapped = torch.nn.parallel.DistributedDataParallel(model)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+torch.manual_seed(rank)
+for step in range(1, 100):
+    x = torch.randn(4, 8)
+    optimizer.zero_grad()
+    if kind == "pipeline" and rank == 1:
+        dist.recv(x, 0)
+    y = wrapped(x) if kind == "ddp" else model(x)
+    if kind == "pipeline" and rank == 0:
+        dist.send(y.detach(), 1)
+    loss = y.square().mean()
+    loss.backward()
+    optimizer.step()
+    dist.all_reduce(loss.detach())
+    if kind == "local SGD" and step % 12 == 0:  # in no profiled step
+        for weight in model.parameters():
+            dist.all_reduce(weight.data.div_(2))
+"""
+
+
+@pytest.mark.parametrize("kind", ["only the loss", "ddp", "local SGD", "pipeline"])
+def test_a_study_tells_ranks_that_exchange_no_gradients(launch, tmp_path, kind):
+    (tmp_path / "loop.py").write_text(EXCHANGES)
+    line = "hpctrain study --ranks 2 --repeats 1 --steps 20 --out out -- loop.py"
+    done = launch(*line.split(), kind, cwd=tmp_path, timeout=SECONDS)
+    assert done.returncode == 0
+    for text in (done.stdout, (tmp_path / "out/report.md").read_text()):
+        assert ("a model of its own" in text) == (kind == "only the loss")
+        assert "equal weights" not in text
+
+
 LOADING = """
 import time, torch
 class Data(torch.utils.data.Dataset):

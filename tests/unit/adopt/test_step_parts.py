@@ -8,7 +8,7 @@ import pytest
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.comm.traffic_counter import TrafficCounter
 from hpctrain.run.timing import step_timer
-from hpctrain.run.usage.trace_steps import steps_of
+from hpctrain.run.usage.trace_steps import has_tensor_messages, steps_of
 
 
 def event(kind, name, start, end, thread=1, **args):
@@ -65,6 +65,22 @@ def test_kernels_belong_to_the_step_that_has_launched_them():
         *kernel("ncclKernel_SendRecv", 12, 23, 29),
     ]
     assert steps_of(events, on_gpu=True) == {1: (22, 7), 2: (8, 0)}
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "shapes", "expected"),
+    [
+        ("user_annotation", "gloo:all_reduce", [[]], False),
+        ("user_annotation", "gloo:all_reduce", [[3]], False),
+        ("user_annotation", "gloo:barrier", None, False),
+        ("user_annotation", "gloo:all_reduce", [[9]], True),
+        ("user_annotation", "gloo:recv", [[4, 1]], True),
+        ("user_annotation", "hpctrain:all_reduce", [], True),
+        ("kernel", "ncclDevKernel_AllReduce", None, True),
+    ],
+)
+def test_metrics_are_told_from_gradients_and_activations(kind, name, shapes, expected):
+    assert has_tensor_messages([*MARKS, event(kind, name, 1, 2, **{"Input Dims": shapes})]) == expected
 
 
 @pytest.mark.parametrize(

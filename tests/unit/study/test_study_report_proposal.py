@@ -160,6 +160,21 @@ def test_numbers_are_said_to_be_of_their_variant() -> None:
     assert all("gossip" in number.where for number in key_numbers(found)[:3])
 
 
+@pytest.mark.parametrize("mode", Scaling)
+@pytest.mark.parametrize("ranks", [8, 64])
+def test_a_series_of_one_size_does_not_lead(mode: Scaling, ranks: int) -> None:
+    stray = a_run(mode, ranks, seconds=1e-6, variant="stray")
+    found = findings([stray, *noisy([WEAK], variants={"whole": 1.0})], is_imported=True)
+    assert found.subject == "digits_cnn (whole)"
+    assert choice(found).startswith("whole is described here.")
+
+
+def test_each_file_of_the_form_names_its_variant() -> None:
+    files = dict(form_files(findings(noisy(variants=FOUR))))
+    for name in ("scaling-weak.csv", "scaling-weak.tex", "jobs.csv", "jobs.tex", "files.tex"):
+        assert "gossip" in files[name]
+
+
 def test_conclusions_obey_their_intervals() -> None:
     seconds = {1: (0.9, 1.0, 1.1), 2: (0.2, 0.6, 4.0), 4: (0.3, 0.3, 0.3)}
     wild = [a_run(STRONG, ranks, i, seconds=each) for ranks, told in seconds.items() for i, each in enumerate(told)]

@@ -9,10 +9,13 @@ import numpy as np
 import pytest
 from made_runs import with_steps_of, write_run
 
+from hpctrain.base.notes import warning
 from hpctrain.errors import InputError
 from hpctrain.job.record import script_record
 from hpctrain.job.run_settings import script_settings
+from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.study.report import write
+from hpctrain.study.report.answer import answer, key_numbers
 from hpctrain.study.report.findings import Findings
 from hpctrain.study.report.proposal import paragraph
 from hpctrain.study.report.tables import of_mode
@@ -148,6 +151,31 @@ def test_unknown_samples_are_asked_for_after_one_run_which_is_kept(capsys):
 def test_what_is_unusual_is_said(capsys, facts, message):
     study(**facts)
     assert message in capsys.readouterr().out
+
+
+def test_ranks_that_train_apart_do_not_scale(capsys):
+    findings = study("--forecast weak", weights_without_messages="different")
+    assert "warning: The ranks exchanged no gradients" in capsys.readouterr().out
+    assert answer(findings) == ["Weak scaling: unknown, because the ranks exchanged no gradients."]
+    assert "exchanged no gradients" in paragraph(findings)
+    assert "efficiency" not in paragraph(findings) + str(key_numbers(findings))
+
+
+@pytest.mark.parametrize("weights", ["equal", "averaged"])
+def test_ranks_that_communicate_without_torch_are_not_accused(capsys, weights):
+    findings = study(backend="", weights_without_messages=weights)
+    printed = capsys.readouterr().out
+    assert "a model of its own" not in printed
+    assert ("as with Horovod" in printed) == (weights == "equal")
+    assert "efficiency of 80%" in paragraph(findings)
+
+
+def test_a_warning_of_the_run_on_its_weights_reaches_the_page():
+    study()
+    log = RunDir(OUT / read_plan(OUT).runs[1].directory).rank_log(0)
+    log.parent.mkdir()
+    log.write_text(f"2026-11-21 10:15:40.001+01:00 WARNING note: {warning('replicas-other-weights', 'x').labelled}\n")
+    assert "exchanged no gradients" in paragraph(Findings.of(collect(read_plan(OUT), OUT)))
 
 
 def test_a_script_without_steps_is_started_once():

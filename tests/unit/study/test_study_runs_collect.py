@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import json
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from hpctrain.study.runs.run_missing import run_missing
 from hpctrain.study.runs.study_plan import StudyPlan
 from hpctrain.study.runs.texts import forecast_text, forecasts_of, grade_text
 
+NO_EFFECT = "comm.algorithm=ring has no effect"
 VARIANTS = (("parallel.strategy=all_reduce",), ("parallel.compression=powersgd",))
 
 
@@ -55,6 +57,13 @@ def test_rows_and_what_they_are_of(tmp_path: Path) -> None:
     assert study.description[0] == "model: cnn, 1,000 weights, float32, numpy"
     assert (study.name, study.target, study.forecasts) == ("digits_cnn", "test_accuracy=0.2", {})
     assert study.environment["nodes"][0]["cpu"] == "fast"
+
+
+def test_an_algorithm_without_effect_is_told(tmp_path: Path) -> None:
+    plan = studied(tmp_path)
+    for planned in plan.runs:
+        planned.run_dir(tmp_path).begin.write_text(json.dumps({"device": "cpu", "notes": [NO_EFFECT, "other"]}))
+    assert collect(plan, tmp_path).notes == (f"With 2 and 4 ranks, {NO_EFFECT}.",)
 
 
 def test_the_period_is_that_of_the_logs_and_not_of_the_files(tmp_path: Path) -> None:

@@ -1,8 +1,10 @@
 """Hours of runs on a made-up clock: a step takes 1 s, and an epoch has 20."""
 
+import csv
 import json
 import shlex
 import signal
+from math import inf
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -48,14 +50,14 @@ def study(monkeypatch):
     clock = SimpleNamespace(now=0.0, perf_counter=lambda: clock.now)
     monkeypatch.setattr(epoch_ends, "time", clock)
 
-    def run(steps, place):
+    def run(steps, place, every=20, first_disturbed=inf):
         statistics = StepStatistics()
         for step in range(steps):
-            work = 20 if step and step % 20 == 0 else 0
+            work = 20 if step and (step - 20) % every == 0 else 0
             if work and place in ("evaluations", "saves"):
                 statistics.add_pause(place, step, work)
             clock.now += 1 + work
-            statistics.epoch_ends.end_step(step // 20)
+            statistics.epoch_ends.end_step(step // 20, is_disturbed=step >= first_disturbed)
             statistics.add({"compute": 1, "data": work if place == "in a step" else 0}, 64)
             statistics.epoch_ends.begin_step()
         if place == "evaluations":  # a loop also validates where the study ends it
@@ -91,6 +93,45 @@ def test_the_end_of_an_epoch_counts_once_an_epoch_wherever_the_study_stops(study
     assert "180,000 steps x 1.00 s" in text
     assert "We request 100 node-hours" in text
     assert "may lack" not in text
+    assert "differed" not in text
+    assert ("Only one end of an epoch was timed" in text) == (steps < 40)
+    assert "Its own saves are not charged" in text
+
+
+@pytest.mark.parametrize("first_disturbed", [inf, 38])
+def test_a_cheap_end_of_an_epoch_counts_even_under_the_profiler(study, ask, first_disturbed):
+    study(45, "between steps", every=200, first_disturbed=first_disturbed)
+    text = ask("request s --epochs 100")
+    assert "100 x 10.0 s, one in 20 steps" in text
+    for shown in (text, Path("s/report.md").read_text()):
+        assert "The ends of epochs differed by up to 20.0 s" in shown
+
+
+def test_an_evaluation_in_only_some_epochs_is_told(study, ask):
+    study(45, "evaluations", every=200)
+    assert "The ends of epochs differed" in ask("request s --epochs 100")
+
+
+def test_the_page_describes_the_variant_of_its_request(ask):
+    rows = ["small,4,32,0.4", "small,8,64,0.4", "large,4,32,3", "large,8,64,4"]
+    Path("t.csv").write_text("\n".join(["model,gpus,global_batch,step_seconds", *rows]))
+    commands.import_timings(parse(["import", "t.csv", "--ranks-per-node", "4", "--out", "s"]))
+    ask("request s --variant large --largest 2 --steps 900")
+    evidence, plan = (line for line in Path("s/report.md").read_text().splitlines() if line.startswith("We "))
+    assert "training of t (large)" in evidence
+    assert "efficiency of 75%" in evidence
+    assert "for t (large), weak scaling" in plan
+    for name in ("request", "scaling-weak"):
+        lines = Path(f"s/tables/{name}.csv").read_text().splitlines()
+        assert {row["variant"] for row in csv.DictReader(lines)} == {"large"}
+
+
+def test_an_uncertain_forecast_names_the_size_to_measure(ask):
+    imported((4096, 4096), seconds=1.0)
+    text = ask("request s --largest 64 --steps 1000")
+    assert "measure a third, such as 16 ranks" in text
+    for shown in (text, Path("s/report.md").read_text()):
+        assert "measure 16 nodes before you apply" in shown
 
 
 def test_a_save_in_each_epoch_counts(study, ask):
