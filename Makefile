@@ -131,6 +131,7 @@ hooks: $(TEST_READY),dev  ## check every commit before it is created (pre-commit
 docs: $(CHECK_READY)  ## write the generated pages, and build the site in build/site
 	$(IN_VENV) python scripts/make_reference.py
 	$(IN_VENV) python -m scripts.make_performance
+	$(IN_VENV) python -m scripts.pictures tools
 	$(IN_VENV) mkdocs build
 
 pictures: $(TEST_READY)  ## draw docs/images again, or some of them: ARGS="mesh ring"; screenshots need Chromium
@@ -151,6 +152,7 @@ campaign: $(TEST_READY),test-slow,benchmarks .peers/.ready  ## measure all figur
 	$(IN_VENV) python tests/without_gpu/cuda_emulator/build.py
 	$(IN_VENV) python -m benchmarks.campaign $(if $(SHAKESPEARE),--shakespeare "$(SHAKESPEARE)") $(ARGS)
 	$(IN_VENV) python -m scripts.make_performance
+	$(IN_VENV) python -m scripts.pictures tools
 
 tune: $(TEST_READY) .venv-mpich/.ready  ## measure new tables for algorithm="auto": an hour on an idle machine
 	sh scripts/tune.sh $(CURDIR)/.venv $(CURDIR)/.venv-mpich

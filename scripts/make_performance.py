@@ -21,6 +21,7 @@ from benchmarks.latency import __main__ as latency
 from benchmarks.reproduce import summary as reproduced
 from benchmarks.trainers import __main__ as trainers
 from scripts import step_collectives
+from scripts.tally import tally
 
 PAGES = [
     ROOT / page for page in ("README.md", "docs/performance.md", "docs/reproduced.md", "docs/reference/parallelism.md")
@@ -33,8 +34,8 @@ NAMES = {
     "gpt": "GPT",
     "mlp": "MLP",
     "mlp_adam": "MLP with Adam",
-    "hdf5-contiguous": "contiguous",
-    "hdf5-chunks": "chunks of 128 rows",
+    "hdf5-contiguous": "contiguous HDF5",
+    "hdf5-chunks": "HDF5 in chunks of 128 rows",
     "hdf5-gzip": "gzip in h5py's own chunks",
     "jpeg-first": "first epoch",
     "jpeg-later": "later epochs",
@@ -102,7 +103,7 @@ class Pair:
         commit = read_environment(KEPT / f"{self.result}.jsonl").get("git")
         return WITH_WEAKER_PEER.get((self.result, str(commit)), "")
 
-    def lines(self, *, with_quartiles: bool = True) -> Iterator[list[str]]:
+    def lines(self) -> Iterator[list[str]]:
         samples = read_samples(KEPT / f"{self.result}.jsonl")
         chosen = (sample for sample in samples if all(sample.case[key] in self.only[key] for key in self.only))
         rows = summarise(chosen, {"peer": {self.ours: self.peers}}, ())
@@ -119,13 +120,13 @@ class Pair:
                 case["ranks"] = "1 rank" if case["ranks"] == 1 else f"{case['ranks']} ranks"
             yield [
                 self.title.format(**case),
-                cell(row.value, self.unit, with_quartiles),
-                f"{NAMES.get(peer.contender, peer.contender)}{mark}: {cell(peer.value, self.unit, with_quartiles)}",
+                cell(row.value, self.unit),
+                f"{NAMES.get(peer.contender, peer.contender)}{mark}: {cell(peer.value, self.unit)}",
                 verdict(row.turns["peer"], words),
             ]
 
 
-def cell(value: Spread, unit: str, with_quartiles: bool) -> str:
+def cell(value: Spread, unit: str, with_quartiles: bool = True) -> str:
     middle, low, high = (digits(SCALES[unit] * number) for number in (value.median, value.low, value.high))
     text = f"{middle} {unit.replace('us', 'µs')}"
     if with_quartiles and low != high:
@@ -133,8 +134,8 @@ def cell(value: Spread, unit: str, with_quartiles: bool) -> str:
     return text
 
 
-def table(pairs: Collection[Pair], *, with_quartiles: bool) -> str:
-    lines = [line for pair in pairs for line in pair.lines(with_quartiles=with_quartiles)]
+def table(pairs: Collection[Pair]) -> str:
+    lines = [line for pair in pairs for line in pair.lines()]
     text = markdown([HEADER, *lines])
     if weaknesses := dict.fromkeys(pair.weakness for pair in pairs if pair.weakness):
         text += "\n\n† This may flatter hpctrain. " + "\n".join(weaknesses)
@@ -142,7 +143,7 @@ def table(pairs: Collection[Pair], *, with_quartiles: bool) -> str:
 
 
 def compare(*pairs: Pair) -> str:
-    return f"{table(pairs, with_quartiles=True)}\n\n{commands(*(pair.result for pair in pairs))}"
+    return f"{table(pairs)}\n\n{commands(*(pair.result for pair in pairs))}"
 
 
 def commands(*results: str) -> str:
@@ -192,9 +193,8 @@ def machine() -> str:
 
 
 def readme_machine() -> str:
-    """Its rows may be of several commits."""
-    machines = dict.fromkeys(measured_on(pair.result).partition(", ")[2] for pair in HEADLINES)
-    return f"Measured {'; and '.join(machines)}. The manual names the commit of each figure."
+    """That of the chart of tools."""
+    return f"Measured {measured_on(OF_TOOLS[0]).partition(', ')[2]}."
 
 
 def usual_place() -> str:
@@ -209,7 +209,8 @@ def reproduced_place() -> str:
 
 def readme_reproduced() -> str:
     comparisons = reproduced.read_comparisons(KEPT / "reproduce")
-    return markdown(reproduced.table_of(reproduced.worst_layouts(comparisons)))
+    header, *rows = reproduced.table_of(reproduced.worst_layouts(comparisons))
+    return markdown([row[:4] for row in (header, *rows) if row is header or "loss" in row[0]])
 
 
 def measured_on(result: str) -> str:
@@ -265,30 +266,10 @@ RESUME = Pair("saving/result-load", "resume", ["dcp"], ours="node_shared")
 PAUSE = Pair("saving/result-pause", "pause", ["async_save", "async_save_cached"], ours="background")
 
 
-def headline(pair: Pair, title: str, section: str, **case: str) -> Pair:
-    """One row of a table in the manual, with a link to its section."""
-    only = {**pair.only, **{key: [value] for key, value in case.items()}}
-    return replace(pair, title=f"[{title}](docs/performance.md#{section})", only=only)
-
-
-# README's rows are what most users do. The outcome has no say.
-HEADLINES = [
-    headline(JOB, "whole job: an MLP on {samples:,} rows of Parquet", "whole-jobs", case="table"),
-    headline(JOB, "whole job: a CNN on {samples:,} JPEGs", "whole-jobs", case="jpeg"),
-    headline(LIGHT_STEP, "step of a model that costs almost nothing, on Parquet", "whole-jobs", case="table-light"),
-    headline(LIGHT_STEP, "the same on large arrays in HDF5", "whole-jobs", case="maps-light"),
-    headline(MAIN_STEP, "step of `make train`, on 8 ranks", "steps-on-one-node"),
-    headline(RING, "ring all-reduce of 16 MiB on 4 hosts, 1 Gbit/s", "between-nodes"),
-    headline(PIPELINE, "step of a pipeline between 2 hosts, 100 Mbit/s", "large-models", link="100mbit"),
-    headline(SHARDED, "step of a sharded GPT", "large-models", model="gpt"),
-    headline(PAUSE, "pause for a background save of 2 GB", "saves-and-failures"),
-    headline(RESUME, "resume from 2 GB; only hpctrain verifies checksums", "saves-and-failures"),
-]
-
 TABLES: Mapping[str, Callable[[], str]] = {
     "machine": machine,
     "readme_machine": readme_machine,
-    "headlines": partial(table, HEADLINES, with_quartiles=False),
+    "tally": lambda: tally(filled((ROOT / "docs/performance.md").read_text(encoding="utf-8"))),
     "readme_reproduced": readme_reproduced,
     "reproduced": lambda: markdown(reproduced.table(KEPT / "reproduce")),
     "reproduced_place": reproduced_place,

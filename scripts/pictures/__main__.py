@@ -4,7 +4,7 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from scripts.pictures import IMAGES, fields, life_of_a_run, mesh, reports, ring, schedules, shards, watch
+from scripts.pictures import IMAGES, fields, life_of_a_run, mesh, reports, ring, schedules, shards, tools, watch
 
 # These are the same on every machine, so a test compares them with the files.
 DIAGRAMS = {
@@ -13,6 +13,7 @@ DIAGRAMS = {
     "shards.svg": shards.draw,
     "schedules.svg": schedules.draw,
     "life_of_a_run.svg": life_of_a_run.draw,
+    "tools.svg": tools.draw,
 }
 # These train on two ranks, and show times: draw them on an idle machine.
 VIEWS = {"watch.svg": watch.draw, "study.png": reports.study, "comparison.png": reports.comparison}

@@ -2,13 +2,17 @@
 
 import io
 import os
+import re
 import shutil
 import subprocess
 import sys
+from contextlib import chdir
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from PIL import Image, ImageOps
 
+from scripts.pictures import IMAGES
 from scripts.pictures.runs import folder_with_job, hpctrain
 
 WIDTH = 970  # room for two charts side by side, and for the whole table of a comparison
@@ -16,11 +20,14 @@ SCALE = 1.5
 
 
 def study() -> bytes:
+    """That of the job file and the command in README."""
     browser = _chromium()
-    with folder_with_job("digits_cnn"):
-        job = "digits_cnn.toml model.engine=numpy training.batch_size=512"
-        hpctrain(f"study {job} --ranks 1,2 --mode strong --repeats 7 --steps 200 --out study")
-        page = Path("study/report.html")
+    readme = (IMAGES.parents[1] / "README.md").read_text(encoding="utf-8")
+    with TemporaryDirectory() as folder, chdir(folder):
+        Path("digits.toml").write_text(re.findall(r"```toml\n(.*?)```", readme, re.DOTALL)[0], encoding="utf-8")
+        (command,) = re.findall(r"^hpctrain (study .*)", readme, re.MULTILINE)
+        hpctrain(command)
+        page = Path("scaling/report.html")
         # Its commands name the temporary folder.
         text = page.read_text(encoding="utf-8").replace(f"cd {Path.cwd()} &amp;&amp; ", "")
         page.write_text(text.replace(f"{Path.cwd()}/", ""), encoding="utf-8")

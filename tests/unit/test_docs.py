@@ -150,6 +150,18 @@ def test_the_diff_of_loops_is_that_of_the_examples() -> None:
     assert fences(ROOT / "docs" / "own_loop.md", "diff") == ["".join(difflib.unified_diff(plain, distributed, *names))]
 
 
+def test_the_diff_of_readme_is_a_part_of_that() -> None:
+    (part,), (whole,) = (fences(page, "diff") for page in (ROOT / "README.md", ROOT / "docs" / "own_loop.md"))
+    lines = iter(whole.splitlines())
+    assert [line for line in part.splitlines() if line not in lines] == []
+
+
+def test_the_folders_in_the_table_of_features_exist() -> None:
+    folders = re.findall(r"(?<=[|,] )`([\w/]+)/`", (ROOT / "README.md").read_text())
+    assert len(folders) >= 15
+    assert [folder for folder in folders if not (ROOT / "hpctrain" / folder).is_dir()] == []
+
+
 def test_every_command_is_in_the_list_of_commands(capsys: pytest.CaptureFixture[str]) -> None:
     named = {name for page in PAGES for name in re.findall(r"python -m hpctrain\.(\w+)(?![.\w])", page.read_text())}
     main(["--help"])

@@ -12,7 +12,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 IMAGES = ROOT / "docs" / "images"
-DIAGRAMS = ["mesh", "ring", "shards", "schedules", "life_of_a_run"]
+DIAGRAMS = ["mesh", "ring", "shards", "schedules", "life_of_a_run", "tools"]
 
 
 def picture(name: str) -> ModuleType:

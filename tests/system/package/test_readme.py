@@ -8,15 +8,20 @@ from __future__ import annotations
 
 import json
 import re
+import tomllib
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from hpctrain import key
+
 RUNNABLE = re.compile(r"^```(sh|console) runnable\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 SECONDS = 300.0  # for one command on a very busy machine; a rehearsal makes nine launches
 ROOT = Path(__file__).parents[3]
+README = ROOT / "README.md"
 TUTORIAL = ROOT / "docs" / "tutorial.md"
 OTHER_PAGES = [
     pytest.param(page, id=page.stem, marks=() if page.stem == "collectives" else pytest.mark.slow)
@@ -38,6 +43,12 @@ def commands(page: str) -> list[tuple[str, str]]:
         else:
             found += [(line.partition("  #")[0].strip(), "") for line in text.splitlines()]
     return found
+
+
+def save_job(page: Path, file: Path) -> Path:
+    """The first job file that the page shows."""
+    file.write_text(re.findall(r"```toml\n(.*?)```", page.read_text(), re.DOTALL)[0])
+    return file
 
 
 def labels(output: str) -> list[str]:
@@ -70,23 +81,49 @@ def test_the_commands_of_a_page_work(launch: Callable, tmp_path: Path, page: Pat
 
 
 def test_the_commands_work_as_printed(launch: Callable, repository: Path, tmp_path: Path) -> None:
-    _, main_job, script = run_commands(launch, (repository / "README.md").read_text(), tmp_path, shortened)
+    save_job(README, tmp_path / "digits.toml")
+    main_job, script = run_commands(launch, README.read_text(), tmp_path, shortened)
     assert "#SBATCH --nodes=2" in script
     assert_the_tutorial_shows(main_job)
-    assert_the_run_directory_is_documented(tmp_path / "runs" / "digits_cnn" / "latest", repository)
+    assert_the_run_directory_is_documented(tmp_path / "runs" / "digits" / "latest", repository)
+
+
+def test_the_settings_in_the_table_of_features_train(train_all: Callable, tmp_path: Path) -> None:
+    """The CuPy engine needs a GPU or its stand-in: see tests/gpu."""
+    sections = tomllib.loads(save_job(README, tmp_path / "digits.toml").read_text())
+    job = [f"{section}.{name}={value}" for section, values in sections.items() for name, value in values.items()]
+    assert key.main(["new", str(tmp_path / "my.key")]) == 0
+    cells = re.findall(r"^\| [^|]+ \|[^|]* `(\w+\.\w+=[^`]+)` \|", README.read_text(), re.MULTILINE)
+    assert len(cells) == 13
+    runs = {}
+    for number, cell in enumerate(cell for cell in cells if "cupy" not in cell):
+        settings = re.sub(r"=(my\.key|backups)", rf"={tmp_path}/\1", cell).split()
+        runs[tmp_path / f"run-{number}"] = [*job, *settings, "training.max_steps=2", "run.curves=false"]
+    train_all([[*settings, f"run.dir={folder}"] for folder, settings in runs.items()], ranks=2)
+    assert {json.loads((folder / "summary.json").read_text())["status"] for folder in runs} == {"completed"}
+
+
+@pytest.mark.slow
+def test_the_output_of_the_main_job_is_real(launch: Callable, tmp_path: Path) -> None:
+    ((command, shown),) = re.findall(r"```console\n\$ (.*?)\n(.*?)```", README.read_text(), re.DOTALL)
+    printed = launch("sh", "-c", command, cwd=tmp_path, timeout=SECONDS).stdout
+    without_figures = partial(re.sub, r"\d[\d,.]*", "0")  # times differ, and other processors round otherwise
+    assert {*without_figures(shown).splitlines()} <= {*without_figures(printed).splitlines()}
+    assert float(re.findall(r"test loss ([\d.]+)", printed)[-1]) == pytest.approx(loss(shown), rel=0.05)
 
 
 def test_a_model_is_tuned_with_lora_and_exported(launch: Callable, tmp_path: Path) -> None:
-    """README's commands, with a tiny model in place of the download."""
-    from support.tiny_pretrained import save_model, texts, write_jsonl
+    """The manual's commands, with a tiny model in place of the download."""
+    from support.tiny_pretrained import save_model, texts
     from transformers import AutoModelForCausalLM
 
     save_model(tmp_path / "tiny", "gpt2")
-    write_jsonl(tmp_path / "texts.jsonl", [{"text": text} for text in texts(40)])
-    block = (ROOT / "README.md").read_text().partition("pip install '.[pretrained]'\n")[2].partition("```")[0]
-    new, train, export = block.splitlines()
+    (tmp_path / "texts.txt").write_text("\n".join(texts(40)))
+    page = ROOT / "docs" / "pretrained.md"
+    save_job(page, tmp_path / "tune.toml")
+    train, export = page.read_text().partition("```sh\n")[2].partition("```")[0].splitlines()
     small = "model.pretrained=tiny 'model.lora={r=2}' data.max_tokens=16 data.cache_dir=. training.max_steps=8"
-    for command in new, f"{train} {small} data.test_fraction=0.2 run.curves=false", export:
+    for command in f"{train} {small} data.test_fraction=0.2 run.curves=false", export:
         assert launch("sh", "-c", command, cwd=tmp_path, timeout=SECONDS).returncode == 0
     before, after = (AutoModelForCausalLM.from_pretrained(tmp_path / name).state_dict() for name in ("tiny", "tuned"))
     changed = {name for name in before if not before[name].equal(after[name])}
@@ -108,8 +145,6 @@ def test_the_tutorial_works_on_a_laptop(launch: Callable, tmp_path: Path, change
     page = TUTORIAL.read_text()
     (job,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     (tmp_path / "houses.toml").write_text(job)
-    rows = [f"{rooms},{area},{1000 * area + 500 * rooms}.5" for rooms in range(1, 8) for area in range(30, 120, 7)]
-    (tmp_path / "houses.csv").write_text("\n".join(["rooms,area,price", *rows]))
     printed = run_commands(launch, page, tmp_path, change)
 
     def outputs(words: str) -> list[str]:

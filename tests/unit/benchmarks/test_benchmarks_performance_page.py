@@ -11,10 +11,10 @@ from benchmarks.campaign.parts import PARTS
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.samples import Sample, append_samples
 from benchmarks.harness.verdict import verdict
+from scripts.tally import rows_of, tally
 
 SCRIPT = runpy.run_path(str(ROOT / "scripts" / "make_performance.py"))
 PAGES = {path.name: path.read_text() for path in SCRIPT["PAGES"]}
-NUMBER = re.compile(r"(?<![\w.])\d+(?:\.\d+)?")
 TIMES = "\N{MULTIPLICATION SIGN}"
 
 
@@ -76,7 +76,7 @@ def test_a_weaker_peer_is_marked_until_it_is_measured_again(tmp_path, monkeypatc
     (tmp_path / "result.jsonl").write_text(json.dumps({"environment": {"git": commit}}) + "\n")
     pair = pair_of(tmp_path, [1] * 5)
     monkeypatch.setitem(SCRIPT["WITH_WEAKER_PEER"], (pair.result, "old"), "It was not fused.")
-    table = SCRIPT["table"]([pair], with_quartiles=False)
+    table = SCRIPT["table"]([pair])
     assert ("DDP†" in table) == is_marked
     assert ("It was not fused." in table) == is_marked
 
@@ -86,10 +86,17 @@ def test_a_row_without_samples_is_refused(tmp_path):
         next(pair_of(tmp_path, [1, 1, 1], only={"ranks": [4]}).lines())
 
 
-def test_the_figures_of_readme_stand_in_the_sections_that_they_link_to():
-    sections = PAGES["performance.md"].split("\n## ")
-    by_anchor = {text.partition("\n")[0].lower().replace(" ", "-"): text for text in sections}
-    rows = re.findall(r"^\| \[.*\]\(docs/performance\.md#([\w-]+)\)(.*)$", PAGES["README.md"], re.MULTILINE)
-    assert len(rows) == len(SCRIPT["HEADLINES"]) <= 12
-    for anchor, figures in rows:
-        assert {*NUMBER.findall(figures)} <= {*NUMBER.findall(by_anchor[anchor])}, figures
+def test_the_tally_counts_every_verdict_and_shows_the_largest_losses():
+    verdicts = [
+        verdict(ratios) for ratios in ([0.5] * 5, [9] * 3, [9, 9, 9, 9, 0.5], [2] * 5, [12] * 5, [3] * 5, [4] * 5)
+    ]
+    rows = [f"| job {number} | 2 s (1-3) | DDP: 1 s | {said} |" for number, said in enumerate(verdicts)]
+    text = tally("\n".join(["## Steps", "| case | hpctrain | baseline | verdict |", *rows]))
+    assert "Of all 7 comparisons" in text
+    assert "**wins 1 and loses 4**; 2 are undecided" in text
+    assert re.findall(r"Steps: job (\d)", text) == ["4", "6", "5"]
+
+
+def test_the_tally_misses_no_row_of_the_page():
+    page = PAGES["performance.md"]
+    assert len([*rows_of(page)]) == len(re.findall(r"\d+ of \d+\) \|$", page, re.MULTILINE)) > 50
