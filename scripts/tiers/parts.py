@@ -83,7 +83,7 @@ def feature_parts(has_emulator: bool, after_core: bool = False) -> Parts:
     return {
         "quick-unit": [
             Command(f"{UNIT} {QUICK} {selection} --hypothesis-profile few tests/unit"),
-            Command(f"{_stand_ins(has_emulator)} python -m pytest -m 'gpu and not slow' tests/gpu"),
+            Command(f"{_stand_ins(has_emulator)} python -m pytest -rfEs -m 'gpu and not slow' tests/gpu"),
             Command(f"{REAL_CUPY} {_paths(OF_REAL_CUPY)}"),
         ],
         "quick-parallel": [
@@ -114,7 +114,7 @@ def slow_parts(has_emulator: bool) -> Parts:
         "slow-cases": [Command(f"{WITH_MPI} {further} -m slow")],
         "habits": [Command(f"{WITH_MPI} tests/parallel/habits --share=further")],
         "emulated": [
-            Command(f"{_stand_ins(has_emulator)} python -m pytest -m 'gpu and slow' tests/gpu"),
+            Command(f"{_stand_ins(has_emulator)} python -m pytest -rfEs -m 'gpu and slow' tests/gpu"),
             _emulated(f"{on_gpus} {compositions} --share=further -k 'not every_kind_of_mesh'"),
         ],
         "emulated-blocking": [

@@ -1,4 +1,4 @@
-"""Runs parts one after the other, and ends with the counts of each."""
+"""Runs parts one after the other, and ends with the counts and the time of each, and the reasons of skips."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import sys
 import tempfile
 import textwrap
 import time
+from collections import Counter
 from subprocess import PIPE, STDOUT
 
 from scripts.tiers.parts import Command, Parts
@@ -17,12 +18,15 @@ from scripts.tiers.record import Record
 NO_TESTS = 5  # an exit code of pytest
 COLOURS = re.compile(r"\x1b\[[\d;]*m")  # under mpirun, pytest writes to a terminal
 COUNTS = re.compile(r"^=+ (.* in [\d.]+s.*?) =+\r?$", re.MULTILINE)
+SKIPS = re.compile(r"^SKIPPED \[(\d+)\] .*?\.py(?::\d+)?: (.*?)\r?$", re.MULTILINE)  # of pytest's option -rs
+HEADING = "Summary of the parts"  # .ci/run repeats all that follows it
 LAST_LINES = 12  # of a command that has failed, which are repeated at the end
 
 
 def run_parts(parts: Parts, has_emulator: bool, record: Record | None = None, resume: bool = False) -> int:
     """Run all parts, also after a failure; returns the exit code. `resume` leaves out those that the record has."""
     summary, failed, endings = [], [], []
+    skips: Counter[tuple[str, str]] = Counter()
     begun = time.monotonic()
     for name, commands in parts.items():
         if record and resume and record.has_passed(name):
@@ -40,6 +44,8 @@ def run_parts(parts: Parts, has_emulator: bool, record: Record | None = None, re
             print(f"\n[{name}] {textwrap.shorten(command.line, 300)}", flush=True)
             code, output = _run(command)
             counts = ["no counts", *COUNTS.findall(output)][-1]
+            for number, reason in SKIPS.findall(output):
+                skips[name, reason] += int(number)
             if code == 0 or (code == NO_TESTS and command.may_be_empty):
                 summary.append(f"{name:<18} {counts}")
                 continue
@@ -52,7 +58,8 @@ def run_parts(parts: Parts, has_emulator: bool, record: Record | None = None, re
             summary.append(f"{name:<18} not recorded: files have changed since the start")
 
     verdict = f"FAILED: {' '.join(dict.fromkeys(failed))}" if failed else "passed"
-    print("", *endings, *summary, f"{verdict} ({time.monotonic() - begun:.0f} s)", sep="\n")
+    skipped = [f"{name:<18} {number} skipped: {reason}" for (name, reason), number in skips.items()]
+    print("", *endings, HEADING, *skipped, *summary, f"{verdict} ({time.monotonic() - begun:.0f} s)", sep="\n")
     return 1 if failed else 0
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import subprocess
 import sys
@@ -41,6 +42,18 @@ def run(root: Path, parts: Parts, resume: bool = True) -> tuple[int, list[str]]:
 def test_the_end_repeats_why_a_command_has_failed(root: Path, capfd: pytest.CaptureFixture[str]) -> None:
     run(root, {"a": [Command("echo no launcher >&2; exit 213")], "b": fake("b")})
     assert "[a] ended with:\nno launcher\n" in capfd.readouterr().out
+
+
+def test_the_end_says_why_tests_were_skipped(root: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    Path("test_some.py").write_text(
+        "import pytest\n"
+        "def test_a(): pytest.skip('no Slurm: install it')\n"
+        "def test_b(): pytest.skip('no Slurm: install it')\n"
+    )
+    run(root, {"a": [Command(f"{sys.executable} -P -m pytest -rs test_some.py")]})
+    skipped, counts, *_ = capfd.readouterr().out.partition("Summary of the parts\n")[2].splitlines()
+    assert skipped.split(maxsplit=1) == ["a", "2 skipped: no Slurm: install it"]
+    assert re.fullmatch(r"a +2 skipped in [\d.]+s", counts)
 
 
 def test_no_command_meets_what_a_killed_mpirun_has_left(root: Path) -> None:
