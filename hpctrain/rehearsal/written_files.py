@@ -68,12 +68,17 @@ class ProgramFiles:
         """The files like checkpoints that were there before, and that the program has overwritten or removed."""
         return [entry.path for entry in self._entries if entry.copy and looks_like_save(entry.path.name)]
 
-    def _is_left_by_training(self, new_folder: Path) -> bool:
-        """Whether it was made after the set-up, and has files. An older one among them would be the user's."""
+    def _is_left_of_save(self, new_folder: Path, outputs: set[Path]) -> bool:
+        """Whether the training has saved into it, and files remain. An older one among them would be the user's."""
         if not self._has_trained or str(new_folder) in self._set_up:
             return False
-        times = [path.lstat().st_mtime for path in new_folder.rglob("*")]
-        return bool(times) and min(times) >= self._began
+        files = [*new_folder.rglob("*")]
+        if not files or any(path.lstat().st_mtime < self._began for path in files):
+            return False
+        # Otherwise it is a download, such as data/val.
+        has_outputs = any(new_folder in path.parents for path in outputs)
+        is_numbered = new_folder.name[-1].isdigit()
+        return has_outputs or is_numbered or any(looks_like_save(path.name) for path in (new_folder, *files))
 
     def undo(self, move_aside: Callable[[Path, Path], None]) -> list[str]:
         """Remove new outputs, and put back what was there. Returns a line for each file that could not be put back.
@@ -89,7 +94,7 @@ class ProgramFiles:
         for path in reversed(new):
             with suppress(OSError):  # as for a folder that is not empty
                 if path.is_dir() and not path.is_symlink():
-                    if self._is_left_by_training(path):
+                    if self._is_left_of_save(path, outputs):
                         move_aside(path, next(parent for parent in path.parents if parent not in new))
                     else:
                         path.rmdir()

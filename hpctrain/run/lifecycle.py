@@ -159,6 +159,8 @@ class RunLifecycle(RunState):
         command = Command(None, world.ranks.each(given_settings), self._overrides, loops=loop_values())
         self.loaded = world.ranks.once(lambda: load_command(replace(command, orders=current_orders())))
         self.reports.notes += self.loaded.notes
+        if world.group.rank == 0:
+            self.reports.settings_files.add_settings()  # those of a job are compared by their values
         settings = RunSettings.of_job(self.loaded.job)
         exporters = settings.run.metrics_to if world.group.rank == 0 else ()
         world.ranks.each(lambda: choose_services.check_installed(exporters))

@@ -32,6 +32,7 @@ from hpctrain.run.start.advice import SAME_COMMAND, how_to_resume
 from hpctrain.run.summary import as_it_ended, steady_rate
 from hpctrain.run.transaction import StartTransaction
 from hpctrain.run.usage.meter import UsageMeter
+from hpctrain.run_dir.code_record import CodeRecord, summary_entry
 from hpctrain.security.cipher import SecretKey
 
 log = logging.getLogger("hpctrain")
@@ -54,6 +55,7 @@ class RunReports:
         self._run = run
         self._transaction = transaction
         self.notes: list[str] = []
+        self.settings_files = CodeRecord()  # apart from the code, since a resume may have other settings
         self.record: Mapping[str, Any] = {}
         self.gpu: Gpu | None = None
         self._device_path = ""
@@ -214,9 +216,7 @@ class RunReports:
         summary["notes"] = run.session.notes.entries()
         if group.rank == 0:
             run.code.add_modules()
-            if run.loaded.start.request.is_script:  # the settings of a job are compared by their values
-                run.code.add_settings(launch_time=time.time() - process_age_seconds())
-            summary["code"] = run.code.entry()
+            summary["code"] = summary_entry([run.code, self.settings_files], time.time() - process_age_seconds())
         return summary
 
     def _report_end(self) -> None:

@@ -11,7 +11,7 @@ import ast
 import re
 import sys
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
@@ -20,31 +20,29 @@ from pathlib import Path
 from typing import Any
 from zlib import crc32
 
+from hpctrain.base.file_names import CONFIGURATION, OUTPUT, SECRET, SETTINGS_SUFFIXES
 from hpctrain.base.own_modules import file_of, is_library
-from hpctrain.base.whole_file import read_json_object
-from hpctrain.checkpoint import manifest
-from hpctrain.errors import HpctrainError
-from hpctrain.run_dir.run_dir import RunDir
 
 FORMAT = 1
 MAX_FILE_BYTES = 2**20  # a longer file holds data, not code or settings
 MOST_PARSED_BYTES = 2**19  # parsing would delay each start: in further files, comments count too
-CONFIGURATION = re.compile(r"(?i)conf(?!us)|cfg|setting|param|recipe")
 _PACKAGE = Path(__file__).parents[1]
-_SETTINGS_SUFFIXES = (".json", ".toml", ".yaml", ".yml")
+_WRITING_OPTION = re.compile(r"(?i)^-o |save|write|dump|export")
 
 
 @dataclass
 class CodeRecord:
-    """Files by name: that of a module, or else the path.
+    """Files by name: that of a module, or else a path with a slash.
 
     Attributes:
         checksums: of the bytes and of the code of each file. A record of an earlier release may have only the first.
         paths: relative to the working directory if they lie in it. The records in checkpoints have none.
+        change_times: the ctime of each file that this process has read.
     """
 
     checksums: dict[str, list[int]] = field(default_factory=dict)
     paths: dict[str, str] = field(default_factory=dict)
+    change_times: dict[str, float] = field(default_factory=dict)
     _num_bytes: int = 0
 
     def add(self, name: str, path: Path, content: bytes) -> None:
@@ -55,8 +53,9 @@ class CodeRecord:
             if self._num_bytes <= MOST_PARSED_BYTES:
                 with suppress(SyntaxError, ValueError, RecursionError):
                     of_code = _checksum_of_code(content)
-        self.checksums[name] = [of_bytes, of_code]
         self.paths[name] = str(path).removeprefix(f"{Path.cwd()}/")
+        self.checksums[name] = [of_bytes, of_code]
+        self.change_times[name] = path.stat().st_ctime
 
     def add_modules(self, names: Iterable[str] | None = None) -> None:
         """Add the user's modules among these, or among all imported ones.
@@ -71,15 +70,18 @@ class CodeRecord:
                 with suppress(OSError):
                     self.add(name, path, path.read_bytes())
 
-    def add_settings(self, launch_time: float) -> None:
-        """Add the files of settings among a script's arguments. One that was written since the launch is an output."""
+    def add_settings(self) -> None:
+        """Add the files of settings among a script's arguments. Most JSON is written by programs."""
         for option, word in pairwise(sys.argv):
             path = Path(word.rpartition("=")[2])
-            may_be_results = path.suffix == ".json" and not CONFIGURATION.search(f"{option} {word}")
-            if path.suffix in _SETTINGS_SUFFIXES and not may_be_results:
+            names = f"{option if option.startswith('-') else ''} {word.rpartition('=')[0]} {path.name}"
+            if OUTPUT.search(names) or _WRITING_OPTION.search(names) or SECRET.search(path.name):
+                continue
+            is_named_so = CONFIGURATION.search(f"{names} {path.parent}") or "args" in names
+            if path.suffix in (".py", *SETTINGS_SUFFIXES) and (path.suffix != ".json" or is_named_so):
                 with suppress(OSError):
-                    if _is_small_file(path) and path.stat().st_ctime < launch_time:
-                        self.add(str(path), path, path.read_bytes())
+                    if _is_small_file(path):
+                        self.add(f"./{path}", path, path.read_bytes())
 
     def edited_since(self, *earlier: CodeRecord) -> list[str]:
         """The files whose content is in none of the earlier records that have them, as paths for a message."""
@@ -94,56 +96,26 @@ class CodeRecord:
     def _short_path(self, name: str) -> str:
         """That of a module begins at its package."""
         path = Path(self.paths.get(name, f"{name.replace('.', '/')}.py"))
-        if name.endswith((".py", *_SETTINGS_SUFFIXES)) or "/" in name:
+        if "/" in name:
             return str(path)
         depth = len(name.split(".")) + (path.name == "__init__.py")
         return "/".join(path.parts[-depth:])
 
-    def entry(self) -> dict[str, Any]:
-        """The value of `code` in summary.json."""
-        return {"format": FORMAT, "checksums": {**self.checksums}, "paths": {**self.paths}}
 
-
-def recorded_code(run_dir: RunDir, summary: Mapping[str, Any]) -> CodeRecord:
-    """The record of a finished run. One of 0.5.0 has it in its last checkpoint, unless that is encrypted."""
-    entry = summary.get("code") or {}
-    if entry.get("format") == FORMAT:
-        return CodeRecord(entry["checksums"], entry["paths"])
-    with suppress(HpctrainError, OSError, LookupError):
-        name = manifest.newest_first(run_dir.storage)[0]
-        state = read_json_object(run_dir.checkpoints / name / manifest.STATE) or {}
-        return CodeRecord(state["fingerprints"]["files"])
-    return CodeRecord()
-
-
-def code_on_disk(records: Iterable[CodeRecord], program: Path | None) -> CodeRecord:
-    """The record of the same files as they are now. `program` is the script or the job file."""
-    paths: dict[str, str] = {}
+def summary_entry(records: Iterable[CodeRecord], launch_time: float) -> dict[str, Any]:
+    """The value of `code` in summary.json. A file that the launch wrote before it read it is no input."""
+    checksums, paths = {}, {}
     for record in records:
-        paths = dict.fromkeys(record.checksums, "") | paths | record.paths
-    present = CodeRecord()
-    for name, recorded_path in paths.items():
-        with suppress(OSError, StopIteration):  # a launch that needs a missing file fails by itself
-            path = next(filter(Path.is_file, _places_of(name, recorded_path, program)))
-            present.add(name, path, path.read_bytes())
-    return present
-
-
-def _places_of(name: str, recorded_path: str, program: Path | None) -> Iterator[Path]:
-    """Where a file may be, also after a move, or seen from another working directory."""
-    yield Path(recorded_path)
-    if name == "__main__" and program:
-        yield program
-    elif not name.startswith("__"):
-        for folder in (program.parent if program else ".", ".", *sys.path):
-            place = Path(folder, *name.split("."))
-            yield from (Path(f"{place}.py"), place / "__init__.py")
+        for name, change_time in record.change_times.items():
+            if change_time <= launch_time:
+                checksums[name], paths[name] = record.checksums[name], record.paths[name]
+    return {"format": FORMAT, "checksums": checksums, "paths": paths}
 
 
 def checksum_of_program() -> int:
     """That of the script, its arguments, and the files of settings among them. Checkpoints store it."""
     checksum = crc32(ascii(sys.argv[1:]).encode())
-    settings = [word.rpartition("=")[2] for word in sys.argv[1:] if word.endswith(_SETTINGS_SUFFIXES)]
+    settings = [word.rpartition("=")[2] for word in sys.argv[1:] if word.endswith((".json", ".toml", ".yaml", ".yml"))]
     for path in map(Path, [file_of("__main__"), *settings]):
         with suppress(OSError):
             if _is_small_file(path):

@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from hpctrain.base.fresh_files import afresh, fresh_status
+from hpctrain.base.fresh_files import afresh
 from hpctrain.base.printable import say
 from hpctrain.base.whole_file import read_json_object, whole_file
 from hpctrain.run_dir.code_record import MAX_FILE_BYTES, CodeRecord
@@ -78,7 +78,9 @@ def first_paths(paths: Sequence[Path]) -> str:
 
 def _stamp(path: Path) -> list[int]:
     with suppress(OSError):
-        status = fresh_status(afresh(path, is_polled=True))  # an editor may have replaced it
+        # Only an open file has fresh times on NFS. A snapshot would take `open` for a read of its copy.
+        with io.FileIO(afresh(path, is_polled=True)) as file:  # an editor may have replaced it
+            status = os.fstat(file.fileno())
         return [status.st_size, status.st_mtime_ns, status.st_ctime_ns]
     return []
 

@@ -11,18 +11,13 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from hpctrain.run_dir.code_record import CONFIGURATION
+from hpctrain.base.file_names import CONFIGURATION, OUTPUT, SETTINGS_SUFFIXES
 from hpctrain.slurm.resources import SlurmResources
 from hpctrain.slurm.snapshot_hook import HOOK_FOLDER
 
 PACKAGE = Path(__file__).resolve().parents[1]
-SETTINGS_SUFFIXES = {".yaml", ".yml", ".toml", ".json", ".jsonnet", ".ini", ".cfg", ".conf", ".gin", ".nml", ".args"}
 _COMPILED_OR_SHELL = {".so", ".c", ".cpp", ".cu", ".h", ".pyx", ".sh"}
 _SUFFIXES = (".py", ".env", *SETTINGS_SUFFIXES, *_COMPILED_OR_SHELL)
-_OUTPUT = re.compile(
-    r"(?i)(?<![a-z])(out|outputs?|results?|metrics|logs?|runs|mlruns|state|status|progress|summary|history|best|last"
-    r"|latest|checkpoints?|ckpt|used|resolved)(?![a-z])"
-)
 _DATA = re.compile(r"\.(pth?|ckpt|safetensors|bin|np[yz]|h5|hdf5|nc|parquet|arrow|tar|mds)$|^zarr.json$")
 _WRITTEN_BY_SHELL = re.compile(r"""(?:>|\btee |\s-o |\b(?:cp|mv|ln|sed -i) [^;&|]* )\s*["']?(?:\S*/)?([\w.-]+)""")
 _SEARCH_PATH = re.compile(r"PYTHONPATH|sys\.path|addsitedir|config_(path|dir)|^cd ")
@@ -72,7 +67,7 @@ class ProjectFiles:
         relative = os.path.relpath(path)
         if path.suffix in (".py", *_COMPILED_OR_SHELL) or CONFIGURATION.search(os.path.dirname(relative)):
             return False
-        return path.parent in self._data_folders or bool(_OUTPUT.search(relative))
+        return path.parent in self._data_folders or bool(OUTPUT.search(relative))
 
     def may_collect_results(self, path: Path) -> bool:
         """Whether several jobs may add to this file. One that is named like settings is an input, wherever it is."""

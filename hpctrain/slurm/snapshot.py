@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import stat
 import subprocess
@@ -12,17 +11,17 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from hpctrain.base.file_names import SECRET, SETTINGS_SUFFIXES
 from hpctrain.base.whole_file import write_json
 from hpctrain.launch.git_state import FROZEN_GIT_STATE, git_state
 from hpctrain.run_dir.code_record import MAX_FILE_BYTES
 from hpctrain.security.access import Access
 from hpctrain.slurm.later_edits import first_paths
-from hpctrain.slurm.project_files import PACKAGE, SETTINGS_SUFFIXES, ProjectFiles
+from hpctrain.slurm.project_files import PACKAGE, ProjectFiles
 from hpctrain.slurm.snapshot_hook import HOOK_FOLDER, INDEX, WRITTEN
 
 _MAX_SETTINGS_BYTES = 2**26
 _LIMITS = f"{MAX_FILE_BYTES >> 20} MiB each and {_MAX_SETTINGS_BYTES >> 20} MiB in all"
-_SECRET = re.compile(r"(?i)secret|credential|passw|service.account|(?<![a-z])(token|(api)?keys?|auth)(?![a-z])|\.env$")
 
 
 class CodeSnapshot:
@@ -44,7 +43,7 @@ class CodeSnapshot:
                 self._left_out["ignored by git"].append(path)
             elif is_code:
                 self.frozen.append(path)
-            elif _SECRET.search(path.name):
+            elif SECRET.search(path.name):
                 self._left_out["may be secret"].append(path)
             elif path.suffix not in (*SETTINGS_SUFFIXES, ".txt", ".xml"):
                 self._left_out["neither Python nor settings"].append(path)

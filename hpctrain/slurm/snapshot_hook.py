@@ -201,7 +201,7 @@ class FrozenFiles:
 
     def _is_added(self, spec: ModuleSpec | None) -> bool:
         """Whether that module has come into a folder with frozen files since the submission, and not by this job."""
-        if spec is None or not spec.origin:
+        if spec is None or not spec.origin or spec.origin.endswith(".so"):  # compiled code is never frozen
             return False
         file = os.path.realpath(spec.origin)
         folder = os.path.dirname(os.path.dirname(file) if spec.submodule_search_locations else file)

@@ -10,7 +10,7 @@ from itertools import chain, islice
 from pathlib import Path
 from stat import S_ISREG
 
-from hpctrain.run_dir.code_record import code_on_disk
+from hpctrain.run_dir.code_of_runs import edited_on_disk
 from hpctrain.sweep.results import RunResult
 
 _MOST_FILES = 10_000  # of a data path
@@ -18,9 +18,9 @@ _MOST_FILES = 10_000  # of a data path
 
 def edited_inputs(runs: Sequence[RunResult], program: Path | None) -> Iterator[str]:
     """Yield the path of each, once for each run that has used it. `program` is the job file or the script."""
-    present, last_change = code_on_disk([run.code for run in runs], program), cache(_last_change)
+    last_change = cache(_last_change)
     for run in runs:
-        yield from present.edited_since(run.code)
+        yield from edited_on_disk([run.code], program)
         with suppress(OSError):
             for path in map(run.value, ("data.path", "data.test_path")):
                 if path and last_change(Path(str(path)).expanduser()) > run.run_dir.job.stat().st_ctime:

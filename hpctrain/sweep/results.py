@@ -14,7 +14,8 @@ from hpctrain.base.whole_file import read_json_object
 from hpctrain.checkpoint import manifest
 from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.record import JobRecord, read_record
-from hpctrain.run_dir.code_record import CodeRecord, recorded_code
+from hpctrain.run_dir.code_of_runs import recorded_code
+from hpctrain.run_dir.code_record import CodeRecord
 from hpctrain.run_dir.identity import RunIdentity
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.status import RunStatus, read_status

@@ -82,7 +82,7 @@ def test_only_the_changes_of_the_ranks_are_undone(orders):
 
 def test_folders_of_the_training_with_files_of_other_writers_are_moved_aside(orders):
     script = """import contextlib, os
-for folder in ("downloads", "out/step-1", "out/step-2"):
+for folder in ("downloads", "validation", "out/step-1", "out/step-2"):
     os.makedirs(folder)
     os.system(f"echo 1 >{folder}/compiled")
 open("out/step-1/model.pt", "w").close()
@@ -103,7 +103,8 @@ os.system("mv old.h5 archive")
     subprocess.run([sys.executable, "-m", "hpctrain.services.recording", "train.py"], check=True)
     assert ProgramFiles(orders, began).undo(inventory.move_aside) == []
     moved = {".moved-by-rehearsal/0/step-2/compiled", ".moved-by-rehearsal/1/step-1/compiled"}
-    assert {*map(str, tree(Path()))} == {"train.py", "data/samples", "downloads/compiled", "archive/old.h5", *moved}
+    downloads = {"downloads/compiled", "validation/compiled"}
+    assert {*map(str, tree(Path()))} == {"train.py", "data/samples", "archive/old.h5", *downloads, *moved}
     assert not Path("out").exists()
     assert any(line.endswith("moved to .moved-by-rehearsal.") for line in inventory.check())
 

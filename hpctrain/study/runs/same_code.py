@@ -8,7 +8,8 @@ from pathlib import Path
 from hpctrain.base.formatting import count, listed
 from hpctrain.errors import InputError
 from hpctrain.launch.user_script import UserScript
-from hpctrain.run_dir.code_record import CodeRecord, code_on_disk, recorded_code
+from hpctrain.run_dir.code_of_runs import edited_on_disk, recorded_code
+from hpctrain.run_dir.code_record import CodeRecord
 from hpctrain.study.runs.finished import FinishedRun
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
 
@@ -19,7 +20,7 @@ def refuse_edited_code(plan: StudyPlan, out: Path, finished: Sequence[FinishedRu
     """Raise InputError if a further run would have code that no finished run had."""
     records = [recorded_code(run.run_dir, run.summary) for run in finished]
     program = UserScript.of(plan.script).file if plan.script else Path(plan.job)
-    if edited := code_on_disk(records, program).edited_since(*records):
+    if edited := edited_on_disk(records, program):
         raise InputError(
             f"you have edited {listed(edited[:_MOST_FILES])} since {count(len(finished), 'run')} in {out} measured "
             "the program, and its times would be compared with those of another. Undo the edit, or use another "
@@ -30,10 +31,15 @@ def refuse_edited_code(plan: StudyPlan, out: Path, finished: Sequence[FinishedRu
 def notes_on_code(finished: Sequence[tuple[PlannedRun, FinishedRun]]) -> Iterator[str]:
     """Sentences for the report, if its runs may be of several programs."""
     records = [recorded_code(run.run_dir, run.summary) for _, run in finished]
-    first = CodeRecord()  # each file as the first run that has it
+    first = CodeRecord()  # each file as in the first run that has it
+    for record in reversed(records):
+        first.checksums |= record.checksums
+        first.paths |= record.paths
+    edited = []
     for record in records:
-        first.checksums = record.checksums | first.checksums
-    edited = [record.edited_since(first) for record in records]
+        # Variants may import different files under one name.
+        same_files = [name for name in record.checksums if record.paths.get(name) in (None, first.paths.get(name))]
+        edited.append(record.edited_since(CodeRecord({name: first.checksums[name] for name in same_files})))
     if any(edited):
         files = sorted({file for files in edited for file in files})
         others = [planned for (planned, _), files in zip(finished, edited, strict=True) if files]

@@ -27,7 +27,7 @@ from hpctrain.study.runs.table_words import (
 from hpctrain.study.runs.timings import Timing, by_variant, check_series, named_by_batch
 
 _SHORTEST, _LONGEST = 1e-9, 1e9  # seconds
-_LEVEL = 1.1  # a throughput that grows by less than this factor counts as level
+_LEVEL = 1.1  # times or throughputs within this factor count as equal
 _FAILED = re.compile(r"(?i)\b(oom|out.of.mem|fail|error|crash|time[d ]*out|h[au]ng|cancel|diverge|pending|dnf)")
 _NO_VALUE = re.compile(r"(?i)(#?n[/.]?a|nan|null|none|tb[ad]|x)?\W*")
 _OUR_NAMES = ("variant", "series", "device")
@@ -35,7 +35,7 @@ _MACHINE_OR_DATA = ("system", "cluster", "dataset")
 _NAMES_SERIES = re.compile(r"variant|series|model( name)?|precision|dtype|param(eter)?s")
 _NAMES_NO_SERIES = re.compile(  # repeats differ in these
     r"\b(rep|repeat|repetition|trial|attempt|seed|(job)?id|date|day|user|host(name)?s?|nodelist"
-    r"|std(dev|ev|err)?|sd|deviation|spread|util(i[sz]ation)?|power|temperature"
+    r"|std(dev|ev|err)?|deviation|util(i[sz]ation)?|^(sd|spread|temperature)$"
     r"|notes?|comments?|remarks?|status|time|s|ms|loss|accuracy|mem|memory|[mh]fu|tflops?|efficiency|speedup)\b"
 )
 _MAY_COUNT_REPEATS = ("", "run", "job", "step", "epoch", "index", "round", "try", "sample", "measurement")
@@ -178,7 +178,7 @@ def _name_series(timings: dict[int, Timing], table: TextTable, columns: Columns)
         if column in asked or header in _OUR_NAMES:
             names_series = True
         elif header in _MACHINE_OR_DATA or column in columns.devices:
-            names_series = not _restates_size(cells, timings)
+            names_series = not _restates_size(cells, timings, is_data=header == "dataset")
         elif column in certain:
             names_series = True
         else:
@@ -204,11 +204,13 @@ def _merged_cells(table: TextTable, column: int) -> dict[int, str]:
     return cells
 
 
-def _restates_size(cells: Mapping[int, str], timings: Mapping[int, Timing]) -> bool:
-    """Whether each size has a value of its own, and these differ only in numbers, as "4xA100" and "8xA100" do."""
+def _restates_size(cells: Mapping[int, str], timings: Mapping[int, Timing], *, is_data: bool) -> bool:
+    """Whether each size has a value of its own, and these differ only in that size, as "4xA100" and "8xA100" do."""
     pairs = {(cells[number], timing.ranks) for number, timing in timings.items()}
     values, sizes = map(set, zip(*pairs, strict=True))
-    return len(pairs) == len(values) == len(sizes) and len({re.sub(r"[\d.,]+", "", value) for value in values}) == 1
+    # The number in "A100" is no size. Data grow with the ranks in their own units, as from "cube64" to "cube80".
+    number = r"[\d.,]+" if is_data else r"(?<![a-wyzA-WYZ\d])[\d.,]+"
+    return len(pairs) == len(values) == len(sizes) and len({re.sub(number, "", value) for value in values}) == 1
 
 
 def _is_setting(words: str, cells: Mapping[int, str], timings: Mapping[int, Timing]) -> bool:
@@ -226,9 +228,17 @@ def _is_setting(words: str, cells: Mapping[int, str], timings: Mapping[int, Timi
     # Rounded results and remarks recur too, but unevenly: a setting has equally many repeats at each of its sizes.
     is_uneven = len({(value, repeats) for (_, value), repeats in rows.items()}) > len({value for _, value in rows})
     has_fractions = any(re.fullmatch(r"\W?\d*[.,]\d+ ?%?", value) for value in values)
-    if is_uneven and (has_fractions or 2 * values[""] > len(timings)):
+    if is_uneven and (has_fractions or 2 * values[""] > len(timings)) and _times_agree(cases, timings):
         return False
     return len(rows) > len({*cases.values()})
+
+
+def _times_agree(cases: Mapping[int, object], timings: Mapping[int, Timing]) -> bool:
+    """Whether the rows of each case are as close as repeats."""
+    fastest: dict[object, float] = {}
+    for number, case in cases.items():
+        fastest[case] = min(fastest.get(case, _LONGEST), timings[number].step_seconds)
+    return all(timings[number].step_seconds <= _LEVEL * fastest[case] for number, case in cases.items())
 
 
 def _doubt_about_throughput(timings: Iterable[Timing], columns: Columns) -> str:

@@ -237,6 +237,7 @@ def test_samples_may_lie_beside_inputs_that_all_ranks_share(world, folder, place
 @pytest.mark.outside_core
 def test_doubtful_and_changed_inputs_of_runs_are_named(world, folder, monkeypatch):
     monkeypatch.syspath_prepend(folder)
+    monkeypatch.setattr("hpctrain.run.reports.process_age_seconds", lambda: 0.0)  # as if each run had its own launch
     source, table = Path(mistaken_program.__file__).read_text(), folder / "a.csv"
     write(world, folder / "program.py", source)
     settings = f"model.factory=program:network data.source=csv data.path={table} training.max_steps=1".split()

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.run_dir.code_record import CodeRecord, code_on_disk, recorded_code
+from hpctrain.run_dir.code_of_runs import edited_on_disk, recorded_code
+from hpctrain.run_dir.code_record import CodeRecord, summary_entry
 from hpctrain.run_dir.run_dir import RunDir
 
 STORED = Path(__file__).with_name("code.json")
@@ -24,7 +25,7 @@ def project(tmp_path, monkeypatch):
 
 
 def edited(record, program=None):
-    return code_on_disk([record], program).edited_since(record)
+    return edited_on_disk([record], program)
 
 
 def test_a_record_of_format_1_names_edited_files(project):
@@ -50,12 +51,52 @@ def test_modules_are_found_after_a_move_and_from_another_folder(project, monkeyp
     assert edited(record, moved / "train.py") == ["nets/small.py"]
 
 
-def test_a_file_that_a_script_writes_is_no_setting(project, monkeypatch):
+def test_another_file_of_the_same_name_is_no_edit(project):
+    """The script went to its own folder, so the recorded path fits a file in the working directory too."""
+    Path("utils.py").write_text("OTHER = 1")
+    Path("nets/utils.py").write_text("OURS = 1")
+    record = CodeRecord()
+    record.add("utils", Path("utils.py"), b"OURS = 1")
+    assert edited(record, Path("nets/train.py")) == []
+    Path("nets/utils.py").write_text("OURS = 2")
+    assert edited(record, Path("nets/train.py")) == ["utils.py"]
+
+
+def test_runs_that_import_different_files_by_one_name_are_compared_with_their_own(project):
+    records = [CodeRecord(), CodeRecord()]
+    for folder, record in zip("ab", records, strict=True):
+        Path(folder).mkdir()
+        Path(folder, "net.py").write_text(f"KIND = '{folder}'")
+        record.add("net", Path(folder, "net.py"), Path(folder, "net.py").read_bytes())
+    assert edited_on_disk(records, None) == []
+    Path("b/net.py").write_text("KIND = 'a'")
+    assert edited_on_disk(records, None) == ["net.py"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "is_setting"),
+    [
+        *((words, True) for words in ("--config=a.yaml", "a.gin", "big.py", "args.json", "--config a.json")),
+        *((words, False) for words in ("--out a.yaml", "-o a.yaml", "results.yaml", "--dump=a.toml", "a.json")),
+        ("secrets.yaml", False),
+    ],
+)
+def test_settings_are_told_from_outputs_and_secrets(project, monkeypatch, arguments, is_setting):
+    file = Path(arguments.replace("=", " ").split()[-1])
+    file.write_text("1")
+    monkeypatch.setattr(sys, "argv", ["train.py", *arguments.split()])
+    record = CodeRecord()
+    record.add_settings()
+    file.write_text("2")
+    assert edited(record) == ([file.name] if is_setting else [])
+
+
+def test_a_module_that_the_launch_has_generated_is_not_in_the_summary(project):
     time.sleep(0.02)  # the clock of files is coarse
     launch_time = time.time()
     time.sleep(0.02)
-    Path("out.yaml").write_text("loss: 1\n")
-    monkeypatch.setattr(sys, "argv", ["train.py", "--config=config.yaml", "--write", "out.yaml"])
+    Path("build_info.py").write_text("TIME = 1")
     record = CodeRecord()
-    record.add_settings(launch_time)
-    assert [*record.checksums] == ["config.yaml"]
+    for name in ("config.yaml", "build_info.py"):
+        record.add(f"./{name}", Path(name), Path(name).read_bytes())
+    assert [*summary_entry([record], launch_time)["checksums"]] == ["./config.yaml"]

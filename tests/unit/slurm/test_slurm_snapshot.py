@@ -185,6 +185,23 @@ def test_a_module_that_the_job_makes_may_displace_a_frozen_one():
     assert rank("-c", f"{program}; import params; print(params.VALUE)") == ["1"]
 
 
+def test_an_extension_that_the_job_builds_comes_before_its_frozen_source():
+    write("fast.py")
+    submit("--snapshot")
+    write("fast.so")
+    assert rank("-c", "import importlib.util; print(importlib.util.find_spec('fast').origin)")[0].endswith("fast.so")
+
+
+def test_looking_for_edits_is_no_read_of_a_frozen_file():
+    write("table.yaml", text="0")
+    submit("--snapshot")
+    write("table.yaml", text="0 1")
+    program = f"import runpy, sys; sys.argv[1:] = ['{RECORD}']; sys.meta_path.pop(0)"  # the copy lacks that module
+    program += "; runpy.run_module('hpctrain.slurm.later_edits', run_name='__main__'); open('table.yaml', 'w')"
+    rank("-c", program)
+    assert not [*Path().glob("table.yaml.*")]
+
+
 @pytest.mark.parametrize(("program", "content"), [("'w').write('2')", "2"), ("'a').write(' 2')", "0 1 2")])
 def test_a_write_that_needs_no_copy_is_as_without_a_snapshot(program, content):
     write("table.yaml", text="0")

@@ -1,5 +1,6 @@
 """A study keeps to one program."""
 
+import math
 import signal
 from pathlib import Path
 
@@ -7,7 +8,7 @@ import pytest
 from made_runs import MadeRuns
 
 from hpctrain.errors import InputError
-from hpctrain.run_dir.code_record import CodeRecord
+from hpctrain.run_dir.code_record import CodeRecord, summary_entry
 from hpctrain.study.report import write
 from hpctrain.study.runs import commands
 from hpctrain.study.runs.arguments import ExistingStudy, parse
@@ -29,7 +30,7 @@ def reports(tmp_path, monkeypatch):
 def with_code(summary):
     code = CodeRecord()
     code.add("net", Path("net.py"), Path("net.py").read_bytes())
-    return {**summary, "code": code.entry()}
+    return {**summary, "code": summary_entry([code], launch_time=math.inf)}
 
 
 def study(*arguments, change=with_code):

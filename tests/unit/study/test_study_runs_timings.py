@@ -274,6 +274,9 @@ def test_a_micro_batch_of_a_split_model_is_not_multiplied_by_the_ranks():
         ("width", "0.5 1.0 0.5 1.0 0.5 1.0 0.5 1.0", ["width 0.5", "width 1.0"]),
         ("dataset_size", "1 2 1 2 1 2 1 2", ["dataset_size 1", "dataset_size 2"]),
         ("model size", "7B 7B 13B 13B 30B 30B 70B 70B", ["13B", "30B", "70B", "7B"]),
+        ("power_limit", "250 400 250 400 250 400 250 400", ["power_limit 250", "power_limit 400"]),
+        ("sd_version", "v1 xl v1 xl v1 xl v1 xl", ["v1", "xl"]),
+        ("gpu_type", "A10 A10 A30 A30 A40 A40 A100 A100", ["A10", "A100", "A30", "A40"]),
         ("cluster", "jz1 jz1 jz1 jz1 jz2 jz2 jz2 jz2", ["jz1", "jz2"]),
     ],
 )
@@ -287,12 +290,13 @@ def test_a_further_column_makes_series_only_if_it_is_a_setting(header, cells, va
     ("rows", "variants"),
     [
         ("4,4,256,1,ws 8,4,512,1.1,ws 16,4,1024,1.2,ws 8,4,256,0.6,ss 16,4,256,0.4,ss", {""}),
-        ("4,4,256,1, 4,4,256,1, 8,4,512,1, 8,4,512,1.4,busy 16,4,1024,1, 16,4,1024,1,", {""}),
+        ("4,4,256,1, 4,4,256,1, 8,4,512,1, 8,4,512,1.04,busy 16,4,1024,1, 16,4,1024,1,", {""}),
+        ("4,4,256,1, 4,4,256,1, 8,4,512,1, 16,4,1024,1, 4,4,256,0.6,fp8 8,4,512,0.7,fp8", {"", "fp8"}),
         ("4,4,256,1,a 8,4,512,1,a 8,4,512,0.7,b 16,4,1024,1,a", {"a", "b"}),
         ("4,4,256,1,a 8,4,512,1,a 4,4,512,1,b 8,4,1024,1,b", {"a", "b"}),
         ("4,4,256,1,a 8,4,512,1,a 4,2,256,1,b 8,2,512,1,b", {"a", "b"}),
     ],
-    ids=["names of the modes", "a remark", "one more run", "other batches", "other nodes"],
+    ids=["names of the modes", "a remark", "a flag", "one more run", "other batches", "other nodes"],
 )
 def test_a_label_makes_series_only_of_rows_that_differ(rows, variants):
     timings = read_timings(table("\n".join([f"{HEADER.strip()},label", *rows.split()])))
