@@ -17,7 +17,7 @@ from pathlib import Path
 from hpctrain.base.formatting import count, duration, listed, size
 from hpctrain.base.printable import say
 from hpctrain.launch.newest_placeholder import patterns_in
-from hpctrain.launch.saved_files import folders_in
+from hpctrain.launch.saved_files import folders_in, looks_like_save
 from hpctrain.launch.write_journal import FileCopy, file_stamp, shared_inode
 from hpctrain.rehearsal.compare_files import some_names
 from hpctrain.rehearsal.file_search import search_files
@@ -95,6 +95,15 @@ class FileInventory:
         new_folder.rename(place)
         self._moved.append(hidden)
 
+    def move_rest_of(self, saves: Sequence[Path], began: float) -> None:
+        """Move aside what compiled code has added to saves that are undone, such as last.h5 beside last.json."""
+        for folder in {save.parent for save in saves}:
+            with suppress(OSError):
+                for path in sorted(folder.iterdir()):
+                    is_new = path not in self._stamps and path not in saves and path.lstat().st_mtime >= began
+                    if is_new and path.is_file() and looks_like_save(path.name):
+                        self.move_aside(path, folder)
+
     def after_run(self, seconds: float) -> None:
         """Count the changes that the journal has not undone. A removed file comes back at once: that replaces none."""
         self._run_seconds.append(seconds)
@@ -147,7 +156,7 @@ class FileInventory:
         ]
         lines += _section("Put back:", put_back)
         if hidden := sorted({*map(_shown, self._moved)}):
-            lines.append(f"New folders with files that Python has not written were moved to {listed(hidden)}.")
+            lines.append(f"New saves that Python has not written were moved to {listed(hidden)}.")
         lines += _section("Changed, perhaps by another process, and not put back:", changed)
         if new := sorted(self._new_files()):
             lines.append(f"New files that stay: {some_names(new)}")

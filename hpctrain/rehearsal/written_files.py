@@ -80,6 +80,12 @@ class ProgramFiles:
         is_numbered = new_folder.name[-1].isdigit()
         return has_outputs or is_numbered or any(looks_like_save(path.name) for path in (new_folder, *files))
 
+    def saves(self) -> list[Path]:
+        """The outputs that are named like checkpoints. Call it before `undo`."""
+        return [
+            entry.path for entry in self._entries if looks_like_save(entry.path.name) and self._is_output(entry.path)
+        ]
+
     def undo(self, move_aside: Callable[[Path, Path], None]) -> list[str]:
         """Remove new outputs, and put back what was there. Returns a line for each file that could not be put back.
 

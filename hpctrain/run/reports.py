@@ -216,6 +216,8 @@ class RunReports:
         summary["notes"] = run.session.notes.entries()
         if group.rank == 0:
             run.code.add_modules()
+            if run.loaded.start.request.is_script:
+                self.settings_files.add_settings_of_source()
             summary["code"] = summary_entry([run.code, self.settings_files], time.time() - process_age_seconds())
         return summary
 

@@ -60,7 +60,9 @@ def _places_of(name: str, recorded_path: str, program: Path | None) -> Iterator[
     yield from (Path(recorded_path), folder / recorded_path)
     if name == "__main__" and program:
         yield program
-    elif not name.startswith("__") and "/" not in name:
+    elif "/" in name:
+        yield folder / name
+    elif not name.startswith("__"):
         for root in (str(folder), ".", *sys.path):
             place = Path(root, *name.split("."))
             yield from (Path(f"{place}.py"), place / "__init__.py")

@@ -56,7 +56,7 @@ def name_edits(record: Path) -> None:
     if changed:
         say(
             f"hpctrain: warning: changed or removed since the submission: {first_paths(changed)}. The job uses these "
-            "files as they are now, because no `submit --snapshot` has frozen them",
+            "files as they are now, because they are not frozen by `submit --snapshot`",
             file=sys.stderr,
         )
     if frozen:

@@ -105,7 +105,7 @@ class FrozenFiles:
                     file.write(content)
                 sys.stderr.write(
                     f"hpctrain: warning: the job replaces {key}, but has read its older frozen copy. The newer content "
-                    f"is kept as {kept}: merge the two, and let git ignore the file, which unfreezes it\n"
+                    f"is kept as {kept}: merge the two. A file with a name such as results.yaml is not frozen\n"
                 )
 
     def _release(self, path: Any) -> None:

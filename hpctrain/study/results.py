@@ -281,6 +281,7 @@ class Study:
         remedies: of the series that lose efficiency.
         is_imported: whether it has only the step times of another program.
         request: the last that was made.
+        mixed_code: a sentence if the runs are not of one program.
     """
 
     name: str
@@ -298,6 +299,7 @@ class Study:
     remedies: tuple[Remedy, ...] = ()
     is_imported: bool = False
     request: RequestedHours | None = None
+    mixed_code: str = ""
 
     @property
     def has_parts(self) -> bool:

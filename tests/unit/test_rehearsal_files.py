@@ -80,6 +80,24 @@ def test_only_the_changes_of_the_ranks_are_undone(orders):
     assert not Path("new").exists()
 
 
+def test_the_rest_of_a_save_in_an_old_folder_is_moved_aside(orders):
+    script = "import os; open('out/last.json', 'w').close(); os.system('touch out/last.h5 out/notes.txt other/a.h5')"
+    Path("train.py").write_text(script)
+    for folder in ("out", "other"):
+        Path(folder).mkdir()
+    Path("out/old.h5").touch()
+    orders.recording.write_text(STEP)
+    inventory, began = FileInventory([], Path(orders.folder).parent), time.time()
+    inventory.take()
+    subprocess.run([sys.executable, "-m", "hpctrain.services.recording", "train.py"], check=True)
+    written = ProgramFiles(orders, began)
+    saves = written.saves()
+    written.undo(inventory.move_aside)
+    inventory.move_rest_of(saves, began)
+    moved = "out/.moved-by-rehearsal/0/last.h5"
+    assert {*map(str, tree(Path()))} == {"train.py", "out/old.h5", "out/notes.txt", "other/a.h5", moved}
+
+
 def test_folders_of_the_training_with_files_of_other_writers_are_moved_aside(orders):
     script = """import contextlib, os
 for folder in ("downloads", "validation", "out/step-1", "out/step-2"):

@@ -18,7 +18,7 @@ _ANSWERS = {
     Verdict.FLAT: "more {unit}s bring little or no gain",
     Verdict.SLOWER: "more {unit}s make the training slower",
     Verdict.ONE_SIZE: "unknown, because only one size was measured. Add others with --ranks",
-    Verdict.CROWDED: "unknown, because the larger runs had more ranks than cores",
+    Verdict.CROWDED: "unknown, because the larger runs had more ranks or threads than cores",
     Verdict.APART: "unknown, because the ranks exchanged no gradients",
     Verdict.NOISY: "the times vary between runs, so the efficiency on {size} may be from {low:.0%} to {high:.0%}",
 }

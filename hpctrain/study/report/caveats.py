@@ -27,7 +27,7 @@ def caveats(found: Findings) -> Iterator[Caveat]:
     worlds = [world for series in found.series for world in series.worlds]
     if not worlds:
         return
-    yield from ranks_apart(found)
+    yield from serious_caveats(found)
     if not found.has_samples:
         reason = "The script does not use run.loader"
         if found.study.own_communication:
@@ -99,8 +99,13 @@ def caveats(found: Findings) -> Iterator[Caveat]:
         yield Caveat(text, text)
 
 
-def ranks_apart(found: Findings) -> Iterator[Caveat]:
-    """One caveat if the ranks of a script did not train together."""
+def serious_caveats(found: Findings) -> Iterator[Caveat]:
+    """Those that can void all figures, so that the terminal and the text of a request repeat them."""
+    if found.study.mixed_code:
+        yield Caveat(
+            f"{found.study.mixed_code} The figures include the effect of that edit.",
+            "The code was edited between our runs, which may have changed the speed-up.",
+        )
     variants = [series.variant for series in found.series if any(world.trains_apart for world in series.worlds)]
     if variants:
         of = found.of_variants(variants)

@@ -105,6 +105,8 @@ def _scaling(found: Findings, series: Series) -> Table:
     note = f"With {batch(series)}. Times are those of a mean step, without set-up.{crowded}"
     if any(world.trains_apart for world in series.worlds):
         note += " The ranks exchanged no gradients, so the speed-up means nothing."
+    if found.study.mixed_code:
+        note += " The code was edited between the runs."
     return table_of(title, rows, note)
 
 

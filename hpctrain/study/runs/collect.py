@@ -20,7 +20,7 @@ from hpctrain.study.runs.measured_runs import MeasuredRuns
 from hpctrain.study.runs.options import ForecastOptions
 from hpctrain.study.runs.remedies import remedies
 from hpctrain.study.runs.run_missing import read_all
-from hpctrain.study.runs.same_code import notes_on_code
+from hpctrain.study.runs.same_code import mixed_code, notes_on_versions
 from hpctrain.study.runs.script_runs import notes_on_batches
 from hpctrain.study.runs.study_plan import StudyPlan
 from hpctrain.study.scaling import completed
@@ -54,7 +54,7 @@ def collect(plan: StudyPlan, out: Path, asked: ForecastOptions | None = None, da
         own_communication=communication_of(measured.finished[-1][1]) if measured.finished else "",
         forecasts=forecasts,
         notes=(
-            *notes_on_code(measured.finished),
+            *notes_on_versions([*finished.values()]),
             *notes_on_adopted(plan, [*finished.values()]),
             *of_script,
             *_notes_on_algorithms(measured),
@@ -63,6 +63,7 @@ def collect(plan: StudyPlan, out: Path, asked: ForecastOptions | None = None, da
         ),
         remedies=tuple(remedies(plan, out, runs, measured)),
         is_imported=bool(plan.timings),
+        mixed_code=mixed_code(measured.finished),
     )
 
 

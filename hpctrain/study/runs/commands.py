@@ -25,7 +25,7 @@ from hpctrain.slurm.resources import this_python
 from hpctrain.slurm.sizing import show_account, with_gpu_needs
 from hpctrain.slurm.submission import record_unfrozen
 from hpctrain.study.report.answer import ranks_in_words
-from hpctrain.study.report.caveats import ranks_apart
+from hpctrain.study.report.caveats import serious_caveats
 from hpctrain.study.report.findings import Findings
 from hpctrain.study.results import Study, StudyRun
 from hpctrain.study.runs.adopted_runs import OPENING
@@ -33,13 +33,12 @@ from hpctrain.study.runs.arguments import ExistingStudy, ImportedStudy, NewStudy
 from hpctrain.study.runs.collect import collect
 from hpctrain.study.runs.continuation import as_it_is_here, continued
 from hpctrain.study.runs.launch import command_of, find_launcher, launch, settings_of_launch
-from hpctrain.study.runs.measured_runs import MeasuredRuns
 from hpctrain.study.runs.options import ForecastOptions, StudyOptions
 from hpctrain.study.runs.read import finished_run
 from hpctrain.study.runs.report_arguments import keep_arguments, last_arguments
 from hpctrain.study.runs.request import compute_request
 from hpctrain.study.runs.run_missing import Launch, read_all, run_missing, write_table
-from hpctrain.study.runs.same_code import notes_on_code, refuse_edited_code
+from hpctrain.study.runs.same_code import refuse_edited_code
 from hpctrain.study.runs.slurm_jobs import (
     base_batch,
     jobs_of,
@@ -290,8 +289,6 @@ def _report(plan: StudyPlan, out: Path, asked: ForecastOptions, data: Sequence[P
     for remedy in study.remedies:
         title = ", ".join(filter(None, [remedy.variant, f"{remedy.mode.value} scaling"]))
         say(f"{title}: {remedy.text}" + (f"\n  {remedy.command}" if remedy.command else ""))
-    for note in notes_on_code(MeasuredRuns.of(plan, out).finished):
-        say(note)
-    for caveat in ranks_apart(Findings.of(study)):
+    for caveat in serious_caveats(Findings.of(study)):
         say(f"hpctrain: warning: {caveat.warning}")
     say(f"the report is {out}/report.html, its numbers are in {out}/results.csv")

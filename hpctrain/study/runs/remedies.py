@@ -164,7 +164,7 @@ def _command(plan: StudyPlan, out: Path, series: Series, world: ScalingPoint, co
     kept = [
         word
         for before, word in pairwise(["", *words[:end]])
-        if before not in _REPLACED_OPTIONS and word.partition("=")[0] not in _REPLACED_OPTIONS
+        if before not in _REPLACED_OPTIONS and word.partition("=")[0] not in (*_REPLACED_OPTIONS, "--mix-code")
     ]
     sizes = ",".join(map(str, sorted({series.worlds[0].ranks, world.ranks})))
     mode = next(planned.mode for planned in plan.runs if planned.directory == world.runs[0].directory)

@@ -13,7 +13,7 @@ from hpctrain.base import formatting
 from hpctrain.errors import DataError, InputError
 from hpctrain.job.limits import RANKS, check_count
 from hpctrain.study.forecast import LEAST_EFFICIENCY, Scaling, growth
-from hpctrain.study.report.caveats import caveats, ranks_apart
+from hpctrain.study.report.caveats import caveats, serious_caveats
 from hpctrain.study.report.findings import Findings
 from hpctrain.study.report.proposal import FARTHEST, measured_on, roughly
 from hpctrain.study.results import Method, RequestedHours
@@ -173,7 +173,7 @@ class _ComputeRequest:
         margin = f"Including {self._margin}, we"
         largest = self._series.uncrowded[-1]
         basis = f"We measured the time of a step{measured_on(self._found)}."
-        basis = " ".join([basis, *(caveat.for_proposal for caveat in ranks_apart(self._found))])
+        basis = " ".join([basis, *(caveat.for_proposal for caveat in serious_caveats(self._found))])
         far = [job for job in jobs if job.ranks > FARTHEST * largest.ranks]
         for method in (Method.TREND, Method.COST_MODEL):
             if near := [job for job in jobs if job.method is method and job not in far]:

@@ -28,34 +28,43 @@ def refuse_edited_code(plan: StudyPlan, out: Path, finished: Sequence[FinishedRu
         )
 
 
-def notes_on_code(finished: Sequence[tuple[PlannedRun, FinishedRun]]) -> Iterator[str]:
-    """Sentences for the report, if its runs may be of several programs."""
+def mixed_code(finished: Sequence[tuple[PlannedRun, FinishedRun]]) -> str:
+    """A sentence for the report if its runs are of several programs, or are likely to be."""
     records = [recorded_code(run.run_dir, run.summary) for _, run in finished]
     first = CodeRecord()  # each file as in the first run that has it
     for record in reversed(records):
         first.checksums |= record.checksums
         first.paths |= record.paths
-    edited = []
-    for record in records:
-        # Variants may import different files under one name.
-        same_files = [name for name in record.checksums if record.paths.get(name) in (None, first.paths.get(name))]
-        edited.append(record.edited_since(CodeRecord({name: first.checksums[name] for name in same_files})))
-    if any(edited):
-        files = sorted({file for files in edited for file in files})
-        others = [planned for (planned, _), files in zip(finished, edited, strict=True) if files]
-        sizes = listed([str(ranks) for ranks in sorted({planned.ranks for planned in others})])
-        yield (
-            f"The runs are not of one program: {count(len(others), 'run')} of {len(records)} (ranks: {sizes}) had "
-            f"another {listed(files[:_MOST_FILES])} than the others. The figures include the effect of that edit."
-        )
-    # A job without code of the user's has an empty record, so only the summary tells that there is none.
-    without_entry = [record for (_, run), record in zip(finished, records, strict=True) if "code" not in run.summary]
-    num_unknown = sum(not record.checksums for record in without_entry)
-    if num_unknown and first.checksums:
-        yield f"{num_unknown} of {len(records)} runs have no record of their code, so it may differ from the others'."
+
+    sizes, files, is_certain = [], set(), True
+    for (planned, run), record in zip(finished, records, strict=True):
+        if record.checksums or "code" in run.summary:
+            # Variants may import different files under one name.
+            names = [name for name in record.checksums if record.paths.get(name) in (None, first.paths.get(name))]
+            edited = record.edited_since(CodeRecord({name: first.checksums[name] for name in names}))
+        else:
+            edited = [path for path in first.paths.values() if _is_newer(Path(path), run.run_dir.summary)]
+            is_certain = is_certain and not edited
+        if edited:
+            sizes.append(planned.ranks)
+            files.update(edited)
+    if not sizes:
+        return ""
+    runs = f"{count(len(sizes), 'run')} of {len(records)} (ranks: {listed([*map(str, sorted({*sizes}))])})"
+    named = listed(sorted(files)[:_MOST_FILES])
+    if is_certain:
+        return f"The runs are not of one program: {runs} had another {named} than the others."
+    return f"The runs may not be of one program: {named} changed after {runs} of an earlier release."
+
+
+def _is_newer(file: Path, summary: Path) -> bool:
+    """For runs without a record, only the times of files tell."""
+    return file.exists() and file.stat().st_mtime > summary.stat().st_mtime
+
+
+def notes_on_versions(finished: Sequence[FinishedRun]) -> Iterator[str]:
+    """Sentences for the report, if its runs had different libraries."""
     for library in ("hpctrain", "torch"):
-        versions = {
-            run.environment.get("packages", {}).get(library, run.environment.get(library)) for _, run in finished
-        }
+        versions = {run.environment.get("packages", {}).get(library, run.environment.get(library)) for run in finished}
         if len(versions - {None}) > 1:
             yield f"Runs were made with different versions of {library}: {', '.join(sorted(versions - {None}))}."

@@ -182,7 +182,9 @@ def _name_series(timings: dict[int, Timing], table: TextTable, columns: Columns)
         elif column in certain:
             names_series = True
         else:
-            names_series = column not in columns.used.values() and _is_setting(words[column], cells, timings)
+            names_series = column not in columns.used.values() and _is_setting(
+                table.header[column].lower(), cells, timings
+            )
         if not names_series:
             continue
         naming.append(column)
@@ -213,12 +215,13 @@ def _restates_size(cells: Mapping[int, str], timings: Mapping[int, Timing], *, i
     return len(pairs) == len(values) == len(sizes) and len({re.sub(number, "", value) for value in values}) == 1
 
 
-def _is_setting(words: str, cells: Mapping[int, str], timings: Mapping[int, Timing]) -> bool:
+def _is_setting(header: str, cells: Mapping[int, str], timings: Mapping[int, Timing]) -> bool:
     """Whether a column differs between rows that would count as repeats, and its values recur, unlike results."""
     values = Counter(cells[number].lower() for number in timings)
     if all(map(_MODE_OR_DATE.fullmatch, values)):
         return False
-    if words in _MAY_COUNT_REPEATS and all(re.fullmatch(r"(r|run)?[\W_]?[\d.]+|.?", value) for value in values):
+    may_count = words_of(header) in _MAY_COUNT_REPEATS and "size" not in header  # image_size has the words of "sample"
+    if may_count and all(re.fullmatch(r"(r|run)?[\W_]?[\d.]+|.?", value) for value in values):
         return False
     is_text = any(value[:1].isalpha() for value in values)  # numbers may recur by chance, or follow from the batch
     if len(values) == len(timings) or (not is_text and 2 * len(values) > len(timings) + 1):

@@ -91,6 +91,22 @@ def test_settings_are_told_from_outputs_and_secrets(project, monkeypatch, argume
     assert edited(record) == ([file.name] if is_setting else [])
 
 
+def test_settings_that_the_script_names_are_found_from_any_folder(project, monkeypatch):
+    Path("conf/model").mkdir(parents=True)
+    for name in ("conf/model/small.yaml", "config_used.yaml", "other.yaml"):
+        Path(name).write_text("1")
+    Path("train.py").write_text('main(config_path="conf"); read("config.yaml", "config_used.yaml", "other.yaml")')
+    monkeypatch.setattr(sys.modules["__main__"], "__file__", str(project / "train.py"), raising=False)
+    monkeypatch.setitem(sys.modules, "hydra", sys)
+    monkeypatch.chdir("nets")
+    record = CodeRecord()
+    record.add_settings_of_source()
+    assert sorted(record.checksums) == ["./conf/model/small.yaml", "./config.yaml"]
+    monkeypatch.chdir(project.rename(project.with_name("moved")))
+    Path("conf/model/small.yaml").write_text("2")
+    assert edited(record, Path("train.py")) == ["conf/model/small.yaml"]
+
+
 def test_a_module_that_the_launch_has_generated_is_not_in_the_summary(project):
     time.sleep(0.02)  # the clock of files is coarse
     launch_time = time.time()

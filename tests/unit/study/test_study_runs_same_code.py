@@ -1,7 +1,9 @@
 """A study keeps to one program."""
 
 import math
+import os
 import signal
+import time
 from pathlib import Path
 
 import pytest
@@ -10,6 +12,8 @@ from made_runs import MadeRuns
 from hpctrain.errors import InputError
 from hpctrain.run_dir.code_record import CodeRecord, summary_entry
 from hpctrain.study.report import write
+from hpctrain.study.report.findings import Findings
+from hpctrain.study.report.proposal import paragraph
 from hpctrain.study.runs import commands
 from hpctrain.study.runs.arguments import ExistingStudy, parse
 from hpctrain.study.runs.study_plan import read_plan
@@ -53,8 +57,13 @@ def test_the_report_names_a_mix_that_was_asked_for(reports, capsys):
     study(*STUDY, "--ranks", "1")
     Path("net.py").write_text("WIDTH = 4\n")
     assert study(*STUDY, "--ranks", "1,2", "--mix-code") == 0
-    assert reports[-1].notes[0].startswith("The runs are not of one program: 1 run of 2 (ranks: 2) had another net.py")
-    assert reports[-1].notes[0] in capsys.readouterr().out
+    assert reports[-1].mixed_code.startswith(
+        "The runs are not of one program: 1 run of 2 (ranks: 2) had another net.py"
+    )
+    assert reports[-1].mixed_code in capsys.readouterr().out
+    assert "The code was edited between our runs" in paragraph(Findings.of(reports[-1]))
+    assert study("request", "s", "--steps", "1000") == 0
+    assert "The code was edited between our runs" in " ".join(capsys.readouterr().out.split())
 
 
 def test_an_edit_during_a_study_stops_it_until_it_is_undone(reports):
@@ -67,13 +76,15 @@ def test_an_edit_during_a_study_stops_it_until_it_is_undone(reports):
         study(*STUDY, "--ranks", "1,2", change=edit_after_the_run)
     Path("net.py").write_text("WIDTH = 8  # as it was\n")
     assert study("continue", "s") == 0
-    assert not any("program" in note for note in reports[-1].notes)
+    assert not reports[-1].mixed_code
 
 
-def test_a_study_without_records_is_extended_and_says_so(reports):
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_a_study_without_records_is_extended_and_names_newer_files(reports, is_edited):
     study(*STUDY, "--ranks", "1", change=lambda summary: summary)
+    os.utime("net.py", (0, time.time() + (60 if is_edited else -60)))
     assert study(*STUDY, "--ranks", "1,2") == 0
-    assert "1 of 2 runs have no record of their code" in reports[-1].notes[0]
+    assert ("net.py changed after 1 run of 2" in reports[-1].mixed_code) == is_edited
 
 
 def test_a_larger_size_keeps_the_threads_of_the_study(monkeypatch, capsys):

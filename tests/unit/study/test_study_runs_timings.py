@@ -275,6 +275,7 @@ def test_a_micro_batch_of_a_split_model_is_not_multiplied_by_the_ranks():
         ("dataset_size", "1 2 1 2 1 2 1 2", ["dataset_size 1", "dataset_size 2"]),
         ("model size", "7B 7B 13B 13B 30B 30B 70B 70B", ["13B", "30B", "70B", "7B"]),
         ("power_limit", "250 400 250 400 250 400 250 400", ["power_limit 250", "power_limit 400"]),
+        ("image_size", "224 448 224 448 224 448 224 448", ["image_size 224", "image_size 448"]),
         ("sd_version", "v1 xl v1 xl v1 xl v1 xl", ["v1", "xl"]),
         ("gpu_type", "A10 A10 A30 A30 A40 A40 A100 A100", ["A10", "A100", "A30", "A40"]),
         ("cluster", "jz1 jz1 jz1 jz1 jz2 jz2 jz2 jz2", ["jz1", "jz2"]),
