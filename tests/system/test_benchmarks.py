@@ -35,6 +35,7 @@ TINY = {
     "pipeline": "--links memory --ranks 2 --models mlp --contenders torch_1f1b,hpctrain_1f1b",
     "predict": "--formats parquet --rows 1000",
     "privacy": "--ranks 1",
+    "releases": "--commits HEAD --cases replicas --layers 2",
     "run_overhead": "--ranks 1",
     "saving": "--ranks 2",
     "sending_less": "powersgd --job jobs/digits_mlp.toml --set model.engine=numpy training.max_steps=2",
@@ -56,6 +57,7 @@ NEEDS = {
     "hosts_all_reduce": "hosts",
     "hosts_step_time": "hosts",
     "latency": "hosts_with_latency",
+    "releases": "emulated_gpus",
     "sending_less": "hosts",
 }
 ELSEWHERE = {

@@ -1,0 +1,1 @@
+"""This checkout beside earlier commits of hpctrain."""
