@@ -51,7 +51,7 @@ def tally(page: str) -> str:
         figures = (re.sub(r" \(.*\)$", "", cell) for cell in (row.ours, row.baseline, row.verdict))
         lines.append([f"{row.section}: {row.case}", *figures])
     return (
-        f"Of all {len(rows)} comparisons in [Performance](docs/performance.md), hpctrain **wins "
-        f"{outcomes.count('ahead')} and loses {len(losses)}**; {outcomes.count('undecided')} are undecided. "
+        f"[Performance](docs/performance.md) has many more cases. Of all {len(rows)} comparisons there, hpctrain "
+        f"**wins {outcomes.count('ahead')} and loses {len(losses)}**; {outcomes.count('undecided')} are undecided. "
         f"Its worst losses:\n\n{markdown(lines)}"
     )

@@ -77,6 +77,9 @@ def main(mesh: str, peer: str, layers: str, repeats: str, folder: str) -> None:
         if world.rank == 0:
             case = {"mesh": mesh, "layers": layers}
             append_samples(Path(folder, "samples.jsonl"), [Sample(case, contender, repeat, slowest)])
+    # If DDP held the last reference to its group, Gloo's destructor would keep the GIL, and could wait for ever.
+    del model, step
+    gc.collect()
     dist.destroy_process_group()
 
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 _MOST_STEPS = 5  # that count; one more comes first, in which ranks wait for each other's profilers to start
 _EARLY_STEPS = range(5, 9)
-_MOST_SAMPLES = 1000
+_MOST_SAMPLES = 2000
 _SAMPLED_ELEMENTS = 16
 
 
@@ -51,14 +51,17 @@ class StepParts:
             self._wanted.update(_EARLY_STEPS)
 
     def before_update(self, optimizer: Any) -> None:
-        """Keep a few elements of the last trained weight. At this moment, local SGD has made its average."""
+        """Keep a few elements of the first and the last trained weight, of which one may be personal to a rank.
+
+        At this moment, local SGD has made its average.
+        """
         if not self._wanted or len(self._weight_samples) == _MOST_SAMPLES:
             return
-        weights = (weight for group in reversed(optimizer.param_groups) for weight in reversed(group["params"]))
-        weight = next((weight for weight in weights if weight.grad is not None), None)
+        weights = [weight for group in optimizer.param_groups for weight in group["params"] if weight.grad is not None]
+        ends = weights[:1] + weights[-1:]
         # Subclasses, such as DTensor, are parts of a weight, and may communicate when they are read.
-        if type(weight) is sys.modules["torch"].nn.Parameter and weight is not None and not weight.is_sparse:
-            self._weight_samples.append(weight.detach().flatten()[:_SAMPLED_ELEMENTS].clone())
+        if ends and all(type(weight) is sys.modules["torch"].nn.Parameter and not weight.is_sparse for weight in ends):
+            self._weight_samples += [weight.detach().flatten()[:_SAMPLED_ELEMENTS].clone() for weight in ends]
 
     def after_step(self, reading_seconds: float) -> None:
         """The run has recorded a step."""
@@ -116,7 +119,8 @@ class StepParts:
         entries: dict[str, Any] = {"profiled_steps": steps[-_MOST_STEPS:]}
         has_messages, sizes, digests_of_ranks = zip(*facts, strict=True)
         if len(facts) > 1 and not any(has_messages) and len(set(sizes)) == 1 and all(digests_of_ranks):
-            entries["weights_without_messages"] = _compare_weights(digests_of_ranks)
+            first, last = (_compare_weights([digests[end::2] for digests in digests_of_ranks]) for end in (0, 1))
+            entries["weights_without_messages"] = first if first == last else "averaged"
         return entries
 
 

@@ -91,7 +91,8 @@ class StateViews:
 
     def map(self, descriptor: int, shared: np.ndarray) -> np.ndarray:
         """Implements `View`: it returns the shared mapping, and keeps a second one."""
-        self._files[CopyOnWrite(descriptor, len(shared))] = shared
+        if len(shared):  # a bucket may hold only an empty parameter, and an empty file cannot be mapped
+            self._files[CopyOnWrite(descriptor, len(shared))] = shared
         return shared
 
     def view_of(self, flat: Any) -> Any:

@@ -98,10 +98,11 @@ class FileInventory:
     def move_rest_of(self, saves: Sequence[Path], began: float) -> None:
         """Move aside what compiled code has added to saves that are undone, such as last.h5 beside last.json."""
         for folder in {save.parent for save in saves}:
+            stems = {save.stem for save in saves if save.parent == folder}  # other files may be another job's
             with suppress(OSError):
                 for path in sorted(folder.iterdir()):
                     is_new = path not in self._stamps and path not in saves and path.lstat().st_mtime >= began
-                    if is_new and path.is_file() and looks_like_save(path.name):
+                    if is_new and path.stem in stems and path.is_file() and looks_like_save(path.name):
                         self.move_aside(path, folder)
 
     def after_run(self, seconds: float) -> None:

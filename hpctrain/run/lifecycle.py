@@ -44,6 +44,7 @@ from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.transaction import StartTransaction
 from hpctrain.run.usage.flops import ModelFlops
 from hpctrain.run.usage.meter import UsageMeter
+from hpctrain.run_dir import settings_files
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.trust import notes_on_access
 from hpctrain.security.access import user_name
@@ -159,8 +160,8 @@ class RunLifecycle(RunState):
         command = Command(None, world.ranks.each(given_settings), self._overrides, loops=loop_values())
         self.loaded = world.ranks.once(lambda: load_command(replace(command, orders=current_orders())))
         self.reports.notes += self.loaded.notes
-        if world.group.rank == 0:
-            self.reports.settings_files.add_settings()  # those of a job are compared by their values
+        if world.group.rank == 0:  # the settings of a job are compared by their values
+            self.reports.settings_files.add_files(settings_files.in_arguments())
         settings = RunSettings.of_job(self.loaded.job)
         exporters = settings.run.metrics_to if world.group.rank == 0 else ()
         world.ranks.each(lambda: choose_services.check_installed(exporters))

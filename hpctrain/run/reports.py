@@ -16,6 +16,7 @@ import numpy as np
 
 from hpctrain.arrays.library import gpu_arrays_of
 from hpctrain.base.notes import as_note, warning
+from hpctrain.base.own_modules import file_of
 from hpctrain.base.printable import say
 from hpctrain.base.whole_file import json_bytes, write_json, write_whole
 from hpctrain.comm.clocks import clock_offsets
@@ -32,6 +33,7 @@ from hpctrain.run.start.advice import SAME_COMMAND, how_to_resume
 from hpctrain.run.summary import as_it_ended, steady_rate
 from hpctrain.run.transaction import StartTransaction
 from hpctrain.run.usage.meter import UsageMeter
+from hpctrain.run_dir import settings_files
 from hpctrain.run_dir.code_record import CodeRecord, summary_entry
 from hpctrain.security.cipher import SecretKey
 
@@ -217,7 +219,9 @@ class RunReports:
         if group.rank == 0:
             run.code.add_modules()
             if run.loaded.start.request.is_script:
-                self.settings_files.add_settings_of_source()
+                # Only now does a file that the script has written have a later time than the launch.
+                script = Path(file_of("__main__")).absolute()
+                self.settings_files.add_files(settings_files.in_source(script), script.parent)
             summary["code"] = summary_entry([run.code, self.settings_files], time.time() - process_age_seconds())
         return summary
 

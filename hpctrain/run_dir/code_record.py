@@ -8,28 +8,22 @@ ignores comments and layout, but depends on the version of Python.
 from __future__ import annotations
 
 import ast
-import os
-import re
 import sys
 import warnings
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
-from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any
 from zlib import crc32
 
-from hpctrain.base.file_names import CONFIGURATION, OUTPUT, SECRET, SETTINGS_SUFFIXES
 from hpctrain.base.own_modules import file_of, is_library
 
 FORMAT = 1
 MAX_FILE_BYTES = 2**20  # a longer file holds data, not code or settings
 MOST_PARSED_BYTES = 2**19  # parsing would delay each start: in further files, comments count too
-_MOST_FILES_OF_FOLDER = 200
 _PACKAGE = Path(__file__).parents[1]
-_WRITING_OPTION = re.compile(r"(?i)^-o |save|write|dump|export")
 
 
 @dataclass
@@ -72,39 +66,12 @@ class CodeRecord:
                 with suppress(OSError):
                     self.add(name, path, path.read_bytes())
 
-    def add_settings(self) -> None:
-        """Add the files of settings among a script's arguments. Most JSON is written by programs."""
-        for option, word in pairwise(sys.argv):
-            path = Path(word.rpartition("=")[2])
-            names = f"{option if option.startswith('-') else ''} {word.rpartition('=')[0]} {path.name}"
-            if OUTPUT.search(names) or _WRITING_OPTION.search(names) or SECRET.search(path.name):
-                continue
-            is_named_so = CONFIGURATION.search(f"{names} {path.parent}") or "args" in names
-            if path.suffix in (".py", *SETTINGS_SUFFIXES) and (path.suffix != ".json" or is_named_so):
-                self._add_file(path)
-
-    def add_settings_of_source(self) -> None:
-        """Add those that the script itself names, such as "config.yaml", or Hydra's folder "conf".
-
-        Call it at the end of a run, so that a file which the script writes has a later time than the launch.
-        """
-        script = Path(file_of("__main__")).absolute()
-        with suppress(OSError):
-            for text in set(re.findall(r"""["']([\w./-]+)["']""", script.read_text(errors="replace"))):
-                if not CONFIGURATION.search(text):
-                    continue
-                for place in {Path(text).absolute(), script.parent / text}:
-                    files = place.rglob("*.yaml") if "hydra" in sys.modules and place.is_dir() else [place]
-                    for file in islice(files, _MOST_FILES_OF_FOLDER):
-                        is_input = not (OUTPUT.search(f"{text} {file.name}") or SECRET.search(file.name))
-                        if file.suffix in SETTINGS_SUFFIXES and is_input:
-                            self._add_file(Path(os.path.relpath(file, script.parent)), script.parent)
-
-    def _add_file(self, path: Path, folder: Path = Path()) -> None:
-        """It is known by its `path` below the folder, which stays the same if the project moves."""
-        with suppress(OSError):
-            if f"./{path}" not in self.checksums and _is_small_file(folder / path):
-                self.add(f"./{path}", folder / path, (folder / path).read_bytes())
+    def add_files(self, paths: Iterable[Path], folder: Path = Path()) -> None:
+        """Add files of settings. Each is known by its path below the folder, which stays if the project moves."""
+        for path in paths:
+            with suppress(OSError):
+                if f"./{path}" not in self.checksums and _is_small_file(folder / path):
+                    self.add(f"./{path}", folder / path, (folder / path).read_bytes())
 
     def edited_since(self, *earlier: CodeRecord) -> list[str]:
         """The files whose content is in none of the earlier records that have them, as paths for a message."""

@@ -200,6 +200,10 @@ UNCOMPILED_STEPS = _of_jobs(
     tuple(f"torch.optim:{name}.step" for name in ("SGD", "Adagrad", "RMSprop", "Adam")),  # AdamW has the step of Adam
     "The first step would import the compiler.",
 )
+UNLOADED_MODULES = _of_jobs(
+    ("torch.distributed:__getattr__", "torch.fx.experimental:__getattr__"),
+    "The compiler would have imported modules such as `torch.distributed.tensor`, which a task may use.",
+)
 BACKEND = _of_backend(
     ("torch.distributed:Backend.register_backend", internals.NAMES["rendezvous_handlers"].path),
     'Adds the backend "hpctrain", and lets its ranks meet through `env://`.',

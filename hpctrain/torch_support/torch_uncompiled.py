@@ -3,14 +3,16 @@
 To support torch.compile, steps and some methods of torch's optimizers import the compiler, torch._dynamo, at their
 first call, even if nothing is compiled. That takes about as long as importing torch itself, and 72 MB on each rank.
 
-They get this support back if anything else loads the compiler, because a task may compile its optimizer. An empty
+They get this support back if anything else loads the compiler, so that it treats them as usual. An empty
 module in place of the compiler would break a model that is compiled later.
 """
 
 from __future__ import annotations
 
 import sys
-from functools import wraps
+from collections.abc import Callable
+from functools import partial, wraps
+from importlib import import_module
 from typing import Any
 
 import torch
@@ -19,6 +21,7 @@ from hpctrain.base.import_hooks import after_import
 from hpctrain.torch_support import patches
 
 COMPILER = "torch._dynamo"
+_IMPORTED_BY_COMPILER = {"torch.distributed": ("tensor", "fsdp", "nn"), "torch.fx.experimental": ("symbolic_shapes",)}
 
 
 def leave_compiler_unloaded() -> None:
@@ -31,6 +34,20 @@ def leave_compiler_unloaded() -> None:
         return
     for patch, wrap in ((patches.UNCOMPILED_METHODS, _plain_method), (patches.UNCOMPILED_STEPS, _plain_step)):
         patches.replace(patch, *[wrap] * len(patch.targets))
+    patches.replace(patches.UNLOADED_MODULES, *(partial(_importing, package) for package in _IMPORTED_BY_COMPILER))
+
+
+def _importing(package: str, original: Callable[[str], Any] | None) -> Callable[[str], Any]:
+    """The `__getattr__` of a package. In plain torch, these modules are there once an optimizer has been created."""
+
+    def missing_attribute(name: str) -> Any:
+        if name in _IMPORTED_BY_COMPILER[package]:
+            return import_module(f"{package}.{name}")
+        if original:
+            return original(name)
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+    return missing_attribute
 
 
 def _plain_method(method: Any) -> Any:

@@ -88,6 +88,11 @@ def is_dataset(value: Any) -> bool:
     return issubclass(kind, torch.utils.data.Dataset) or (hasattr(kind, "__getitem__") and hasattr(kind, "__len__"))
 
 
+def is_torch_dataset(value: Any) -> bool:
+    """An object that only has the methods of one may be a replay buffer, which the model fills."""
+    return issubclass(type(value), torch.utils.data.Dataset)
+
+
 def own_generators(dataset: Any) -> list[Any]:
     """Return the random generators that it can reach, except the global ones."""
     generators = {id(value): value for value in reached_from([dataset], most=MOST_NEAR) if _has_random_state(value)}
@@ -112,7 +117,7 @@ def state_kept(
     seeds: bool = False,
     agree: Callable[[str], str] = str,
     only_on_error: bool = False,
-    is_data: Callable[[Any], bool] = is_dataset,
+    is_data: Callable[[Any], bool] = is_torch_dataset,
 ) -> Iterator[str]:
     """Context that gives the name of something that it will not restore; empty if it has found nothing.
 

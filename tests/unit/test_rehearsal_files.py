@@ -81,7 +81,7 @@ def test_only_the_changes_of_the_ranks_are_undone(orders):
 
 
 def test_the_rest_of_a_save_in_an_old_folder_is_moved_aside(orders):
-    script = "import os; open('out/last.json', 'w').close(); os.system('touch out/last.h5 out/notes.txt other/a.h5')"
+    script = "import os; open('out/last.json', 'w').close(); os.system('touch out/last.h5 out/other.pt other/a.h5')"
     Path("train.py").write_text(script)
     for folder in ("out", "other"):
         Path(folder).mkdir()
@@ -95,7 +95,7 @@ def test_the_rest_of_a_save_in_an_old_folder_is_moved_aside(orders):
     written.undo(inventory.move_aside)
     inventory.move_rest_of(saves, began)
     moved = "out/.moved-by-rehearsal/0/last.h5"
-    assert {*map(str, tree(Path()))} == {"train.py", "out/old.h5", "out/notes.txt", "other/a.h5", moved}
+    assert {*map(str, tree(Path()))} == {"train.py", "out/old.h5", "out/other.pt", "other/a.h5", moved}
 
 
 def test_folders_of_the_training_with_files_of_other_writers_are_moved_aside(orders):

@@ -27,8 +27,11 @@ FORMAT = 1
 class ValidationCheck(Service):
     """Only rank 0 has one."""
 
-    def __init__(self, run: RunState, dataset: Any, reader: SampleReader, state: CheckpointState) -> None:
-        """`state`: that of the checkpoint, or an empty one."""
+    def __init__(
+        self, run: RunState, dataset: Any, reader: SampleReader, state: CheckpointState, *, may_change: bool
+    ) -> None:
+        """`state`: that of the checkpoint, or an empty one. `may_change`: the task saves state, such as a size."""
+        self._may_change = may_change
         self._run = run
         self.digest = SampleDigest.of(dataset)
         self._first_sample: Fields = {}
@@ -57,7 +60,7 @@ class ValidationCheck(Service):
         if self._has_read:
             self._first_sample = {name: old for name, old in self._first_sample.items() if sample.get(name) == old}
             self._is_constant = True
-        elif not self._is_constant:
+        elif not self._is_constant or self._may_change:  # perhaps after the last evaluation before the save
             self._first_sample = sample
         elif differing_fields(sample, self._first_sample):
             self.has_changed, self._first_sample, self._is_constant = True, sample, False

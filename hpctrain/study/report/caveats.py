@@ -103,8 +103,8 @@ def serious_caveats(found: Findings) -> Iterator[Caveat]:
     """Those that can void all figures, so that the terminal and the text of a request repeat them."""
     if found.study.mixed_code:
         yield Caveat(
-            f"{found.study.mixed_code} The figures include the effect of that edit.",
-            "The code was edited between our runs, which may have changed the speed-up.",
+            f"{found.study.mixed_code} The figures include any effect of that.",
+            "Files of the program changed between our runs, which may affect the speed-up.",
         )
     variants = [series.variant for series in found.series if any(world.trains_apart for world in series.worlds)]
     if variants:

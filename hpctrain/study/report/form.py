@@ -106,7 +106,7 @@ def _scaling(found: Findings, series: Series) -> Table:
     if any(world.trains_apart for world in series.worlds):
         note += " The ranks exchanged no gradients, so the speed-up means nothing."
     if found.study.mixed_code:
-        note += " The code was edited between the runs."
+        note += " Files of the program changed between the runs."
     return table_of(title, rows, note)
 
 

@@ -43,7 +43,9 @@ def mixed_code(finished: Sequence[tuple[PlannedRun, FinishedRun]]) -> str:
             names = [name for name in record.checksums if record.paths.get(name) in (None, first.paths.get(name))]
             edited = record.edited_since(CodeRecord({name: first.checksums[name] for name in names}))
         else:
-            edited = [path for path in first.paths.values() if _is_newer(Path(path), run.run_dir.summary)]
+            # For a run without a record, only the times of files tell.
+            began, ended = _change_time(run.run_dir.summary), max(_change_time(its.run_dir.job) for _, its in finished)
+            edited = [path for path in first.paths.values() if began < _change_time(Path(path)) < ended]
             is_certain = is_certain and not edited
         if edited:
             sizes.append(planned.ranks)
@@ -57,9 +59,8 @@ def mixed_code(finished: Sequence[tuple[PlannedRun, FinishedRun]]) -> str:
     return f"The runs may not be of one program: {named} changed after {runs} of an earlier release."
 
 
-def _is_newer(file: Path, summary: Path) -> bool:
-    """For runs without a record, only the times of files tell."""
-    return file.exists() and file.stat().st_mtime > summary.stat().st_mtime
+def _change_time(file: Path) -> float:
+    return file.stat().st_mtime if file.exists() else 0.0
 
 
 def notes_on_versions(finished: Sequence[FinishedRun]) -> Iterator[str]:

@@ -18,7 +18,13 @@ from hpctrain.arrays.nest import map_arrays
 from hpctrain.base.own_modules import is_library
 from hpctrain.data.batch import Batch
 from hpctrain.layout.rank_group import ALONE, RankGroup
-from hpctrain.torch_support.torch_user_state import is_dataset, own_generators_kept, reached_from, state_kept
+from hpctrain.torch_support.torch_user_state import (
+    is_dataset,
+    is_torch_dataset,
+    own_generators_kept,
+    reached_from,
+    state_kept,
+)
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.train.canary.probe import (
     FIRST,
@@ -45,6 +51,7 @@ from hpctrain.train.tasks.torch_task_data import TaskData, task_samples
 from hpctrain.train.tasks.torch_task_engine import upcast
 from hpctrain.train.tasks.torch_task_model import seeded
 from hpctrain.train.tasks.torch_task_samples import CollatedBatch, TaskBatch, TaskSamples
+from hpctrain.train.tasks.torch_used_objects import used_by
 
 T = TypeVar("T")
 
@@ -285,7 +292,7 @@ class UserProbe(_TorchProbe):
 
         def agree(obstacle: str) -> str:
             """It is also a barrier: ranks of a node share their weights, so none may still be updating them."""
-            return next(filter(None, self.ranks.gather(obstacle)), "")
+            return next(filter(None, self.ranks.gather(obstacle or self._used_data)), "")
 
         with unnoticed(), state_kept(used, seeds=True, agree=agree, is_data=self._is_data) as obstacle:
             if obstacle:
@@ -293,10 +300,15 @@ class UserProbe(_TorchProbe):
             yield
 
     def _is_data(self, value: Any) -> bool:
-        """An object that only has the methods of a data set may be a replay buffer, which `forward` fills."""
-        if not is_dataset(value):
-            return False
-        return issubclass(type(value), torch.utils.data.Dataset) or id(value) in self._ids_in_data
+        """Only the task's data are left alone. Another Dataset may be a replay buffer, which `forward` fills."""
+        return is_dataset(value) and id(value) in self._ids_in_data
+
+    @cached_property
+    def _used_data(self) -> str:
+        """The name of a Dataset of the task that the called code uses, and so may change; empty if there is none."""
+        used = used_by([self.task.step if self._has_step else self.task.inputs, self._module])
+        datasets = [value for value in used if is_torch_dataset(value) and self._is_data(value)]
+        return f"a {type(datasets[0]).__name__}" if datasets else ""
 
     @cached_property
     def _ids_in_data(self) -> set[int]:

@@ -25,7 +25,7 @@ from hpctrain.parallel.optimizers.modes import OptimizerModes
 from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.torch_support.torch_dtypes import cast_module
-from hpctrain.torch_support.torch_user_state import state_kept
+from hpctrain.torch_support.torch_user_state import is_torch_dataset, state_kept
 from hpctrain.torch_support.tracing.torch_deferred_init import (
     DenseStandIns,
     allow_moves,
@@ -46,6 +46,7 @@ from hpctrain.train.tasks.torch_task_engine import evaluation_mode, upcast
 from hpctrain.train.tasks.torch_task_rates import groups_with_rate
 from hpctrain.train.tasks.torch_task_samples import FirstSamples
 from hpctrain.train.tasks.torch_terms import LossTerms
+from hpctrain.train.tasks.torch_used_objects import used_by
 
 
 def seeded(seed: int, make: Callable[[], Any]) -> Any:
@@ -151,16 +152,17 @@ def try_out(task: Task, module: torch.nn.Module, example: Any, training: Trainin
             with recompute_activations(module) if recomputes else nullcontext(), torch.enable_grad():
                 return LossTerms(task, upcast(task.step(module, batch)), batch, num_samples)
 
-        terms = graph.call(find_terms, _undone_on_error([task, module], graph))
+        terms = graph.call(find_terms, _undone_on_error(task, module, graph))
     terms.graph = graph
     return terms
 
 
 @contextmanager
-def _undone_on_error(objects: list[Any], graph: StepGraph) -> Iterator[None]:
+def _undone_on_error(task: Task, module: torch.nn.Module, graph: StepGraph) -> Iterator[None]:
     """Training must not depend on how often the trial has begun, so it begins only once if that cannot be undone."""
-    with counters_undone_on_error(objects[0]), state_kept(objects, only_on_error=True) as obstacle:
-        if obstacle:
+    with counters_undone_on_error(task), state_kept([task, module], only_on_error=True) as obstacle:
+        # The step may write into a data set, as for pseudo-labels, and nothing is written back into one.
+        if obstacle or any(map(is_torch_dataset, used_by([task.step, module]))):
             graph.refuse()
         yield
 

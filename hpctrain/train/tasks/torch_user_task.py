@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 
 from hpctrain.arrays.global_generators import generators_kept
+from hpctrain.base.own_modules import is_library
 from hpctrain.checkpoint.manifest import FROZEN_BASE
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
@@ -119,7 +120,9 @@ class UserTask:
 
             dataset = samples.reader.dataset
             held = dataset.examples if isinstance(samples, TaskStream) else dataset
-            check = self.validation_check = ValidationCheck(self._run, held, samples.reader, self._saved_state)
+            may_change = hasattr(self._task, "state_dict") and not is_library(type(self._task).__module__)
+            check = ValidationCheck(self._run, held, samples.reader, self._saved_state, may_change=may_change)
+            self.validation_check = check
             self._run.services.append(check)
             name += check.digest.suffix
             is_same = is_same and not check.has_changed

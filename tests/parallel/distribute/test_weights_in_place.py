@@ -41,6 +41,14 @@ def train(model: torch.nn.Module, change: Change, group: Group | None = None, **
             change(model)
 
 
+def test_an_empty_parameter_may_be_alone_in_its_bucket(group: Group) -> None:
+    ours, alone = make_model(), make_model()
+    ours.marker = torch.nn.Parameter(torch.empty(0))  # of another dtype
+    train(ours, lambda _: None, group)
+    train(alone, lambda _: None)
+    torch.testing.assert_close(ours[0].weight, alone[0].weight)
+
+
 def decay(model: torch.nn.Module) -> None:
     for parameter in model.parameters():
         parameter.data.mul_(0.9)

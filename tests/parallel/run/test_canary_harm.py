@@ -171,6 +171,55 @@ def test_a_save_at_every_step_changes_no_weight_and_no_score(world, folder, seed
     assert ("outputs" in entry_of(result.dir)) != has_iterator
 
 
+class Memory(torch.utils.data.Dataset):
+    def __init__(self):
+        self.rows, self.visits = torch.randn(16, 3, generator=torch.Generator().manual_seed(0)), torch.ones(1)
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        return self.rows[index]
+
+
+class OnlyLikeDataset:
+    __init__, __len__, __getitem__ = Memory.__init__, Memory.__len__, Memory.__getitem__
+
+
+class Visiting(hpctrain.Task):
+    """Its step counts in a data set, which is either the one that it trains on or a further one."""
+
+    def __init__(self, kind, takes_derivative):
+        self.train_set, self.takes_derivative = Memory(), takes_derivative
+        self.memory = kind() if kind else self.train_set
+
+    def model(self):
+        return torch.nn.Linear(3, 1)
+
+    def datasets(self):
+        return self.train_set, None
+
+    def step(self, model, batch):
+        self.memory.visits += 1
+        inputs = batch.clone().requires_grad_()
+        outputs = model(inputs)[:, 0]
+        if self.takes_derivative:
+            outputs = outputs + torch.autograd.grad(outputs.sum(), inputs, create_graph=True)[0].sum(1)
+        return outputs.square()
+
+
+@pytest.mark.parametrize("takes_derivative", [False, True])
+@pytest.mark.parametrize("kind", [None, Memory, OnlyLikeDataset])
+def test_a_step_that_changes_a_data_set_is_called_only_for_the_trial_and_the_training(
+    world, folder, kind, takes_derivative
+):
+    task = Visiting(kind, takes_derivative)
+    settings = "run.curves=false", "training.batch_size=8", "training.epochs=1", "checkpoint.every_steps=1"
+    result = hpctrain.fit(task, f"run.dir={folder}", *settings)
+    assert task.memory.visits.item() == 1 + 1 + 2
+    assert ("outputs" in entry_of(result.dir)) == bool(kind)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",

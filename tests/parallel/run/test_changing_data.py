@@ -156,6 +156,19 @@ def test_an_evaluation_shows_other_validation_files(group, folder, start):
     assert has_warned(as_task(folder, (POINTS, FromFile(start)), 4)) == bool(start) or group.rank
 
 
+class WithState(Points):
+    def state_dict(self):
+        return {}
+
+    def load_state_dict(self, state):
+        pass
+
+
+def test_a_task_with_state_may_change_its_validation_samples_after_an_evaluation(group, folder):
+    as_task(folder, (POINTS, FromFile(0)), 3, kind=WithState)
+    assert not has_warned(as_task(folder, (POINTS, FromFile(8)), 4, kind=WithState))
+
+
 class Staged(FromFile):
     def __init__(self, start, names):
         self.start, self.files = start, [f"/tmp/{name}" for name in names]

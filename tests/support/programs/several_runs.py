@@ -43,7 +43,8 @@ def main() -> None:
         for settings in runs:
             if rank == 0:
                 print(" ".join(settings), file=sys.stderr, flush=True)
-            loaded = load_continued(None, [*settings, "run.curves=false"], num_ranks, by_mpi=True)
+            job_file = Path(settings.pop(0)) if settings[0].endswith(".toml") else None
+            loaded = load_continued(job_file, [*settings, "run.curves=false"], num_ranks, by_mpi=True)
             its.comm.barrier()  # all have read the record before it is written again
             run_job(run_of(loaded.job, its), loaded)
             its.comm.barrier()  # before anybody continues it

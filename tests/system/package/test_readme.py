@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import re
-import tomllib
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -90,15 +89,14 @@ def test_the_commands_work_as_printed(launch: Callable, repository: Path, tmp_pa
 
 def test_the_settings_in_the_table_of_features_train(train_all: Callable, tmp_path: Path) -> None:
     """The CuPy engine needs a GPU or its stand-in: see tests/gpu."""
-    sections = tomllib.loads(save_job(README, tmp_path / "digits.toml").read_text())
-    job = [f"{section}.{name}={value}" for section, values in sections.items() for name, value in values.items()]
+    job = save_job(README, tmp_path / "digits.toml")
     assert key.main(["new", str(tmp_path / "my.key")]) == 0
     cells = re.findall(r"^\| [^|]+ \|[^|]* `(\w+\.\w+=[^`]+)` \|", README.read_text(), re.MULTILINE)
     assert len(cells) == 13
     runs = {}
     for number, cell in enumerate(cell for cell in cells if "cupy" not in cell):
         settings = re.sub(r"=(my\.key|backups)", rf"={tmp_path}/\1", cell).split()
-        runs[tmp_path / f"run-{number}"] = [*job, *settings, "training.max_steps=2", "run.curves=false"]
+        runs[tmp_path / f"run-{number}"] = [str(job), *settings, "training.max_steps=2", "run.curves=false"]
     train_all([[*settings, f"run.dir={folder}"] for folder, settings in runs.items()], ranks=2)
     assert {json.loads((folder / "summary.json").read_text())["status"] for folder in runs} == {"completed"}
 

@@ -94,6 +94,7 @@ optimizer = torch.optim.Adam([weights], lr=0.1)
 weights.grad = torch.ones(2)
 optimizer.step()
 assert ("torch._dynamo" in sys.modules) != bool(is_later)
+assert not isinstance(weights, torch.distributed.tensor.DTensor) and not hasattr(torch.distributed, "no_such_name")
 
 import_module(sys.argv[1])
 from torch._dynamo.trace_rules import get_torch_obj_rule_map

@@ -123,3 +123,29 @@ def test_weights_change_once_each_time_that_a_loop_raises_a_flag(habit, trains):
         return [weight.tolist() for weight in blocks.parameters()]
 
     assert weights(recomputes=True) == weights(recomputes=False)
+
+
+def shrink_by_pending_buffer(block, _):
+    block.rate = len(block.pending) ** -0.5
+    if block.pending.any():
+        block.linear.weight.data.mul_(0.9)
+        block.pending.data.zero_()
+    return 1
+
+
+def test_a_flag_of_several_elements_may_be_cleared_through_data():
+    def weights(recomputes):
+        torch.manual_seed(0)
+        blocks = nn.ModuleList(Block(shrink_by_pending_buffer) for _ in range(2))
+        for block in blocks:
+            block.rate = 0.0
+            block.register_buffer("pending", torch.zeros(4))
+        if recomputes:
+            recompute_activations(blocks)
+        for step in range(4):
+            for block in blocks:
+                block.pending.fill_(step == 2)
+            blocks[1](blocks[0](torch.randn(2, 4), None), None).sum().backward()
+        return [weight.tolist() for weight in blocks.parameters()]
+
+    assert weights(recomputes=True) == weights(recomputes=False)

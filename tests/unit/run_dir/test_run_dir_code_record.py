@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from hpctrain.run_dir import settings_files
 from hpctrain.run_dir.code_of_runs import edited_on_disk, recorded_code
 from hpctrain.run_dir.code_record import CodeRecord, summary_entry
 from hpctrain.run_dir.run_dir import RunDir
@@ -86,22 +87,24 @@ def test_settings_are_told_from_outputs_and_secrets(project, monkeypatch, argume
     file.write_text("1")
     monkeypatch.setattr(sys, "argv", ["train.py", *arguments.split()])
     record = CodeRecord()
-    record.add_settings()
+    record.add_files(settings_files.in_arguments())
     file.write_text("2")
     assert edited(record) == ([file.name] if is_setting else [])
 
 
 def test_settings_that_the_script_names_are_found_from_any_folder(project, monkeypatch):
     Path("conf/model").mkdir(parents=True)
-    for name in ("conf/model/small.yaml", "config_used.yaml", "other.yaml"):
+    for name in ("conf/model/small.yaml", "conf/model/large.yaml", "config_used.yaml", "other.yaml", "hparams.json"):
         Path(name).write_text("1")
-    Path("train.py").write_text('main(config_path="conf"); read("config.yaml", "config_used.yaml", "other.yaml")')
-    monkeypatch.setattr(sys.modules["__main__"], "__file__", str(project / "train.py"), raising=False)
+    Path("conf/main.yaml").write_text("defaults: [model: small]")
+    reading = 'main(config_path="conf"); read("config.yaml", "config_used.yaml", "other.yaml")'
+    Path("train.py").write_text(f'{reading}\nopen("hparams.json", "w")')
+    monkeypatch.setattr(sys, "argv", ["train.py"])
     monkeypatch.setitem(sys.modules, "hydra", sys)
     monkeypatch.chdir("nets")
     record = CodeRecord()
-    record.add_settings_of_source()
-    assert sorted(record.checksums) == ["./conf/model/small.yaml", "./config.yaml"]
+    record.add_files(settings_files.in_source(project / "train.py"), project)
+    assert sorted(record.checksums) == ["./conf/main.yaml", "./conf/model/small.yaml", "./config.yaml"]
     monkeypatch.chdir(project.rename(project.with_name("moved")))
     Path("conf/model/small.yaml").write_text("2")
     assert edited(record, Path("train.py")) == ["conf/model/small.yaml"]

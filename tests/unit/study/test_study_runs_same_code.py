@@ -61,9 +61,9 @@ def test_the_report_names_a_mix_that_was_asked_for(reports, capsys):
         "The runs are not of one program: 1 run of 2 (ranks: 2) had another net.py"
     )
     assert reports[-1].mixed_code in capsys.readouterr().out
-    assert "The code was edited between our runs" in paragraph(Findings.of(reports[-1]))
+    assert "Files of the program changed between our runs" in paragraph(Findings.of(reports[-1]))
     assert study("request", "s", "--steps", "1000") == 0
-    assert "The code was edited between our runs" in " ".join(capsys.readouterr().out.split())
+    assert "Files of the program changed between our runs" in " ".join(capsys.readouterr().out.split())
 
 
 def test_an_edit_during_a_study_stops_it_until_it_is_undone(reports):
@@ -79,10 +79,11 @@ def test_an_edit_during_a_study_stops_it_until_it_is_undone(reports):
     assert not reports[-1].mixed_code
 
 
-@pytest.mark.parametrize("is_edited", [False, True])
-def test_a_study_without_records_is_extended_and_names_newer_files(reports, is_edited):
+@pytest.mark.parametrize(("edit_time", "is_edited"), [(-200, False), (-50, True), (50, False)])
+def test_a_study_without_records_is_extended_and_names_files_that_changed_between_runs(reports, edit_time, is_edited):
     study(*STUDY, "--ranks", "1", change=lambda summary: summary)
-    os.utime("net.py", (0, time.time() + (60 if is_edited else -60)))
+    os.utime(next(Path("s").rglob("summary.json")), (0, time.time() - 100))
+    os.utime("net.py", (0, time.time() + edit_time))
     assert study(*STUDY, "--ranks", "1,2") == 0
     assert ("net.py changed after 1 run of 2" in reports[-1].mixed_code) == is_edited
 
