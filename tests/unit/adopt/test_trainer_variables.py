@@ -11,6 +11,7 @@ import test_outside_state as cases
 
 from hpctrain.adopt.torch_trainer_variables import trainer_variables
 from hpctrain.checks.resume.resume_check import ResumeCheck
+from hpctrain.run_dir.code_record import CodeRecord
 from hpctrain.run_dir.run_dir import RunDir
 
 
@@ -23,7 +24,7 @@ def differences(folder, hooks, step):
         start = cases.Start(hooks)
         run = SimpleNamespace(checkpoint=checkpoint, run_dir=RunDir(folder), note=notes.append, num_steps=step)
         vars(run).update(world=SimpleNamespace(rank=0, size=1), saver=start.run.saver)
-        vars(run).update(info=None, privacy=None, is_adopted=True)
+        vars(run).update(info=None, privacy=None, is_adopted=True, code=CodeRecord())
         check = ResumeCheck(run, "")
         roots = {"callback": start.hooks}
         check.begin(lambda start=start, roots=roots: trainer_variables(start.model, roots, [start.optimizer]))

@@ -10,6 +10,7 @@ import h5py
 import numpy as np
 import pytest
 
+from hpctrain.checkpoint.state import upgraded
 from hpctrain.data.chunk_buffer import ChunkBuffer
 from hpctrain.data.lanes import ChunkOrder
 from hpctrain.data.loader import Loader
@@ -107,7 +108,8 @@ def test_stored_runs_keep_their_order(tmp_path, open_one):
 
     assert read_record(Path("job.json"), '{"data": {"order": "chunks"}}').settings["data.chunk_order"] == "lanes"
     for state, expected in ({}, "lanes"), ({"chunk_order": "rounds"}, "rounds"):
-        assert with_order_of(Data(), SimpleNamespace(state={"order": "chunks", **state})).chunk_order == expected
+        checkpoint = SimpleNamespace(state=upgraded({"order": "chunks", **state}))
+        assert with_order_of(Data(), checkpoint).chunk_order == expected
 
 
 def test_seeds_and_epochs_have_other_rounds():
