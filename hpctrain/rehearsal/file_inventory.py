@@ -98,11 +98,11 @@ class FileInventory:
     def move_rest_of(self, saves: Sequence[Path], began: float) -> None:
         """Move aside what compiled code has added to saves that are undone, such as last.h5 beside last.json."""
         for folder in {save.parent for save in saves}:
-            stems = {save.stem for save in saves if save.parent == folder}  # other files may be another job's
+            stems = {_first_word(save) for save in saves if save.parent == folder}  # other files may be another job's
             with suppress(OSError):
                 for path in sorted(folder.iterdir()):
                     is_new = path not in self._stamps and path not in saves and path.lstat().st_mtime >= began
-                    if is_new and path.stem in stems and path.is_file() and looks_like_save(path.name):
+                    if is_new and _first_word(path) in stems and path.is_file() and looks_like_save(path.name):
                         self.move_aside(path, folder)
 
     def after_run(self, seconds: float) -> None:
@@ -168,6 +168,11 @@ class FileInventory:
             with suppress(OSError):
                 if path.lstat().st_mtime >= self._began:
                     yield _shown(path)
+
+
+def _first_word(path: Path) -> str:
+    """That of last.weights.h5 is "last"."""
+    return path.name.partition(".")[0]
 
 
 def _starts_with(path: Path, original: Path) -> bool:

@@ -57,6 +57,7 @@ def canary_of(
             is_divided=has_parts,
             is_single=is_single,
             is_training=batch_size > 0,
+            changes_data=engine.changes_data,
         )
         if isinstance(probe, UserProbe):
             outputs_of, is_divided = probe.compute, False

@@ -20,7 +20,6 @@ from hpctrain.data.batch import Batch
 from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.torch_support.torch_user_state import (
     is_dataset,
-    is_torch_dataset,
     own_generators_kept,
     reached_from,
     state_kept,
@@ -51,7 +50,6 @@ from hpctrain.train.tasks.torch_task_data import TaskData, task_samples
 from hpctrain.train.tasks.torch_task_engine import upcast
 from hpctrain.train.tasks.torch_task_model import seeded
 from hpctrain.train.tasks.torch_task_samples import CollatedBatch, TaskBatch, TaskSamples
-from hpctrain.train.tasks.torch_used_objects import used_by
 
 T = TypeVar("T")
 
@@ -134,6 +132,7 @@ class UserProbe(_TorchProbe):
         is_divided: bool,
         is_single: bool,
         is_training: bool,
+        changes_data: bool,
     ) -> None:
         """All ranks. `prepare` gives a batch the device and the dtype of the model. `is_single`: it gets one sample."""
         super().__init__(origins, ranks, _why_not_called(module, is_divided))
@@ -147,6 +146,7 @@ class UserProbe(_TorchProbe):
         self._first: ProbeSamples | None = None
         self._failure: NotComputedError | None = None
         self._is_training = is_training
+        self._obstacle = "a Dataset that it changes" if changes_data and is_training else ""
         self._trained: dict[str, Any] | None = None
         self._ids = [*range(_NUM_COMPUTED)]
         if is_single and (isinstance(data, FactoryTask) or 1 in data.train.examples):
@@ -292,7 +292,7 @@ class UserProbe(_TorchProbe):
 
         def agree(obstacle: str) -> str:
             """It is also a barrier: ranks of a node share their weights, so none may still be updating them."""
-            return next(filter(None, self.ranks.gather(obstacle or self._used_data)), "")
+            return next(filter(None, self.ranks.gather(obstacle or self._obstacle)), "")
 
         with unnoticed(), state_kept(used, seeds=True, agree=agree, is_data=self._is_data) as obstacle:
             if obstacle:
@@ -302,13 +302,6 @@ class UserProbe(_TorchProbe):
     def _is_data(self, value: Any) -> bool:
         """Only the task's data are left alone. Another Dataset may be a replay buffer, which `forward` fills."""
         return is_dataset(value) and id(value) in self._ids_in_data
-
-    @cached_property
-    def _used_data(self) -> str:
-        """The name of a Dataset of the task that the called code uses, and so may change; empty if there is none."""
-        used = used_by([self.task.step if self._has_step else self.task.inputs, self._module])
-        datasets = [value for value in used if is_torch_dataset(value) and self._is_data(value)]
-        return f"a {type(datasets[0]).__name__}" if datasets else ""
 
     @cached_property
     def _ids_in_data(self) -> set[int]:
@@ -328,6 +321,7 @@ def probe_of(
     is_divided: bool = False,
     is_single: bool = False,
     is_training: bool = False,
+    changes_data: bool = False,
 ) -> Probe:
     """All ranks. `data`: those with which the user's code was trained, if at hand. `factory`: `model.factory`."""
     origins = origins_of(module, factory, task)
@@ -338,7 +332,16 @@ def probe_of(
     if data is None or isinstance(task, IncludedTask):
         return Probe(origins, ranks, "that needs the samples with which model.factory was trained")
     return UserProbe(
-        task, module, data, prepare, origins, ranks, is_divided=is_divided, is_single=is_single, is_training=is_training
+        task,
+        module,
+        data,
+        prepare,
+        origins,
+        ranks,
+        is_divided=is_divided,
+        is_single=is_single,
+        is_training=is_training,
+        changes_data=changes_data,
     )
 
 

@@ -88,6 +88,7 @@ class TaskEngine(LoopChunks, EngineDefaults):
         self._has_step = overrides(task, "step")
         self._inputs_may_draw = overrides(task, "inputs") or terms.has_weights
         whole = partial(task.step if self._has_step else call_with, module)
+        self.changes_data = terms.changes_data
         if terms.graph:
             whole = partial(terms.graph.step, task, whole)
         loss = Loss(lambda *_: (), terms.names)

@@ -25,7 +25,7 @@ from hpctrain.parallel.optimizers.modes import OptimizerModes
 from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.torch_support.torch_dtypes import cast_module
-from hpctrain.torch_support.torch_user_state import is_torch_dataset, state_kept
+from hpctrain.torch_support.torch_user_state import is_dataset, is_torch_dataset, reached_from, state_kept
 from hpctrain.torch_support.tracing.torch_deferred_init import (
     DenseStandIns,
     allow_moves,
@@ -44,9 +44,9 @@ from hpctrain.train.tasks.torch_factory_task import FactoryTask
 from hpctrain.train.tasks.torch_step_graph import StepGraph, counters_undone_on_error
 from hpctrain.train.tasks.torch_task_engine import evaluation_mode, upcast
 from hpctrain.train.tasks.torch_task_rates import groups_with_rate
-from hpctrain.train.tasks.torch_task_samples import FirstSamples
+from hpctrain.train.tasks.torch_task_samples import FirstSamples, TaskSamples
 from hpctrain.train.tasks.torch_terms import LossTerms
-from hpctrain.train.tasks.torch_used_objects import used_by
+from hpctrain.train.tasks.torch_worker_copies import WorkerCopies
 
 
 def seeded(seed: int, make: Callable[[], Any]) -> Any:
@@ -126,45 +126,67 @@ def try_out_job(
     """`try_out` with a batch that needs no more memory than one of training. `prepare` moves it to the device."""
     training = job.training
     num_in_pass = ceil((training.batch_per_rank or training.batch_size / num_replicas) / training.accumulate)
+    dataset = samples.reader.dataset if isinstance(samples, TaskSamples) else None
+    trial = partial(try_out, task, module, training=training, training_data=dataset)
     if (short := kind_of(task).short_batch(2)) is not None:
-        return try_out(task, module, prepare(short), training)
+        return trial(prepare(short))
     if num_in_pass > 1:
         try:
-            return try_out(task, module, prepare(copied(samples.example.collated)), training)
+            return trial(prepare(copied(samples.example.collated)))
         except Exception as error:  # it may need more samples, for example to find the nearest five
             if num_in_pass == 2 or isinstance(error, HpctrainError):
                 raise
-    return try_out(task, module, prepare(copied(samples.first(num_in_pass).collated)), training, num_in_pass)
+    return trial(prepare(copied(samples.first(num_in_pass).collated)), num_samples=num_in_pass)
 
 
-def try_out(task: Task, module: torch.nn.Module, example: Any, training: Training, num_samples: int = 2) -> LossTerms:
+def try_out(
+    task: Task,
+    module: torch.nn.Module,
+    example: Any,
+    training: Training,
+    num_samples: int = 2,
+    training_data: Any = None,
+) -> LossTerms:
     """Compute a batch with the whole model: every rank then knows the terms, or raises the same ModelError."""
     if isinstance(task, FactoryTask):
         return task.terms  # they are known, and a pass might change the model
+
+    # A step may write into a Dataset, as for pseudo-labels. That shows only now, while no loader reads it.
+    datasets = WorkerCopies(*filter(is_torch_dataset, reached_from([task, module])))
+    datasets.have_changed()
     with trial_pass(module, training.precision):
-        if not overrides(task, "step"):
-            return LossTerms(task, upcast(call_with(module, task.inputs(example))), example, num_samples)
-        graph = StepGraph()
-
-        def find_terms() -> LossTerms:
-            batch = copied(example)  # a first attempt may have changed its own
-            recomputes = graph.is_needed and training.checkpoint_activations
-            with recompute_activations(module) if recomputes else nullcontext(), torch.enable_grad():
-                return LossTerms(task, upcast(task.step(module, batch)), batch, num_samples)
-
-        terms = graph.call(find_terms, _undone_on_error(task, module, graph))
-    terms.graph = graph
+        if overrides(task, "step"):
+            terms = _try_step(task, module, example, training, num_samples, training_data)
+        else:
+            terms = LossTerms(task, upcast(call_with(module, task.inputs(example))), example, num_samples)
+    terms.changes_data = datasets.have_changed()
     return terms
 
 
-@contextmanager
-def _undone_on_error(task: Task, module: torch.nn.Module, graph: StepGraph) -> Iterator[None]:
-    """Training must not depend on how often the trial has begun, so it begins only once if that cannot be undone."""
-    with counters_undone_on_error(task), state_kept([task, module], only_on_error=True) as obstacle:
-        # The step may write into a data set, as for pseudo-labels, and nothing is written back into one.
-        if obstacle or any(map(is_torch_dataset, used_by([task.step, module]))):
-            graph.refuse()
-        yield
+def _try_step(
+    task: Task, module: torch.nn.Module, example: Any, training: Training, num_samples: int, training_data: Any
+) -> LossTerms:
+    graph = StepGraph()
+    in_data = {id(value) for value in reached_from([training_data]) if is_dataset(value)}
+
+    def find_terms() -> LossTerms:
+        batch = copied(example)  # a first attempt may have changed its own
+        recomputes = graph.is_needed and training.checkpoint_activations
+        with recompute_activations(module) if recomputes else nullcontext(), torch.enable_grad():
+            return LossTerms(task, upcast(task.step(module, batch)), batch, num_samples)
+
+    @contextmanager
+    def undone_on_error() -> Iterator[None]:
+        """Training must not depend on how often the trial has begun: it begins once if that cannot be undone."""
+        kept = state_kept([task, module], only_on_error=True, is_data=lambda value: id(value) in in_data)
+        with counters_undone_on_error(task), kept as obstacle:
+            if obstacle:
+                graph.refuse()
+            yield
+
+    terms = graph.call(find_terms, undone_on_error())
+    terms.graph = graph
+    return terms
 
 
 @contextmanager

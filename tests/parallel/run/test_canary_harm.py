@@ -216,8 +216,20 @@ def test_a_step_that_changes_a_data_set_is_called_only_for_the_trial_and_the_tra
     task = Visiting(kind, takes_derivative)
     settings = "run.curves=false", "training.batch_size=8", "training.epochs=1", "checkpoint.every_steps=1"
     result = hpctrain.fit(task, f"run.dir={folder}", *settings)
-    assert task.memory.visits.item() == 1 + 1 + 2
-    assert ("outputs" in entry_of(result.dir)) == bool(kind)
+    begins_twice = takes_derivative and kind is None  # nothing is written back into the training data
+    assert task.memory.visits.item() == 1 + (1 + begins_twice) + 2
+    assert ("outputs" in entry_of(result.dir)) == (kind is OnlyLikeDataset)
+    assert not begins_twice or any("begun twice" in note["text"] for note in result.summary["notes"])
+
+
+class Reading(Visiting):
+    def step(self, model, batch):
+        return model(batch - self.memory.rows.mean(0))[:, 0].square() / len(self.memory)
+
+
+def test_a_step_that_only_reads_its_data_set_has_a_canary(world, folder):
+    result = hpctrain.fit(Reading(None, False), f"run.dir={folder}", "run.curves=false", "training.epochs=1")
+    assert "outputs" in entry_of(result.dir)
 
 
 @pytest.mark.slow
