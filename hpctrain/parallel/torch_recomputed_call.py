@@ -135,25 +135,21 @@ class _FirstCall:
             stamps, num_hooks, marks = self._watched
             if num_hooks != self._num_hooks() or not all(stamp.is_of(stamp.tensor) for stamp in stamps):
                 self._before, _ = self._read_layers()
-                return
-            has_new_flags = is_new_mode or marks != self._marks()
-            buffer_changes = [] if has_new_flags else self._buffer_changes()
-            if has_new_flags or buffer_changes:
+            elif is_new_mode or marks != self._marks() or self._has_changed_host_buffer():
                 self._after, _ = self._read_layers()
                 for device in {stamp.values.device for stamp in stamps}:
-                    changes = torch.stack([stamp.differs() for stamp in stamps if stamp.values.device == device])
-                    if buffer_changes:
-                        changes &= torch.stack([change.to(device) for change in buffer_changes]).any()
-                    self._weight_changes.append(LateRead(changes))
+                    changes = [stamp.differs() for stamp in stamps if stamp.values.device == device]
+                    self._weight_changes.append(LateRead(torch.stack(changes)))
 
-    def _buffer_changes(self) -> list[torch.Tensor]:
-        """For each small buffer, whether its values have changed: a flag may be written through `.data` too."""
-        changes = []
+    def _has_changed_host_buffer(self) -> bool:
+        """A flag of several elements may be written through `.data` too. On a GPU, looking would cost a wait."""
         for (layer, name), before in self._before.items():
             buffer = layer._buffers.get(name)
-            if buffer is not None and buffer.nbytes <= _LARGE_BYTES and buffer.shape == before.shape:
-                changes.append((buffer != before).any())
-        return changes
+            if buffer is None or not buffer.is_cpu or buffer.nbytes > _LARGE_BYTES:
+                continue
+            if not torch.equal(buffer, before):
+                return True
+        return False
 
     def _marks(self) -> list[Any]:
         """What the host knows without a wait: the numbers, and how often torch has seen each tensor change."""

@@ -179,6 +179,11 @@ def saved_state(task: Task) -> Any:
     return state_dict() if state_dict else None
 
 
+def has_state(task: Task) -> bool:
+    """Return whether it has the optional `state_dict`."""
+    return hasattr(task, "state_dict")
+
+
 def load_state(task: Task, read: Callable[[], Any]) -> None:
     """Call its optional `load_state_dict` with the result of `read`."""
     if load := getattr(task, "load_state_dict", None):

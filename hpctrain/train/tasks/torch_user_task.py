@@ -33,7 +33,7 @@ from hpctrain.train.engines.torch_channels_last import choose_memory_format, set
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.node_storage import NodeStorage
-from hpctrain.train.task import Callback, Task, overrides
+from hpctrain.train.task import Callback, Task, has_state, overrides
 from hpctrain.train.task_kind import kind_of
 from hpctrain.train.tasks.find_task import check_methods, create_task, saved_of_kind
 from hpctrain.train.tasks.kinds import task_class
@@ -120,7 +120,7 @@ class UserTask:
 
             dataset = samples.reader.dataset
             held = dataset.examples if isinstance(samples, TaskStream) else dataset
-            may_change = hasattr(self._task, "state_dict") and not is_library(type(self._task).__module__)
+            may_change = has_state(self._task) and not is_library(type(self._task).__module__)
             check = ValidationCheck(self._run, held, samples.reader, self._saved_state, may_change=may_change)
             self.validation_check = check
             self._run.services.append(check)
