@@ -55,7 +55,7 @@ class Run(Section):
     match_by_order: bool = Field(
         False, description="a script never skips a run, so those that state the same are resumed by their order"
     )
-    compat: Literal["", "0.1", "0.2", "0.3", "0.4", "0.5"] = Field(
+    compat: Literal["", "0.1", "0.2", "0.3", "0.4", "0.5", "0.6"] = Field(
         "",
         description="keep the meanings that a program had with that release; default: the environment "
         "variable HPCTRAIN_COMPAT",
