@@ -66,7 +66,7 @@ def fit(task: Task | str | Path, *settings: str) -> FitResult:
         )
     if _RUNS:  # each is in a cycle with its model, and a full GPU starts no collection
         gc.collect()
-    run_dir = None
+    run_dir, num_frozen = None, gc.get_freeze_count()
     handlers = {number: signal.getsignal(number) for number in SIGNALS}
     try:
         loaded = _load(replace(_command(task, settings), loops=loop_values()))
@@ -77,14 +77,13 @@ def fit(task: Task | str | Path, *settings: str) -> FitResult:
         if job.training.ema and not job.run.has_old_meanings:
             note = f"fit() returns the averaged weights. For those of the last step, set {WAY_BACK}"
             loaded = replace(loaded, notes=(*loaded.notes, note))
-        imports_engine = not sys.modules.get(job.model.engine)
         run = run_of(job, world)
         _RUNS.add(run)
         try:
             trainer = run_job(run, loaded, task=task if isinstance(task, Task) else None)
         finally:
             run_dir = run.session.run_dir
-            if imports_engine:  # `importing` it has frozen the run, which refers to the model
+            if gc.get_freeze_count() > num_frozen:  # `importing` torch has frozen the run, which refers to the model
                 gc.unfreeze()
             if _is_interactive() and run.stop_request:  # which leaves signals ignored, for a process that ends
                 for number, handler in handlers.items():

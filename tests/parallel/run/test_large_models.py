@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
 from math import prod
 
 import pytest
 import torch
 from safetensors.torch import save_file
 from support.saved_state import SavedState
-from support.wide_models import POINTS, wide
+from support.wide_models import POINTS, Wide, wide
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -166,3 +168,11 @@ def test_ranks_that_share_weights_read_each_one_once(world, folder, monkeypatch,
     monkeypatch.setattr(Checkpoint, "read", counting)
     assert train(world, folder, *settings).weights_sha256 == first.weights_sha256
     assert sum(world.comm.gather_objects(sum(sizes))) == first.synchronizer.state.num_weights()
+
+
+def test_the_model_of_a_fit_is_freed_in_a_process_with_frozen_objects(world, folder):
+    gc.freeze()  # as in the ranks of hpctrain.local
+    settings = f"run.dir={folder}", "run.curves=false", "training.max_steps=1", SHARDED
+    model = weakref.ref(hpctrain.fit(Wide(width=8, depth=2), *settings).model)
+    gc.collect()
+    assert model() is None
