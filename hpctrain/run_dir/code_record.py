@@ -59,9 +59,7 @@ class CodeRecord:
         A module is read once, because later edits do not reach a process that has imported it.
         """
         new = set(sys.modules if names is None else names) - {*self.checksums, "__mp_main__"}
-        libraries = set(filter(is_library, {name.partition(".")[0] for name in new}))  # each has hundreds of modules
-        new = {name for name in new if name.partition(".")[0] not in libraries}
-        own = [name for name in new if file_of(name).endswith(".py") and not is_library(name)]
+        own = [name for name in new if not is_library(name) and file_of(name).endswith(".py")]
         for name in sorted(own, key=lambda name: (name.count("."), name)):
             path = Path(file_of(name))
             if not path.is_relative_to(_PACKAGE):  # __main__ may be a command

@@ -4,6 +4,7 @@ import json
 import sys
 import time
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
@@ -119,3 +120,12 @@ def test_a_module_that_the_launch_has_generated_is_not_in_the_summary(project):
     for name in ("config.yaml", "build_info.py"):
         record.add(f"./{name}", Path(name), Path(name).read_bytes())
     assert [*summary_entry([record], launch_time)["checksums"]] == ["./config.yaml"]
+
+
+def test_a_module_of_the_user_may_extend_an_installed_package(project, monkeypatch):
+    module = ModuleType("pytest.small")
+    module.__file__ = str(project / "nets/small.py")
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    record = CodeRecord()
+    record.add_modules(["pytest", "pytest.small"])
+    assert [*record.checksums] == ["pytest.small"]
