@@ -88,8 +88,8 @@ def distribute_task(
     # After `checked_inputs`: the checks of a mesh take single samples out of a padded batch.
     levers = kind_of(task).prepare_model(module, example, job)
     terms = ranks.each(lambda: try_out_job(task, module, job, samples, prepare, mesh.axes["data"]))
-    if terms.changes_data and terms.graph and terms.graph.is_needed and not is_trial:
-        run.note("step() changes a Dataset, and its trial may have begun twice, because it takes a derivative")
+    if terms.changes_data and terms.has_begun_twice and not is_trial:
+        run.note("step() changes a Dataset, and its trial has begun twice, because it takes a derivative")
     if terms.constant_terms and not is_trial:
         run.note(
             f'step() returns "{terms.constant_terms[0]}" without a gradient, but with a value for each sample, so it '

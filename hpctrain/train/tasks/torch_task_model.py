@@ -12,6 +12,8 @@ import torch
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.arrays.global_generators import seed_generator
+from hpctrain.base.own_modules import is_library
+from hpctrain.base.user_objects import dict_of
 from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.job.settings import Job, Optimizer, Training
 from hpctrain.models.model_size import SizeCheck
@@ -152,15 +154,21 @@ def try_out(
         return task.terms  # they are known, and a pass might change the model
 
     # A step may write into a Dataset, as for pseudo-labels. That shows only now, while no loader reads it.
-    datasets = WorkerCopies(*filter(is_torch_dataset, reached_from([task, module])))
-    datasets.have_changed()
+    datasets = [*filter(_is_users_dataset, reached_from([task, module]))]
+    copies = WorkerCopies(*datasets, *map(dict_of, datasets))  # also attributes that their own code does not name
+    copies.have_changed()
     with trial_pass(module, training.precision):
         if overrides(task, "step"):
             terms = _try_step(task, module, example, training, num_samples, training_data)
         else:
             terms = LossTerms(task, upcast(call_with(module, task.inputs(example))), example, num_samples)
-    terms.changes_data = datasets.have_changed()
+    terms.changes_data = copies.have_changed()
     return terms
+
+
+def _is_users_dataset(value: Any) -> bool:
+    """A library's table has the methods of one too, and fills caches when it is read."""
+    return is_torch_dataset(value) or (is_dataset(value) and not is_library(str(type(value).__module__)))
 
 
 def _try_step(
@@ -168,8 +176,14 @@ def _try_step(
 ) -> LossTerms:
     graph = StepGraph()
     in_data = {id(value) for value in reached_from([training_data]) if is_dataset(value)}
+    num_calls = 0
+
+    def is_data(value: Any) -> bool:
+        return is_torch_dataset(value) or id(value) in in_data
 
     def find_terms() -> LossTerms:
+        nonlocal num_calls
+        num_calls += 1
         batch = copied(example)  # a first attempt may have changed its own
         recomputes = graph.is_needed and training.checkpoint_activations
         with recompute_activations(module) if recomputes else nullcontext(), torch.enable_grad():
@@ -178,14 +192,14 @@ def _try_step(
     @contextmanager
     def undone_on_error() -> Iterator[None]:
         """Training must not depend on how often the trial has begun: it begins once if that cannot be undone."""
-        kept = state_kept([task, module], only_on_error=True, is_data=lambda value: id(value) in in_data)
+        kept = state_kept([task, module], only_on_error=True, is_data=is_data)
         with counters_undone_on_error(task), kept as obstacle:
             if obstacle:
                 graph.refuse()
             yield
 
     terms = graph.call(find_terms, undone_on_error())
-    terms.graph = graph
+    terms.graph, terms.has_begun_twice = graph, num_calls > 1
     return terms
 
 

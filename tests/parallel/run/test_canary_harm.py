@@ -189,9 +189,9 @@ class OnlyLikeDataset:
 class Visiting(hpctrain.Task):
     """Its step counts in a data set, which is either the one that it trains on or a further one."""
 
-    def __init__(self, kind, takes_derivative):
-        self.train_set, self.takes_derivative = Memory(), takes_derivative
-        self.memory = kind() if kind else self.train_set
+    def __init__(self, kind, is_further, takes_derivative):
+        self.train_set, self.takes_derivative = kind(), takes_derivative
+        self.memory = kind() if is_further else self.train_set
 
     def model(self):
         return torch.nn.Linear(3, 1)
@@ -209,17 +209,26 @@ class Visiting(hpctrain.Task):
 
 
 @pytest.mark.parametrize("takes_derivative", [False, True])
-@pytest.mark.parametrize("kind", [None, Memory, OnlyLikeDataset])
+@pytest.mark.parametrize("is_further", [False, True])
+@pytest.mark.parametrize("kind", [Memory, OnlyLikeDataset])
 def test_a_step_that_changes_a_data_set_is_called_only_for_the_trial_and_the_training(
-    world, folder, kind, takes_derivative
+    world, folder, kind, is_further, takes_derivative
 ):
-    task = Visiting(kind, takes_derivative)
+    task = Visiting(kind, is_further, takes_derivative)
     settings = "run.curves=false", "training.batch_size=8", "training.epochs=1", "checkpoint.every_steps=1"
     result = hpctrain.fit(task, f"run.dir={folder}", *settings)
-    begins_twice = takes_derivative and kind is None  # nothing is written back into the training data
-    assert task.memory.visits.item() == 1 + (1 + begins_twice) + 2
-    assert ("outputs" in entry_of(result.dir)) == (kind is OnlyLikeDataset)
-    assert not begins_twice or any("begun twice" in note["text"] for note in result.summary["notes"])
+    is_undone = kind is OnlyLikeDataset and is_further  # it may be a replay buffer
+    assert task.memory.visits.item() == 1 + (1 + (takes_derivative and not is_undone)) + 2
+    assert "outputs" not in entry_of(result.dir)
+    assert any("begun twice" in note["text"] for note in result.summary["notes"]) == takes_derivative
+
+
+def test_a_trial_that_could_not_be_undone_begins_once(world, folder):
+    task = Visiting(Memory, False, True)
+    task.names = iter("abc")
+    result = hpctrain.fit(task, f"run.dir={folder}", "run.curves=false", "training.batch_size=8", "training.epochs=1")
+    assert task.memory.visits.item() == 1 + 1 + 2
+    assert not any("begun twice" in note["text"] for note in result.summary["notes"])
 
 
 class Reading(Visiting):
@@ -228,7 +237,7 @@ class Reading(Visiting):
 
 
 def test_a_step_that_only_reads_its_data_set_has_a_canary(world, folder):
-    result = hpctrain.fit(Reading(None, False), f"run.dir={folder}", "run.curves=false", "training.epochs=1")
+    result = hpctrain.fit(Reading(Memory, False, False), f"run.dir={folder}", "run.curves=false", "training.epochs=1")
     assert "outputs" in entry_of(result.dir)
 
 
