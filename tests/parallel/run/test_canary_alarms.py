@@ -28,7 +28,7 @@ EXAMPLES = {
     "digits_denoising": ([], ["tensor=2"]),
     "digits_gan": ([], ["shard=optimizer"]),
     "digits_mlp": (["model.engine=numpy"], ["tensor=2", "pipeline=2"]),
-    "digits_ring": ([], []),
+    "digits_ring": ([], ["tensor=2"]),
     "digits_rnn": ([], ["pipeline=2"]),
     "functions_tree": (["data.context=16"], ["shard=parameters"]),
     "ocean_forecast": (["model.channels=[4,4]", "data.test_fraction=0.01"], ["shard=parameters", "domain=2"]),

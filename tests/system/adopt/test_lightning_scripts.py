@@ -75,7 +75,9 @@ def test_a_stop_at_every_step(adopted, undisturbed, tmp_path, features, batches,
     for number, num_batches in enumerate(batches):
         output = adopted(features, 75, FAULT=f"{'SIGTERM' if number % 2 else 'SIGUSR1'} train 1")
         assert output.count(BATCH) == num_batches
-        assert {*re.findall(r"not (?:be )?exact\W+(.*?)\. ", output)} <= {"it differs in Fault.count"}, output
+        assert {*re.findall(r"(?:not (?:be )?exact|may change its results)\W+(.*?)\. ", output)} <= {
+            "it differs in Fault.count"
+        }, output
     assert BATCH not in adopted(features)
     assert results(tmp_path) == expected
     assert summary(tmp_path)["epochs"] == epochs

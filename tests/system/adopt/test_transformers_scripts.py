@@ -102,7 +102,7 @@ def test_a_stop_after_each_step_changes_nothing(plain, adopted, case):
         assert adopted.start(**CASES[case], stops=[1]) == 75
         assert adopted.read("run/summary.json")["steps"] == step + 1
         assert "shares the global generator" not in adopted.output or "stream" in case
-        differences = {*re.findall(r"not (?:be )?exact\W+(.*?)\. ", adopted.output)}
+        differences = {*re.findall(r"(?:not (?:be )?exact|may change its results)\W+(.*?)\. ", adopted.output)}
         assert differences == ({"it differs in Disturbance.num_steps"} if step else set())
         assert "not finite" not in adopted.output
     assert adopted.start(**CASES[case], stops=[1]) == 0
