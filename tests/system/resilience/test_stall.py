@@ -216,7 +216,7 @@ def test_what_a_killed_job_did_last_can_be_read(run: Callable[..., Finished], la
     assert len(files) == 3
     table = launch("python", "-m", "hpctrain.flight", *map(str, files), "--last", "2")
     assert table.returncode == 0
-    done = r"  \S+ +[0-9.]+ ms  17    all_reduce\(sum\) of float32 x 10  0-2    \S+/script.py:\d+"
+    done = r"  \S+ +[0-9.]+ ms +17    all_reduce\(sum\) of float32 x 10  0-2    \S+/script.py:\d+"  # padded
     assert re.search(rf"^rank 1 of 3, process \d+ on \S+\n.*\n.*\n{done}$", table.stdout, re.MULTILINE)
     assert "rank 1: did not call it" in table.stdout or "ranks 0-2: done with it" in table.stdout  # who came how far
 
