@@ -25,6 +25,26 @@ class _GraphNeeded(BaseException):
 
 
 @dataclass
+class _SavedTensors:
+    """Hooks that drop what autograd saves, once `free_bytes` are used up."""
+
+    free_bytes: int
+    refuse: Callable[[], NoReturn]
+    were_used: bool = False
+
+    def pack(self, tensor: torch.Tensor) -> torch.Tensor | None:
+        if self.free_bytes > 0:
+            self.free_bytes -= tensor.numel() * tensor.element_size()
+        return tensor.detach() if self.free_bytes > 0 else None
+
+    def unpack(self, tensor: torch.Tensor | None) -> torch.Tensor:
+        if tensor is None:
+            self.refuse()
+        self.were_used = True
+        return tensor
+
+
+@dataclass
 class StepGraph:
     """`is_needed`: whether a call has taken a derivative."""
 
@@ -47,13 +67,20 @@ class StepGraph:
         batches = iter([batch, copied(batch)])  # the first attempt may change its own
         return self.call(lambda: step(next(batches)), counters_undone_on_error(task))
 
-    def call(self, compute: Callable[[], T], attempt: AbstractContextManager[Any] | None = None) -> T:
-        """The first call that takes a derivative ends there, with an exception in `attempt`, and begins again."""
+    def call(
+        self, compute: Callable[[], T], attempt: AbstractContextManager[Any] | None = None, kept_bytes: int = 0
+    ) -> T:
+        """The first call that takes a derivative ends there, with an exception in `attempt`, and begins again.
+
+        It goes on if the first `kept_bytes` of its activations are enough for the derivative.
+        """
         if not self.is_needed:
+            saved = _SavedTensors(kept_bytes, self.refuse)
             try:
-                with attempt or nullcontext(), torch.autograd.graph.saved_tensors_hooks(lambda _: None, self.refuse):
+                with attempt or nullcontext(), torch.autograd.graph.saved_tensors_hooks(saved.pack, saved.unpack):
                     result = compute()
                 if not self.is_needed:  # else the user's code has caught the error
+                    self.is_needed = saved.were_used
                     return result
             except _GraphNeeded:
                 pass
@@ -63,7 +90,7 @@ class StepGraph:
             self.is_needed = True
         return compute()
 
-    def refuse(self, _: None = None) -> NoReturn:
+    def refuse(self) -> NoReturn:
         """End the attempt without activations."""
         self.is_needed = True
         raise _GraphNeeded("this evaluation has kept no activations, because no earlier one took a derivative")

@@ -48,7 +48,10 @@ from hpctrain.train.tasks.torch_task_engine import evaluation_mode, upcast
 from hpctrain.train.tasks.torch_task_rates import groups_with_rate
 from hpctrain.train.tasks.torch_task_samples import FirstSamples, TaskSamples
 from hpctrain.train.tasks.torch_terms import LossTerms
+from hpctrain.train.tasks.torch_used_objects import used_by
 from hpctrain.train.tasks.torch_worker_copies import WorkerCopies
+
+_MOST_KEPT_BYTES = 2**28  # of the activations and weights that a trial saves for a derivative
 
 
 def seeded(seed: int, make: Callable[[], Any]) -> Any:
@@ -198,7 +201,9 @@ def _try_step(
                 graph.refuse()
             yield
 
-    terms = graph.call(find_terms, undone_on_error())
+    # What a step writes into a data set is not undone, so its trial should not have to begin again.
+    uses_data = any(map(_is_users_dataset, [*used_by(task.step), *used_by(module)]))
+    terms = graph.call(find_terms, undone_on_error(), _MOST_KEPT_BYTES if uses_data else 0)
     terms.graph, terms.has_begun_twice = graph, num_calls > 1
     return terms
 

@@ -217,14 +217,26 @@ def test_a_step_that_changes_a_data_set_is_called_only_for_the_trial_and_the_tra
     task = Visiting(kind, is_further, takes_derivative)
     settings = "run.curves=false", "training.batch_size=8", "training.epochs=1", "checkpoint.every_steps=1"
     result = hpctrain.fit(task, f"run.dir={folder}", *settings)
-    is_undone = kind is OnlyLikeDataset and is_further  # it may be a replay buffer
-    assert task.memory.visits.item() == 1 + (1 + (takes_derivative and not is_undone)) + 2
+    assert task.memory.visits.item() == 1 + 1 + 2
     assert "outputs" not in entry_of(result.dir)
-    assert any("begun twice" in note["text"] for note in result.summary["notes"]) == takes_derivative
+    assert not any("begun twice" in note["text"] for note in result.summary["notes"])
+
+
+class VisitingWithLargeGraph(Visiting):
+    def step(self, model, batch):
+        torch.ones(1, requires_grad=True).expand(2**26).amax()  # saves a view of 256 MiB
+        return super().step(model, batch)
+
+
+def test_a_trial_that_writes_into_a_data_set_twice_says_so(world, folder):
+    task = VisitingWithLargeGraph(Memory, False, True)
+    result = hpctrain.fit(task, f"run.dir={folder}", "run.curves=false", "training.batch_size=8", "training.epochs=1")
+    assert task.memory.visits.item() == 1 + 2 + 2
+    assert any("begun twice" in note["text"] for note in result.summary["notes"])
 
 
 def test_a_trial_that_could_not_be_undone_begins_once(world, folder):
-    task = Visiting(Memory, False, True)
+    task = VisitingWithLargeGraph(Memory, False, True)
     task.names = iter("abc")
     result = hpctrain.fit(task, f"run.dir={folder}", "run.curves=false", "training.batch_size=8", "training.epochs=1")
     assert task.memory.visits.item() == 1 + 1 + 2

@@ -1,6 +1,7 @@
 from contextlib import suppress
 from types import SimpleNamespace
 
+import pytest
 import torch
 
 from hpctrain.train.tasks.torch_step_graph import StepGraph
@@ -32,3 +33,21 @@ def test_a_step_begins_again_with_its_batch_as_it_was():
     graph = StepGraph()
     with graph.evaluating():
         assert graph.step(SimpleNamespace(), step, SimpleNamespace(x=torch.ones(()))) == 2 + 4
+
+
+@pytest.mark.parametrize(("kept_bytes", "num_calls"), [(0, 2), (60, 2), (100, 1)])
+def test_a_call_goes_on_if_it_has_kept_what_its_derivative_needs(kept_bytes, num_calls):
+    x, calls, graph = torch.linspace(0, 1, 10, requires_grad=True), [], StepGraph()
+
+    def compute():
+        calls.append(None)
+        return torch.autograd.grad(x.sin().exp().sum(), x)[0]  # saves 2 x 40 bytes
+
+    torch.testing.assert_close(graph.call(compute, kept_bytes=kept_bytes), x.cos() * x.sin().exp())
+    assert (len(calls), graph.is_needed) == (num_calls, True)
+
+
+def test_activations_that_were_kept_in_vain_do_not_count_as_needed():
+    graph = StepGraph()
+    graph.call(torch.ones(3, requires_grad=True).exp, kept_bytes=100)
+    assert not graph.is_needed
