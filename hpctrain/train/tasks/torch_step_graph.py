@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NoReturn, TypeVar
 
 import torch
@@ -31,10 +31,14 @@ class _SavedTensors:
     free_bytes: int
     refuse: Callable[[], NoReturn]
     were_used: bool = False
+    _counted: set[tuple[int, int]] = field(default_factory=set)
 
     def pack(self, tensor: torch.Tensor) -> torch.Tensor | None:
-        if self.free_bytes > 0:
-            self.free_bytes -= tensor.numel() * tensor.element_size()
+        if self.free_bytes > 0 and tensor.layout == torch.strided:  # the shape of a sparse one says nothing
+            address, num_bytes = tensor.data_ptr(), tensor.numel() * tensor.element_size()
+            if (address, num_bytes) not in self._counted:  # a loop saves the same weights many times
+                self._counted.add((address, num_bytes))
+                self.free_bytes -= num_bytes
         return tensor.detach() if self.free_bytes > 0 else None
 
     def unpack(self, tensor: torch.Tensor | None) -> torch.Tensor:

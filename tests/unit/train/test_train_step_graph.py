@@ -51,3 +51,16 @@ def test_activations_that_were_kept_in_vain_do_not_count_as_needed():
     graph = StepGraph()
     graph.call(torch.ones(3, requires_grad=True).exp, kept_bytes=100)
     assert not graph.is_needed
+
+
+@pytest.mark.parametrize("is_sparse", [False, True])
+def test_weights_count_once_and_sparse_ones_not_by_their_shape(is_sparse):
+    weights = torch.eye(100).to_sparse() if is_sparse else torch.eye(100)  # 40,000 bytes if dense
+    x, calls = torch.ones(100, 1, requires_grad=True), []
+
+    def compute():
+        calls.append(None)
+        return torch.autograd.grad((weights @ (weights @ x)).sum(), x)[0]
+
+    assert StepGraph().call(compute, kept_bytes=10_000 if is_sparse else 50_000).equal(x)
+    assert len(calls) == 1
