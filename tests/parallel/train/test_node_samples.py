@@ -102,8 +102,10 @@ def test_the_ranks_of_a_job_train_on_one_copy_of_small_data(world, group, folder
     settings = [f"data.source={source}", f"data.path={path}", "data.partition=batch", "data.missing=drop"]
     job = load_job(folder / "job.toml", [*settings, "model.kind=mlp", "model.engine=numpy"])
     samples = trainer_of(job, world, folder / "run").data.train
+    ids = np.arange(len(samples))
+    world.ranks.once(lambda: samples.read(ids)[0].size)  # those of a file are prepared when they are first read
     world.ranks.once(lambda: samples.reader._inputs.fill(7))
-    assert (samples.read(np.arange(len(samples)))[0] == 7).all()
+    assert (samples.read(ids)[0] == 7).all()
 
 
 def test_workers_leave_most_of_a_limited_address_space_to_the_job(group, folder, monkeypatch):
