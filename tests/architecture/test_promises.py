@@ -59,7 +59,7 @@ a sample that is too large | parallel/domain/test_domain.py | gradients_add_up_t
 PROMISES = [("README.md", row) for row in IN_README.strip().splitlines()]
 PROMISES += [("docs/index.md", row) for row in IN_INDEX.strip().splitlines()]
 
-MOST_WORDS = 61_016  # without generated pages and tables
+MOST_WORDS = 60_700  # without generated pages and tables
 GENERATED = "<!-- Written by scripts/make_reference.py"
 GENERATED_TABLE = re.compile(r"<!-- table: .*?<!-- end -->", re.DOTALL)
 # These pages describe no feature, or only a part of one.
