@@ -204,7 +204,8 @@ def make(commit: str, work: Path) -> None:
             path.unlink()
     bench = ("collectives", "--sizes", "4,4096", "--ops", "all_reduce", "--repeats", "3")
     python("-m", "hpctrain.bench", *bench, "--out", str(work / "out" / "tuning.json"), ranks=2)
-    remove_traces(work / "out", {str(project): "/old/project", sys.prefix: "/old/venv", str(work): "/old"})
+    paths = {str(project): "/old/project", sys.prefix: "/old/venv", str(REPOSITORY): "/old/checkout", str(work): "/old"}
+    remove_traces(work / "out", paths)
     shutil.rmtree(REPOSITORY / "tests/releases" / commit, ignore_errors=True)
     shutil.copytree(work / "out", REPOSITORY / "tests/releases" / commit)
 
