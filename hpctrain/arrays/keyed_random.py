@@ -12,7 +12,7 @@ For dropout and similar purposes: fast and well mixed, but not for cryptography.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -22,6 +22,8 @@ from hpctrain.arrays.library import package_of
 
 _MASK = 0xFFFFFFFF
 _START = 0x9E3779B9  # any non-zero word: the hash of 0 is 0
+_FIRST_FACTOR, _SECOND_FACTOR = np.uint32(0x7FEB352D), np.uint32(0x846CA68B)
+_PIECE = 32_768  # elements of a mask that the host hashes at a time, so that its arrays stay in a core's cache
 
 IS_KEPT_IN_CUDA = f"""
 __device__ unsigned mix(unsigned word) {{
@@ -87,6 +89,42 @@ def keep_masks(ids: Any, elements: Any, sizes: Sequence[int], dropped: float, *k
     return [_mix(states[row] ^ columns[:size]) >> 8 >= threshold_of(dropped) for row, size in enumerate(sizes)]
 
 
+def host_mask(states: np.ndarray, size: int, dropped: float, number: Callable[[np.ndarray], np.ndarray]) -> np.ndarray:
+    """`mask_of_states` for NumPy, with the same bits, computed in 32-bit words and in pieces that stay in the cache.
+
+    Args:
+        states: (n,), from `row_states`.
+        size: the number of elements in a row.
+        dropped: the probability of False.
+        number: converts some of the positions 0 .. size - 1 to the keys of these elements; both are int64.
+    """
+    kept = np.empty((len(states), size), bool)
+    rows = _row_words(states)[:, None]
+    for start in range(0, size, _PIECE):
+        stop = min(start + _PIECE, size)
+        columns = _column_words(number(np.arange(start, stop, dtype=np.int64)))
+        num_rows = _PIECE // len(columns)
+        for first in range(0, len(rows), num_rows):
+            piece = slice(first, first + num_rows)
+            _decide(rows[piece] ^ columns, dropped, out=kept[piece, start:stop])
+    return kept
+
+
+def joined_host_mask(states: np.ndarray, sizes: Sequence[int], dropped: float) -> np.ndarray:
+    """`host_mask` for rows of these sizes, end to end in one flat array."""
+    kept = np.empty(sum(sizes), bool)
+    rows, longest = _row_words(states), max(sizes)
+    for start in range(0, longest, _PIECE):
+        columns = _column_words(np.arange(start, min(start + _PIECE, longest), dtype=np.int64))
+        row_start = 0
+        for row, size in zip(rows, sizes, strict=True):
+            piece = kept[row_start : row_start + size][start : start + _PIECE]
+            if len(piece):
+                _decide(row ^ columns[: len(piece)], dropped, out=piece)
+            row_start += size
+    return kept
+
+
 def name_key(name: str) -> int:
     """A 64-bit key for a name, the same in every process (which Python's hash() is not)."""
     return int.from_bytes(hashlib.blake2b(name.encode(), digest_size=8).digest(), "little")
@@ -104,6 +142,44 @@ def generator(seed: int, name: str) -> np.random.Generator:
 def _whole_numbers(states: Any, elements: Any) -> Any:
     """The numbers of `uniform` times 2**24, as int64."""
     return _mix(states[:, None] ^ _mix(elements ^ _START)) >> 8
+
+
+# The host computes mix(state ^ mix(element ^ _START)) in three parts. `mix` begins and ends with word ^= word >> 16.
+# That step distributes over ^, so rows and columns take it separately. It is also its own inverse, so for columns it
+# cancels the last step of the inner `mix`.
+
+
+def _row_words(states: np.ndarray) -> np.ndarray:
+    """The states after the first step of the hash, as uint32."""
+    words: np.ndarray = (states ^ (states >> 16)).astype(np.uint32)
+    return words
+
+
+def _column_words(elements: np.ndarray) -> np.ndarray:
+    """The hash of the elements without its last step, as uint32."""
+    words = (elements >> 16).astype(np.uint32)  # shifted in 64 bits, because a split sample can exceed 2**32 elements
+    words ^= elements.astype(np.uint32)
+    words ^= np.uint32(_START ^ (_START >> 16))
+    _multiply_twice(words)
+    return words
+
+
+def _decide(words: np.ndarray, dropped: float, *, out: np.ndarray) -> None:
+    """Finish the hash of row words ^ column words in place, and write to `out` which elements are kept."""
+    _multiply_twice(words)
+    words ^= words >> 16
+    threshold = threshold_of(dropped)
+    if threshold < 2**24:
+        np.greater_equal(words, np.uint32(threshold << 8), out=out)
+    else:
+        out[...] = False
+
+
+def _multiply_twice(words: np.ndarray) -> None:
+    """The steps of `_mix` between its first and its last, in place. Products of uint32 wrap around."""
+    words *= _FIRST_FACTOR
+    words ^= words >> 15
+    words *= _SECOND_FACTOR
 
 
 def _states(ids: Any, elements: Any, *keys: int) -> Any:

@@ -13,7 +13,15 @@ from math import prod
 import numpy as np
 
 from hpctrain.arrays.fused import Elementwise, fused, multiply
-from hpctrain.arrays.keyed_random import IS_KEPT_IN_CUDA, mask_of_states, name_key, row_states, threshold_of, uniform
+from hpctrain.arrays.keyed_random import (
+    IS_KEPT_IN_CUDA,
+    host_mask,
+    mask_of_states,
+    name_key,
+    row_states,
+    threshold_of,
+    uniform,
+)
 from hpctrain.arrays.library import package_of
 from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 
@@ -60,6 +68,10 @@ class Dropout(Module):
             known = "none" if self._ids is None else str(len(self._ids))
             raise ValueError(f"dropout got {len(x)} samples, but has the ids of {known}: call key_dropout first")
         states = self._xp.asarray(row_states(self._ids, *self._keys, self._epoch))  # hashed on the host
+        if self._xp is np:
+            kept = host_mask(states, prod(x.shape[1:]), self.p, self.number)
+            factors = np.multiply(kept.reshape(x.shape), self._scale, dtype=np.result_type(x, self._scale))
+            return x * factors, factors
         elements = self.number(self._xp.arange(prod(x.shape[1:]), dtype="int64"))
         return _drop(x, states, elements, self.p, self._scale)
 

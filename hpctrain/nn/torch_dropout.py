@@ -10,12 +10,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
+from math import prod
 from typing import Any, cast
 
 import numpy as np
 import torch
 
-from hpctrain.arrays.keyed_random import keep_mask, keep_masks, mask_of_states, name_key, row_states, uniform
+from hpctrain.arrays.keyed_random import (
+    host_mask,
+    joined_host_mask,
+    keep_mask,
+    keep_masks,
+    mask_of_states,
+    name_key,
+    row_states,
+    uniform,
+)
 from hpctrain.nn.dropout_handles import LAYERS_BY_HANDLE
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager, is_transformed
@@ -25,7 +35,9 @@ KeyOfCall = Callable[[object], Sequence[int] | None]
 
 IS_SEEDED = ContextVar("whether a dropout layer has seeded the generator with its keys", default=False)
 
-_MOST_FOR_NUMPY = 32_768  # elements of a mask; torch uses several threads for more
+# NumPy hashes a mask in one thread, about as fast as torch's int64 operators in this many threads.
+_MOST_THREADS_FOR_NUMPY = 8
+_MOST_FOR_ONE_THREAD = 32_768  # elements; torch uses several threads only for more
 
 
 def _in_order(elements: torch.Tensor) -> torch.Tensor:
@@ -106,9 +118,9 @@ class KeyedDropout(torch.nn.Dropout):
             return super().forward(input)
         if self._has_masks_by_pass(input):
             return self._drop_by_pass(input)
-        kept, scale = self._draw(input), 1 / (1 - self.p)
+        kept, scale = self._draw(input).to(input.dtype), 1 / (1 - self.p)
         # In 16 bits the factor 1 / 0.9 would be rounded down, which would make every activation too small.
-        return input * kept * scale if input.itemsize == 2 else input * (kept * scale)
+        return input * kept * scale if input.itemsize == 2 else input * kept.mul_(scale)
 
     def _is_keyed(self, input: torch.Tensor) -> bool:
         return self._ids is not None and input.dim() > 0 and (len(self._ids) == len(input) or self._is_joined(input))
@@ -145,30 +157,53 @@ class KeyedDropout(torch.nn.Dropout):
             return self._ids.numpy()
 
     def _draw(self, input: torch.Tensor) -> torch.Tensor:
-        """0 with probability p, else 1, for each element of the input."""
+        """0 with probability p, else 1, for each element of the input; as bool or uint8."""
         if not torch.compiler.is_compiling() or self._lengths:
             return self._draw_eagerly(input)
         from hpctrain.nn.torch_dropout_operators import traced_states
 
         elements = self._number(torch.arange(input[:1].numel(), device=input.device))
         kept: torch.Tensor = mask_of_states(traced_states(self._handle, input), elements, self.p)
-        return kept.reshape(input.shape).to(input.dtype)
+        return kept.reshape(input.shape)
 
     @eager
     def _draw_eagerly(self, input: torch.Tensor) -> torch.Tensor:
+        if self._suits_numpy(input):
+            return self._draw_with_numpy(input)
         if self._is_joined(input):
-            sizes = [length * input[0, 0].numel() for length in self._lengths]
+            sizes = self._joined_sizes(input)
             elements = torch.arange(max(sizes), device=input.device)
             masks = keep_masks(self._ids_for(input), elements, sizes, self.p, *self._keys_of_call())
-            return torch.cat(masks).reshape(input.shape).to(input.dtype)
-        elements = self._number(torch.arange(input.numel() // max(input.shape[0], 1), device=input.device))
-        ids, keys = self._ids_for(input), self._keys_of_call()
-        if input.is_cpu and input.numel() <= _MOST_FOR_NUMPY and not is_transformed():
-            # The hash has 40 operations, and a call of NumPy takes a fraction of the time of one of torch.
-            kept = torch.from_numpy(keep_mask(np.asarray(ids), elements.numpy(), self.p, *keys))
-        else:
-            kept = keep_mask(ids, elements, self.p, *keys)
-        return kept.reshape(input.shape).to(input.dtype)
+            return torch.cat(masks).reshape(input.shape)
+        elements = self._number(torch.arange(prod(input.shape[1:]), device=input.device))
+        kept: torch.Tensor = keep_mask(self._ids_for(input), elements, self.p, *self._keys_of_call())
+        return kept.reshape(input.shape)
+
+    def _joined_sizes(self, input: torch.Tensor) -> list[int]:
+        """The number of elements of each joined sample."""
+        return [length * prod(input.shape[2:]) for length in self._lengths]
+
+    def _suits_numpy(self, input: torch.Tensor) -> bool:
+        assert self._ids is not None
+        if not input.is_cpu:
+            return False
+        if is_transformed() and torch.func.debug_unwrap(self._ids) is not self._ids:
+            return False  # under `vmap` over the ids, NumPy cannot read them
+        return input.numel() <= _MOST_FOR_ONE_THREAD or torch.get_num_threads() <= _MOST_THREADS_FOR_NUMPY
+
+    def _draw_with_numpy(self, input: torch.Tensor) -> torch.Tensor:
+        """The mask is uint8, which torch converts to floats several times as fast as bool."""
+
+        def number(elements: np.ndarray) -> np.ndarray:
+            return self._number(torch.from_numpy(elements)).numpy()
+
+        with internals.DisableFuncTorch():  # inside a transform, tensors have no memory to read
+            states = self.next_states()
+            if self._is_joined(input):
+                kept = joined_host_mask(states, self._joined_sizes(input), self.p)
+            else:
+                kept = host_mask(states, prod(input.shape[1:]), self.p, number)
+            return torch.from_numpy(kept.view(np.uint8).reshape(input.shape))
 
 
 class MaskingNoise(KeyedDropout):
@@ -178,8 +213,8 @@ class MaskingNoise(KeyedDropout):
         """Any shape (n, ...) and floating-point dtype; the output has the same."""
         if not self.p:
             return input
-        kept = self._draw(input) if self._is_keyed(input) else (torch.rand_like(input) >= self.p).to(input.dtype)
-        return input * kept
+        kept = self._draw(input) if self._is_keyed(input) else torch.rand_like(input) >= self.p
+        return input * kept.to(input.dtype)
 
 
 class Noise(KeyedDropout):

@@ -9,7 +9,18 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpctrain.arrays.keyed_random import _mix, generator, keep_mask, name_key, uniform
+from hpctrain.arrays.keyed_random import (
+    _PIECE,
+    _mix,
+    generator,
+    host_mask,
+    joined_host_mask,
+    keep_mask,
+    keep_masks,
+    name_key,
+    row_states,
+    uniform,
+)
 
 IDS, SIZE = np.arange(1000), 1000
 
@@ -101,6 +112,44 @@ def test_a_mask_drops_its_share(dropped: float) -> None:
     mask = keep_mask(IDS, np.arange(SIZE), dropped, 1, 2, 3)
     assert mask.dtype == bool
     assert abs((~mask).mean() - dropped) <= 5 * np.sqrt(dropped * (1 - dropped) / mask.size)
+
+
+def random_size(random: np.random.Generator) -> int:
+    """Nothing, a few elements, or about one or two pieces."""
+    near = random.choice([0, 7, 300, _PIECE // 3, _PIECE, 2 * _PIECE])
+    return max(0, int(near + random.integers(-1, 2)))
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_the_hosts_mask_has_the_bits_of_the_formula(seed: int) -> None:
+    random = np.random.default_rng(seed)
+    size = random_size(random)
+    ids = random.integers(0, 2**62, random.integers(0, 6 * _PIECE // (size + 1) + 2))
+    dropped = random.choice([0.0, 0.1, random.random(), random.random(), 1 - 2**-26])
+    first, step = random.choice([0, 1000, 2**32 - 5, 2**40]), random.integers(1, 4)
+
+    def number(elements: np.ndarray) -> np.ndarray:
+        return first + step * elements
+
+    expected = keep_mask(ids, number(np.arange(size)), dropped, seed, 2**63 + 5)
+    mask = host_mask(row_states(ids, seed, 2**63 + 5), size, dropped, number)
+    np.testing.assert_array_equal(mask, expected, strict=True)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_the_hosts_joined_mask_has_the_bits_of_the_formula(seed: int) -> None:
+    random = np.random.default_rng(seed)
+    ids, dropped = random.integers(0, 2**62, 5), random.random()
+    sizes = [random_size(random) for _ in ids]
+    expected = np.concatenate(keep_masks(ids, np.arange(max(sizes)), sizes, dropped, seed))
+    np.testing.assert_array_equal(joined_host_mask(row_states(ids, seed), sizes, dropped), expected, strict=True)
+
+
+def test_the_host_keeps_the_element_at_the_threshold_and_drops_it_just_above() -> None:
+    states = row_states(IDS[:1], 1)
+    for element, value in enumerate(numbers(1, ids=IDS[:1], size=50)[0]):
+        assert host_mask(states, 50, value, np.asarray)[0, element]
+        assert not host_mask(states, 50, value + 2**-24, np.asarray)[0, element]
 
 
 def test_the_arguments_are_left_alone() -> None:

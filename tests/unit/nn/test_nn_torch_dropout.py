@@ -6,6 +6,8 @@ import numpy as np
 import pytest
 import torch
 
+from hpctrain.arrays.keyed_random import keep_mask, name_key
+from hpctrain.layout.parts import Part
 from hpctrain.nn import dropout as nn_dropout
 from hpctrain.nn.torch_dropout import KeyedDropout, key_dropout, replace_dropout
 
@@ -29,8 +31,60 @@ def test_masks_are_those_of_the_numpy_engine(p: float, dtype: str) -> None:
 
 
 def test_a_sample_has_the_same_mask_in_a_small_and_in_a_large_batch() -> None:
-    inputs = torch.ones(len(IDS), 1000)  # torch hashes the large batch, and NumPy the small one
+    inputs = torch.ones(len(IDS), 1000)
     assert torch.equal(keyed()(inputs)[:2], keyed(ids=IDS[:2])(inputs[:2]))
+
+
+def kept_by_formula(ids: np.ndarray, elements: np.ndarray) -> torch.Tensor:
+    """The mask of `keyed()`."""
+    return torch.from_numpy(keep_mask(ids, elements, 0.3, 1, name_key("dropout0"), 2))
+
+
+@pytest.fixture(params=[1, 64], ids=["one_thread", "many_threads"])
+def any_threads(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With many threads, torch hashes large masks instead of NumPy."""
+    monkeypatch.setattr(torch, "get_num_threads", lambda: request.param)
+
+
+@pytest.mark.usefixtures("any_threads")
+@pytest.mark.parametrize("shape", [(40,), (40, 0), (0, 5), (40, 3, 700), (2, 70_001)])
+def test_outputs_and_gradients_have_the_bits_of_the_formula(shape: tuple[int, ...]) -> None:
+    x, gradient = torch.randn(2, *shape, generator=torch.Generator().manual_seed(0))
+    ids = IDS[: len(x)]
+    factors = kept_by_formula(ids, np.arange(x.shape[1:].numel())).reshape(shape).float() * (1 / (1 - 0.3))
+    output = keyed(ids=ids)(x.requires_grad_())
+    output.backward(gradient)
+    assert torch.equal(output, x * factors)
+    assert torch.equal(x.grad, gradient * factors)
+
+
+@pytest.mark.usefixtures("any_threads")
+def test_joined_samples_have_the_masks_that_they_have_alone() -> None:
+    lengths, layer = [3, 900, 0, 41], keyed(ids=IDS[:4])
+    layer.join(lengths)
+    alone = [kept_by_formula(IDS[[row]], np.arange(length * 50)) for row, length in enumerate(lengths)]
+    assert torch.equal(layer(torch.ones(1, sum(lengths), 50)).flatten() != 0, torch.cat(alone, 1)[0])
+
+
+@pytest.mark.usefixtures("any_threads")
+def test_a_part_of_the_features_is_dropped_as_in_the_whole() -> None:
+    layer = KeyedDropout(0.3, seed=1, name="dropout0", number=Part.of(300, 3, 1).number)
+    key_dropout(layer, 2, IDS[:2])
+    assert torch.equal(layer(torch.ones(2, 400, 100)), keyed(ids=IDS[:2])(torch.ones(2, 400, 300))[..., 100:200])
+
+
+def test_transforms_get_the_same_masks() -> None:
+    layer = keyed()
+    expected = layer(X)
+    assert torch.equal(torch.func.grad(lambda x: layer(x).sum())(X), expected)
+    assert torch.equal(torch.func.jvp(layer, (X,), (X,))[1], expected)
+    assert torch.equal(torch.func.vmap(layer)(torch.stack([X, X]))[1], expected)
+
+    def of_sample(x: torch.Tensor, sample_id: torch.Tensor) -> torch.Tensor:
+        key_dropout(layer, 2, sample_id[None])
+        return layer(x[None]).sum()
+
+    assert torch.equal(torch.func.vmap(torch.func.grad(of_sample))(X, torch.from_numpy(IDS)), expected)
 
 
 def test_the_gradient_is_dropped_alike() -> None:
