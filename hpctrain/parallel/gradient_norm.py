@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.library import device_arrays_of, library_of, namespace_of, package_of
+from hpctrain.collectives.calls import STABLE
 from hpctrain.comm.operation import Op
 from hpctrain.parallel.data.weight_partition import ReplicatedPartition, ShardedPartition
 from hpctrain.parallel.plan import Plan
@@ -48,7 +49,7 @@ def gradient_norm(plan: Plan, gradients: Sequence[Any]) -> Number:
         if isinstance(plan.partition, ShardedPartition) and plan.partition.num_groups > 1:
             total /= plan.partition.num_groups
         for axis in (*["data"] * is_divided, "pipeline", plan.parts_axis):
-            plan.axes[axis].all_reduce(total.reshape(1), Op.SUM)
+            plan.axes[axis].all_reduce(total.reshape(1), Op.SUM, STABLE)
         return total**0.5
     norms = np.array([library_of(gradient).norm(gradient) for gradient in gradients])
     squares = norms * norms
@@ -59,7 +60,7 @@ def gradient_norm(plan: Plan, gradients: Sequence[Any]) -> Number:
     if plan.placement.num_stages > 1:
         squares = plan.axes["pipeline"].all_gather(squares)
     square = np.sort(squares).sum(keepdims=True)
-    return math.sqrt(plan.axes[plan.parts_axis].all_reduce(square, Op.SUM)[0])
+    return math.sqrt(plan.axes[plan.parts_axis].all_reduce(square, Op.SUM, STABLE)[0])
 
 
 def norm_of_whole(plan: Plan, gradients: Sequence[Any]) -> Number:

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from hpctrain.arrays.host_transfers import as_scalar
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
@@ -54,7 +55,7 @@ def sum_of_weights(weights: torch.Tensor, error: Callable[[str], Exception]) -> 
 def sums_over_ranks(group: Group, scalars: Sequence[Any], device: torch.device) -> Sequence[Any]:
     """Of results of `as_scalar`: on `device` if that is a GPU, and else floats. All ranks."""
     if device.type != "cuda":
-        return [*group.all_reduce(np.array(scalars, np.float64), Op.SUM).tolist()]
+        return [*group.all_reduce(np.array(scalars, np.float64), Op.SUM, STABLE).tolist()]
     zero = torch.zeros((), dtype=torch.float64, device=device)
     return [*group.all_reduce(torch.stack([zero + scalar for scalar in scalars]), Op.SUM)]
 

@@ -21,6 +21,7 @@ import numpy as np
 
 from hpctrain.arrays.library import host_buffer, library_of, stream_of
 from hpctrain.base.formatting import count
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.comm.background import limited_thread_level
 from hpctrain.comm.backoff import Backoff
@@ -76,7 +77,7 @@ class ReduceScatterGradients(PrivateGradientBuffers):
 
 def sum_over_shards(group: Group, shards: DisjointPartition, number: float) -> float:
     """The same bits on every rank. All ranks."""
-    return float(group.all_reduce(np.array([number]), Op.SUM)[0]) / shards.num_groups
+    return float(group.all_reduce(np.array([number]), Op.SUM, STABLE)[0]) / shards.num_groups
 
 
 def describe_shards(group: Group, shards: DisjointPartition) -> str:

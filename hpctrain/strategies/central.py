@@ -13,6 +13,7 @@ import numpy as np
 
 from hpctrain.arrays.packing import Packing
 from hpctrain.arrays.portable import empty
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import wait_for
 from hpctrain.comm.operation import Op
@@ -74,7 +75,7 @@ class CentralGradients(PrivateGradientBuffers):
 
     def add_owners(self, number: float) -> float:
         """The number of rank 0, which owns everything; the others have 0."""
-        return float(self._group.all_reduce(np.array([number]))[0])
+        return float(self._group.all_reduce(np.array([number]), Op.SUM, STABLE)[0])
 
 
 class CompressedCentralGradients(CompressionErrors, CentralGradients):

@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.parallel.state import StateArrays
@@ -44,7 +45,7 @@ class NodeSums:
         """Over the node, in place, and weighted so that the mean over `senders` is that over workers."""
         if not self._is_worker:
             array[...] = 0
-        self.node.all_reduce(array, Op.MEAN)
+        self.node.all_reduce(array, Op.MEAN, STABLE)
         if self._weight != 1:
             array *= self._weight
 

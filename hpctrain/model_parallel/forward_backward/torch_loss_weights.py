@@ -8,6 +8,7 @@ import numpy as np
 import torch
 
 from hpctrain.arrays.host_transfers import read_scalars
+from hpctrain.collectives.calls import STABLE
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.model_parallel.pipeline.torch_keyed_draws import next_key
@@ -26,7 +27,8 @@ def global_sums(plan: Plan, num_samples: int, weights: torch.Tensor | None) -> t
     counts = [weights is not None, weights is None and num_samples > 0, bool(problem)]
     is_first = not any(plan.axes[axis].rank for axis in ("pipeline", "tensor", "domain"))
     key = next_key() if plan.placement.num_stages > 1 and not plan.world.rank else 0
-    sums = plan.world.all_reduce(np.array([*counts, total, total * is_first, num_samples * is_first, key]), Op.SUM)
+    numbers = np.array([*counts, total, total * is_first, num_samples * is_first, key])
+    sums = plan.world.all_reduce(numbers, Op.SUM, STABLE)
     num_with, num_without, num_invalid, of_all, of_first, global_size, key = sums.tolist()
     if not num_with:
         return int(global_size), global_size or inf, int(key)

@@ -15,6 +15,7 @@ import torch
 
 from hpctrain.arrays.late_read import LateRead
 from hpctrain.arrays.library import library_of
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.device import operations
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
@@ -163,7 +164,7 @@ def _all_reduce(group: Group, tensor: torch.Tensor, op: Op) -> torch.Tensor:
     if transport := _transport(group, tensor):
         operations.all_reduce(transport, tensor, op).run()
     else:
-        group.all_reduce(tensor, op)
+        group.all_reduce(tensor, op, STABLE)
     return tensor
 
 

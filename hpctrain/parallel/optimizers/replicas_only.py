@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
@@ -62,7 +63,7 @@ def closure_error(optimizer: Any) -> ModelError:
 def mean_loss(world: Group, loss: Any) -> Any:
     """Return the loss that belongs to the mean gradient, so that a line search decides alike on all ranks."""
     if isinstance(loss, Real):
-        return float(world.all_reduce(np.array([float(loss)]), Op.MEAN)[0])
+        return float(world.all_reduce(np.array([float(loss)]), Op.MEAN, STABLE)[0])
     if hasattr(loss, "detach") and loss.numel() == 1:
         mean = loss.clone()  # with its graph, for optimizers that call backward() themselves
         mean.data.fill_(mean_loss(world, loss.item()))

@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.portable import empty, zeros
+from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.device.transport import Message
 from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import Request, wait_for
@@ -147,7 +148,7 @@ class GradientsToServers(PushCodec, PrivateGradientBuffers):
 
     def add_owners(self, number: float) -> float:
         """The sum over servers; other ranks own nothing."""
-        return float(self._group.all_reduce(np.array([number]))[0])
+        return float(self._group.all_reduce(np.array([number]), Op.SUM, STABLE)[0])
 
 
 class WeightsFromServers(PrivateWeights, OneModel):
