@@ -24,7 +24,7 @@ from hpctrain.comm.traffic_counter import MeteredCommunicator, TrafficCounter
 from hpctrain.errors import CommunicationError
 
 STABLE = "stable"
-"""In place of "auto" for the sums of training: they follow the tables alone, so their bits are those of any release."""
+"""In place of "auto" for sums that reach the weights: it follows the tables, so its bits are those of any release."""
 
 AUTOMATIC = ("auto", STABLE)
 

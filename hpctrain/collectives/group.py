@@ -112,7 +112,7 @@ class Group:
         """The group of all ranks of `comm`. All ranks of it must call this.
 
         Args:
-            tuning: default: the tables of the package.
+            tuning: default: that of a job without a tuning file.
             recorder: of calls; default: calls are not kept.
             prove: tests whether MPI supports GPU memory; see `DevicePaths`.
             device_path: how arrays in GPU memory are combined.

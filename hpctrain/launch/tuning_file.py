@@ -33,7 +33,7 @@ def notes_on(tuning: Tuning, library: str, file: str) -> list[str]:
         return []
     return [
         f"{file} was measured with {', '.join(families)}, but this job uses {library}: "
-        'algorithm "auto" uses the tables of the package'
+        'algorithm "auto" chooses as it does without a file'
     ]
 
 

@@ -25,6 +25,7 @@ from hpctrain.collectives.all_reduce.node_shared import (
 from hpctrain.collectives.all_reduce.rabenseifner import rabenseifner
 from hpctrain.collectives.all_reduce.recursive_doubling import recursive_doubling
 from hpctrain.collectives.all_reduce.ring import ring
+from hpctrain.collectives.all_reduce.rule import thresholds_by_rule
 from hpctrain.collectives.all_reduce.swing import swing
 from hpctrain.collectives.all_reduce.tree import tree
 from hpctrain.collectives.calls import AUTOMATIC
@@ -75,13 +76,14 @@ def agreed_thresholds(nodes: Nodes, tuning: Tuning) -> tuple[Thresholds, ...]:
 
 def _thresholds(nodes: Nodes, tuning: Tuning) -> tuple[Thresholds, Thresholds]:
     shape, library = Shape.of(nodes.topology, tuning.crowded), nodes.comm.library
-    auto = stable = tuning.thresholds(library, shape, applicable(nodes), otherwise="ring")
+    allowed = applicable(nodes)
+    rule = thresholds_by_rule(shape, has_native="native" in allowed)
+    auto = tuning.thresholds(library, shape, allowed, otherwise="ring", rule=rule)
+    if shape.num_nodes == 1 and shape.ranks_per_node <= 2:
+        return auto, auto  # two numbers have the same sum in either order, so all algorithms give the same bits
+    stable = tuning.thresholds(library, shape, allowed, otherwise="ring")
     if shape.num_nodes == 1:
         return auto, stable
-    if not any(table.shape.num_nodes > 1 for table in tuning.tables):
-        # The packaged tables have timed MPI_Allreduce. `native` must poll, and MPI_Iallreduce takes twice as long.
-        timed = tuning.thresholds(library, shape, {*applicable(nodes), "native"}, otherwise="ring")
-        auto = Thresholds(timed.bounds, tuple("few_steps" if name == "native" else name for name in timed.names))
     # Short arrays are combined while nodes compare their calls, which comes before any other algorithm.
     short = partial(Thresholds((), ("hierarchical",)).then, short_between_nodes(nodes))
     return short(auto), short(stable)

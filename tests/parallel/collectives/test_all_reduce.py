@@ -18,6 +18,7 @@ from hpctrain.collectives.scratch import PIECE_BYTES as SHARED_BYTES
 from hpctrain.collectives.tuning.thresholds import Thresholds
 from hpctrain.comm.solo import Solo
 from hpctrain.errors import CommunicationError
+from hpctrain.strategies.node_sums import NodeSums
 
 DTYPES = ["float32", "float64", "float16", "int8", "int32", "int64", "uint8", "bool", "complex64", "complex128"]
 NUMPY = {Op.SUM: np.sum, Op.MIN: np.min, Op.MAX: np.max, Op.PRODUCT: np.prod}
@@ -84,7 +85,7 @@ def test_pieces_in_shared_memory_are_summed_in_rank_order_whichever_rank_is_late
 
 def test_more_than_one_piece_of_the_native_one(group: Group) -> None:
     array = np.arange(PIECE_BYTES // 8 + 5, dtype=np.float64).reshape(-1, 1)
-    group.all_reduce(array, "mean")
+    group.all_reduce(array, "mean", algorithm="native" if group.comm.native else "auto")
     np.testing.assert_array_equal(array[:, 0], np.arange(len(array)))
 
 
@@ -219,6 +220,35 @@ def test_between_nodes_auto_takes_few_steps_and_training_keeps_its_bits(group: G
     longer = hosts.all_reduce(np.arange(150_001, dtype=np.float32))  # too long for direct messages
     np.testing.assert_array_equal(longer, group.size * np.arange(150_001))
     hosts.close()
+
+
+@pytest.mark.parametrize("dtype", ["float16", "float32", "float64", "complex64"])
+@pytest.mark.parametrize("op", ["sum", "mean"])
+def test_two_ranks_get_the_same_bits_from_every_algorithm(group: Group, dtype: str, op: str) -> None:
+    """So their sums of training may take the fastest."""
+    pair = group.split(group.rank // 2)
+    for length in (7, 2 * SHARED_BYTES // 4 + 3):
+        values = np.random.default_rng(group.rank).normal(size=length).astype(dtype)
+        results = {pair.all_reduce(values.copy(), op, name).tobytes() for name in [STABLE, *algorithms(pair)]}
+        assert len(results) == 1
+    pair.close()
+
+
+@pytest.mark.mpi(min_size=3)
+def test_gradients_that_a_node_sums_first_do_not_follow_auto(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Three numbers have another sum in another order, and these sums reach the weights."""
+    values = np.random.default_rng(group.rank).normal(size=1000).astype(np.float32)
+    by_auto, of_training = set(), set()
+    for name in ("naive", "ring"):
+        rule = Thresholds((), (name,))
+        monkeypatch.setattr("hpctrain.collectives.all_reduce.thresholds_by_rule", lambda *_, rule=rule, **__: rule)
+        part = group.split(0)
+        by_auto.add(part.all_reduce(values.copy(), Op.MEAN).tobytes())
+        gradients = values.copy()
+        NodeSums(part, num_workers=part.size, num_leaders=1).average(gradients)
+        of_training.add(gradients.tobytes())
+        part.close()
+    assert (len(by_auto), len(of_training)) == (2, 1)
 
 
 def test_native_needs_mpi(group: Group) -> None:

@@ -448,11 +448,3 @@ def test_a_choice_is_there_for_every_size_and_shape(library: str) -> None:
 def test_the_setting_lists_the_algorithms() -> None:
     names = get_args(Comm.model_fields["algorithm"].annotation)
     assert names == ("auto", *ALGORITHMS)
-
-
-@pytest.mark.parametrize("processor", ["AMD EPYC 7763 64-Core Processor", "Neoverse-V2", ""])
-@pytest.mark.parametrize("library", ["Open MPI 5.0.11", "MPICH 4.2", "Intel MPI 2021.18"])
-def test_long_arrays_are_left_to_mpi_where_shared_memory_may_lose(library: str, processor: str) -> None:
-    for ranks in (2, 3, 8, 128):
-        thresholds = Tuning(processor=processor).thresholds(library, Shape(1, ranks, False), ALGORITHMS, "ring")
-        assert {thresholds.at(2**power) for power in range(18, 27)} == {"native"}

@@ -59,5 +59,5 @@ def test_a_file_of_another_library_is_noted() -> None:
     assert notes_on(Tuning(), "MPICH 4.2", "") == []
     assert notes_on(tuning, "Open MPI 5.0.11", "t.json") == [
         "t.json was measured with MPICH, but this job uses Open MPI 5.0.11: "
-        'algorithm "auto" uses the tables of the package'
+        'algorithm "auto" chooses as it does without a file'
     ]
