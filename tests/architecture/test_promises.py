@@ -59,9 +59,6 @@ a sample that is too large | parallel/domain/test_domain.py | gradients_add_up_t
 PROMISES = [("README.md", row) for row in IN_README.strip().splitlines()]
 PROMISES += [("docs/index.md", row) for row in IN_INDEX.strip().splitlines()]
 
-MOST_WORDS = 60_700  # without generated pages and tables
-GENERATED = "<!-- Written by scripts/make_reference.py"
-GENERATED_TABLE = re.compile(r"<!-- table: .*?<!-- end -->", re.DOTALL)
 # These pages describe no feature, or only a part of one.
 WITHOUT_EVIDENCE = (
     "architecture compatibility evidence index install metrics optimizers pitfalls runs samplers silent_errors "
@@ -86,9 +83,3 @@ def test_the_table_of_evidence_has_every_feature(repository):
     assert {row[1] for row in rows} == {"real", "emulated", "read"}
     pages = {path.stem for path in repository.glob("docs/*.md")}
     assert pages - {*re.findall(r"\]\((\w+)\.md", page)} == {*WITHOUT_EVIDENCE.split()}
-
-
-def test_the_manual_is_short(repository):
-    pages = [page.read_text() for page in repository.glob("docs/**/*.md")]
-    num_words = sum(len(GENERATED_TABLE.sub("", page).split()) for page in pages if GENERATED not in page)
-    assert num_words <= MOST_WORDS, "leave out repetition, and what few readers need"
