@@ -108,6 +108,7 @@ def _plan(job: Job, given: Namespace) -> Iterator[str]:
     from hpctrain.launch.cores import cores_of_node, set_threads
     from hpctrain.launch.environment import chosen_threads
     from hpctrain.parallel.plan import Plan
+    from hpctrain.torch_support import kernels
     from hpctrain.train.build_trainer import workload_alone
     from hpctrain.train.engines.build_engine import import_library
     from hpctrain.train.forecast.memory_check import check_threads
@@ -131,7 +132,7 @@ def _plan(job: Job, given: Namespace) -> Iterator[str]:
     if gpu_is_here or given.gpu_memory or given.gpu_link:
         job, nodes = _on_gpus(job, nodes, given, gpu_is_here=gpu_is_here)
         yield f"a GPU with {size(nodes.gpu_bytes)} for each rank, linked by {given.gpu_link or _GPU_LINK} in a node\n"
-    with workload_alone(job) as workload:
+    with kernels.using(job.run.kernels), workload_alone(job) as workload:
         if job.parallel.strategy == "auto":
             from hpctrain.train.forecast.choose_strategy import choose_alone
 

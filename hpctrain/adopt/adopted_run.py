@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from math import nan
@@ -48,6 +48,7 @@ from hpctrain.run.start.request import Command
 from hpctrain.run.summary import facts_of_world
 from hpctrain.run.votes import agree
 from hpctrain.services.supervised import SupervisedRun
+from hpctrain.torch_support import kernels
 
 if TYPE_CHECKING:
     from hpctrain.checks.resume.resume_check import ResumeCheck
@@ -134,7 +135,14 @@ class AdoptedRun(Run):
         self.at_end(self._stack_watch.close)
 
     def begin_training(
-        self, *, model: str = "", num_weights: int = 0, batch_size: int = 0, epochs: int = 0, total_steps: int = 0
+        self,
+        *,
+        model: str = "",
+        weights: Iterable[Any] = (),
+        num_weights: int = 0,
+        batch_size: int = 0,
+        epochs: int = 0,
+        total_steps: int = 0,
     ) -> None:
         """Show the header, once. `batch_size`: the samples of a step on all ranks. 0 is unknown. Any rank."""
         self.timer.restart()
@@ -146,6 +154,7 @@ class AdoptedRun(Run):
         if gpu := self.meter.gpu:
             self.reports.gpu = gpu
             self.reports.usage.add_gpu(gpu.identity())
+        notes = () if self.trainer else self._notes_on_own_files()
         info = RunInfo(
             name=self.name,
             run_dir=self.dir,
@@ -157,7 +166,7 @@ class AdoptedRun(Run):
             epochs=epochs,
             total_steps=min(filter(None, (total_steps, self.settings.max_steps)), default=0),
             first_step=self.num_steps,
-            notes=() if self.trainer else self._notes_on_own_files(),
+            notes=(*notes, *kernels.take_advice(weights)),
             start="" if self.trainer or self.loaded.start.is_first else "again, in the directory of an earlier start",
             checkpoints="" if self.trainer else "nothing: the script resumes only from its own files",
             **facts_of_world(self.session.world, None),

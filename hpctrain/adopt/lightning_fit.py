@@ -277,6 +277,7 @@ class LightningFit:
         self._run.check_steps(module, trainer.model, trainer.optimizers, num_replicas)
         self._run.begin_training(
             model=type(module).__name__,
+            weights=module.parameters(),
             num_weights=self._state.num_weights(),
             batch_size=_batch_size(trainer) * trainer.accumulate_grad_batches * num_replicas,
             epochs=epochs,

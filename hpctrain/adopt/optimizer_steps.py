@@ -78,7 +78,8 @@ class OptimizerSteps:
         if self._num_steps == 1:
             if run.world.rank == 0:
                 self._loop.own_resume.report(run, optimizer)
-            run.begin_training(num_weights=sum(array.numel() for array in _weights(optimizer)))
+            weights = _weights(optimizer)
+            run.begin_training(weights=weights, num_weights=sum(array.numel() for array in weights))
         if run.settings.max_steps or run.settings.run.count_flops:  # as in every study
             self._count_samples(run)
         if run.is_observed:

@@ -137,6 +137,7 @@ class TrainCall:
         if not self._stored.is_past(self._number):
             run.begin_training(
                 model=type(trainer.model).__name__,
+                weights=trainer.model.parameters(),
                 num_weights=self._num_weights,
                 batch_size=self._plan["batch_size"],
                 epochs=state.num_train_epochs if self._plan["epoch_steps"] else 0,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -38,6 +38,7 @@ from hpctrain.run.run import Run
 from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.security.keyring import Keyring
+from hpctrain.torch_support import kernels
 from hpctrain.train.build_trainer import import_engine, job_task
 from hpctrain.train.canary.enforce import enforce_canary
 from hpctrain.train.canary.of_job import canary_of
@@ -65,6 +66,7 @@ class RestoredRun:
         """`given`: see `common_parser`. `begun_step`: what "best" or "last" meant when unfinished work began."""
         self.world = world
         self._given = given
+        self._until_closed = ExitStack()
         ranks = world.ranks
         if Path(given.run, "sweep.json").exists():
             raise InputError(f"{given.run} is a sweep: name one of its runs, in {Path(given.run, 'runs')}")
@@ -90,7 +92,8 @@ class RestoredRun:
                 self._notes.append(f"--checkpoint best would take step {best.step}, which has the best {best.metric}")
 
     def close(self) -> None:
-        """Leave torchmetrics as it was before the task was created. Call it once."""
+        """Leave torch and torchmetrics as they were before the task was created. Call it once."""
+        self._until_closed.close()
         self._run.metric_objects.close()
 
     def say(self, line: str) -> None:
@@ -201,6 +204,8 @@ class RestoredRun:
         stateless = Optimizer(name="sgd", momentum=0.0)  # `parallelize` needs an optimizer, which never steps here
         job = self.job.model_copy(update={"training": training, "optimizer": stateless})
         import_engine(job, self._run)
+        if job.model.engine == "torch":  # after the data, as in training
+            self._until_closed.enter_context(kernels.using(job.run.kernels))
         task = self.task.job_task if job.has_task else job_task(job, self._run, staged=None, own=None)
         part = task.divide(job, data, self.mesh, None, is_trial=True)
         try:

@@ -23,7 +23,7 @@ _RECORDED = {
     "data": "*",
     "model": "*",
     "task": "*",
-    "run": "name seed compat checks",
+    "run": "name seed compat checks kernels",
     "checkpoint": "canary",
     "training": "dtype loss label_smoothing class_weights precision channels_last metrics positive_class ignored_label",
 }
@@ -33,7 +33,7 @@ _CHANGEABLE = {
     "other_regions dimensions",
     "model": "engine factory pretrained",
     "task": "factory options",
-    "run": "device threads compat checks",
+    "run": "device threads compat checks kernels",
     "checkpoint": "canary",
     "training": "precision compile metrics positive_class ignored_label",
     "parallel": "data tensor pipeline domain experts shard shard_group order cut sequence_parallel",

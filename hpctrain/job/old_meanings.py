@@ -20,12 +20,23 @@ _PROTECTING = ("run.compat", "run.private", "run.group", "privacy.", "checkpoint
 def old_defaults(value_of: Callable[[str], Any]) -> dict[str, Any]:
     """The defaults that `run.compat` changes. `value_of` gives a setting by its name, before validation."""
     defaults: dict[str, Any] = {}
-    by_release = {"0.4": _defaults_of_0_4, "0.3": _defaults_of_0_3, "0.2": _defaults_of_0_2, "0.1": _defaults_of_0_1}
+    by_release = {
+        "0.6": _defaults_of_0_6,
+        "0.5": _defaults_of_0_6,
+        "0.4": _defaults_of_0_4,
+        "0.3": _defaults_of_0_3,
+        "0.2": _defaults_of_0_2,
+        "0.1": _defaults_of_0_1,
+    }
     for release, defaults_of in by_release.items():
         defaults |= defaults_of(value_of)
         if value_of("run.compat") == release:
             return defaults
     return {}
+
+
+def _defaults_of_0_6(value_of: Callable[[str], Any]) -> dict[str, Any]:
+    return {"run.kernels": "torch"}
 
 
 def _defaults_of_0_4(value_of: Callable[[str], Any]) -> dict[str, Any]:

@@ -21,7 +21,7 @@ _UNKNOWN = "it is not known to be safe; omit it"
 # an effect with a value that is refused below. `train/torch_private_records.py` checks the data themselves.
 _SAFE_KEYS = {
     "run": "name dir device resume private group trust_dir seed local_ranks threads log_every progress curves "
-    "trace count_flops stage stage_dir stage_keep metrics_to match_by_order compat silence checks",
+    "trace count_flops stage stage_dir stage_keep metrics_to match_by_order compat silence checks kernels",
     "task": "factory options",
     "data": "path test_path test_fraction test_split split_seed features target categories header delimiter "
     "legacy_records decimal encoding skip_lines netcdf shape channels scale normalize_per partition changed "

@@ -158,7 +158,7 @@ def _when_lacking(settings: Mapping[str, Any]) -> dict[str, Any]:
     """
     loss = settings.get("training.loss")
     is_autoencoder = settings.get("model.kind") == "autoencoder" and not settings.get("model.factory")
-    values: dict[str, Any] = {}
+    values: dict[str, Any] = {"run.kernels": "torch"}
     if loss == "reconstruction" or (is_autoencoder and loss == "auto"):
         values["data.labelled"] = True
     if "data.source" in settings:

@@ -38,7 +38,7 @@ class RunSettings:
 
 def script_settings(overrides: Sequence[str]) -> RunSettings:
     """The settings of a script, from `section.key=value`. Raises SettingsError, also for those of jobs alone."""
-    return RunSettings.of_job(script_job(JobSource(None, overrides, is_empty=True)))
+    return RunSettings.of_job(script_job(JobSource(None, overrides, is_empty=True, is_script=True)))
 
 
 def is_of_scripts(name: str) -> bool:

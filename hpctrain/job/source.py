@@ -25,6 +25,7 @@ from hpctrain.job.unused import REPLACES, USED_WITH, default_of, missing_kind
 
 Tables = dict[str, Any]
 
+_DEFAULTS_OF_SCRIPTS = {"run.kernels": "torch"}  # the process belongs to the script
 _MOST_SHOWN = 300  # characters of an override, in a message
 _MOST_PARSED = 10**6  # characters, to find the line of a setting: the time grows with the square of the lines
 _QUOTED_OR_BARE_POINT = re.compile(r""""(?:\\.|[^"\\])*"|'[^']*'|(?<![\w.])(\.\d+|\d+\.(?![\d.]))""")
@@ -54,14 +55,17 @@ class JobSource:
         record: str = "",
         *,
         is_empty: bool = False,
+        is_script: bool = False,
         text: str | None = None,
     ) -> None:
         """`record` is the file with the `inherited` settings, as shown in messages. `text` stands for the content
         of the job file.
 
         Without a `path` the packaged job is the start, unless this `is_empty`, or other settings name a task.
+        `is_script`: the settings are those of a `Run`, which has its own defaults.
         """
         self._path, self._given_overrides, self._is_empty = path, overrides, is_empty
+        self._is_script = is_script
         self.is_packaged = False
         if path is not None:
             self.name, self.stem, self.text = str(path), path.stem, _read(path) if text is None else text
@@ -94,6 +98,8 @@ class JobSource:
         if self.value("run.compat") in BEFORE_0_3:
             self.words = {name: word for name, word in self.words.items() if was_misread(word)}
         defaults = defaults_of_kind(self.value) | defaults_of_fields(self.value) | old_defaults(self.value)
+        if is_script:
+            defaults |= _DEFAULTS_OF_SCRIPTS
         for name, value in defaults.items():
             section, _, key = name.partition(".")
             if isinstance(table := self.tables.setdefault(section, {}), dict):
@@ -105,11 +111,16 @@ class JobSource:
         """The same with further overrides. The file is not read again."""
         text = "" if without_file else self.text
         overrides = [*self._given_overrides, *overrides]
-        return JobSource(self._path, overrides, self.inherited, self._record, is_empty=self._is_empty, text=text)
+        return self._changed(overrides, self.inherited, self._record, text)
 
     def with_inherited(self, inherited: Mapping[str, Any], record: str) -> JobSource:
         """The same with these settings of a record. The file is not read again."""
-        return JobSource(self._path, self._given_overrides, inherited, record, is_empty=self._is_empty, text=self.text)
+        return self._changed(self._given_overrides, inherited, record, self.text)
+
+    def _changed(self, overrides: Sequence[str], inherited: Mapping[str, Any], record: str, text: str) -> JobSource:
+        return JobSource(
+            self._path, overrides, inherited, record, is_empty=self._is_empty, is_script=self._is_script, text=text
+        )
 
     @property
     def overridden(self) -> set[str]:

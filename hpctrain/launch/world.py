@@ -258,12 +258,13 @@ def init(
     device_path: Literal["auto", "nccl", "cuda_aware", "staged", "gloo"] | None = None,
     comm: MPI.Intracomm | None = None,
     thread_level: ThreadLevel | None = None,
+    kernels: Literal["auto", "torch"] | None = None,
 ) -> Group:
     """Join the other ranks of this job; returns the group of all of them.
 
     `tuning` is the path of a file written by `python -m hpctrain.bench collectives --out FILE`, from which
-    algorithm="auto" chooses. The default is the file named by the environment variable HPCTRAIN_TUNING, or else the
-    tables of the package. Rank 0 reads it for all ranks.
+    algorithm="auto" chooses. The default is the file named by the environment variable HPCTRAIN_TUNING. Without a
+    file, "auto" follows a fixed rule. Rank 0 reads it for all ranks.
 
     With `check` the ranks compare each collective before they run it, as `Group.check_calls` does. If a rank waits
     longer than `stall_seconds` in one call (default 300; 0: never), a report on standard error shows the state of all
@@ -281,6 +282,10 @@ def init(
     `thread_level` is requested from MPI, unless that has been started. The default "auto" is "multiple", or the value
     of MPI4PY_RC_THREAD_LEVEL. With "serialized" or "funneled", for an MPI whose fast transport lacks thread support,
     asynchronous calls make progress only while this rank waits, and stalls are not reported.
+
+    With `kernels="auto"`, oneDNN computes torch's large float32 matrix products on processors where it is faster, for
+    the rest of the process. Only their rounding changes. The default is "torch", which is torch's own kernels. Any call
+    can change this, and a `Run` or `fit` takes it as the setting `run.kernels`.
 
     A process has one world: further calls return the same group until it is closed, and `distribute` uses it too. A
     later call, of all ranks, can turn `check` on and change the stall watch; other changes get a warning.
@@ -311,6 +316,12 @@ def init(
         raise SettingsError(
             f"init(thread_level={thread_level!r}): it must be one of {', '.join(get_args(ThreadLevel))}"
         )
+    if kernels not in (None, "auto", "torch"):
+        raise SettingsError(f'init(kernels={kernels!r}): it must be "auto" or "torch"')
+    if kernels:
+        from hpctrain.torch_support.kernels import choose
+
+        choose(kernels)
     if comm is not None:
         try:
             from hpctrain.comm.mpi import intracommunicator

@@ -3,6 +3,9 @@
 torch's wheels use Intel's MKL, NumPy's use OpenBLAS. On AMD EPYCs of the second and fourth generation MKL takes about
 1.2 times as long, on one core, for the products of a transformer of width 384. The choice depends only on the processor
 and the shapes and is never measured, so a resumed run gets the same bits.
+
+Where `run.kernels=auto` gives all products to oneDNN, these are torch's ordinary ones. OpenBLAS still serves float64,
+processors without AVX-512, and `run.kernels=torch`, with which earlier runs keep their bits.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ import numpy as np
 import torch
 
 from hpctrain.base.text import system_text
-from hpctrain.torch_support import internals
+from hpctrain.torch_support import internals, kernels
 from hpctrain.torch_support.torch_autograd import PROFILED_MATMUL, is_ordinary_backward, is_transformed
 from hpctrain.torch_support.torch_lost_hooks import safe_to_save
 
@@ -97,8 +100,13 @@ def _is_for_numpy(x: torch.Tensor, columns: int) -> bool:
         return False
     if min(x.shape[:-1].numel(), x.shape[-1]) < _MANY_ROWS:
         return False
+    return uses_openblas() and not torch.is_autocast_enabled("cpu")
+
+
+def uses_openblas() -> bool:
+    """Whether large products go to NumPy at present."""
     # With several threads, those of one library would spin while those of the other compute.
-    return torch.get_num_threads() == 1 and is_openblas_faster() and not torch.is_autocast_enabled("cpu")
+    return torch.get_num_threads() == 1 and not kernels.uses_onednn() and is_openblas_faster()
 
 
 def _by_numpy(a: torch.Tensor, b: torch.Tensor, result: torch.Tensor) -> None:

@@ -5,6 +5,7 @@ This is where the core chooses `model_parallel/`: only for a mesh that has more 
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
@@ -12,7 +13,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from hpctrain.arrays.freed_memory import freeing_everything, keep_freed_memory
-from hpctrain.base.notes import warn_caller
+from hpctrain.base.notes import OPEN_RUNS, warn_caller
+from hpctrain.base.printable import say
 from hpctrain.collectives.group import Group
 from hpctrain.deprecated import warn
 from hpctrain.job.loop_settings import check_arguments, load_loop_settings
@@ -44,7 +46,7 @@ from hpctrain.parallel.registry import (
 )
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.trainable import one_or_more
-from hpctrain.torch_support import patches
+from hpctrain.torch_support import kernels, patches
 
 if TYPE_CHECKING:
     from hpctrain.model_parallel.placements import LayerPlacement
@@ -172,6 +174,9 @@ def distribute(
     plan.precision.leave_scale_to_loop()
     for note in plan.notes if group.rank == 0 else ():
         warn_caller(note, stacklevel=2)
+    if is_torch(model) and group.rank == 0 and not OPEN_RUNS:  # a run has the note in its header
+        for note in kernels.take_advice(module.parameters()):
+            say(f"hpctrain: {note}", file=sys.stderr)  # as a warning, it would end a program under `-W error`
     if synchronizer.division.has_stage and loop_parts == "local":
         from hpctrain.model_parallel.pipeline.torch_local_stage import local_stage
 

@@ -48,6 +48,7 @@ from hpctrain.run_dir import settings_files
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.trust import notes_on_access
 from hpctrain.security.access import user_name
+from hpctrain.torch_support import kernels
 from hpctrain.version import __version__
 
 if TYPE_CHECKING:
@@ -157,7 +158,8 @@ class RunLifecycle(RunState):
         self.session = Session(world)  # so that a refusal of the settings can be reported
         if others := [setting for setting in self._overrides if not isinstance(setting, str)]:
             raise SettingsError(f'a setting is a text such as "checkpoint.every_steps=100", not {others[0]!r}')
-        command = Command(None, world.ranks.each(given_settings), self._overrides, loops=loop_values())
+        outer, own = world.ranks.each(given_settings), [*kernels.chosen_settings(), *self._overrides]
+        command = Command(None, outer, own, loops=loop_values())
         self.loaded = world.ranks.once(lambda: load_command(replace(command, orders=current_orders())))
         self.reports.notes += self.loaded.notes
         if world.group.rank == 0:  # the settings of a job are compared by their values
@@ -169,6 +171,8 @@ class RunLifecycle(RunState):
             set_threads(settings.run.threads)
             world = replace(world, threads=settings.run.threads)
         self._join(world, settings)
+        if settings.run.kernels == "auto" or any("run.kernels" in setting for setting in (*outer, *own)):
+            self.use_kernels()  # else the script may get advice
 
     def _join(self, world: World, settings: RunSettings) -> None:
         self.world, self.settings, self.session = world.group, settings, Session(world)
@@ -256,10 +260,15 @@ class RunLifecycle(RunState):
 
     def compute_with(self, engine: str) -> None:
         """If this library computes on a GPU, make that the current one, and report its times and memory."""
+        self.reports.engine = engine
         if self.reports.gpu is None and (gpu := use_gpu(engine, self.settings.run.device, self.world)):
             self.reports.gpu = gpu
             self.reports.usage.add_gpu(gpu.identity())
             self._until_the_end.enter_context(self.timer.following(gpu))
+
+    def use_kernels(self, *, is_reproducible: bool = False) -> None:
+        """Apply `run.kernels` until the `with` block ends."""
+        self._until_the_end.enter_context(kernels.using(self.settings.run.kernels, is_reproducible=is_reproducible))
 
     def note(self, message: str) -> None:
         """Show a message of rank 0 in the terminal and in the log."""

@@ -26,6 +26,7 @@ from hpctrain.launch.startup import process_age_seconds, words
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.gpu import Gpu
 from hpctrain.run.missing_gpu import notes_on_idle_gpus
+from hpctrain.run.products import describe_products
 from hpctrain.run.reporters.curves import Curves
 from hpctrain.run.reporters.reporter import Reporter, RunInfo
 from hpctrain.run.run_state import RunState
@@ -36,6 +37,7 @@ from hpctrain.run.usage.meter import UsageMeter
 from hpctrain.run_dir import settings_files
 from hpctrain.run_dir.code_record import CodeRecord, summary_entry
 from hpctrain.security.cipher import SecretKey
+from hpctrain.torch_support import kernels
 
 log = logging.getLogger("hpctrain")
 
@@ -46,6 +48,7 @@ class RunReports:
     Attributes:
         notes: for the header.
         record: the content of job.json.
+        engine: the library that computes; empty if a script has not shown it.
         gpu: on which this rank computes.
         usage, trace: from the moment when the run has joined its ranks.
     """
@@ -59,6 +62,7 @@ class RunReports:
         self.notes: list[str] = []
         self.settings_files = CodeRecord()  # apart from the code, since a resume may have other settings
         self.record: Mapping[str, Any] = {}
+        self.engine = ""
         self.gpu: Gpu | None = None
         self._device_path = ""
 
@@ -101,9 +105,11 @@ class RunReports:
         if self.gpu is None:
             notes += (*notes_on_idle_gpus(run.settings.run.device, is_adopted=run.is_adopted),)
         run.session.notes.add(notes)
+        engine = self.engine or next((name for name in ("torch", "cupy") if name in sys.modules), "numpy")
         info = run.info = replace(
             info,
             device=info.device + self._device_path,
+            products=info.products or describe_products(engine, on_gpu=self.gpu is not None),
             notes=notes,
             is_adopted=run.is_adopted,
             checkpoints=info.checkpoints or run.saver.description(),
@@ -146,6 +152,8 @@ class RunReports:
         if run.num_steps == info.first_step and run.loaded.start.is_of_other_round and not run.is_adopted:
             text = f"this run has made no step, and has the weights of another round of the script, from {run.dir}"
             run.note(warning("runs-alike", f"{text}: give each run its own name or directory"))
+        for note in kernels.notes_at_end():
+            run.note(note)
         run.saver.end()
         self._transaction.end(run, status)
         run.quick_stop.end()

@@ -33,6 +33,7 @@ from hpctrain.run.step_end import StepEnd
 from hpctrain.run.summary import facts_of_world, summary_of_model
 from hpctrain.run.tf32 import leaves_tensor_cores_idle
 from hpctrain.run.votes import agree_on_step
+from hpctrain.torch_support import kernels
 
 if TYPE_CHECKING:
     import torch
@@ -505,6 +506,7 @@ class ScriptLoop:
         notes = []
         if leaves_tensor_cores_idle(modules):
             notes.append(_WITHOUT_TF32)
+        notes += kernels.take_advice(weight for module in modules for _, weight in module.named_parameters())
         if has_cudnn_dropout(modules):
             notes.append(UNSAVED_DROPOUT)
         return RunInfo(

@@ -175,6 +175,11 @@ NAMES = {
     "safe_softmax": PrivateName("torch:_safe_softmax", (TENSOR, DOMAIN)),
     "foreach_copy": PrivateName("torch:_foreach_copy_", (), substitutes.copy_each, "tensors are copied one by one"),
     "foreach_norm": PrivateName("torch:_foreach_norm", (), substitutes.norm_of_each, "norms are computed one by one"),
+    "onednn_linear": PrivateName(
+        "torch:ops.mkldnn._linear_pointwise.default",
+        effect="matrix products keep torch's own kernels",
+        probe="multiplies_matrices",
+    ),
     "types_of_clipping": _of_foreach("torch.utils._foreach_utils:_foreach_supported_types", substitute=[]),
     "types_of_optimizers": _of_foreach("torch.optim.optimizer:_foreach_supported_types", substitute=[]),
     # Modules, scalers and loaders

@@ -161,6 +161,12 @@ DROPOUT_OPERATORS = TorchPatch(
     "compiled jobs and stages with dropout",
     Undone.NEVER,
 )
+MATRIX_PRODUCTS = TorchPatch(
+    tuple(f"torch:ops.aten.{name}" for name in ("mm", "addmm", "addmm_", "bmm")),
+    "New kernels for CPUs give large float32 products to oneDNN. With `init(kernels=...)` they outlast the run.",
+    "`run.kernels=auto` on an AMD processor with AVX-512, unless the model is narrow",
+    Undone.WITH_RUN,
+)
 RECOMPUTE_TAG = TorchPatch(
     ("torch.fx.traceback:current_meta",),
     "A compiled backward pass must gather weights again, instead of keeping them.",

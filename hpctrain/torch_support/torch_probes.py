@@ -71,6 +71,14 @@ def keeps_next_numbers(set_initial_seed: Callable[[int], None]) -> bool:
         return torch.initial_seed() == seed and torch.equal(torch.rand(4, device="cpu"), expected)
 
 
+def multiplies_matrices(linear: Callable[..., torch.Tensor]) -> bool:
+    """It computes `x @ weight.T + bias` for a weight in either order of memory."""
+    x = torch.tensor([[1.0, 2.0]], dtype=torch.float32, device="cpu")
+    weight, bias = x.new_tensor([[1, 2], [3, 4], [5, 6]]), x.new_tensor([10, 20, 30])
+    weights = weight, weight.T.contiguous().T
+    return all(linear(x, weight, bias, "none", [], "").tolist() == [[15, 31, 47]] for weight in weights)
+
+
 def has_frame_actions(actions: Any) -> bool:
     """The actions SKIP and DEFAULT exist."""
     return hasattr(actions, "SKIP") and hasattr(actions, "DEFAULT")

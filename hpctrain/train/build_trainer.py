@@ -55,6 +55,8 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
     data: Any = task.open_data(job, mesh)
     run.startup.end("data")
     import_engine(job, run)
+    if job.model.engine == "torch":  # after the data, so that their checksums do not depend on this setting
+        run.use_kernels(is_reproducible=job.training.reproducible)
 
     # The strategy, if it is left to a forecast.
     expected, timed = None, dict[str, float]()

@@ -27,6 +27,7 @@ from hpctrain.run.start.choose_services import check_installed
 from hpctrain.run.start.load import load_command
 from hpctrain.run.start.loaded_job import LoadedJob
 from hpctrain.run.start.request import Command
+from hpctrain.torch_support import kernels
 from hpctrain.train.deferred_backup import DeferredBackup
 from hpctrain.train.run import run_job, run_of
 from hpctrain.train.task import Task, arguments_of
@@ -112,13 +113,14 @@ def _command(task: Task | str | Path, settings: tuple[str, ...]) -> Command:
     if others := [setting for setting in settings if not isinstance(setting, str | Path)]:
         raise SettingsError(f'a setting is a text such as "training.epochs=3", not {others[0]!r}')
     own = [*map(str, settings)]
+    of_init = kernels.chosen_settings()
     outer = given_settings()
     if isinstance(task, str | Path):
         request = parse([str(task), *own, *outer])
         if not request.job:
             raise SettingsError(f'hpctrain.fit() needs a task or a job file before the setting "{task}"')
-        file = Path(request.job)
-        return Command(file, parse(outer).overrides, parse(own).overrides, task=file.stem, orders=current_orders())
+        file, overrides = Path(request.job), [*of_init, *parse(own).overrides]
+        return Command(file, parse(outer).overrides, overrides, task=file.stem, orders=current_orders())
     if not isinstance(task, Task):
         advice = f"create one, {task.__name__}()" if isinstance(task, type) else "derive its class from hpctrain.Task"
         raise ModelError(f"hpctrain.fit() needs a task, and got a {type(task).__name__}: {advice}")
@@ -132,7 +134,7 @@ def _command(task: Task | str | Path, settings: tuple[str, ...]) -> Command:
     return Command(
         job_file=Path(request.job) if request.job else None,
         outer=parse(outer).overrides,
-        own=[f"task.factory={module}:{kind.__name__}", *name, *parse(own).overrides],
+        own=[f"task.factory={module}:{kind.__name__}", *name, *of_init, *parse(own).overrides],
         task=kind.__name__,
         arguments=arguments_of(task),
         orders=current_orders(),

@@ -8,9 +8,11 @@ from typing import Any
 import numpy as np
 
 from hpctrain.comm.operation import Op
+from hpctrain.parallel.memory import is_torch
 from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run.summary import facts_of_world, summary_of_model
 from hpctrain.run.timing.pipeline_bubble import Bubble
+from hpctrain.torch_support.kernels import WIDE
 from hpctrain.train.trainer import Trainer
 
 
@@ -25,6 +27,7 @@ def run_info(trainer: Trainer, notes: tuple[str, ...]) -> RunInfo:
         model=f"{trainer.model_name}, {num_weights:,} weights, {trainer.numbers}",
         num_weights=num_weights,
         levers=trainer.engine.levers,
+        products=_own_products(trainer),
         data=trainer.data.summary,
         batch_size=trainer.batch_size,
         epochs=-(-trainer.total_steps // trainer.train_loader.batches_per_epoch),
@@ -34,6 +37,17 @@ def run_info(trainer: Trainer, notes: tuple[str, ...]) -> RunInfo:
         startup_slowest_seconds=dict(zip(run.startup.seconds, slowest, strict=True)),
         **facts_of_world(run.session.world, trainer.synchronizer),
     )
+
+
+def _own_products(trainer: Trainer) -> str:
+    """Empty, unless built-in layers multiply with another library than torch does."""
+    module = trainer.engine.module
+    if not is_torch(module) or trainer.engine.device != "cpu":
+        return ""
+    from hpctrain.nn.torch_matmul import Linear, uses_openblas
+
+    has_wide_layer = any(isinstance(layer, Linear) and min(layer.weight.shape) >= WIDE for layer in module.modules())
+    return "OpenBLAS for large layers, else MKL" if has_wide_layer and uses_openblas() else ""
 
 
 def job_summary(trainer: Trainer, first_step: int, bubble: Bubble | None) -> dict[str, Any]:

@@ -38,7 +38,7 @@ MAY_IMPORT = {
     "checkpoint": {"layout", "arrays", "comm"},
     "resilience": {"layout", "comm"},
     "run_dir": {"job", "checkpoint"},
-    "launch": {*COMMUNICATION, "job", "resilience", "run_dir"},
+    "launch": {*COMMUNICATION, "torch_support", "job", "resilience", "run_dir"},
     "parallel": {*REPLICAS, "optim", "launch"},
     "run": RUNS,
     # Features that never communicate

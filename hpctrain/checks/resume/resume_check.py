@@ -38,6 +38,7 @@ from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.service import Service
 from hpctrain.run_dir.code_record import CodeRecord, checksum_of_program
+from hpctrain.torch_support import kernels
 
 FORMAT = 1
 _MOST_FINGERPRINTS = 2000  # of one save
@@ -290,7 +291,8 @@ class ResumeCheck(Service):
         facts = (info.mesh, info.device[:3], info.threads, info.epochs, info.total_steps) if info else ()
         constants = {} if self.run.privacy else self._constants
         files = {name: of_bytes for name, (of_bytes, _) in self.run.code.checksums.items()}
-        return {"<ranks>": self.run.world.size, "<run>": str(facts), **files, "__main__": self._program, **constants}
+        of_run = {"<ranks>": self.run.world.size, "<run>": str(facts), "<onednn>": kernels.uses_onednn()}
+        return {**of_run, **files, "__main__": self._program, **constants}
 
     def _begins_anew(self, path: str, value: Any) -> bool:
         """Whether it is the reading of a clock, or the flag of a signal handler. Both rightly begin anew."""
@@ -334,7 +336,7 @@ class ResumeCheck(Service):
         return {"inexact_resumes": self._resumes} if self._resumes else {}
 
     def _conclude(self, step: Mapping[str, Any] | None) -> None:
-        before, now = self.saved["setting"], self._setting()
+        before, now = {"<onednn>": False, **self.saved["setting"]}, self._setting()  # earlier releases lack it
         is_alike = not self.is_edited and all(before[name] == now[name] for name in before.keys() & now.keys())
         is_on_cpu = not self.run.info or self.run.info.device.startswith("cpu")
         lost = [*self._lost(is_strict=is_alike and is_on_cpu, has_stepped=bool(step))]

@@ -74,6 +74,11 @@ class Run(Section):
         description="start this many ranks on this machine, without MPI; 0: use the ranks started by a launcher",
     )
     threads: int = Field(0, ge=0, description="threads per rank; 0: this rank's share of the node's cores")
+    kernels: Literal["auto", "torch"] = Field(
+        "auto",
+        description="torch on CPUs; auto: oneDNN multiplies large float32 matrices on processors where it is faster, "
+        'which changes only the rounding; torch: its own kernels. In a script the default is "torch"',
+    )
     log_every: int = Field(10, ge=1, description="steps between lines in metrics.jsonl and in a batch log")
     progress: Literal["auto", "bar", "lines", "none"] = Field(
         "auto", description="auto: a progress bar on a terminal, otherwise plain lines"

@@ -33,7 +33,7 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource
 from hpctrain.parallel.trainable import BackwardHooks, Notes, check_cleared
 from hpctrain.parallel.wide_gradients import WideGradients
-from hpctrain.torch_support import internals
+from hpctrain.torch_support import internals, kernels
 from hpctrain.torch_support.torch_part import on_plain_tensors, plain
 
 if TYPE_CHECKING:
@@ -131,6 +131,7 @@ class TorchTrainable:
         for optimizer in optimizers if plan.weight_sync.has_optimizer_state else ():
             self.handles += refuse_state(optimizer)
         self._note_missing_names(plan)
+        kernels.add_model(model.parameters())
 
     def _note_missing_names(self, plan: Plan) -> None:
         for note in internals.take_notes() if plan.world.rank == 0 else ():
@@ -343,6 +344,7 @@ class TorchTrainable:
         proxy = weakref.proxy(typed)  # autograd keeps the hooks
         terms.is_apart = lambda: proxy.has_earlier
         self._note_missing_names(plan)
+        kernels.add_model(model.parameters())
         return typed
 
     def num_gradient_changes(self) -> int:

@@ -134,6 +134,7 @@ def header(info: RunInfo) -> Rows:
     yield "launcher", info.launcher
     yield "MPI", f"none: {info.library} of torch" if info.library.startswith(GLOO) else info.library
     yield "device", info.device
+    yield "products", info.products
     if info.mesh:
         yield "mesh", info.mesh
     if info.schedule:

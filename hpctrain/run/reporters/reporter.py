@@ -51,6 +51,7 @@ class RunInfo:
     is_adopted: bool = False  # an unchanged script, whose own computation and communication are not seen
     levers: str = ""  # of a language model, e.g. "unpadded, labelled"
     gradients: str = ""  # e.g. "through shared memory"
+    products: str = ""  # the library that multiplies matrices, e.g. "MKL"
 
 
 @dataclass(frozen=True)

@@ -57,7 +57,7 @@ class Command:
         """All its settings. Raises SettingsError."""
         text = self.orders.job_text if self.orders else None
         overrides = [*compat_settings(), *(self.own or ()), *self.outer]
-        return JobSource(self.job_file, overrides, is_empty=self.is_own_loop, text=text)
+        return JobSource(self.job_file, overrides, is_empty=self.is_own_loop, is_script=self.is_own_loop, text=text)
 
 
 @dataclass(frozen=True)
