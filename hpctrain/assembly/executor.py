@@ -131,12 +131,18 @@ class Executor:
         self._left: Iterator[Instruction] = iter(())  # instructions that an exception has prevented
         self.metrics: dict[int, Sequence[Any]] = {}
 
-    def run(self, schedule: Iterable[Instruction], reduce: Callable[[int], None] = lambda chunk: None) -> None:
+    def run(
+        self,
+        schedule: Iterable[Instruction],
+        reduce: Callable[[int], None] = lambda chunk: None,
+        backward_pass: Callable[[], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
         """Execute the instructions of the schedule, each before the next is taken, so it can time them. All ranks.
 
-        `reduce` is called with the number of each chunk whose gradients are complete.
+        `reduce` is called with the number of each chunk whose gradients are complete. `backward_pass` returns the
+        context of each pass that adds to the gradients of weights.
         """
-        self._reduce = reduce
+        self._reduce, self._backward_pass = reduce, backward_pass
         methods: Mapping[type[Any], Callable[[Any], None]] = {
             Forward: self._forward,
             Backward: self._backward,
@@ -200,8 +206,9 @@ class Executor:
 
     def _backward(self, instruction: Backward) -> None:
         if forward_pass := self._passes.pop((instruction.chunk, instruction.micro_batch), None):
-            with self._seen(instruction):
-                gradient = self._model.backward(forward_pass, self._gradient(instruction), self._is_last())
+            of_outputs = self._gradient(instruction)
+            with self._seen(instruction), self._backward_pass():
+                gradient = self._model.backward(forward_pass, of_outputs, self._is_last())
             self._give_back(instruction, gradient)
 
     def _backward_input(self, instruction: BackwardInput) -> None:
@@ -212,7 +219,8 @@ class Executor:
 
     def _backward_weight(self, instruction: BackwardWeight) -> None:
         if forward_pass := self._passes.pop((instruction.chunk, instruction.micro_batch), None):
-            self._model.backward_weight(forward_pass, self._is_last())
+            with self._backward_pass():
+                self._model.backward_weight(forward_pass, self._is_last())
 
     def _is_last(self) -> bool:
         """Whether this is the last pass that changes gradients."""

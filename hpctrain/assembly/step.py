@@ -59,7 +59,7 @@ class StepPasses:
         schedule = self._plan.schedule
         if self._on_device:
             schedule = self._on_device.training(len(self.micro_batches), self._plan.schedule_for)
-        self._executor.run(timed(schedule), synchronizer.reduce)
+        self._executor.run(timed(schedule), synchronizer.reduce, synchronizer.scheduled_pass)
         num_empty = sum(not len(batch) for batch in self.micro_batches)
         synchronizer.skip_passes(0 if self._plan.passes_are_collective else num_empty)
 

@@ -196,6 +196,10 @@ class NnTrainable:
         """False: all ranks compute all gradients in the same order."""
         return False
 
+    def middle_pass(self) -> AbstractContextManager[object]:
+        """Like any other pass."""
+        return nullcontext()
+
     def before_send(self, number: int) -> bool:
         """Unless the loop has replaced the view of a gradient."""
         return self._transient is not None or all(

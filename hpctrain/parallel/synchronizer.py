@@ -14,7 +14,7 @@ The `Plan` decides what replicas send each other. If ranks also divide the model
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -327,6 +327,12 @@ class Synchronizer:
         self._gradients = ()
         if not self._has_raised:
             self._passes = 0
+
+    def scheduled_pass(self) -> AbstractContextManager[object]:
+        """Context of one backward pass of the schedule. Those between the first and the last only add to gradients."""
+        if self.has_passes and not self._started and not self._is_last_pass(self._passes):
+            return self._trainable.middle_pass()
+        return nullcontext()
 
     def _begin_pass(self) -> None:
         self._clear_up()

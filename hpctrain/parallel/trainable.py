@@ -247,6 +247,12 @@ class Trainable(Protocol):
     def is_in_pass(self) -> bool:
         """Whether this thread is in a backward pass of the model, which may differ from those of other ranks."""
 
+    def middle_pass(self) -> AbstractContextManager[object]:
+        """Context of exactly one backward pass that is neither the first nor the last before an average.
+
+        Of the `BackwardHooks`, such a pass needs to call only `end` or `raised`.
+        """
+
     def before_send(self, number: int) -> bool:
         """Complete the gradient buffer of a full bucket. Returns whether it may be sent before the pass ends."""
 

@@ -45,6 +45,7 @@ from hpctrain.torch_support.torch_grad_dtype import assign_gradient
 from hpctrain.torch_support.torch_grad_scaler import create_scales_on_demand
 from hpctrain.torch_support.torch_lost_hooks import guard_prehooks
 from hpctrain.torch_support.torch_part import plain
+from hpctrain.torch_support.torch_paused_hooks import PausedHooks
 
 if TYPE_CHECKING:
     from hpctrain.parallel.gradient_average import GradientAverage
@@ -133,6 +134,8 @@ class TypedGradients:
         self._means: Sequence[torch.Tensor] | None = None
         self._computed: set[_Entry] = set()  # in passes since gradients were last shown
         self._is_in_batch = self._more_passes_follow = False
+        self._handles: list[Any] = []  # of the hooks that notice the loop's own passes
+        self._paused = PausedHooks()  # those hooks, during `forward_backward`
         self._is_closed = False
         self.is_shown = True
         self.is_beginning = False
@@ -151,7 +154,7 @@ class TypedGradients:
         here = self._self  # autograd never releases its hooks
 
         def before(number: int, gradients: tuple[torch.Tensor | None]) -> tuple[torch.Tensor] | None:
-            if (typed := here()) is None or typed._is_in_batch or gradients[0] is None:
+            if (typed := here()) is None or gradients[0] is None:
                 return None
             entry = typed._trained[number]
             if typed.is_shown:
@@ -164,8 +167,8 @@ class TypedGradients:
             # Every stage that has a tied weight computes the whole gradient of a penalty on it.
             return (torch.zeros_like(gradients[0]),) if entry in typed._tied else None
 
-        handles = [node.register_prehook(partial(before, number)) for number, node in enumerate(nodes)]
-        return handles + guard_prehooks(nodes, "a sharded or split model, or read_gradients=False,")
+        self._handles = [node.register_prehook(partial(before, number)) for number, node in enumerate(nodes)]
+        return self._handles + guard_prehooks(nodes, "a sharded or split model, or read_gradients=False,")
 
     @property
     def has_earlier(self) -> bool:
@@ -398,10 +401,12 @@ class TypedGradients:
         self._set_aside()
         self._swap()
         self._is_in_batch = True
+        self._paused.pause(self._handles)
 
     def end_batch(self, *, steps_next: bool, settles: bool) -> None:
         """See `LoopGradients`."""
         self._is_in_batch = False
+        self._paused.resume()
         self.is_unsettled = settles and self._ranks is self._plan.world and not self._plan.is_plain
         self.steps_next = steps_next and (self._average_is_meeting or self.is_unsettled)
         try:
@@ -433,6 +438,7 @@ class TypedGradients:
                 entry.let_go()
             self._gradients.forget()
         self._computed.clear()
+        self._paused.resume()
         self._means, self._is_in_batch, self.is_shown, self.is_unsettled = None, False, True, False
 
     # Steps

@@ -5,9 +5,10 @@ from __future__ import annotations
 import sys
 import threading
 import weakref
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import compress
 from types import FrameType
 from typing import Any, Protocol
 
@@ -26,6 +27,7 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import GRADIENT_OBSERVERS, BackwardHooks, LoopGradients
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import on_plain_tensors, plain
+from hpctrain.torch_support.torch_paused_hooks import PausedHooks
 
 
 class TorchLoopGradients(LoopGradients, Protocol):
@@ -53,6 +55,9 @@ class TorchLoopGradients(LoopGradients, Protocol):
 
 class BackwardPasses:
     """Moves each gradient into its gradient buffer as soon as autograd has computed it, while it is in the cache.
+
+    The first pass of a step needs a hook for each parameter to do that, and the last pass to send the buckets that are
+    full. The passes between them need none; see `middle_pass`.
 
     Attributes:
         nodes: of autograd, which add to each `p.grad`.
@@ -85,6 +90,8 @@ class BackwardPasses:
         self._dropping = threading.RLock()
         self._pass: weakref.ref[Any] | None = None  # called by autograd at the end of a pass
         self._idle_task = -1  # a task of autograd that computes no further gradient of this model
+        self._handles: list[Any] = []  # of the hook of each parameter
+        self._is_in_middle_pass = False
 
     def watch(self, hooks: BackwardHooks) -> list[Any]:
         """Call `hooks` in each pass from now on. Returns the handles of autograd's hooks."""
@@ -102,8 +109,29 @@ class BackwardPasses:
 
         with plain():  # needed for parameters whose values are not on this rank
             self.nodes = [get_gradient_edge(its).node for its in self._parameters]  # keeps autograd's nodes alive
-        handles = [node.register_hook(partial(on_gradient, number)) for number, node in enumerate(self.nodes)]
-        return [*handles, *self._gradients.watch(self.nodes)]
+        self._handles = [node.register_hook(partial(on_gradient, number)) for number, node in enumerate(self.nodes)]
+        return [*self._handles, *self._gradients.watch(self.nodes)]
+
+    @contextmanager
+    def middle_pass(self) -> Iterator[None]:
+        """Context of one pass that sends nothing, in which autograd adds to the gradient buffers by itself.
+
+        Only parameters without a gradient keep their hook, which moves their first gradient into its buffer.
+        """
+        with plain():
+            have_gradient = [parameter.grad is not None for parameter in self._parameters]
+        paused = PausedHooks()
+        paused.pause(compress(self._handles, have_gradient))
+        self._is_in_middle_pass = True
+        try:
+            yield
+        except BaseException:
+            self._discard_gradients()
+            raise
+        finally:
+            self._is_in_middle_pass = False
+            paused.resume()
+        self._hooks.end()
 
     def is_in_pass(self) -> bool:
         """Before the first gradient, autograd is asked whether there will be one."""
@@ -120,6 +148,11 @@ class BackwardPasses:
 
     def _on_gradient(self, place: ParameterPlace) -> None:
         parameter = place.parameter
+        if self._is_in_middle_pass:
+            for observe in GRADIENT_OBSERVERS:
+                observe(parameter)
+            self._gradients.move(place)
+            return
         if self._pass is None:
             self._begin_pass(parameter)
         if torch.is_grad_enabled() and (gradient := parameter.grad) is not None and gradient.requires_grad:
@@ -202,11 +235,14 @@ class BackwardPasses:
             if failed is None or failed is not self._pass:
                 return
             self._pass = None
-            self.has_raised = True
             self._close_buckets()
-            with plain():
-                self._gradients.forget()
-            self._hooks.raised()
+            self._discard_gradients()
+
+    def _discard_gradients(self) -> None:
+        self.has_raised = True
+        with plain():
+            self._gradients.forget()
+        self._hooks.raised()
 
 
 def _on_dropped(passes: weakref.ref[BackwardPasses], dropped: weakref.ref[Any]) -> None:

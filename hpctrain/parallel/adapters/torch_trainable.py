@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -85,6 +85,10 @@ class TorchTrainable:
             self._owned_buffers = [buffer[owned] for buffer, owned in zip(self._owned_buffers, self.owned, strict=True)]
         self._passes = BackwardPasses(weights, plan)
         self.is_in_pass, self.end_failed_pass = self._passes.is_in_pass, self._passes.end_failed_pass
+        # Temporary buffers, float32 sums of 16-bit gradients and reproducible sums take the gradients of each pass.
+        self._adds_in_buffers = not (
+            plan.gradient_sync.temporary_buffers or plan.precision.sixteen_bits or plan.gradient_sync.is_reproducible
+        )
         self._are_complete = False  # whether the gradient buffers are, for the next average
         named = [*zip(self._names, self._parameters, strict=True)]
         self._missing_gradients = MissingGradients(named, plan.gradient_sync.gather, self._group.rank, warn)
@@ -212,6 +216,10 @@ class TorchTrainable:
     def learns_parts(self) -> bool:
         """True until the end of the first pass on a transport."""
         return self._passes.learns_parts
+
+    def middle_pass(self) -> AbstractContextManager[object]:
+        """Pauses the hooks of parameters if autograd sums the passes in the gradient buffers."""
+        return self._passes.middle_pass() if self._adds_in_buffers else nullcontext()
 
     def before_send(self, number: int) -> bool:
         """Rounds the float32 sums of several passes."""
@@ -344,7 +352,6 @@ class TorchTrainable:
         proxy = weakref.proxy(typed)  # autograd keeps the hooks
         terms.is_apart = lambda: proxy.has_earlier
         self._note_missing_names(plan)
-        kernels.add_model(model.parameters())
         return typed
 
     def num_gradient_changes(self) -> int:
