@@ -1,45 +1,44 @@
-"""How long do two shuffled epochs take to read, beside torch's DataLoader?
+"""How long do shuffled epochs take to read, beside torch's DataLoader?
 
-One process with one thread reads batches of 64 as normalised float32, from files in the page cache. A time includes
-opening the data. hpctrain then also checks all values and measures their mean and deviation; DataLoader is given
-these. DataLoader is stopped after some seconds, once it has read as many bytes as the files have; its remaining
-samples are counted at the rate of its last second. "read" is the bytes that a contender asked of files, over the
-size of the files.
+Each sample is a new process with one thread. After its imports, it reads batches of 64 as normalised float32, from
+files in the page cache. DataLoader is stopped after some seconds, once it has read as many bytes as the files have; its
+remaining samples are counted at the rate of its last second. "read" is the bytes that a contender asked of files, over
+the size of the files. All keep freed memory.
 
-HDF5 has rows of 8 kB: contiguous, in chunks of 128 rows, or compressed in the chunks that h5py chooses. hpctrain keeps
-a copy of the file in memory, and reads whole batches. With "all chunks cached", HDF5's own cache holds the file. With
-"in memory", the data set reads the file into an array at its start, and takes whole batches from that. Every rank would
-need either for itself.
+HDF5 has rows of 8 kB: contiguous, in chunks of 128 rows, or compressed in the chunks that h5py chooses. A time is that
+of opening the file and of two epochs. hpctrain checks all values and measures the mean and deviation of each column. It
+keeps a copy of the file in memory, and reads whole batches. With "in memory", the data set of DataLoader reads the file
+into an array at its start, and takes whole batches from that. With "measuring", it also checks and measures the array,
+in blocks that fit in the processor's cache. The run fails unless it gives the same samples as hpctrain. All other
+DataLoaders are given a mean and a deviation, and check nothing. With "all chunks cached", HDF5's own cache holds the
+file. Every rank would need the array or that cache for itself.
 
-JPEGs have 500 x 375 pixels, and get a random crop of 224 x 224. "first" is twice a first epoch, in which hpctrain fills
-its decoded copy; "later" is two epochs after it, for which "cached" has a decoded copy too. With "shrunk", both crop by
-torch's kernel, and their copies have a shorter side of 256 pixels (`data.shrink_to`). All keep freed memory.
+JPEGs have 500 x 375 pixels, and get a random crop of 224 x 224. "first" is the first epoch, in which hpctrain opens the
+data and fills its decoded copy; "later" is two epochs after it, for which "cached" has a decoded copy too. With
+"shrunk", both crop by torch's kernel, and their copies have a shorter side of 256 pixels (`data.shrink_to`).
 """
 
 from __future__ import annotations
 
-import gc
 import math
+import subprocess
+import sys
 import tempfile
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
-import numpy as np
-import torch
-
 from benchmarks.harness.arguments import parser, positive, some_of
+from benchmarks.harness.machine import ROOT
 from benchmarks.harness.measure import in_turns
 from benchmarks.harness.page import digits
+from benchmarks.harness.page_cache import read_into_page_cache
 from benchmarks.harness.result import Report, publish
 from benchmarks.harness.samples import Sample
 from benchmarks.harness.summary import Row
-from benchmarks.input import hdf5, jpeg
-from benchmarks.input.case import NUM_EPOCHS, Contender, Files
-from hpctrain.arrays.freed_memory import keep_freed_memory
+from benchmarks.input.agreement import check_agreement
+from benchmarks.input.cases import CASES
 
-CASES: dict[str, Callable[[Path, int | None], Files]] = {**hdf5.CASES, **jpeg.CASES}
-"""Each writes its files into a folder; with None as many samples as it needs to be realistic."""
+LONGEST_SECONDS = 1800.0  # of one sample: what takes longer hangs
 
 
 def main() -> None:
@@ -48,52 +47,41 @@ def main() -> None:
     options.add_argument("--samples", type=positive, help="in the files of each case")
     options.add_argument("--seconds", type=positive, default=2, help="after which DataLoader is stopped")
     asked = options.parse_args()
-    torch.set_num_threads(1)
-    keep_freed_memory()  # as in a job
     times_read: dict[tuple[str | int, str], float] = {}
 
     def samples() -> Iterator[Sample]:
-        for case in asked.cases:
-            with tempfile.TemporaryDirectory() as folder:
-                files = CASES[case](Path(folder), asked.samples)
-                for repeat, name in in_turns(files.contenders, asked.repeats):
+        for data in asked.cases:
+            case = CASES[data]
+            num_samples = asked.samples or case.num_samples
+            with tempfile.TemporaryDirectory() as temporary:
+                folder = Path(temporary)
+                case.write(folder, num_samples)
+                check_agreement(case, folder)
+                for repeat, name in in_turns(case.contenders, asked.repeats):
                     limit = math.inf if name.startswith("hpctrain") else asked.seconds
-                    seconds, num_bytes = measure(files.contenders[name], files, limit)
-                    times_read[case, name] = num_bytes / files.num_bytes
-                    yield Sample({"data": case, "samples": files.num_samples}, name, repeat, seconds)
+                    seconds, times_read[data, name] = measure_in_new_process(data, name, folder, num_samples, limit)
+                    yield Sample({"data": data, "samples": num_samples}, name, repeat, seconds)
 
     def rate(row: Row) -> str:
-        return f"{NUM_EPOCHS * int(row.case['samples']) / row.value.median:,.0f}"
+        num_read = CASES[str(row.case["data"])].num_epochs * int(row.case["samples"])
+        return f"{num_read / row.value.median:,.0f}"
 
     columns = {"samples/s": rate, "read": lambda row: digits(times_read[row.case["data"], row.contender])}
-    peers = ("DataLoader", "DataLoader, all chunks cached", "DataLoader, in memory", "DataLoader, cached")
+    peers = [name for case in CASES.values() for name in case.contenders if not name.startswith("hpctrain")]
     comparisons = {"times hpctrain": {peer: ["hpctrain"] for peer in peers}}
     publish(samples(), Report("input", (__doc__ or "").strip(), "s", comparisons, columns=columns), asked)
 
 
-def measure(contender: Contender, files: Files, limit: float) -> tuple[float, float]:
-    """The seconds and the bytes read for all epochs; beyond `limit` seconds they are extrapolated."""
-    num_samples = NUM_EPOCHS * files.num_samples
-    gc.collect()
-    began, bytes_before = time.perf_counter(), bytes_read()
-    marks, num_read = [(0.0, 0, 0)], 0  # seconds, bytes and samples, about once a second
-    for batch in contender():
-        num_read += len(batch)
-        seconds = time.perf_counter() - began
-        if seconds - marks[-1][0] >= 1 or num_read == num_samples:
-            marks.append((seconds, bytes_read() - bytes_before, num_read))
-            if seconds >= limit and marks[-2][1] >= 0.98 * files.num_bytes:  # until then a cache is being filled
-                break
-    else:
-        assert num_read == num_samples
-    last, latest_second = np.array(marks[-1]), np.subtract(marks[-1], marks[-2])
-    seconds, num_bytes, _ = last + latest_second * (num_samples - num_read) / latest_second[2]
-    return float(seconds), float(num_bytes)
-
-
-def bytes_read() -> int:
-    fields = dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())
-    return int(fields["rchar"])
+def measure_in_new_process(
+    data: str, contender: str, folder: Path, num_samples: int, limit: float
+) -> tuple[float, float]:
+    """The seconds, and how many times the files were read. A used process would have free memory in its heap."""
+    read_into_page_cache(folder)
+    arguments = [data, contender, str(folder), str(num_samples), str(limit)]
+    command = [sys.executable, "-m", "benchmarks.input.sample", *arguments]
+    printed = subprocess.check_output(command, cwd=ROOT, text=True, timeout=LONGEST_SECONDS)
+    seconds, times_read = printed.splitlines()[-1].split()
+    return float(seconds), float(times_read)
 
 
 if __name__ == "__main__":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sized
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from torch.utils.data import DataLoader
@@ -15,17 +16,32 @@ from hpctrain.job.settings import Data
 BATCH_SIZE = 64
 NUM_EPOCHS = 2
 
-Contender = Callable[[], Iterator[Sized]]
-"""Opens the data, and yields the inputs of each batch of `NUM_EPOCHS` shuffled epochs."""
+Contender = Callable[[Path], Iterator[Sized]]
+"""Takes the folder of the data, and returns an iterator over the inputs of each batch of shuffled epochs.
+
+Only the iteration is timed. All work of a generator function belongs to it, also the opening of the data.
+"""
 
 
 @dataclass(frozen=True)
-class Files:
-    """The data of a case, and who reads them. Names of our contenders begin with "hpctrain"."""
+class Case:
+    """Some data, and who reads them.
 
+    Attributes:
+        write: writes so many samples into a folder.
+        num_samples: as many as the case needs to be realistic.
+        sample_bytes: of one decoded sample.
+        contenders: the names of ours begin with "hpctrain".
+        num_epochs: that each contender reads.
+        agreeing: the contenders that must give the same samples, in any order.
+    """
+
+    write: Callable[[Path, int], None]
     num_samples: int
-    num_bytes: int
+    sample_bytes: int
     contenders: Mapping[str, Contender]
+    num_epochs: int = NUM_EPOCHS
+    agreeing: tuple[str, ...] = ()
 
 
 def of_job(**settings: Any) -> Iterator[Sized]:
@@ -38,9 +54,9 @@ def of_job(**settings: Any) -> Iterator[Sized]:
             yield batch.inputs
 
 
-def of_data_loader(dataset: Any, **options: Any) -> Iterator[Sized]:
+def of_data_loader(dataset: Any, num_epochs: int = NUM_EPOCHS, **options: Any) -> Iterator[Sized]:
     """`dataset` returns pairs of inputs and a target."""
     loader = DataLoader(dataset, BATCH_SIZE, shuffle=True, **options)
-    for _ in range(NUM_EPOCHS):
+    for _ in range(num_epochs):
         for inputs, _ in loader:
             yield inputs

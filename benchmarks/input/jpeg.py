@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 from collections.abc import Iterator, Sized
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,8 @@ import torch
 from PIL import Image
 
 import hpctrain
-from benchmarks.input.case import BATCH_SIZE, NUM_EPOCHS, Contender, Files, of_data_loader
+from benchmarks.input.case import BATCH_SIZE, NUM_EPOCHS, Case, Contender, of_data_loader
+from hpctrain.base.importing import importing
 from hpctrain.data.decoded_copy import DecodedCopy
 from hpctrain.data.sources.catalog import PackedList
 from hpctrain.layout.rank_group import ALONE
@@ -24,6 +26,7 @@ from hpctrain.train.node_storage import NodeStorage
 
 SIZE, CROP = (500, 375), (224, 224)
 NUM_IMAGES = 256
+IMAGE_BYTES = 3 * SIZE[0] * SIZE[1]
 
 
 class Photos:
@@ -60,16 +63,25 @@ class Photos:
         return np.array(image.resize(CROP, Image.Resampling.BILINEAR, _random_box(*image.size)))
 
 
-def opened(paths: list[Path], inputs: ImageInputs) -> SampleReader:
+def paths_in(folder: Path) -> list[Path]:
+    return sorted(folder.iterdir())
+
+
+def image_inputs(shrink_to: int) -> ImageInputs:
+    """What a job has before it opens its data."""
+    with importing():
+        from transformers import ConvNextImageProcessorPil
+
+    hpctrain.init()
+    return ImageInputs(ConvNextImageProcessorPil(size={"shortest_edge": CROP[0]}), "crop_flip", shrink_to)
+
+
+def opened(paths: list[Path], inputs: ImageInputs, decoded_copy: str) -> SampleReader:
     images = LabelledImages(paths[0].parent, PackedList([(path.name, "a") for path in paths]), {"a": 0}, inputs)
     reader = SampleReader(images, None, seed=0, rank=0)
     reader.read_here(SampleRequest([np.arange(1)], 0))  # a job's example, at which it finds the generators in use
+    DecodedCopy([images.keep(np.arange(len(images)), ALONE)], NodeStorage(hpctrain.init(), decoded_copy))
     return reader
-
-
-def new_copy(reader: SampleReader, setting: str) -> None:
-    array = reader.dataset.keep(np.arange(len(reader.dataset)), ALONE)
-    DecodedCopy([array], NodeStorage(hpctrain.init(), setting))
 
 
 def epoch(reader: SampleReader, number: int) -> Iterator[Sized]:
@@ -79,49 +91,65 @@ def epoch(reader: SampleReader, number: int) -> Iterator[Sized]:
         yield inputs["pixel_values"]
 
 
-def first_epochs(paths: list[Path], inputs: ImageInputs, setting: str) -> Iterator[Sized]:
-    for number in range(NUM_EPOCHS):
-        reader = opened(paths, inputs)
-        new_copy(reader, setting)
-        yield from epoch(reader, number)
+def first_epoch(folder: Path, shrink_to: int, decoded_copy: str) -> Iterator[Sized]:
+    paths, inputs = paths_in(folder), image_inputs(shrink_to)
+
+    def open_and_read() -> Iterator[Sized]:
+        yield from epoch(opened(paths, inputs, decoded_copy), 0)
+
+    return open_and_read()
 
 
-def later_epochs(reader: SampleReader) -> Iterator[Sized]:
-    for number in range(NUM_EPOCHS):
-        yield from epoch(reader, 1 + number)
+def later_epochs(folder: Path, shrink_to: int) -> Iterator[Sized]:
+    reader = opened(paths_in(folder), image_inputs(shrink_to), "memory")
+    for _ in epoch(reader, 0):
+        pass
+    return chain.from_iterable(epoch(reader, 1 + number) for number in range(NUM_EPOCHS))
 
 
-def write(folder: Path, num_images: int | None, *, shrink_to: int, is_first: bool) -> Files:
+def first_epoch_of_data_loader(folder: Path, shrink_to: int) -> Iterator[Sized]:
+    return of_data_loader(Photos(paths_in(folder), shrink_to), num_epochs=1)
+
+
+def later_epochs_of_data_loader(folder: Path, shrink_to: int, *, is_cached: bool) -> Iterator[Sized]:
+    photos = Photos(paths_in(folder), shrink_to, is_cached=is_cached)
+    for _ in of_data_loader(photos, num_epochs=1):
+        pass
+    return of_data_loader(photos)
+
+
+def write(folder: Path, num_images: int) -> None:
     """Smooth shapes with grain, which compress about as photographs do."""
-    from transformers import ConvNextImageProcessorPil
-
     random, contents = np.random.default_rng(0), []
     for _ in range(16):
         smooth = Image.fromarray(random.integers(0, 256, (24, 24, 3), np.uint8)).resize(SIZE)
         pixels = np.asarray(smooth) + random.normal(0, 14, (*SIZE[::-1], 1))
         Image.fromarray(pixels.clip(0, 255).astype(np.uint8)).save(file := io.BytesIO(), "JPEG", quality=90)
         contents.append(file.getvalue())
-    paths = [folder / f"{number}.jpg" for number in range(num_images or NUM_IMAGES)]
-    num_bytes = sum(path.write_bytes(contents[number % 16]) for number, path in enumerate(paths))
+    for number in range(num_images):
+        (folder / f"{number}.jpg").write_bytes(contents[number % 16])
 
-    inputs = ImageInputs(ConvNextImageProcessorPil(size={"shortest_edge": CROP[0]}), "crop_flip", shrink_to)
-    contenders: dict[str, Contender] = {"hpctrain": partial(first_epochs, paths, inputs, "memory")}
-    if not is_first:
-        reader = opened(paths, inputs)
-        new_copy(reader, "memory")
-        for _ in epoch(reader, 0):
-            pass
-        contenders["hpctrain"] = partial(later_epochs, reader)
-        contenders["DataLoader, cached"] = partial(of_data_loader, Photos(paths, shrink_to, is_cached=True))
-    elif not shrink_to:
-        contenders["hpctrain, no copy"] = partial(first_epochs, paths, inputs, "none")
-    contenders["DataLoader"] = partial(of_data_loader, Photos(paths, shrink_to))
-    return Files(len(paths), num_bytes, contenders)
+
+def first_case(shrink_to: int) -> Case:
+    contenders: dict[str, Contender] = {"hpctrain": partial(first_epoch, shrink_to=shrink_to, decoded_copy="memory")}
+    if not shrink_to:
+        contenders["hpctrain, no copy"] = partial(first_epoch, shrink_to=shrink_to, decoded_copy="none")
+    contenders["DataLoader"] = partial(first_epoch_of_data_loader, shrink_to=shrink_to)
+    return Case(write, NUM_IMAGES, IMAGE_BYTES, contenders, num_epochs=1)
+
+
+def later_case(shrink_to: int) -> Case:
+    contenders: dict[str, Contender] = {
+        "hpctrain": partial(later_epochs, shrink_to=shrink_to),
+        "DataLoader, cached": partial(later_epochs_of_data_loader, shrink_to=shrink_to, is_cached=True),
+        "DataLoader": partial(later_epochs_of_data_loader, shrink_to=shrink_to, is_cached=False),
+    }
+    return Case(write, NUM_IMAGES, IMAGE_BYTES, contenders)
 
 
 CASES = {
-    "jpeg-first": partial(write, shrink_to=0, is_first=True),
-    "jpeg-later": partial(write, shrink_to=0, is_first=False),
-    "jpeg-shrunk-first": partial(write, shrink_to=256, is_first=True),
-    "jpeg-shrunk-later": partial(write, shrink_to=256, is_first=False),
+    "jpeg-first": first_case(shrink_to=0),
+    "jpeg-later": later_case(shrink_to=0),
+    "jpeg-shrunk-first": first_case(shrink_to=256),
+    "jpeg-shrunk-later": later_case(shrink_to=256),
 }

@@ -16,7 +16,9 @@ import os
 import tempfile
 from argparse import Namespace
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from benchmarks.harness.arguments import parser, positive_numbers
@@ -24,6 +26,7 @@ from benchmarks.harness.launch import finish, start, tuned
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.result import Report, publish
 from benchmarks.harness.samples import Sample, read_samples
+from benchmarks.saving.resumes import ONLY_HASH, OURS, PEERS, resumes
 
 PLACES: Mapping[str, str | None] = {"disk": None, "memory": "/dev/shm"}
 LONGEST_SECONDS = 1800.0  # of one world: what takes longer hangs
@@ -36,15 +39,19 @@ with its defaults, or with `cache_staged_state_dict` and as many writing threads
 
 Milliseconds on the slowest rank, after a turn that is not counted. No step is computed while files are written, so the
 cores that the writing takes are not in these times."""
-LOAD = """How long does a resume take, beside torch.distributed.checkpoint?
+LOAD = """How long does a resume take, beside torch.distributed.checkpoint (DCP)?
 
-A loop over `run.epochs` and `run.loader` opens its run, distributes a torch model, loads it and its fused Adam ({size})
-from the page cache, and makes a step: each rank with all of the state (replicas), or with one copy for the node
-(node_shared). That includes the check of SHA-256. The peer allocates the optimizer's state, fills it and the model with
-`torch.distributed.checkpoint.load`, which checks nothing, and makes the same step with MPI's all-reduce (dcp). The last
-contender only hashes as many bytes in memory, each rank an equal part (sha256).
+Each sample is a launch of new processes. They import the same libraries, connect, and build a torch model and its fused
+Adam. They use and free some memory, which a virtual machine may have returned to its host. Then the clock starts. They
+load the model and Adam ({size}) from the page cache, and make a step.
 
-Milliseconds on the slowest rank, to the end of that step."""
+A loop over `run.epochs` and `run.loader` opens its run and distributes the model: each rank with all of the state
+(replicas), or with one copy for the node (node_shared). That includes the check of SHA-256. DCP checks nothing. As its
+manual has it, the model is in DDP over Gloo, and the state goes through `get_state_dict` and `set_state_dict`
+(dcp_manual). The tuned script allocates the optimizer's state itself, loads in place, and has MPI's all-reduce in place
+of DDP (dcp_tuned). The last contender only hashes as many bytes in memory, each rank an equal part (sha256).
+
+Milliseconds on the slowest rank, to the end of that step. The run fails unless all then have the same weights."""
 LAYER_BYTES = 3 * 4 * 1024**2
 
 
@@ -62,10 +69,9 @@ def main() -> None:
     asked.layers = asked.layers or (160 if asked.pause or asked.load else 24)
     size = f"{asked.layers * LAYER_BYTES / 1e9:.2f} GB"
     if asked.load:
-        ours = "replicas", "node_shared"
-        to_dcp = {"times dcp": {name: ["dcp"] for name in (*ours, "sha256")}}
-        report = Report("saving", LOAD.format(size=size), "ms", to_dcp, (*ours, "dcp"), variant="load")
-        publish(measure("load.py", {"disk": None}, asked.ranks or [2], asked), report, asked)
+        to_dcp = {f"times {peer}": {name: [peer] for name in (*OURS, ONLY_HASH)} for peer in PEERS}
+        report = Report("saving", LOAD.format(size=size), "ms", to_dcp, (*OURS, *PEERS), variant="load")
+        publish(measure_resumes(asked.ranks or [2], asked), report, asked)
         return
     if asked.pause:
         peers = ["async_save", "async_save_cached"]
@@ -84,18 +90,36 @@ def main() -> None:
 def measure(
     program: str, places: Mapping[str, str | None], worlds: Sequence[int], asked: Namespace
 ) -> Iterator[Sample]:
-    """All samples."""
+    """All samples of a program whose contenders take turns in the same processes."""
     for place, parent in places.items():
         for ranks in worlds:
-            with tempfile.TemporaryDirectory(dir=parent) as folder:
-                script, out = str(Path(__file__).with_name(program)), Path(folder) / "samples.jsonl"
-                Path(folder, "hpctrain").symlink_to(asked.checkout.resolve() / "hpctrain")
-                environment = {**tuned(ranks), "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}"}
-                finish(
-                    start([script, folder, str(asked.repeats), str(asked.layers)], ranks, environment), LONGEST_SECONDS
-                )
-                for sample in read_samples(out):
+            with new_folder(parent, asked.checkout) as folder:
+                launch(program, ranks, folder, [str(folder), str(asked.repeats), str(asked.layers)])
+                for sample in read_samples(folder / "samples.jsonl"):
                     yield replace(sample, case={"place": place, **sample.case})
+
+
+def measure_resumes(worlds: Sequence[int], asked: Namespace) -> Iterator[Sample]:
+    """All samples of `--load`."""
+    for ranks in worlds:
+        with new_folder(PLACES["disk"], asked.checkout) as folder:
+            launch_world = partial(launch, "load.py", ranks, folder)
+            for repeat, contender, seconds in resumes(launch_world, folder, asked.layers, asked.repeats):
+                yield Sample({"place": "disk", "ranks": ranks}, contender, repeat, seconds)
+
+
+@contextmanager
+def new_folder(parent: str | None, checkout: Path) -> Iterator[Path]:
+    """A temporary folder for checkpoints. It has a link to the hpctrain that is measured."""
+    with tempfile.TemporaryDirectory(dir=parent) as folder:
+        Path(folder, "hpctrain").symlink_to(checkout.resolve() / "hpctrain")
+        yield Path(folder)
+
+
+def launch(program: str, ranks: int, folder: Path, arguments: Sequence[str]) -> None:
+    """Run a program of this benchmark to its end, with the hpctrain that `folder` links to."""
+    environment = {**tuned(ranks), "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}"}
+    finish(start([str(Path(__file__).with_name(program)), *arguments], ranks, environment), LONGEST_SECONDS)
 
 
 if __name__ == "__main__":

@@ -1,12 +1,18 @@
-"""One rank of `saving --load`, which starts it through mpirun: `load.py FOLDER REPEATS LAYERS`."""
+"""One rank of one launch of `saving --load`: `load.py FOLDER CONTENDER LAYERS OUT`.
+
+If FOLDER does not exist, the contender makes a step and saves there. Otherwise it resumes, and makes a second step
+without a save. Rank 0 writes the `Outcome` to OUT.
+"""
 
 from __future__ import annotations
 
-import gc
 import hashlib
+import json
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,100 +20,142 @@ from typing import Any
 import torch
 from mpi4py import MPI
 from torch.distributed import checkpoint
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
-import hpctrain
 from benchmarks.harness.contenders import gloo
-from benchmarks.harness.measure import in_turns
-from benchmarks.harness.samples import Sample, append_samples
-from benchmarks.saving.pause import built, seconds
+from benchmarks.harness.free_pages import touch_free_pages
+from benchmarks.saving.pause import built
 from benchmarks.saving.rank import WIDTH
+from benchmarks.saving.resumes import Outcome
+from hpctrain import Run, distribute, init
+from hpctrain.arrays.freed_memory import keep_freed_memory
 
 SETTINGS = "checkpoint.automatic=false", "run.progress=none", "run.curves=false"
-WAYS: dict[str, dict[str, Any]] = {"replicas": {"gradient_sync": "replicated"}, "node_shared": {}}
+MOST_NEW_COPIES = 4  # of the weights' size, that a rank claims: two moments, gradients, and the buckets of DDP
 
 
 class MeasuredError(Exception):
-    """Ends a run without a save, so that each turn finds the same checkpoint in the page cache."""
+    """Ends a run without a save, so that each launch finds the same checkpoint."""
+
+
+@dataclass(frozen=True)
+class Start:
+    """What a script has before it resumes: a new model, its optimizer, and the folder of the checkpoint."""
+
+    model: torch.nn.Module
+    optimizer: torch.optim.Optimizer
+    folder: Path
+    is_resume: bool
+
+    def inputs(self) -> torch.Tensor:
+        """The second step has the opposite gradient, so its update depends on the moments that were loaded."""
+        return torch.full((1, WIDTH), -1.0 if self.is_resume else 1.0)
 
 
 def main() -> None:
-    """Measure, and append the samples to a file in FOLDER on rank 0."""
-    folder, repeats, layers, comm = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), MPI.COMM_WORLD
-    hpctrain.init()
-    with gloo():
-        contenders = {name: partial(resume, folder / name, layers, **options) for name, options in WAYS.items()}
-        contenders["dcp"] = partial(resume_with_dcp, folder / "dcp", layers)
-        for write_checkpoint in contenders.values():
-            write_checkpoint()
-        comm.Barrier()
-        for file in sorted(folder.rglob("*.safetensors"))[comm.rank :: comm.size]:
-            file.read_bytes()  # hpctrain drops what it writes from the page cache
-        contenders["sha256"] = partial(seconds, partial(hash_share, layers))
-        turns = in_turns(contenders, repeats)
-        samples = [Sample({"ranks": comm.size}, name, turn, contenders[name]()) for turn, name in turns]
-    if comm.rank == 0:
-        append_samples(folder / "samples.jsonl", samples)
-
-
-def resume(folder: Path, layers: int, **options: Any) -> float:
-    """The seconds from the opening of a run to the end of its first step. A new run makes a step and saves."""
+    """All contenders have the same imports, connections and model when the clock starts."""
+    folder, contender, layers, out = Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]), Path(sys.argv[4])
     comm = MPI.COMM_WORLD
-    gc.collect()  # the model of the previous turn
-    model, optimizer = built(layers)
-    limit = f"training.max_steps={3 if comm.bcast(folder.exists()) else 1}"
-    comm.Barrier()
-    began = ended = time.perf_counter()
-    with suppress(MeasuredError), hpctrain.Run("load", *SETTINGS, limit, dir=folder) as run:
-        hpctrain.distribute(model, optimizer, **options)
-        loader = run.loader(torch.ones(4 * comm.size, WIDTH), batch_size=comm.size)
+    init()
+    with gloo():
+        start = Start(*built(layers), folder, is_resume=comm.bcast(folder.exists()))
+        keep_freed_memory()
+        if start.is_resume:
+            touch_free_pages(MOST_NEW_COPIES * sum(weight.nbytes for weight in start.model.parameters()))
+        comm.Barrier()
+        began = time.perf_counter()
+        ended = CONTENDERS[contender](start)
+        outcome = Outcome(max(comm.allgather(ended - began)), comm.allgather(weight_change(start)))
+    if comm.rank == 0:
+        out.write_text(json.dumps(asdict(outcome)))
+
+
+def weight_change(start: Start) -> float:
+    """How far the weights are from their first value, on average and in units of the learning rate."""
+    changes = [(weight.detach() - 1 / WIDTH).mean() for weight in start.model.parameters()]
+    return float(torch.stack(changes).mean() / start.optimizer.defaults["lr"])
+
+
+def with_hpctrain(start: Start, **options: Any) -> float:
+    model, optimizer = start.model, start.optimizer
+    limit = f"training.max_steps={3 if start.is_resume else 1}"
+    with suppress(MeasuredError), Run("load", *SETTINGS, limit, dir=start.folder) as run:
+        distribute(model, optimizer, **options)
+        loader = run.loader(torch.ones(4 * run.world.size, 1), batch_size=run.world.size)
         run.track(model=model, optimizer=optimizer)
         for _ in run.epochs(1):
-            for inputs in loader:
+            for _ in loader:
                 if run.num_steps == 2:
                     ended = time.perf_counter()
                     raise MeasuredError
                 optimizer.zero_grad()
-                run.mean(model(inputs)).backward()
+                run.mean(model(start.inputs())).backward()
                 optimizer.step()
                 run.step()
-    hpctrain.close(model)
-    return float(max(comm.allgather(ended - began)))
+    return ended if start.is_resume else time.perf_counter()
 
 
-def resume_with_dcp(folder: Path, layers: int) -> float:
-    """The same in plain torch, which loads in place, and makes no extra step to create the optimizer's state."""
-    comm = MPI.COMM_WORLD
-    gc.collect()
-    model, optimizer = built(layers)
-    has_saved = comm.bcast(folder.exists())
+def with_dcp_manual(start: Start) -> float:
+    """As torch's manual has it: DDP, and `get_state_dict` and `set_state_dict` around the load."""
+    model = torch.nn.parallel.DistributedDataParallel(start.model, gradient_as_bucket_view=True)
+    optimizer = start.optimizer
+
+    def state() -> dict[str, Any]:
+        of_model, of_optimizer = get_state_dict(model, optimizer)
+        return {"model": of_model, "optimizer": of_optimizer}
+
+    if start.is_resume:
+        loaded = state()
+        checkpoint.load(loaded, checkpoint_id=start.folder)
+        set_state_dict(model, optimizer, model_state_dict=loaded["model"], optim_state_dict=loaded["optimizer"])
+    model(start.inputs()).mean().backward()
+    optimizer.step()
+    ended = time.perf_counter()
+    if not start.is_resume:
+        checkpoint.save(state(), checkpoint_id=start.folder)
+    return ended
+
+
+def with_dcp_tuned(start: Start) -> float:
+    """Without DDP, and without the extra step by which `get_state_dict` creates the optimizer's state."""
+    model, optimizer, comm = start.model, start.optimizer, MPI.COMM_WORLD
 
     def state() -> dict[str, Any]:
         return {"model": model.state_dict(), "optimizer": optimizer.state_dict()["state"]}
 
-    def load_and_step() -> None:
-        if has_saved:
-            for weight in model.parameters():
-                moments = {name: torch.empty_like(weight) for name in ("exp_avg", "exp_avg_sq")}
-                optimizer.state[weight] = {"step": torch.zeros(()), **moments}
-            checkpoint.load(state(), checkpoint_id=folder)
-        (model(torch.ones(1, WIDTH)).mean() / comm.size).backward()
+    if start.is_resume:
         for weight in model.parameters():
-            assert weight.grad is not None
-            comm.Allreduce(MPI.IN_PLACE, weight.grad.numpy())  # through shared memory, which Gloo lacks
-        optimizer.step()
+            moments = {name: torch.empty_like(weight) for name in ("exp_avg", "exp_avg_sq")}
+            optimizer.state[weight] = {"step": torch.zeros(()), **moments}
+        checkpoint.load(state(), checkpoint_id=start.folder)
+    (model(start.inputs()).mean() / comm.size).backward()
+    for weight in model.parameters():
+        assert weight.grad is not None
+        comm.Allreduce(MPI.IN_PLACE, weight.grad.numpy())  # through shared memory, which Gloo lacks
+    optimizer.step()
+    ended = time.perf_counter()
+    if not start.is_resume:
+        checkpoint.save(state(), checkpoint_id=start.folder)
+    return ended
 
-    elapsed = seconds(load_and_step)
-    assert all(of_weight["step"] == 1 + has_saved for of_weight in optimizer.state.values())
-    if not has_saved:
-        checkpoint.save(state(), checkpoint_id=folder)
-    return elapsed
 
-
-def hash_share(layers: int) -> None:
-    """Hash this rank's share of as many bytes as the checkpoint has."""
+def only_hash(start: Start) -> float:
+    """Hash this rank's share of as many bytes as the checkpoint has: a weight and two moments for each layer."""
     digest, of_array = hashlib.sha256(), b"x" * (4 * WIDTH**2 // MPI.COMM_WORLD.size)
-    for _ in range(3 * layers):
-        digest.update(of_array)
+    for _ in start.model.parameters():
+        for _ in range(3):
+            digest.update(of_array)
+    return time.perf_counter()
+
+
+# Each returns the time of `perf_counter` at the end of its step.
+CONTENDERS: dict[str, Callable[[Start], float]] = {
+    "replicas": partial(with_hpctrain, gradient_sync="replicated"),
+    "node_shared": with_hpctrain,
+    "dcp_manual": with_dcp_manual,
+    "dcp_tuned": with_dcp_tuned,
+    "sha256": only_hash,
+}
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.samples import read_samples
 from benchmarks.reproduce.runs import logged
 
 TINY = {
@@ -26,7 +27,7 @@ TINY = {
     "hosts_all_reduce": "--links 1gbit --ranks-per-host 1 --sizes 4KiB --programs openmpi,hpctrain",
     "hosts_step_time": "--links 1gbit --ranks-per-host 1 --models cnn --contenders ddp,hpctrain",
     "hours": "--ranks 1 --seconds 1",
-    "input": "--samples 256",
+    "input": "--samples 128",
     "latency": "--round-trip 2 --sizes 4KiB",
     "main_step": "--ranks 2 --steps 3",
     "manifest": "--ranks 4",
@@ -101,6 +102,15 @@ def test_it_runs_at_a_tiny_size(launch: Callable, request: pytest.FixtureRequest
     pages = list((tmp_path / "results" / name).glob("*.md"))
     assert pages
     assert all("| --- |" in page.read_text() for page in pages)
+
+
+@pytest.mark.slow
+def test_all_resumes_end_with_the_same_weights(launch: Callable, tmp_path: Path) -> None:
+    options = "--load", "--layers", "2", "--repeats", "1", "--results", str(tmp_path)
+    done = launch("python", "-m", "benchmarks.saving", *options, timeout=900)
+    assert done.returncode == 0
+    contenders = [sample.contender for sample in read_samples(tmp_path / "saving" / "result-load.jsonl")]
+    assert contenders == ["replicas", "node_shared", "dcp_manual", "dcp_tuned", "sha256"]
 
 
 @pytest.mark.slow
