@@ -50,7 +50,7 @@ def main() -> None:
         data_options += ["--shakespeare", str(asked.shakespeare.resolve())]
     if asked.fashion_mnist:
         data_options += ["--fashion-mnist", str(asked.fashion_mnist.resolve())]
-    if lacking := missing():
+    if lacking := missing({part.benchmark for part in parts}):
         refuse(f"the campaign needs {'; '.join(lacking)}")
     needs_data = any(part.benchmark in ("order", "reproduce") for part in parts)
     if needs_data and (problems := reproduce.data_problems(reproduce.parse([*reproduce.PARTS, *data_options]))):

@@ -4,27 +4,39 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Collection
 from importlib.util import find_spec
 
 from benchmarks.harness import delay
 from benchmarks.harness.namespaces import PROGRAMS
-from benchmarks.harness.peers import TITLES, pythons
+from benchmarks.harness.peers import MPIS, TITLES, pythons
 
-PEER_PACKAGES = ("lightning", "opacus", "trl")
+WITH_HOSTS = ("drop_ins", "hosts_all_reduce", "hosts_step_time", "latency", "pipeline", "tensor")
+PACKAGE_OF = {
+    "finetune": "trl",
+    "goodput": "lightning",
+    "privacy": "opacus",
+    "reproduce": "opacus",
+    "unchanged": "lightning",
+}
+# Without these environments, a benchmark would go on and compare with a slower baseline.
+PEERS_OF: dict[str, Collection[str]] = {"all_reduce": MPIS, "latency": ["horovod"], "trainers": TITLES.keys() - MPIS}
 
 
-def missing() -> list[str]:
-    """Each thing that is lacking, with how to get it."""
+def missing(benchmarks: Collection[str]) -> list[str]:
+    """Each thing that is lacking for these benchmarks, with how to get it."""
     lacking = []
-    if os.geteuid() != 0:
-        lacking.append("root, to make hosts out of network namespaces")
-    if programs := [name for name in PROGRAMS if not shutil.which(name)]:
-        lacking.append(f"{', '.join(programs)}: install iproute2 and util-linux")
-    if programs := [name for name in delay.PROGRAMS if not shutil.which(name)]:
+    if any(benchmark in WITH_HOSTS for benchmark in benchmarks):
+        if os.geteuid() != 0:
+            lacking.append("root, to make hosts out of network namespaces")
+        if programs := [name for name in PROGRAMS if not shutil.which(name)]:
+            lacking.append(f"{', '.join(programs)}: install iproute2 and util-linux")
+    if "latency" in benchmarks and (programs := [name for name in delay.PROGRAMS if not shutil.which(name)]):
         lacking.append(f"{', '.join(programs)}: install vde-switch, vde-wirefilter and iputils-ping")
-    if packages := [name for name in PEER_PACKAGES if not find_spec(name)]:
-        lacking.append(f"{', '.join(packages)}, which `make campaign` installs")
-    # Without them all_reduce and trainers would compare with a slower peer.
-    if len(pythons(TITLES, ())) < len(TITLES):
+    packages = sorted({PACKAGE_OF[benchmark] for benchmark in benchmarks if benchmark in PACKAGE_OF})
+    if absent := [name for name in packages if not find_spec(name)]:
+        lacking.append(f"{', '.join(absent)}, which `make campaign` installs")
+    peers = {peer for benchmark in benchmarks for peer in PEERS_OF.get(benchmark, ())}
+    if len(pythons(peers, ())) < len(peers):
         lacking.append("the other MPIs and trainers, which `make campaign` installs")
     return lacking

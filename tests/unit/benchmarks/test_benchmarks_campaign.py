@@ -111,7 +111,6 @@ def test_nothing_is_kept_until_the_failed_part_has_been_measured_again(checkout)
 
 def test_a_selection_is_kept_by_the_same_rules(checkout, monkeypatch):
     monkeypatch.setattr(campaign, "PARTS", [Part(name) for name in NAMES])
-    monkeypatch.setattr(campaign, "missing", list)
     monkeypatch.setattr(sys, "argv", ["campaign", "--only", "second"])
     plant(checkout.root / "second-samples", hpctrain=WIDE)
     again = plant(checkout.root / "second-again", hpctrain=STEADY)
