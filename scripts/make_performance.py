@@ -21,13 +21,13 @@ from benchmarks.latency import __main__ as latency
 from benchmarks.reproduce import summary as reproduced
 from benchmarks.trainers import __main__ as trainers
 from scripts import step_collectives
-from scripts.tally import tally
+from scripts.tally import Kind, tally
 
 PAGES = [
     ROOT / page for page in ("README.md", "docs/performance.md", "docs/reproduced.md", "docs/reference/parallelism.md")
 ]
 BLOCK = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
-HEADER = ["case", "hpctrain", "baseline", "verdict"]
+HEADER = ["case", "hpctrain", "baseline", "kind", "verdict"]
 # How the pages call the cases and peers of the results.
 NAMES = {
     "cnn": "CNN",
@@ -88,11 +88,15 @@ WITH_WEAKER_PEER: dict[tuple[str, str], str] = {}
 
 @dataclass(frozen=True)
 class Pair:
-    """A contender of hpctrain beside the best of some peers, in the cases of a result that `only` selects."""
+    """A contender of hpctrain beside the best of some peers, in the cases of a result that `only` selects.
+
+    `kind` is that of all its peers. For other peers, write a new pair: `replace` would keep the kind unseen.
+    """
 
     result: str
     title: str
     peers: Collection[str]
+    kind: Kind
     only: Mapping[str, Collection[str | int]] = field(default_factory=dict)
     ours: str = "hpctrain"
     unit: str = "ms"
@@ -122,6 +126,7 @@ class Pair:
                 self.title.format(**case),
                 cell(row.value, self.unit),
                 f"{NAMES.get(peer.contender, peer.contender)}{mark}: {cell(peer.value, self.unit)}",
+                self.kind.value,
                 verdict(row.turns["peer"], words),
             ]
 
@@ -179,11 +184,17 @@ def with_latency() -> str:
         sample.value for sample in read_samples(KEPT / f"{result}.jsonl") if sample.contender == latency.ROUND_TRIP
     )
     pairs = [
-        Pair(result, "all-reduce, {of}", latency.PEERS, {"measured": ["all-reduce"]}),
-        Pair(result, "step, {of}", latency.PEERS, steps),
-        Pair(result, "step, {of} without MPI", ["ddp"], steps, ours="hpctrain_no_mpi"),
-        Pair(result, "validation and save", latency.PEERS, {"measured": ["validation and save"], "of": ["replicas"]}),
-        Pair(result, "start, {of}", latency.PEERS, {"measured": ["before the first step"]}, unit="s"),
+        Pair(result, "all-reduce, {of}", latency.PEERS, Kind.TOOL, {"measured": ["all-reduce"]}),
+        Pair(result, "step, {of}", latency.PEERS, Kind.TOOL, steps),
+        Pair(result, "step, {of} without MPI", ["ddp"], Kind.TOOL, steps, ours="hpctrain_no_mpi"),
+        Pair(
+            result,
+            "validation and save",
+            latency.PEERS,
+            Kind.TOOL,
+            {"measured": ["validation and save"], "of": ["replicas"]},
+        ),
+        Pair(result, "start, {of}", latency.PEERS, Kind.TOOL, {"measured": ["before the first step"]}, unit="s"),
     ]
     return f"A round trip took {digits(1e3 * median(pings))} ms.\n\n{compare(*pairs)}"
 
@@ -237,33 +248,46 @@ def excerpt(result: str, heading: str, columns: Mapping[str, str], **only: Colle
     return f"{markdown([[*columns.values()], *lines])}\n\n{commands(result)}"
 
 
+def by_chunks(pair: Pair) -> Pair:
+    """The same baseline beside hpctrain's order by chunks, for the compressed file."""
+    title = f'{pair.title}, `data.order="chunks"`'
+    return replace(pair, title=title, only={"data": ["hdf5-gzip"]}, ours="hpctrain, order=chunks")
+
+
 DDP = ["ddp", "ddp_tuned", "ddp_zero"]
 TRL = ["trl", "trl_returning"]
 DATA_LOADERS = ["DataLoader", "DataLoader, all chunks cached", "DataLoader, in memory", "DataLoader, cached"]
 OF_TOOLS = [path for part in PARTS if part.benchmark == "trainers" for path in part.paths]
 SCRIPTS = ["script", "script_prepared"]
-JOB = Pair("whole_jobs/result", "{case}", SCRIPTS, {"case": ["table", "jpeg"], "measured": ["job"]}, unit="s")
+JOB = Pair(
+    "whole_jobs/result", "{case}", SCRIPTS, Kind.TOOL, {"case": ["table", "jpeg"], "measured": ["job"]}, unit="s"
+)
 LIGHT_STEP = Pair(
     "whole_jobs/result-light",
     "{case}, light step",
     SCRIPTS,
+    Kind.TOOL,
     {"case": ["table-light", "maps-light"], "measured": ["step"]},
 )
-STEP = Pair("step_time/result", "{model}", DDP)
-MAIN_STEP = Pair("main_step/result", "`make train`, {ranks}", DDP)
-INPUT = Pair("input/result", "{data}", DATA_LOADERS, unit="s")
-TUNING = Pair("finetune/result", "distilgpt2", TRL)
-SHARDED = Pair("sharded_parameters/result", "sharded {model}", ["fully_shard"], {"clock": ["wall"]})
-HOST = Pair("host_overhead/result", "{mesh}", ["ddp", "fully_shard", "dtensor", "torch_1f1b"])
-ALL_REDUCE = Pair("all_reduce/result", "{size}", all_reduce.PEERS, ours="hpctrain auto", unit="us")
+STEP = Pair("step_time/result", "{model}", DDP, Kind.TOOL)
+MAIN_STEP = Pair("main_step/result", "`make train`, {ranks}", DDP, Kind.TOOL)
+GIVEN_STATISTICS = Pair("input/result", "{data}", DATA_LOADERS, Kind.BOUND, unit="s")
+TUNING = Pair("finetune/result", "distilgpt2", TRL, Kind.TOOL)
+SHARDED = Pair("sharded_parameters/result", "sharded {model}", ["fully_shard"], Kind.TOOL, {"clock": ["wall"]})
+HOST = Pair("host_overhead/result", "{mesh}", ["ddp", "fully_shard", "dtensor", "torch_1f1b"], Kind.TOOL)
+ALL_REDUCE = Pair("all_reduce/result", "{size}", all_reduce.PEERS, Kind.TOOL, ours="hpctrain auto", unit="us")
 RING = Pair(
-    "hosts_all_reduce/result", "ring, {size}, {link}", ["Open MPI", "Open MPI ring", "Gloo"], ours="hpctrain auto"
+    "hosts_all_reduce/result",
+    "ring, {size}, {link}",
+    ["Open MPI", "Open MPI ring", "Gloo"],
+    Kind.TOOL,
+    ours="hpctrain auto",
 )
-HOSTS = Pair("hosts_step_time/result", "GPT, {link}", DDP)
-PIPELINE = Pair("pipeline/result", "pipeline, {link}", ["torch_1f1b"], ours="hpctrain_1f1b")
-START = Pair("startup/result", "torch, `mpirun`", ["mpi4py + torch"], ours="torch job", unit="s")
-RESUME = Pair("saving/result-load", "resume", ["dcp"], ours="node_shared")
-PAUSE = Pair("saving/result-pause", "pause", ["async_save", "async_save_cached"], ours="background")
+HOSTS = Pair("hosts_step_time/result", "GPT, {link}", DDP, Kind.TOOL)
+PIPELINE = Pair("pipeline/result", "pipeline, {link}", ["torch_1f1b"], Kind.TOOL, ours="hpctrain_1f1b")
+START = Pair("startup/result", "torch, `mpirun`", ["mpi4py + torch"], Kind.BOUND, ours="torch job", unit="s")
+RESUME = Pair("saving/result-load", "resume", ["dcp"], Kind.TOOL, ours="node_shared")
+PAUSE = Pair("saving/result-pause", "pause", ["async_save", "async_save_cached"], Kind.TOOL, ours="background")
 
 
 TABLES: Mapping[str, Callable[[], str]] = {
@@ -277,7 +301,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "best_tools": partial(
         compare,
         *(
-            Pair(result, title, peers, {"measured": ["job"]}, unit="s")
+            Pair(result, title, peers, Kind.TOOL, {"measured": ["job"]}, unit="s")
             for title, peers in (("{job}", TRAINERS), ("{job}, beside tuned scripts", trainers.TUNED))
             for result in OF_TOOLS
         ),
@@ -285,11 +309,16 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "steps": partial(
         compare,
         STEP,
-        Pair("step_time/result", "{model}", ["mpi_flat"]),
+        Pair("step_time/result", "{model}", ["mpi_flat"], Kind.TOOL),
         MAIN_STEP,
-        replace(MAIN_STEP, peers=["barriers"]),
+        Pair(MAIN_STEP.result, MAIN_STEP.title, ["barriers"], Kind.BOUND),
         Pair(
-            "memory/result", "{model}, memory per rank, {ranks}", DDP, {"measured": ["all, between steps"]}, unit="MiB"
+            "memory/result",
+            "{model}, memory per rank, {ranks}",
+            DDP,
+            Kind.TOOL,
+            {"measured": ["all, between steps"]},
+            unit="MiB",
         ),
     ),
     "whole_jobs": partial(
@@ -298,23 +327,27 @@ TABLES: Mapping[str, Callable[[], str]] = {
         replace(JOB, title="{case}, memory", only={**JOB.only, "measured": ["memory"]}, unit="MiB"),
         LIGHT_STEP,
     ),
-    "tuning": partial(compare, TUNING, Pair("finetune/result-memory", "memory of both ranks", TRL, unit="MiB")),
+    "tuning": partial(
+        compare, TUNING, Pair("finetune/result-memory", "memory of both ranks", TRL, Kind.TOOL, unit="MiB")
+    ),
     "unchanged": partial(
         compare,
-        Pair("unchanged/result", "CNN, {script}, under the supervisor", ["torchrun"]),
-        Pair("drop_ins/result", "MLP, DDP on hpctrain's backend", ["ddp_gloo"], ours="ddp_hpctrain"),
-        Pair("drop_ins/result", "MLP, FSDP2 on hpctrain's backend", ["fsdp2_gloo"], ours="fsdp2_hpctrain"),
+        Pair("unchanged/result", "CNN, {script}, under the supervisor", ["torchrun"], Kind.TOOL),
+        Pair("drop_ins/result", "MLP, DDP on hpctrain's backend", ["ddp_gloo"], Kind.TOOL, ours="ddp_hpctrain"),
+        Pair("drop_ins/result", "MLP, FSDP2 on hpctrain's backend", ["fsdp2_gloo"], Kind.TOOL, ours="fsdp2_hpctrain"),
     ),
-    "hosts": partial(compare, RING, HOSTS, Pair("hosts_step_time/result-without-mpi", "{model} without MPI", DDP)),
+    "hosts": partial(
+        compare, RING, HOSTS, Pair("hosts_step_time/result-without-mpi", "{model} without MPI", DDP, Kind.TOOL)
+    ),
     "latency": with_latency,
     "step_collectives": step_collectives.table,
     "large": partial(
         compare,
         SHARDED,
-        Pair("tensor/result", "tensor-parallel GPT, {link}", ["dtensor"]),
-        Pair("tensor/result", "tensor-parallel GPT, {link}", ["threads"]),
+        Pair("tensor/result", "tensor-parallel GPT, {link}", ["dtensor"], Kind.TOOL),
+        Pair("tensor/result", "tensor-parallel GPT, {link}", ["threads"], Kind.BOUND),
         PIPELINE,
-        replace(PIPELINE, peers=["ddp"]),
+        Pair(PIPELINE.result, PIPELINE.title, ["ddp"], Kind.TOOL, ours=PIPELINE.ours),
     ),
     "shards": partial(
         excerpt,
@@ -334,32 +367,41 @@ TABLES: Mapping[str, Callable[[], str]] = {
         compare,
         replace(ALL_REDUCE, only={"size": ["4 B", "64 KiB", "1 MiB", "16 MiB"]}),
         replace(ALL_REDUCE, title="{size} in a `shared_array`", ours="hpctrain window out", only={"size": ["16 MiB"]}),
-        Pair("all_reduce/result-crowded", "{size}, {ranks}", ["native"], {"ranks": [8]}, "hpctrain auto", "us"),
+        Pair(
+            "all_reduce/result-crowded", "{size}, {ranks}", ["native"], Kind.TOOL, {"ranks": [8]}, "hpctrain auto", "us"
+        ),
     ),
-    "jpeg": partial(compare, Pair("input/result-jpeg", "{data}", DATA_LOADERS, unit="s")),
+    "jpeg": partial(compare, Pair("input/result-jpeg", "{data}", DATA_LOADERS, Kind.TOOL, unit="s")),
     "startup": partial(
         compare,
         START,
-        Pair("startup/result", "torch, `run.local_ranks`", ["forked torch"], ours="local torch job", unit="s"),
-        Pair("startup/result", "NumPy, `mpirun`", ["mpi4py + imports"], ours="numpy job", unit="s"),
+        Pair(
+            "startup/result", "torch, `run.local_ranks`", ["forked torch"], Kind.BOUND, ours="local torch job", unit="s"
+        ),
+        Pair("startup/result", "NumPy, `mpirun`", ["mpi4py + imports"], Kind.BOUND, ours="numpy job", unit="s"),
     ),
     "saving": partial(
         compare,
         PAUSE,
-        Pair("saving/result", "encrypted save, 302 MB", ["together"], {"place": ["disk"]}, "encrypted"),
+        Pair("saving/result", "encrypted save, 302 MB", ["together"], Kind.BOUND, {"place": ["disk"]}, "encrypted"),
         RESUME,
         replace(RESUME, title="resume, `parallel.gradient_sync=replicated`", ours="replicas"),
     ),
     "goodput": partial(
         compare,
-        Pair("goodput/result", "{measured}", ["torchrun"], {"measured": ["cost of a kill", "restarts"]}, unit="s"),
+        Pair(
+            "goodput/result",
+            "{measured}",
+            ["torchrun"],
+            Kind.TOOL,
+            {"measured": ["cost of a kill", "restarts"]},
+            unit="s",
+        ),
     ),
     "input": partial(
         compare,
-        INPUT,
-        replace(
-            INPUT, title='{data}, `data.order="chunks"`', only={"data": ["hdf5-gzip"]}, ours="hpctrain, order=chunks"
-        ),
+        GIVEN_STATISTICS,
+        by_chunks(GIVEN_STATISTICS),
     ),
     "order": partial(
         excerpt,
@@ -370,15 +412,22 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "fields": partial(
         compare,
-        Pair("fields/result", "a step", ["loop"]),
-        Pair("fields/result-memory", "memory for ten times the series", ["short"], ours="ten times", unit="MiB"),
+        Pair("fields/result", "a step", ["loop"], Kind.TOOL),
+        Pair(
+            "fields/result-memory",
+            "memory for ten times the series",
+            ["short"],
+            Kind.BOUND,
+            ours="ten times",
+            unit="MiB",
+        ),
     ),
     "predict": partial(
         compare,
-        Pair("predict/result", "{rows:,} rows of Parquet", ["bare"], unit="s"),
-        Pair("predict/result-generate", "a token", ["transformers_64"]),
+        Pair("predict/result", "{rows:,} rows of Parquet", ["bare"], Kind.TOOL, unit="s"),
+        Pair("predict/result-generate", "a token", ["transformers_64"], Kind.TOOL),
     ),
-    "privacy": partial(compare, Pair("privacy/result", "{model}", ["opacus", "opacus_ghost"])),
+    "privacy": partial(compare, Pair("privacy/result", "{model}", ["opacus", "opacus_ghost"], Kind.TOOL)),
 }
 
 

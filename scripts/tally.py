@@ -1,15 +1,31 @@
-"""Counts the verdicts of docs/performance.md for README, and picks its worst losses. No row is left out by hand."""
+"""Counts the verdicts of docs/performance.md for README, and picks its worst losses. No row is left out by hand.
+
+Only rows beside a tool are wins or losses. The rows beside a bound are counted apart.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
+from enum import Enum
 
 from benchmarks.harness.page import markdown
 
 _VERDICT = re.compile(r"(\d+\.\d+)\N{MULTIPLICATION SIGN} (faster|slower|smaller|larger)")
 _NUM_LOSSES = 3
+
+
+class Kind(Enum):
+    """What the baseline of a row is. That hpctrain loses a row never makes its baseline a bound.
+
+    Attributes:
+        TOOL: does the same work in a way that a user could choose, tuned or not.
+        BOUND: does less work, for example only the imports.
+    """
+
+    TOOL = "tool"
+    BOUND = "bound"
 
 
 @dataclass(frozen=True)
@@ -20,6 +36,7 @@ class Row:
     case: str
     ours: str
     baseline: str
+    kind: Kind
     verdict: str
     factor: float
 
@@ -37,21 +54,24 @@ def rows_of(page: str) -> Iterator[Row]:
             section = line.lstrip("# ")
         cells = line.strip("| ").split(" | ")
         if line.startswith("|") and (match := _VERDICT.search(cells[-1])):
-            case, ours, baseline, verdict = cells
-            yield Row(section, case, ours, baseline, verdict, float(match[1]))
+            case, ours, baseline, kind, verdict = cells
+            yield Row(section, case, ours, baseline, Kind(kind), verdict, float(match[1]))
 
 
 def tally(page: str) -> str:
-    """A sentence with the counts, and a table of the largest losses."""
+    """The counts in words, and a table of the largest losses to tools."""
     rows = [*rows_of(page)]
-    outcomes = [row.outcome for row in rows]
-    losses = sorted((row for row in rows if row.outcome == "behind"), key=lambda row: row.factor, reverse=True)
+    tools = [row for row in rows if row.kind is Kind.TOOL]
+    outcomes = [row.outcome for row in tools]
+    losses = sorted((row for row in tools if row.outcome == "behind"), key=lambda row: row.factor, reverse=True)
     lines = [["case", "hpctrain", "baseline", "verdict"]]
     for row in losses[:_NUM_LOSSES]:
         figures = (re.sub(r" \(.*\)$", "", cell) for cell in (row.ours, row.baseline, row.verdict))
         lines.append([f"{row.section}: {row.case}", *figures])
     return (
-        f"[Performance](docs/performance.md) has many more cases. Of all {len(rows)} comparisons there, hpctrain "
-        f"**wins {outcomes.count('ahead')} and loses {len(losses)}**; {outcomes.count('undecided')} are undecided. "
-        f"Its worst losses:\n\n{markdown(lines)}"
+        f"[Performance](docs/performance.md) has many more cases. Of its {len(tools)} comparisons with tools that do "
+        f"the same work, hpctrain **wins {outcomes.count('ahead')} and loses {len(losses)}**; "
+        f"{outcomes.count('undecided')} are undecided. Another {len(rows) - len(tools)} rows compare it with "
+        "[bounds](docs/performance.md#tools-and-bounds), which do less work, and are not counted. "
+        f"Its worst losses to tools:\n\n{markdown(lines)}"
     )

@@ -11,7 +11,7 @@ from benchmarks.campaign.parts import PARTS
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.samples import Sample, append_samples
 from benchmarks.harness.verdict import verdict
-from scripts.tally import rows_of, tally
+from scripts.tally import Kind, rows_of, tally
 
 SCRIPT = runpy.run_path(str(ROOT / "scripts" / "make_performance.py"))
 PAGES = {path.name: path.read_text() for path in SCRIPT["PAGES"]}
@@ -29,11 +29,11 @@ def test_every_table_and_every_part_of_the_campaign_is_shown():
     assert [command for command in commands if command not in PAGES["performance.md"]] == []
 
 
-def pair_of(tmp_path, ours, theirs=None, **options):
+def pair_of(tmp_path, ours, theirs=None, kind=Kind.TOOL, **options):
     peers = {"slow": [9] * len(ours), "ddp": theirs or [2] * len(ours)}
     for name, values in {"hpctrain": ours, **peers}.items():
         append_samples(tmp_path / "result.jsonl", [Sample({"ranks": 2}, name, *pair) for pair in enumerate(values)])
-    return SCRIPT["Pair"](str(tmp_path / "result"), "{ranks}", ["slow", "ddp"], **options)
+    return SCRIPT["Pair"](str(tmp_path / "result"), "{ranks}", ["slow", "ddp"], kind, **options)
 
 
 @pytest.mark.parametrize(
@@ -50,13 +50,13 @@ def pair_of(tmp_path, ours, theirs=None, **options):
 )
 def test_the_verdict_follows_from_the_best_peer(tmp_path, ours, expected):
     [line] = pair_of(tmp_path, ours).lines()
-    assert line[2:] == ["DDP: 2000 ms", expected]
+    assert line[2:] == ["DDP: 2000 ms", "tool", expected]
 
 
 def test_a_drift_of_the_machine_is_no_win(tmp_path):
     """Our median is far below theirs, although we lose four turns of five."""
     [line] = pair_of(tmp_path, [1.1, 1.1, 1.1, 3.3, 3.3], theirs=[1, 1, 3, 3, 3]).lines()
-    assert line[3] == f"within noise (1.10{TIMES} slower, 4 of 5)"
+    assert line[-1] == f"within noise (1.10{TIMES} slower, 4 of 5)"
 
 
 @pytest.mark.parametrize("num_turns", [5, 7, 8, 11, 30])
@@ -68,7 +68,7 @@ def test_equal_programs_rarely_get_a_verdict(num_turns):
 
 def test_memory_is_larger_and_not_slower(tmp_path):
     [line] = pair_of(tmp_path, [3] * 5, unit="MiB").lines()
-    assert line[3] == f"**1.50{TIMES} larger** (5 of 5)"
+    assert line[-1] == f"**1.50{TIMES} larger** (5 of 5)"
 
 
 @pytest.mark.parametrize(("commit", "is_marked"), [("old", True), ("new", False)])
@@ -90,11 +90,44 @@ def test_the_tally_counts_every_verdict_and_shows_the_largest_losses():
     verdicts = [
         verdict(ratios) for ratios in ([0.5] * 5, [9] * 3, [9, 9, 9, 9, 0.5], [2] * 5, [12] * 5, [3] * 5, [4] * 5)
     ]
-    rows = [f"| job {number} | 2 s (1-3) | DDP: 1 s | {said} |" for number, said in enumerate(verdicts)]
-    text = tally("\n".join(["## Steps", "| case | hpctrain | baseline | verdict |", *rows]))
-    assert "Of all 7 comparisons" in text
+    rows = [f"| job {number} | 2 s (1-3) | DDP: 1 s | tool | {said} |" for number, said in enumerate(verdicts)]
+    text = tally("\n".join(["## Steps", "| case | hpctrain | baseline | kind | verdict |", *rows]))
+    assert "Of its 7 comparisons with tools" in text
     assert "**wins 1 and loses 4**; 2 are undecided" in text
     assert re.findall(r"Steps: job (\d)", text) == ["4", "6", "5"]
+
+
+def test_the_tally_counts_bounds_apart_whether_they_are_won_or_lost(tmp_path):
+    pairs = []
+    for number, (ours, kind) in enumerate([(1, Kind.TOOL), (3, Kind.TOOL), (1, Kind.BOUND), (50, Kind.BOUND)]):
+        (tmp_path / str(number)).mkdir()
+        pairs.append(pair_of(tmp_path / str(number), [ours] * 5, kind=kind))
+    table = SCRIPT["table"](pairs)
+    assert [row.kind.value for row in rows_of(table)] == ["tool", "tool", "bound", "bound"]
+    text = tally(table)
+    assert "Of its 2 comparisons with tools" in text
+    assert "**wins 1 and loses 1**; 0 are undecided. Another 2 rows" in text
+    assert re.findall(rf"([\d.]+){TIMES} slower", text) == ["1.50"]
+
+
+def test_a_row_cannot_leave_out_its_kind():
+    with pytest.raises(TypeError, match="kind"):
+        SCRIPT["Pair"]("step_time/result", "{model}", ["ddp"])
+    with pytest.raises(ValueError, match="not a valid Kind"):
+        tally(f"| job | 2 s | DDP: 1 s | other | {verdict([2] * 5)} |")
+
+
+def test_only_baselines_that_do_less_work_are_bounds():
+    """A new bound takes a row out of the tally, so it must be named here too."""
+    rows = rows_of(PAGES["performance.md"])
+    assert {row.baseline.partition(": ")[0] for row in rows if row.kind is Kind.BOUND} == {
+        "only its barriers",
+        "2 threads",
+        "DataLoader, in memory",
+        "the short series",
+        "imports",
+        "plain save",
+    }
 
 
 def test_the_tally_misses_no_row_of_the_page():
