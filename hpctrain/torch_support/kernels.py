@@ -27,9 +27,6 @@ from hpctrain.torch_support import internals, patches
 if TYPE_CHECKING:
     from hpctrain.torch_support.torch_onednn import OneDnn
 
-WIDE = 96
-"""A matrix with fewer rows or columns gains little, because oneDNN first copies a transposed factor."""
-
 _MOST_SHAPES = 192  # for which oneDNN keeps about 120 MiB
 
 _WOULD_PAY = named_note(
@@ -95,16 +92,17 @@ def using(setting: str, *, is_reproducible: bool = False) -> Iterator[None]:
 
 def add_model(weights: Iterable[Any]) -> None:
     """Take note of the parameters of a torch model that this process computes with."""
-    _PROCESS.is_wide = _PROCESS.is_wide or has_wide_matrix(weights)
+    _PROCESS.is_wide = _PROCESS.is_wide or _has_wide_matrix(weights)
     _update()
 
 
-def has_wide_matrix(weights: Iterable[Any]) -> bool:
+def _has_wide_matrix(weights: Iterable[Any]) -> bool:
     """Whether oneDNN could multiply by any of these parameters."""
-    torch = sys.modules.get("torch")  # the parameters of a NumPy model are no reason to import it
-    tensors = (weight for weight in weights if torch and isinstance(weight, torch.Tensor))
-    matrices = (tensor for tensor in tensors if tensor.dim() == 2 and min(tensor.shape) >= WIDE)
-    return any(str(matrix.dtype) == "torch.float32" and matrix.device.type == "cpu" for matrix in matrices)
+    if "torch" not in sys.modules:  # the parameters of a NumPy model are no reason to import it
+        return False
+    from hpctrain.torch_support.torch_onednn import is_wide
+
+    return any(map(is_wide, weights))
 
 
 def uses_onednn() -> bool:
@@ -114,7 +112,7 @@ def uses_onednn() -> bool:
 
 def take_advice(weights: Iterable[Any]) -> list[Note]:
     """A note, once in a process, if the user has not chosen and a model with these parameters would gain."""
-    if _PROCESS.setting or _PROCESS.has_advised or not (has_wide_matrix(weights) and is_onednn_faster()):
+    if _PROCESS.setting or _PROCESS.has_advised or not (_has_wide_matrix(weights) and is_onednn_faster()):
         return []
     _PROCESS.has_advised = True
     return [_WOULD_PAY]
@@ -139,7 +137,9 @@ def is_onednn_faster(cpuinfo: Path = Path("/proc/cpuinfo")) -> bool:
 
 def _can_register() -> bool:
     """Without `get_kernel`, which torch 2.8 lacks, a new kernel cannot call the one that it replaces."""
-    if not hasattr(sys.modules["torch"].library, "get_kernel"):
+    import torch
+
+    if not hasattr(torch.library, "get_kernel"):
         return False
     return all(map(internals.has, ("onednn_linear", "DisableTorchFunction")))
 

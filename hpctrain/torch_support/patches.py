@@ -529,6 +529,14 @@ def check_assignments(check: Callable[..., Any]) -> None:
             library.impl(internals.shallow_copy_check, check, key)
 
 
+def replace_products(kernels: Mapping[str, Callable[..., Any]]) -> None:
+    """Apply MATRIX_PRODUCTS, with a kernel for each name of an operator. A kernel first gets the dispatcher's keys."""
+    library = _library(MATRIX_PRODUCTS, "aten", "IMPL")
+    with warnings.catch_warnings(action="ignore"):  # that a kernel is overridden
+        for name, kernel in kernels.items():
+            library.impl(name, kernel, "CPU", with_keyset=True)
+
+
 def define_gather(gather: Callable[..., Any], fake: Callable[..., Any]) -> None:
     """Apply GATHER_OPERATOR. The compiler traces `fake`."""
     if GATHER_OPERATOR not in _applied:

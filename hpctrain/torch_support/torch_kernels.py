@@ -7,7 +7,6 @@ which raise the usual errors.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -38,11 +37,7 @@ def register(shapes: set[object], most_shapes: float) -> OneDnn:
     }
     own = {name: torch.library.get_kernel(f"aten::{name}", "CPU").call_boxed for name in products}
     onednn = OneDnn(partial(own["mm"], torch.DispatchKeySet(torch.DispatchKey.CPU)), shapes, most_shapes)
-    library = [torch.library.Library("aten", "IMPL")]
-    with warnings.catch_warnings(action="ignore"):  # that a kernel is overridden
-        for name, product in products.items():
-            library[0].impl(name, _kernel(partial(product, onednn), own[name]), "CPU", with_keyset=True)
-    patches.on_undo(patches.MATRIX_PRODUCTS, library.clear)  # torch removes the kernels of a library that is freed
+    patches.replace_products({name: _kernel(partial(product, onednn), own[name]) for name, product in products.items()})
     return onednn
 
 

@@ -16,7 +16,9 @@ import torch
 from torch import Tensor
 
 from hpctrain.torch_support import internals
-from hpctrain.torch_support.kernels import WIDE
+
+WIDE = 96
+"""A matrix with fewer rows or columns gains little, because oneDNN first copies a transposed factor."""
 
 LARGE = 1 << 22
 """The multiplications for each thread from which a call of oneDNN saves more time than its Python takes."""
@@ -77,6 +79,13 @@ class OneDnn:
             return result if bias is None else result.add_(bias)
         self.shapes.add(shape)
         return internals.onednn_linear(a, b.T, bias, "none", [], "")  # type: ignore[no-any-return]
+
+
+def is_wide(weight: object) -> bool:
+    """Whether oneDNN is faster for a product with this parameter, if the batch is large enough."""
+    if not (isinstance(weight, Tensor) and weight.dim() == 2 and min(weight.shape) >= WIDE):
+        return False
+    return weight.dtype is torch.float32 and weight.device.type == "cpu"
 
 
 def is_faster(a: Tensor, b: Tensor) -> bool:

@@ -12,7 +12,6 @@ from hpctrain.parallel.memory import is_torch
 from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run.summary import facts_of_world, summary_of_model
 from hpctrain.run.timing.pipeline_bubble import Bubble
-from hpctrain.torch_support.kernels import WIDE
 from hpctrain.train.trainer import Trainer
 
 
@@ -45,6 +44,7 @@ def _own_products(trainer: Trainer) -> str:
     if not is_torch(module) or trainer.engine.device != "cpu":
         return ""
     from hpctrain.nn.torch_matmul import Linear, uses_openblas
+    from hpctrain.torch_support.torch_onednn import WIDE
 
     has_wide_layer = any(isinstance(layer, Linear) and min(layer.weight.shape) >= WIDE for layer in module.modules())
     return "OpenBLAS for large layers, else MKL" if has_wide_layer and uses_openblas() else ""
