@@ -46,7 +46,7 @@ ALL_READY := $(TEST_READY),test-slow .venv/cupy-wheel/.ready .venv-mpich/.ready
 PACKAGE := setup.py MANIFEST.in pyproject.toml constraints.txt
 
 .PHONY: help train check test test-features test-all test-gpu test-oldest test-newest test-system-mpi check-pins soak fuzz
-.PHONY: test-new-slurm format hooks docs pictures bench bench-gpu gpu-report reproduce campaign clean
+.PHONY: test-new-slurm format hooks docs pictures bench bench-gpu gpu-report reproduce campaign tune clean
 .NOTPARALLEL:
 
 help:  ## list these commands
@@ -153,6 +153,9 @@ campaign: $(TEST_READY),test-slow,benchmarks .peers/.ready  ## measure all figur
 	$(IN_VENV) python -m benchmarks.campaign $(if $(SHAKESPEARE),--shakespeare "$(SHAKESPEARE)") $(ARGS)
 	$(IN_VENV) python -m scripts.make_performance
 	$(IN_VENV) python -m scripts.pictures tools
+
+tune: $(TEST_READY) .venv-mpich/.ready  ## measure tables for algorithm="auto", into build/tuning.json: an hour on an idle machine
+	sh scripts/tune.sh $(CURDIR)/.venv $(CURDIR)/.venv-mpich
 
 # ---- Installations.
 
