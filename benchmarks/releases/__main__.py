@@ -4,12 +4,16 @@ The cases are those of two other benchmarks: the GPT of `hosts_step_time` withou
 host's time for replicas and for a pipeline, of `host_overhead`. All commits run this checkout's programs, and their
 launches take turns. `torch` is that case's baseline, from the launches of this checkout.
 
-Milliseconds of one step. A sample is the median of the three that a launch measures.
+`--cases` can also name ready jobs, such as tune_gpt2, and the models of `kernels`, such as encoder. They train on
+2 ranks.
+
+Milliseconds of one step. A sample is the median of the three that a launch measures, or of the steps of a job.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import subprocess
 import tempfile
@@ -17,6 +21,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from shutil import rmtree
 from statistics import median
 
 from benchmarks.harness.arguments import parser, positive, some_of
@@ -26,11 +31,13 @@ from benchmarks.harness.machine import ROOT
 from benchmarks.harness.measure import in_turns
 from benchmarks.harness.namespaces import enter_namespaces
 from benchmarks.harness.result import Report, publish
-from benchmarks.harness.samples import Sample, read_samples
+from benchmarks.harness.samples import Sample, append_samples, read_samples
 from benchmarks.host_overhead.__main__ import PEERS
 from benchmarks.hosts_step_time.__main__ import LONGEST_SECONDS, TURNS
+from benchmarks.kernels.__main__ import MODELS
 
 CASES = ("gpt-without-mpi", "replicas", "pipeline")
+JOBS = (*sorted(file.stem for file in (ROOT / "jobs").glob("*.toml")), *MODELS)
 SAMPLES = "3"  # of a launch
 
 
@@ -38,8 +45,9 @@ def main() -> None:
     """Measure and publish."""
     options = parser(__doc__, repeats=7)
     options.add_argument("--commits", type=lambda text: text.split(","), required=True, help="comma-separated")
-    options.add_argument("--cases", type=some_of(CASES), default=",".join(CASES), help="comma-separated")
+    options.add_argument("--cases", type=some_of((*CASES, *JOBS)), default=",".join(CASES), help="comma-separated")
     options.add_argument("--layers", type=positive, default=32, help="of the model of `host_overhead`")
+    options.add_argument("--steps", type=positive, default=20, help="of a job")
     asked = options.parse_args()
     if "gpt-without-mpi" in asked.cases:
         enter_namespaces()
@@ -57,7 +65,9 @@ def measure(asked: argparse.Namespace) -> Iterator[Sample]:
         for case in asked.cases:
             with ExitStack() as stack:
                 launch = partial(_host_time, case, asked.layers)
-                if case == "gpt-without-mpi":
+                if case in JOBS:
+                    launch = partial(_job, case, asked.steps)
+                elif case == "gpt-without-mpi":
                     launch = partial(_step_without_mpi, stack.enter_context(hosts("1gbit", 2)))
                 for repeat, name in in_turns([*search_paths], asked.repeats):
                     folder = Path(tempfile.mkdtemp(dir=top))
@@ -65,8 +75,8 @@ def measure(asked: argparse.Namespace) -> Iterator[Sample]:
                     samples = [*read_samples(folder / "samples.jsonl")]
                     ours = [sample.value for sample in samples if sample.contender == "hpctrain"]
                     yield Sample({"case": case}, name, repeat, median(ours))
-                    if name == "hpctrain":
-                        theirs = [sample.value for sample in samples if sample.contender != "hpctrain"]
+                    theirs = [sample.value for sample in samples if sample.contender != "hpctrain"]
+                    if name == "hpctrain" and theirs:
                         yield Sample({"case": case}, "torch", repeat, median(theirs))
 
 
@@ -79,13 +89,28 @@ def _package_of(commit: str, folder: Path) -> Path:
     return folder
 
 
-# Programs are started by their paths: with -m, Python would prefer the package in the current folder.
+# Programs are started by their paths, or with -P: with -m alone, Python would prefer the package in the current folder.
 
 
 def _host_time(mesh: str, layers: int, search_path: str, folder: Path) -> None:
     command = [str(ROOT / "benchmarks/host_overhead/rank.py"), mesh, PEERS[mesh], str(layers), SAMPLES, str(folder)]
     environment = tuned(2) | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": search_path}
     finish(start(command, 2, environment), LONGEST_SECONDS)
+
+
+def _job(name: str, num_steps: int, search_path: str, folder: Path) -> None:
+    settings = [str(ROOT / "jobs" / f"{name}.toml")]
+    if name in MODELS:
+        from benchmarks.kernels.models import settings_of_task
+
+        settings = settings_of_task(name, num_steps, num_ranks=2)
+    settings += [f"training.max_steps={num_steps}", "run.curves=false", f"run.dir={folder / 'run'}"]
+    environment = {"OMP_NUM_THREADS": "1", "PYTHONPATH": search_path}
+    command = ["-P", "-m", "hpctrain.train", *settings]
+    finish(start(command, 2, environment, stdout=subprocess.DEVNULL), LONGEST_SECONDS)
+    seconds = json.loads((folder / "run/summary.json").read_text())["step_seconds"]["median"]
+    rmtree(folder / "run")  # its checkpoint may have a gigabyte
+    append_samples(folder / "samples.jsonl", [Sample({}, "hpctrain", 0, seconds)])
 
 
 def _step_without_mpi(made: Hosts, search_path: str, folder: Path) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import numpy  # noqa: F401  # threadpoolctl sees only libraries that are loaded
+
 from hpctrain.torch_support import kernels
 
 _NAMES = {"mkl": "MKL", "open": "OpenBLAS", "openblas": "OpenBLAS", "blis": "BLIS", "flexiblas": "FlexiBLAS"}
