@@ -11,7 +11,8 @@ padding, its chunked loss, fused AdamW, no gradient checkpointing, gradients as 
 unused parameters, no broadcast of buffers. It gets the two changes that the job makes to the model: no dropout inside
 attention, and GELU as one operation. Its loss is also patched where it has no setting: it skips the tokens that are not
 learned, as it does on a GPU, and has chunks that suit a CPU. Like the job, it gives its ranks about equally many
-tokens, and keeps freed memory; trl_returning does not keep it. `--others` can add trl_unpatched and trl_padded.
+tokens, multiplies with oneDNN, and keeps freed memory; trl_returning does not keep it. `--others` can add trl_unpatched
+and trl_padded.
 
 Time is that of one step on the slowest rank, after two that are not counted. Memory is the peak of each rank's
 proportional memory (Pss, without mapped files) in one more step, summed over the ranks. Contenders take turns, launch

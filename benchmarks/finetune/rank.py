@@ -19,6 +19,7 @@ import numpy as np
 import torch
 
 from benchmarks.finetune.chats import TEMPLATE, balanced, write_chats
+from benchmarks.harness.products import use_faster_products
 
 WARM_UP, RATE = 2, 5e-5
 TRL_CHUNK = 1024  # words of the vocabulary: the logits of so many stay in the cache
@@ -170,6 +171,8 @@ def with_peer(asked: argparse.Namespace, meter: Meter) -> list[float]:
         trainer.remove_callback(transformers.PrinterCallback)
         trainer.add_callback(Timing())
         torch.set_num_threads(1)
+        if asked.contender != "trainer":
+            use_faster_products(trainer.model)
         meter.start(trainer.model)
         trainer.train()
         if comm.size > 1 and not isinstance(trainer.model_wrapped, torch.nn.parallel.DistributedDataParallel):

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from benchmarks.harness.products import use_faster_products
 from hpctrain.base.importing import importing
 from hpctrain.launch.fast_exit import fast_exit
 
@@ -57,6 +58,7 @@ def main(folder: Path, data: Path, out: Path) -> None:
         linear(len(features), HIDDEN), relu, linear(HIDDEN, HIDDEN), relu, linear(HIDDEN, len(classes))
     )
     model.load_state_dict(dict(zip(model.state_dict(), torch.load(folder / "weights.pt"), strict=True)))
+    use_faster_products(model)
     length, tables = (csv_part if data.suffix == ".csv" else parquet_part)(data, COMM_WORLD.rank, COMM_WORLD.size)
     first = COMM_WORLD.scan(length) - length
     out.mkdir(exist_ok=True)

@@ -27,6 +27,7 @@ import hpctrain
 from benchmarks.harness.arguments import parser, positive, some_of
 from benchmarks.harness.launch import finish, start
 from benchmarks.harness.measure import in_turns
+from benchmarks.harness.products import use_faster_products
 from benchmarks.harness.result import Report, publish
 from benchmarks.harness.samples import Sample
 from hpctrain.inference import predict, prediction_job
@@ -110,6 +111,7 @@ def ours(folder: Path, batch_size: str, new_tokens: int) -> tuple[float, list[st
 
 def theirs(model: Any, tokenizer: Any, chats: list[Any], batch_size: int, new_tokens: int) -> tuple[float, list[str]]:
     torch.set_num_threads(1)
+    use_faster_products(model)
     began = time.perf_counter()
     prompts = tokenizer.apply_chat_template(chats, tokenize=False, add_generation_prompt=True)
     order = sorted(range(len(prompts)), key=lambda number: len(prompts[number]))

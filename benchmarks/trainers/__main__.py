@@ -7,7 +7,7 @@ after each epoch. Only hpctrain syncs and checksums its saves. Each tool has its
 `ddp` runs under torchrun, `lightning` starts its own ranks, and the others run under mpirun. The `tuned` scripts get
 what hpctrain does by itself, except that each rank updates all weights: they keep freed memory, gather whole batches,
 import without garbage collection and without torch's compiler, save in a thread, and exit without Python's clean-up.
-DDP also gets channels_last.
+They multiply with oneDNN where hpctrain does. DDP also gets channels_last.
 
 "job" lasts from launch to exit, and "step" is the median within epochs. "memory" is the peak of the node, with
 launchers and without pages of files. It is right only on an idle machine.

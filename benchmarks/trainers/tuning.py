@@ -1,6 +1,7 @@
 """Gives a script what hpctrain does by itself: `python -m benchmarks.trainers.tuning MODULE`.
 
-Its launch adds the allocator's settings. DDP also gets channels_last, which Horovod cannot send.
+Its launch adds the allocator's settings. The script adds the faster products, and DDP also channels_last, which Horovod
+cannot send.
 """
 
 from __future__ import annotations

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import distributed, nn
 
+from benchmarks.harness.products import use_faster_products
 from benchmarks.trainers import work
 
 
@@ -15,7 +16,10 @@ def main(save: Callable[[Any, str], None] = torch.save, *, is_tuned: bool = Fals
     distributed.init_process_group("gloo")
     rank = distributed.get_rank()
     train, test = (work.loader(part, rank, is_tuned=is_tuned) for part in ("train", "test"))
-    module = work.network().to(memory_format=torch.channels_last) if is_tuned else work.network()
+    module = work.network()
+    if is_tuned:
+        module = module.to(memory_format=torch.channels_last)
+        use_faster_products(module)
     model = nn.parallel.DistributedDataParallel(module, gradient_as_bucket_view=True)
     optimizer = work.adamw(model)
     schedule = work.cosine(optimizer)

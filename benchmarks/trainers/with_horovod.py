@@ -9,6 +9,7 @@ import horovod.torch as hvd
 import torch
 from torch import nn
 
+from benchmarks.harness.products import use_faster_products
 from benchmarks.trainers import work
 
 
@@ -16,6 +17,8 @@ def main(save: Callable[[Any, str], None] = torch.save, *, is_tuned: bool = Fals
     hvd.init()
     train, test = (work.loader(part, hvd.rank(), is_tuned=is_tuned) for part in ("train", "test"))
     model = work.network()
+    if is_tuned:
+        use_faster_products(model)
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     optimizer = hvd.DistributedOptimizer(work.adamw(model), model.named_parameters())
     schedule = work.cosine(optimizer)

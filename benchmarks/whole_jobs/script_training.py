@@ -11,6 +11,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, distributed, nn
 
+from benchmarks.harness.products import use_faster_products
 from benchmarks.whole_jobs import nets
 from benchmarks.whole_jobs.cases import Case
 from benchmarks.whole_jobs.script_data import Arrays, Jpegs, Prepared
@@ -43,6 +44,7 @@ def train(case: Case, path: Path, folder: Path, *, workers: int, prepare_once: b
         data = Prepared(data, case.batch_size // case.ranks)
 
     module = getattr(nets, case.model)(data.shape, int(data.labels.max()) + 1).to(memory_format=torch.channels_last)
+    use_faster_products(module)
     model = nn.parallel.DistributedDataParallel(module, gradient_as_bucket_view=True)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.001, fused=True)
 
