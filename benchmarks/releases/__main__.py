@@ -4,8 +4,7 @@ The cases are those of two other benchmarks: the GPT of `hosts_step_time` withou
 host's time for replicas and for a pipeline, of `host_overhead`. All commits run this checkout's programs, and their
 launches take turns. `torch` is that case's baseline, from the launches of this checkout.
 
-`--cases` can also name ready jobs, such as tune_gpt2, and the models of `kernels`, such as encoder. They train on
-2 ranks.
+`--cases` can also name ready jobs, such as tune_gpt2, and the models of `kernels`, such as encoder.
 
 Milliseconds of one step. A sample is the median of the three that a launch measures, or of the steps of a job.
 """
@@ -48,6 +47,7 @@ def main() -> None:
     options.add_argument("--cases", type=some_of((*CASES, *JOBS)), default=",".join(CASES), help="comma-separated")
     options.add_argument("--layers", type=positive, default=32, help="of the model of `host_overhead`")
     options.add_argument("--steps", type=positive, default=20, help="of a job")
+    options.add_argument("--ranks", type=positive, default=2, help="of a job")
     asked = options.parse_args()
     if "gpt-without-mpi" in asked.cases:
         enter_namespaces()
@@ -66,7 +66,7 @@ def measure(asked: argparse.Namespace) -> Iterator[Sample]:
             with ExitStack() as stack:
                 launch = partial(_host_time, case, asked.layers)
                 if case in JOBS:
-                    launch = partial(_job, case, asked.steps)
+                    launch = partial(_job, case, asked.steps, asked.ranks)
                 elif case == "gpt-without-mpi":
                     launch = partial(_step_without_mpi, stack.enter_context(hosts("1gbit", 2)))
                 for repeat, name in in_turns([*search_paths], asked.repeats):
@@ -98,16 +98,16 @@ def _host_time(mesh: str, layers: int, search_path: str, folder: Path) -> None:
     finish(start(command, 2, environment), LONGEST_SECONDS)
 
 
-def _job(name: str, num_steps: int, search_path: str, folder: Path) -> None:
+def _job(name: str, num_steps: int, num_ranks: int, search_path: str, folder: Path) -> None:
     settings = [str(ROOT / "jobs" / f"{name}.toml")]
     if name in MODELS:
         from benchmarks.kernels.models import settings_of_task
 
-        settings = settings_of_task(name, num_steps, num_ranks=2)
+        settings = settings_of_task(name, num_steps, num_ranks)
     settings += [f"training.max_steps={num_steps}", "run.curves=false", f"run.dir={folder / 'run'}"]
     environment = {"OMP_NUM_THREADS": "1", "PYTHONPATH": search_path}
     command = ["-P", "-m", "hpctrain.train", *settings]
-    finish(start(command, 2, environment, stdout=subprocess.DEVNULL), LONGEST_SECONDS)
+    finish(start(command, num_ranks, environment, stdout=subprocess.DEVNULL), LONGEST_SECONDS)
     seconds = json.loads((folder / "run/summary.json").read_text())["step_seconds"]["median"]
     rmtree(folder / "run")  # its checkpoint may have a gigabyte
     append_samples(folder / "samples.jsonl", [Sample({}, "hpctrain", 0, seconds)])
