@@ -4,7 +4,7 @@ torch's wheels multiply with Intel's MKL, which leaves AVX-512 unused on AMD's p
 shapes decide which library computes a product, and nothing is timed, so a resumed run gets the same bits.
 
 The kernels are registered as soon as "auto" is chosen, because a script need not show its model. They are removed again
-if the models turn out to be narrow, since a kernel in Python adds a microsecond to each product. The products with the
+if the models turn out to be narrow, since a kernel in Python adds microseconds to each product. The products with the
 weights of such models would stay with torch anyway. Importing this file imports nothing of torch.
 """
 
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from hpctrain.torch_support.torch_onednn import OneDnn
 
 _MOST_SHAPES = 192  # for which oneDNN keeps about 120 MiB
+_FEWEST_MULTIPLICATIONS = 1 << 22  # in a pass; with fewer, the kernels add up to 8% to a step and save nothing
+_FEWEST_ROWS = 16  # that a pass is assumed to have, because a sample may be a sequence
 
 _WOULD_PAY = named_note(
     "faster-kernels",
@@ -92,17 +94,22 @@ def using(setting: str, *, is_reproducible: bool = False) -> Iterator[None]:
 
 def add_model(weights: Iterable[Any]) -> None:
     """Take note of the parameters of a torch model that this process computes with."""
-    _PROCESS.is_wide = _PROCESS.is_wide or _has_wide_matrix(weights)
+    _PROCESS.is_wide = _PROCESS.is_wide or _num_wide_weights(weights) > 0
     _update()
 
 
-def _has_wide_matrix(weights: Iterable[Any]) -> bool:
-    """Whether oneDNN could multiply by any of these parameters."""
+def would_pay(weights: Iterable[Any], num_samples: int = 0) -> bool:
+    """Whether a pass of so many samples through a model with these parameters is likely to gain from the kernels."""
+    return _num_wide_weights(weights) * max(num_samples, _FEWEST_ROWS) >= _FEWEST_MULTIPLICATIONS
+
+
+def _num_wide_weights(weights: Iterable[Any]) -> int:
+    """The numbers in those parameters by which oneDNN could multiply."""
     if "torch" not in sys.modules:  # the parameters of a NumPy model are no reason to import it
-        return False
+        return 0
     from hpctrain.torch_support.torch_onednn import is_wide
 
-    return any(map(is_wide, weights))
+    return sum(weight.shape.numel() for weight in weights if is_wide(weight))
 
 
 def uses_onednn() -> bool:
@@ -112,7 +119,7 @@ def uses_onednn() -> bool:
 
 def take_advice(weights: Iterable[Any]) -> list[Note]:
     """A note, once in a process, if the user has not chosen and a model with these parameters would gain."""
-    if _PROCESS.setting or _PROCESS.has_advised or not (_has_wide_matrix(weights) and is_onednn_faster()):
+    if _PROCESS.setting or _PROCESS.has_advised or not (would_pay(weights) and is_onednn_faster()):
         return []
     _PROCESS.has_advised = True
     return [_WOULD_PAY]

@@ -25,6 +25,7 @@ from hpctrain.train.job_data import JobData
 from hpctrain.train.job_task import JobTask
 from hpctrain.train.resume import position_keys
 from hpctrain.train.scores.score import Scorer
+from hpctrain.train.small_products import keep_torch_if_small
 from hpctrain.train.task import Task
 from hpctrain.train.tasks.built_in_task import BuiltInTask
 from hpctrain.train.trainer import Trainer
@@ -71,6 +72,8 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
 
     part = task.divide(job, data, mesh, expected)
     plan, batch_size = part.synchronizer.plan, part.train_loader.batch_size
+    if job.model.engine == "torch":
+        keep_torch_if_small(part.engine.module.parameters(), plan, batch_size)
 
     # What a checkpoint says about this run.
     state = {

@@ -174,6 +174,18 @@ def test_the_main_job_is_too_small_for_the_kernels(group, folder, calls, engine,
     assert run.info.products.partition(",")[0] == library
 
 
+@pytest.mark.parametrize(
+    ("setting", "is_used"),
+    [("batch_per_rank=32", False), ("batch_per_rank=256", True), ("reproducible=true", True)],
+)
+def test_a_small_model_gets_them_only_for_large_batches_or_equal_bits(group, folder, calls, setting, is_used):
+    settings = *QUIET, "model.kind=mlp", "model.hidden=[128,128]", f"training.{setting}", "training.max_steps=1"
+    loaded = load_continued(None, [*settings, f"run.dir={folder}"], group.size)
+    run = run_of(loaded.job, fit.joined_world())
+    run_job(run, loaded)
+    assert (run.info.products == ONEDNN) == is_used
+
+
 def loop(folder, num_epochs, *settings):
     """Returns the header."""
     model = network()

@@ -267,10 +267,11 @@ def test_the_kernels_stay_only_for_wide_float32_models_and_until_the_run_ends(on
 
 
 def test_advice_is_given_once_and_only_if_the_user_has_not_chosen(onednn_calls):  # noqa: F811
-    wide = [*nn.Linear(96, 96).parameters()]
+    wide = [*nn.Linear(512, 512).parameters()]
     with kernels.using("torch"):
         assert not kernels.take_advice(wide)
-    assert not kernels.take_advice(nn.Linear(8, 512).parameters())
+    assert not kernels.take_advice(nn.Linear(8, 2**16).parameters())
+    assert not kernels.take_advice(nn.Linear(128, 128).parameters())
     assert [note.id for note in kernels.take_advice(wide)] == ["faster-kernels"]
     assert not kernels.take_advice(wide)
 
