@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import partial
 from typing import Any
 
 from hpctrain.arrays.library import bits_of, dtype_name, host_buffer, namespace_of, on_host
 from hpctrain.arrays.parts import new_array
+from hpctrain.base.cached import cached_without_lock
 from hpctrain.collectives.agreement import fingerprint
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
@@ -30,7 +31,7 @@ class Neighbours:
         self._group = group
         self._arriving: tuple[Callable[[], Any] | None, ...] = None, None
 
-    @cached_property
+    @cached_without_lock
     def _on_node(self) -> NodeMessages | None:
         """Created for the first arrays, with its own channel, where an exception may leave messages. All ranks."""
         with suppress(SharedMemoryError):  # ranks in separate containers use MPI

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from functools import cached_property
 from itertools import count
 from typing import Any, TypeVar
 from weakref import ReferenceType
 
 import numpy as np
 
+from hpctrain.base.cached import cached_without_lock
 from hpctrain.collectives.agreement import DIFFERENT, NO_ARRAY, DifferentCallsError, MatchedMessages, matched_all_reduce
 from hpctrain.collectives.node_barrier import SLOT_BYTES, NodeBarrier
 from hpctrain.collectives.node_reduction import SliceOwner
@@ -72,7 +72,7 @@ class Nodes:
         """Whether this rank is a node leader."""
         return self.node.rank < self.num_leaders
 
-    @cached_property
+    @cached_without_lock
     def across(self) -> Communicator:
         """The leaders for the same slice, in the order of nodes; for a rank that is not a leader, only itself."""
         if self.topology.num_nodes == 1:
@@ -82,14 +82,14 @@ class Nodes:
         alone = self.num_leaders + self.comm.rank
         return self.comm.split(self.node.rank if self.is_leader else alone, self.topology.nodes[self.comm.rank])
 
-    @cached_property
+    @cached_without_lock
     def background_across(self) -> Communicator:
         """A copy of `across` for background communication."""
         if self.topology.num_nodes == self.comm.size:
             return self._background
         return self.across.split(0, self.across.rank)
 
-    @cached_property
+    @cached_without_lock
     def background_node(self) -> Communicator:
         """A copy of `node` for background communication."""
         return self.node.split(0, self.node.rank)
@@ -117,7 +117,7 @@ class Nodes:
         """Like `channel`, for a single collective: see `last_calls`."""
         return Channel(self._background, next(self._calls) % _NUM_CALLS)
 
-    @cached_property
+    @cached_without_lock
     def node_barrier(self) -> NodeBarrier:
         """The barrier of this node."""
         return self.make_barrier(self._begin_anew, SLOT_BYTES if self.sums_in_barrier else 0)
@@ -136,12 +136,12 @@ class Nodes:
         if "scratch" in self.__dict__:
             self.scratch.begin_anew()
 
-    @cached_property
+    @cached_without_lock
     def barrier(self) -> Callable[..., None]:
         """Waits for the ranks of this node: `NodeBarrier.wait`."""
         return self.node_barrier.wait
 
-    @cached_property
+    @cached_without_lock
     def scratch(self) -> Scratch:
         """Temporary memory of this node for communication.
 

@@ -34,7 +34,7 @@ CORE = Feature(
     "unit/checks/* "
     "unit/parallel/* unit/resilience/* unit/run/* unit/run_dir/* unit/start/* unit/torch_support/* unit/tracing/* "
     "*/test_access.py */test_formatting.py */test_plotting.py */test_printable.py */test_system_calls.py "
-    "*/test_text_encodings.py */test_url.py */test_whole_file.py */test_fresh_files.py "
+    "*/test_text_encodings.py */test_url.py */test_whole_file.py */test_fresh_files.py */test_cached.py "
     "parallel/checkpoint/* parallel/collectives/* parallel/data/* parallel/distribute/* parallel/run/* "
     "system/checkpoint/* system/launch/* system/parallel/* system/resilience/* system/security/* system/test_lost_*",
     (

@@ -70,6 +70,7 @@ def prepared_in_pieces(nodes: Nodes, num_bytes: int, dtype: np.dtype[Any], op: O
     add_up = adder(nodes, num_bytes, dtype, op)
     length = PIECE_BYTES // dtype.itemsize
 
+    @np.errstate(over="ignore", invalid="ignore")  # as with MPI, gradients that have overflowed raise no warning
     def reduce(buffer: Buffer) -> None:
         flat = buffer if buffer.ndim == 1 else buffer.reshape(-1)
         before = flat

@@ -255,3 +255,10 @@ def test_native_needs_mpi(group: Group) -> None:
     with pytest.raises(CommunicationError, match="needs MPI"):
         choose("native", 4, Nodes(Solo()), group.thresholds)
     assert "native" not in Group(Solo()).thresholds.names
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.filterwarnings("error")
+def test_a_long_sum_of_overflowed_gradients_raises_no_warning(group: Group) -> None:
+    array = np.full(300_000, np.inf * (-1) ** group.rank)
+    assert np.isnan(group.all_reduce(array)).all()
