@@ -118,7 +118,8 @@ class KeyedDropout(torch.nn.Dropout):
             return super().forward(input)
         if self._has_masks_by_pass(input):
             return self._drop_by_pass(input)
-        kept, scale = self._draw(input).to(input.dtype), 1 / (1 - self.p)
+        scale = 1 / (1 - self.p)
+        kept = self._draw(input).to(input.dtype if input.is_floating_point() else torch.result_type(input, scale))
         # In 16 bits the factor 1 / 0.9 would be rounded down, which would make every activation too small.
         return input * kept * scale if input.itemsize == 2 else input * kept.mul_(scale)
 
