@@ -219,7 +219,8 @@ class RestoredRun:
         if job.has_canary:
             self._check_canary(part, data)
         weights = describe_weights(self.checkpoint, ema=self._given.ema)
-        self.say(f"{self.run_dir.path}: {weights}, on {count(self.world.group.size, 'rank')} ({part.engine.device})")
+        device = f"{part.engine.device}, with oneDNN" if kernels.uses_onednn() else part.engine.device
+        self.say(f"{self.run_dir.path}: {weights}, on {count(self.world.group.size, 'rank')} ({device})")
         for note in dict.fromkeys([*self._notes, *data.report]):
             self.note(note)
         return part

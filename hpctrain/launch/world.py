@@ -285,7 +285,7 @@ def init(
 
     With `kernels="auto"`, oneDNN computes torch's large float32 matrix products on processors where it is faster, for
     the rest of the process. Only their rounding changes. The default is "torch", which is torch's own kernels. Any call
-    can change this, and a `Run` or `fit` takes it as the setting `run.kernels`.
+    can change this. A later `Run` or `fit` takes it as the setting `run.kernels`, unless that is given.
 
     A process has one world: further calls return the same group until it is closed, and `distribute` uses it too. A
     later call, of all ranks, can turn `check` on and change the stall watch; other changes get a warning.

@@ -152,8 +152,6 @@ class RunReports:
         if run.num_steps == info.first_step and run.loaded.start.is_of_other_round and not run.is_adopted:
             text = f"this run has made no step, and has the weights of another round of the script, from {run.dir}"
             run.note(warning("runs-alike", f"{text}: give each run its own name or directory"))
-        for note in kernels.notes_at_end():
-            run.note(note)
         run.saver.end()
         self._transaction.end(run, status)
         run.quick_stop.end()
@@ -187,7 +185,11 @@ class RunReports:
         """The content of summary.json. All ranks."""
         run = self._run
         group = run.world
-        gpu_peaks = group.comm.gather_objects(self.gpu.peak_bytes() if self.gpu else 0)
+        gpu_peak = self.gpu.peak_bytes() if self.gpu else 0
+        of_ranks = group.comm.gather_objects((gpu_peak, kernels.has_run_out_of_shapes()))
+        gpu_peaks = [peak for peak, _ in of_ranks]
+        if any(has_run_out for _, has_run_out in of_ranks):
+            run.note(kernels.TOO_MANY_SHAPES)
         for warnings in group.comm.gather_objects(run.session.notes.warnings, root=0):
             known = {warning.id for warning in run.session.notes.warnings}
             run.session.notes.add(warning for warning in warnings if warning.id not in known)

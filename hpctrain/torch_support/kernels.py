@@ -28,15 +28,15 @@ if TYPE_CHECKING:
     from hpctrain.torch_support.torch_onednn import OneDnn
 
 _MOST_SHAPES = 192  # for which oneDNN keeps about 120 MiB
-_FEWEST_MULTIPLICATIONS = 1 << 22  # in a pass; with fewer, the kernels add up to 8% to a step and save nothing
-_FEWEST_ROWS = 16  # that a pass is assumed to have, because a sample may be a sequence
+_LARGE_MODEL = 1 << 18  # weights in wide matrices; with fewer, small products can make a step a tenth slower
 
 _WOULD_PAY = named_note(
     "faster-kernels",
-    "on this processor, oneDNN multiplies large float32 matrices up to twice as fast as torch does by default. To use "
-    'it, set run.kernels=auto, or call hpctrain.init(kernels="auto"). Only the rounding changes',
+    "on this processor, oneDNN multiplies large float32 matrices up to twice as fast as torch does by default. Only "
+    'the rounding changes. To use it, call hpctrain.init(kernels="auto"), or give the setting run.kernels=auto to Run, '
+    "supervise or submit",
 )
-_TOO_MANY_SHAPES = named_note(
+TOO_MANY_SHAPES = named_note(
     "many-shapes",
     f"the matrix products had more than {_MOST_SHAPES} shapes, and to save memory torch computed the later ones. So a "
     "resume may round differently: for equal bits, set training.reproducible=true or run.kernels=torch",
@@ -44,20 +44,25 @@ _TOO_MANY_SHAPES = named_note(
 
 
 @dataclass
-class _Process:
-    """What is known in this process.
+class _Choice:
+    """What holds for a run, or for the process outside of runs.
 
     Attributes:
         setting: "auto" or "torch"; empty if the user has not chosen.
-        most_shapes, shapes: see `OneDnn`.
+        most_shapes: see `OneDnn`.
         is_wide: whether any model has a matrix that oneDNN multiplies faster; None before the first model.
-        onednn: what multiplies, while the kernels are registered.
     """
 
     setting: str = ""
     most_shapes: float = _MOST_SHAPES
-    shapes: set[object] = field(default_factory=set)
     is_wide: bool | None = None
+
+
+@dataclass
+class _Process:
+    """`choices` has that of the process, and then one for each open run. The last one holds."""
+
+    choices: list[_Choice] = field(default_factory=lambda: [_Choice()])
     onednn: OneDnn | None = None
     has_advised: bool = False
 
@@ -66,68 +71,86 @@ _PROCESS = _Process()
 
 
 def choose(setting: str) -> None:
-    """Use "auto" or "torch" from now on, or from the import of torch."""
-    _PROCESS.setting = setting
-    if setting == "auto" or _PROCESS.onednn:
-        after_import("torch", lambda _: _update())
+    """Use "auto" or "torch" in this process, outside of runs that have their own setting."""
+    _PROCESS.choices[0].setting = setting
+    _update()
 
 
 def chosen_settings() -> list[str]:
     """What `choose` has got, as the settings with which those of a script begin."""
-    return [f"run.kernels={_PROCESS.setting}"] if _PROCESS.setting else []
+    setting = _PROCESS.choices[0].setting
+    return [f"run.kernels={setting}"] if setting else []
 
 
 @contextmanager
 def using(setting: str, *, is_reproducible: bool = False) -> Iterator[None]:
     """Context of a run with this setting. `is_reproducible`: its bits matter more than the memory of many shapes."""
-    before = _PROCESS.setting
-    _remove()
-    _PROCESS.most_shapes = inf if is_reproducible else _MOST_SHAPES
-    choose(setting)
+    choices = _PROCESS.choices
+    choices.append(_Choice(setting, inf if is_reproducible else _MOST_SHAPES, choices[-1].is_wide))
     try:
+        _update()
         yield
     finally:
-        _remove()
-        _PROCESS.most_shapes, _PROCESS.is_wide = _MOST_SHAPES, None
-        choose(before)
+        choices.pop()
+        _update()
+
+
+def keep_torch() -> None:
+    """Use torch's own kernels for the rest of the present run."""
+    _PROCESS.choices[-1].setting = "torch"
+    _update()
 
 
 def add_model(weights: Iterable[Any]) -> None:
     """Take note of the parameters of a torch model that this process computes with."""
-    _PROCESS.is_wide = _PROCESS.is_wide or _num_wide_weights(weights) > 0
+    choice = _PROCESS.choices[-1]
+    choice.is_wide = choice.is_wide or bool(_sizes_of_wide(weights))
     _update()
 
 
 def would_pay(weights: Iterable[Any], num_samples: int = 0) -> bool:
-    """Whether a pass of so many samples through a model with these parameters is likely to gain from the kernels."""
-    return _num_wide_weights(weights) * max(num_samples, _FEWEST_ROWS) >= _FEWEST_MULTIPLICATIONS
+    """Whether a pass of so many samples through a model with these parameters is likely to gain from the kernels.
+
+    A large model may gain with few samples, because a sample may be a sequence.
+    """
+    if not (sizes := _sizes_of_wide(weights)):
+        return False
+    import torch
+
+    from hpctrain.torch_support.torch_onednn import LARGE
+
+    return sum(sizes) >= _LARGE_MODEL or max(sizes) * num_samples >= LARGE * torch.get_num_threads()
 
 
-def _num_wide_weights(weights: Iterable[Any]) -> int:
-    """The numbers in those parameters by which oneDNN could multiply."""
+def _sizes_of_wide(weights: Iterable[Any]) -> list[int]:
+    """The sizes of those parameters by which oneDNN could multiply."""
     if "torch" not in sys.modules:  # the parameters of a NumPy model are no reason to import it
-        return 0
+        return []
     from hpctrain.torch_support.torch_onednn import is_wide
 
-    return sum(weight.shape.numel() for weight in weights if is_wide(weight))
+    return [weight.shape.numel() for weight in weights if is_wide(weight)]
 
 
 def uses_onednn() -> bool:
     """Whether the kernels are registered."""
-    return _PROCESS.onednn is not None
+    return patches.MATRIX_PRODUCTS in patches.applied()
 
 
 def take_advice(weights: Iterable[Any]) -> list[Note]:
     """A note, once in a process, if the user has not chosen and a model with these parameters would gain."""
-    if _PROCESS.setting or _PROCESS.has_advised or not (would_pay(weights) and is_onednn_faster()):
+    if _PROCESS.choices[-1].setting or _PROCESS.has_advised or not (would_pay(weights) and is_onednn_faster()):
         return []
     _PROCESS.has_advised = True
     return [_WOULD_PAY]
 
 
-def notes_at_end() -> list[Note]:
-    """A note if the rounding has depended on the order in which shapes came."""
-    return [_TOO_MANY_SHAPES] if _PROCESS.onednn and _PROCESS.onednn.has_run_out else []
+def has_run_out_of_shapes() -> bool:
+    """Whether the rounding has depended on the order in which shapes came, since the last call."""
+    onednn = _PROCESS.onednn
+    if onednn is None or not onednn.has_run_out:
+        return False
+    onednn.has_run_out = False
+    return True
 
 
 @cache
@@ -152,14 +175,17 @@ def _can_register() -> bool:
 
 
 def _update() -> None:
-    if _PROCESS.setting != "auto" or _PROCESS.is_wide is False:
-        _remove()
-    elif _PROCESS.onednn is None and is_onednn_faster():
+    """Register or remove the kernels, as the present choice says."""
+    choice = _PROCESS.choices[-1]
+    if choice.setting != "auto" or choice.is_wide is False:
+        patches.revert(patches.MATRIX_PRODUCTS)
+    elif "torch" not in sys.modules:
+        after_import("torch", lambda _: _update())
+    elif is_onednn_faster():
         from hpctrain.torch_support.torch_kernels import register
+        from hpctrain.torch_support.torch_onednn import OneDnn
 
-        _PROCESS.onednn = register(_PROCESS.shapes, _PROCESS.most_shapes)
-
-
-def _remove() -> None:
-    patches.revert(patches.MATRIX_PRODUCTS)
-    _PROCESS.onednn = None
+        onednn = _PROCESS.onednn = _PROCESS.onednn or OneDnn()
+        onednn.most_shapes = choice.most_shapes
+        if not uses_onednn():
+            register(onednn)

@@ -297,6 +297,7 @@ METRICS = TorchPatch(
 
 _applied: dict[TorchPatch, list[Callable[[], object]]] = {}  # with the calls that undo each
 _kinds_of_parts: set[type] = set()
+_covered_libraries: list[Any] = []
 
 
 def applied() -> list[TorchPatch]:
@@ -529,12 +530,32 @@ def check_assignments(check: Callable[..., Any]) -> None:
             library.impl(internals.shallow_copy_check, check, key)
 
 
-def replace_products(kernels: Mapping[str, Callable[..., Any]]) -> None:
-    """Apply MATRIX_PRODUCTS, with a kernel for each name of an operator. A kernel first gets the dispatcher's keys."""
-    library = _library(MATRIX_PRODUCTS, "aten", "IMPL")
-    with warnings.catch_warnings(action="ignore"):  # that a kernel is overridden
-        for name, kernel in kernels.items():
-            library.impl(name, kernel, "CPU", with_keyset=True)
+def replace_products(kernels: Mapping[str, Callable[..., Any]]) -> bool:
+    """Apply MATRIX_PRODUCTS, with a kernel for each name of an operator. A kernel first gets the dispatcher's keys.
+
+    Returns False, and changes nothing, if the program has its own kernel for one of them.
+    """
+    import torch
+
+    def present_kernels() -> list[str]:
+        return [repr(torch.library.get_kernel(f"aten::{name}", "CPU")) for name in kernels]
+
+    def keep_if_covered() -> None:
+        if present_kernels() != ours:  # a later kernel of the program may call ours
+            _covered_libraries.append(held[0])
+        held.clear()
+
+    held: list[Any] = [torch.library.Library("aten", "IMPL")]  # type: ignore[no-untyped-call]
+    try:
+        with warnings.catch_warnings(action="ignore"):  # that a kernel is overridden
+            for name, kernel in kernels.items():
+                held[0].impl(name, kernel, "CPU", with_keyset=True, allow_override=False)
+    except RuntimeError:
+        held.clear()
+        return False
+    ours = present_kernels()
+    on_undo(MATRIX_PRODUCTS, keep_if_covered)
+    return True
 
 
 def define_gather(gather: Callable[..., Any], fake: Callable[..., Any]) -> None:

@@ -7,7 +7,7 @@ which raise the usual errors.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -24,8 +24,8 @@ Product = Callable[..., Tensor | None]
 """Gets a `OneDnn` and the arguments of an operator. Returns None if torch's own kernel should compute."""
 
 
-def register(shapes: set[object], most_shapes: float) -> OneDnn:
-    """Apply the patch MATRIX_PRODUCTS, and return what multiplies. For the arguments see `OneDnn`."""
+def register(onednn: OneDnn) -> None:
+    """Apply the patch MATRIX_PRODUCTS, unless the program has its own kernels for these operators."""
     products: dict[str, Product] = {
         "mm": _mm,
         "mm.out": _mm,  # compiled code calls the forms with `out`
@@ -36,25 +36,40 @@ def register(shapes: set[object], most_shapes: float) -> OneDnn:
         "bmm.out": _bmm,
     }
     own = {name: torch.library.get_kernel(f"aten::{name}", "CPU").call_boxed for name in products}
-    onednn = OneDnn(partial(own["mm"], torch.DispatchKeySet(torch.DispatchKey.CPU)), shapes, most_shapes)
-    patches.replace_products({name: _kernel(partial(product, onednn), own[name]) for name, product in products.items()})
-    return onednn
+    if patches.replace_products({name: _kernel(onednn, product, own[name]) for name, product in products.items()}):
+        onednn.fallback = partial(own["mm"], torch.DispatchKeySet(torch.DispatchKey.CPU))
+        patches.on_undo(patches.MATRIX_PRODUCTS, partial(setattr, onednn, "fallback", None))
 
 
-def _kernel(product: Product, torch_kernel: Callable[..., Tensor]) -> Callable[..., Tensor]:
-    without_overrides = internals.DisableTorchFunction
+def _kernel(onednn: OneDnn, product: Product, torch_kernel: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    without_overrides, numel, dim, size = internals.DisableTorchFunction, Tensor.numel, Tensor.dim, Tensor.size
 
     @eager
     def kernel(keys: Any, *tensors: Tensor, **options: Any) -> Tensor:
         with without_overrides():  # else subclasses and modes would see the calls below
             a, b = tensors[-2:]
-            if b.dim() and a.numel() * b.size(-1) >= LARGE:
-                result = product(*tensors, **options)
+            if dim(b) and numel(a) * size(b, -1) >= LARGE and onednn.fallback:
+                result = _on_plain_tensors(partial(product, onednn), tensors, options)
                 if result is not None:
                     return result
         return torch_kernel(keys, *tensors, **options)
 
     return kernel
+
+
+def _on_plain_tensors(product: Product, tensors: Sequence[Tensor], options: dict[str, Any]) -> Tensor | None:
+    """A subclass may override methods such as `__len__`, which torch's own kernels do not call."""
+    plain, out = [*map(_plain, tensors)], options.get("out")
+    result = product(*plain, **options) if out is None else product(*plain, **{**options, "out": _plain(out)})
+    if result is None:
+        return None
+    if result is plain[0]:  # in place
+        return tensors[0]
+    return result if out is None else out
+
+
+def _plain(tensor: Tensor) -> Tensor:
+    return tensor if type(tensor) in (Tensor, torch.nn.Parameter) else Tensor.as_subclass(tensor, Tensor)
 
 
 def _mm(onednn: OneDnn, a: Tensor, b: Tensor, *, out: Tensor | None = None) -> Tensor | None:
@@ -66,12 +81,13 @@ def _mm(onednn: OneDnn, a: Tensor, b: Tensor, *, out: Tensor | None = None) -> T
 def _addmm(
     onednn: OneDnn, bias: Tensor, a: Tensor, b: Tensor, *, beta: Any = 1, alpha: Any = 1, out: Tensor | None = None
 ) -> Tensor | None:
-    if not (is_faster(a, b) and _has_room(out, a, b, bias) and _are_ones(alpha, beta) and bias.dtype is a.dtype):
+    if not (is_faster(a, b) and _has_room(out, a, b) and _are_ones(alpha, beta) and bias.dtype is a.dtype):
         return None
     if bias.shape == b.shape[1:]:
-        return onednn.product(a, b, bias.contiguous(), out)
+        return onednn.product(a, b, bias.contiguous() if out is None else bias.clone(), out)
     if bias.shape == (len(a), b.shape[1]) and len(b) >= _FEWEST_TERMS_TO_ADD:
-        return onednn.product(a, b, out=out).add_(bias)
+        result = onednn.product(a, b)  # not into `out`, which may be the bias
+        return torch.add(result, bias, out=result if out is None else out)
     return None
 
 
@@ -97,10 +113,10 @@ def _are_ones(*factors: Any) -> bool:
     return all(isinstance(factor, int | float) and factor == 1 for factor in factors)
 
 
-def _has_room(out: Tensor | None, a: Tensor, b: Tensor, *other_inputs: Tensor) -> bool:
-    """Whether the product can be written into `out` as it is, without overwriting an input."""
+def _has_room(out: Tensor | None, a: Tensor, b: Tensor) -> bool:
+    """Whether the product can be written into `out` as it is, without overwriting a factor."""
     if out is None:
         return True
     if out.shape != (len(a), b.shape[1]) or out.dtype is not a.dtype or not out.is_contiguous():
         return False
-    return not any(internals.is_alias_of(out, tensor) for tensor in (a, b, *other_inputs))
+    return not (internals.is_alias_of(out, a) or internals.is_alias_of(out, b))

@@ -10,98 +10,108 @@ would be simpler, but only environment variables set their size, and convolution
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from math import inf
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn.parameter import is_lazy
 
 from hpctrain.torch_support import internals
 
 WIDE = 96
 """A matrix with fewer rows or columns gains little, because oneDNN first copies a transposed factor."""
 
-LARGE = 1 << 22
+LARGE = 1 << 23
 """The multiplications for each thread from which a call of oneDNN saves more time than its Python takes."""
 
 _LARGE_IF_PADDED = 1 << 24
 _WHOLE_PIECES = (2048, 1024, 512)
 _SHORT_PIECES = (8, 16, 32)  # only for a batch that is so short
 _PADDING = 64  # all other pieces are a multiple of it
+_TEMPORARY = 1 << 22  # the numbers in a copy of a piece, or in its product, unless it has only the fewest rows
+_FEWEST_ROWS = 128  # oneDNN reads the whole right factor again for each piece of rows
+
+
+class _Piece(NamedTuple):
+    start: int
+    stop: int
+    length: int  # with padding
 
 
 class OneDnn:
-    """Multiplies without autograd.
+    """Multiplies without autograd. A process needs only one.
 
     Attributes:
-        shapes: those for which oneDNN has compiled a kernel.
+        fallback: torch's own product; None while the kernels must leave all products to torch.
+        most_shapes: for which oneDNN may compile a kernel.
         has_run_out: whether a product has gone to `fallback`, because there were too many shapes.
     """
 
-    def __init__(self, fallback: Callable[[Tensor, Tensor], Tensor], shapes: set[object], most_shapes: float) -> None:
-        """`fallback`: torch's own product."""
-        self.shapes = shapes
+    def __init__(self) -> None:
+        self.fallback: Callable[[Tensor, Tensor], Tensor] | None = None
+        self.most_shapes = inf
         self.has_run_out = False
-        self._fallback = fallback
-        self._most_shapes = most_shapes
+        self._shapes: set[object] = set()
 
     def product(self, a: Tensor, b: Tensor, bias: Tensor | None = None, out: Tensor | None = None) -> Tensor:
         """`a @ b + bias` for factors that pass `is_faster`. `bias` is a contiguous vector; `out` gets the result."""
-        if _sums_over_batch(a, b):
-            result = self._in_pieces_of_terms(a, b, bias)
-        elif _is_one_piece(len(a)):
-            result = self._piece(a, b, bias)
-        else:
-            return self._in_pieces_of_rows(a, b, bias, a.new_empty(len(a), b.shape[1]) if out is None else out)
-        return result if out is None else out.copy_(result)
-
-    def _in_pieces_of_rows(self, a: Tensor, b: Tensor, bias: Tensor | None, out: Tensor) -> Tensor:
-        for start, stop, length in _pieces(len(a)):
-            piece = self._piece(_padded(a[start:stop], length), b, bias)
-            out[start:stop].copy_(piece[: stop - start])
+        if out is None and a.is_contiguous() and _is_one_piece(len(a)):
+            return self._multiply(a, b, bias)  # nothing is copied
+        row_pieces, term_pieces = _cut(a, b)
+        for terms in term_pieces:
+            right = _padded(b[terms.start : terms.stop], terms.length)
+            for rows in row_pieces:
+                left = a[rows.start : rows.stop, terms.start : terms.stop]
+                left = _padded(_padded(left, rows.length).T, terms.length).T
+                part = self._multiply(left, right, None if terms.start else bias)
+                if out is None and rows == (0, len(a), len(a)):
+                    out = part
+                    continue
+                if out is None:
+                    out = a.new_empty(len(a), b.shape[1])
+                target, values = out[rows.start : rows.stop], part[: rows.stop - rows.start]
+                if terms.start:
+                    target.add_(values)
+                else:
+                    target.copy_(values)
+        assert out is not None
         return out
 
-    def _in_pieces_of_terms(self, a: Tensor, b: Tensor, bias: Tensor | None) -> Tensor:
-        total = None
-        for start, stop, length in _pieces(len(b)):
-            left, right = _padded(a.T[start:stop], length).T, _padded(b[start:stop], length)
-            if total is None:
-                total = self._piece(left, right, bias)
-            else:
-                total += self._piece(left, right, None)
-        assert total is not None
-        return total
-
-    def _piece(self, a: Tensor, b: Tensor, bias: Tensor | None) -> Tensor:
+    def _multiply(self, a: Tensor, b: Tensor, bias: Tensor | None) -> Tensor:
         shape = (len(a), *b.shape, b.is_contiguous(), bias is None, torch.get_num_threads())
-        if shape not in self.shapes and len(self.shapes) >= self._most_shapes:
-            self.has_run_out = True
-            result = self._fallback(a, b)
-            return result if bias is None else result.add_(bias)
-        self.shapes.add(shape)
-        return internals.onednn_linear(a, b.T, bias, "none", [], "")  # type: ignore[no-any-return]
+        if shape in self._shapes or len(self._shapes) < self.most_shapes:
+            self._shapes.add(shape)
+            return internals.onednn_linear(a, b.T, bias, "none", [], "")  # type: ignore[no-any-return]
+        assert self.fallback
+        self.has_run_out = True
+        result = self.fallback(a, b)
+        return result if bias is None else result.add_(bias)
 
 
 def is_wide(weight: object) -> bool:
     """Whether oneDNN is faster for a product with this parameter, if the batch is large enough."""
-    if not (isinstance(weight, Tensor) and weight.dim() == 2 and min(weight.shape) >= WIDE):
+    if not isinstance(weight, Tensor) or is_lazy(weight):  # a lazy one has no shape yet
         return False
-    return weight.dtype is torch.float32 and weight.device.type == "cpu"
+    is_float32_on_cpu = weight.dtype is torch.float32 and weight.device.type == "cpu"
+    return is_float32_on_cpu and weight.dim() == 2 and min(weight.shape) >= WIDE
 
 
 def is_faster(a: Tensor, b: Tensor) -> bool:
     """Whether `OneDnn.product` takes these factors, and is faster than torch's own kernel."""
-    if not (a.dtype is b.dtype is torch.float32 and a.dim() == b.dim() == 2 and a.shape[1] == len(b)):
+    if not (a.dtype is b.dtype is torch.float32 and a.dim() == b.dim() == 2):
         return False
-    if not (b.is_contiguous() or b.T.is_contiguous()):  # oneDNN would take a thousand times as long
+    (rows, terms), (rows_of_b, columns) = a.shape, b.shape
+    batch, width = (terms, rows) if _sums_over_batch(a, b) else (rows, terms)
+    if terms != rows_of_b or min(width, columns) < WIDE or batch < _SHORT_PIECES[0]:
         return False
-    batch, width = reversed(a.shape) if _sums_over_batch(a, b) else a.shape
-    if min(width, b.shape[1]) < WIDE or batch < _SHORT_PIECES[0]:
+    if min(batch, _WHOLE_PIECES[0]) * width * columns < LARGE * torch.get_num_threads():
         return False
-    per_sample = width * b.shape[1]
-    if batch * per_sample < _LARGE_IF_PADDED and not _is_one_piece(batch):
+    if batch * width * columns < _LARGE_IF_PADDED and not _is_one_piece(batch):
         return False
-    is_large = min(batch, _WHOLE_PIECES[0]) * per_sample >= LARGE * torch.get_num_threads()
-    return is_large and bool(torch.backends.mkldnn.enabled)
+    is_dense = b.is_contiguous() or b.T.is_contiguous()  # else oneDNN would take a thousand times as long
+    return is_dense and bool(torch.backends.mkldnn.enabled)
 
 
 def _sums_over_batch(a: Tensor, b: Tensor) -> bool:
@@ -109,23 +119,44 @@ def _sums_over_batch(a: Tensor, b: Tensor) -> bool:
     return a.stride(0) == 1 and b.is_contiguous()
 
 
-def _pieces(size: int) -> Iterator[tuple[int, int, int]]:
-    """The start and the stop of each piece, and its length with padding."""
+def _cut(a: Tensor, b: Tensor) -> tuple[list[_Piece], list[_Piece]]:
+    """The pieces of the rows, and those of the terms."""
+    (rows, terms), columns = a.shape, b.shape[1]
+    if not _sums_over_batch(a, b):
+        return _pieces_of_batch(rows, _most_rows(max(terms, columns))), [_Piece(0, terms, terms)]
+
+    # oneDNN copies the left factor. The product of a piece is a temporary only if there are several to add.
+    term_pieces = _pieces_of_batch(terms, _WHOLE_PIECES[0])
+    width = term_pieces[0].length
+    if len(term_pieces) == 1 and rows * width <= _TEMPORARY:
+        return [_Piece(0, rows, rows)], term_pieces
+    step = _most_rows(max(width, columns))
+    bounds = [(start, min(start + step, rows)) for start in range(0, rows, step)]
+    return [_Piece(start, stop, stop - start) for start, stop in bounds], term_pieces
+
+
+def _most_rows(width: int) -> int:
+    """The power of two that keeps a temporary matrix of this width small."""
+    return 1 << (max(_TEMPORARY // width, _FEWEST_ROWS).bit_length() - 1)
+
+
+def _pieces_of_batch(size: int, longest: int) -> list[_Piece]:
     if size <= _SHORT_PIECES[-1]:
-        yield 0, size, next(length for length in _SHORT_PIECES if length >= size)
-        return
-    start = 0
-    for length in _WHOLE_PIECES:
+        return [_Piece(0, size, next(length for length in _SHORT_PIECES if length >= size))]
+    pieces, start = [], 0
+    for whole in _WHOLE_PIECES:
+        length = min(whole, longest)
         while size - start >= length:
-            yield start, start + length, length
+            pieces.append(_Piece(start, start + length, length))
             start += length
-    if start < size:
-        yield start, size, size - start + (start - size) % _PADDING
+    if rest := size - start:
+        pieces.append(_Piece(start, size, rest + -rest % _PADDING))
+    return pieces
 
 
 def _is_one_piece(size: int) -> bool:
-    """Whether a batch of this size is neither cut nor padded."""
-    return next(_pieces(size)) == (0, size, size)
+    """Whether a batch has one of the lengths of pieces."""
+    return size in _WHOLE_PIECES or size in _SHORT_PIECES or (size < _WHOLE_PIECES[-1] and size % _PADDING == 0)
 
 
 def _padded(matrix: Tensor, num_rows: int) -> Tensor:

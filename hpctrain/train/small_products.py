@@ -15,4 +15,4 @@ def keep_torch_if_small(weights: Iterable[Any], plan: Plan, batch_size: int) -> 
     if plan.gradient_sync.is_reproducible or plan.num_replicas < plan.world.size:
         return
     if not kernels.would_pay(weights, batch_size // plan.num_replicas):
-        kernels.choose("torch")
+        kernels.keep_torch()

@@ -155,7 +155,9 @@ def test_evaluate_accepts_a_run_of_either_kind(world, folder, calls, capsys, tra
     capsys.readouterr()
     assert command(world, "evaluate", folder, *([f"run.kernels={evaluated}"] if evaluated else [])) == 0
     assert any(world.ranks.gather(bool(calls))) == ((evaluated or trained) == "auto")
-    assert "note" not in capsys.readouterr().out
+    printed = capsys.readouterr().out
+    assert "note" not in printed
+    assert world.group.rank or ("with oneDNN" in printed) == ((evaluated or trained) == "auto")
     assert not kernels.uses_onednn()
 
 
@@ -176,7 +178,7 @@ def test_the_main_job_is_too_small_for_the_kernels(group, folder, calls, engine,
 
 @pytest.mark.parametrize(
     ("setting", "is_used"),
-    [("batch_per_rank=32", False), ("batch_per_rank=256", True), ("reproducible=true", True)],
+    [("batch_per_rank=32", False), ("batch_per_rank=512", True), ("reproducible=true", True)],
 )
 def test_a_small_model_gets_them_only_for_large_batches_or_equal_bits(group, folder, calls, setting, is_used):
     settings = *QUIET, "model.kind=mlp", "model.hidden=[128,128]", f"training.{setting}", "training.max_steps=1"
@@ -184,6 +186,13 @@ def test_a_small_model_gets_them_only_for_large_batches_or_equal_bits(group, fol
     run = run_of(loaded.job, fit.joined_world())
     run_job(run, loaded)
     assert (run.info.products == ONEDNN) == is_used
+
+
+def test_a_run_says_if_any_rank_had_too_many_shapes(group, folder, calls, monkeypatch):
+    monkeypatch.setattr(kernels, "_MOST_SHAPES", 1 if group.rank == group.size - 1 else 100)
+    train(folder)
+    notes = fit.joined_world().ranks.once(lambda: json.loads((folder / "summary.json").read_text())["notes"])
+    assert "many-shapes" in [note["id"] for note in notes]
 
 
 def loop(folder, num_epochs, *settings):

@@ -14,7 +14,7 @@ from torch import nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from hpctrain.torch_support import internals, kernels, patches
+from hpctrain.torch_support import internals, kernels, patches, torch_onednn
 
 ROUNDING = 2e-6  # of the largest number; the factors in TF32 or bfloat16 would give 1e-4 and more
 
@@ -80,7 +80,9 @@ def facts(result):
     return result.shape, result.stride(), result.dtype, storage, result._version
 
 
-def test_any_shapes_strides_and_factors_give_the_result_of_float64(calls):
+@pytest.mark.parametrize("temporary", [torch_onednn._TEMPORARY, 1])
+def test_any_shapes_strides_and_factors_give_the_result_of_float64(calls, monkeypatch, temporary):
+    monkeypatch.setattr(torch_onednn, "_TEMPORARY", temporary)
     draw, num_by_onednn = random.Random(0), 0
     for _ in range(300):
         call, *tensors = random_call(draw)
@@ -190,6 +192,81 @@ def test_subclasses_and_modes_see_only_the_calls_of_the_program(calls):
         assert found == program()
 
 
+def test_methods_of_a_subclass_are_not_called(calls):
+    class Odd(torch.Tensor):
+        __torch_function__ = torch._C._disabled_torch_function_impl
+        __len__ = __getitem__ = numel = size = dim = T = None
+
+    x, out = torch.randn(300, 300), torch.zeros(300, 300).as_subclass(Odd)
+    odd, exact = x.as_subclass(Odd), x.double() @ x.double()
+    assert_rounded(torch.mm(odd, odd), exact)
+    assert torch.mm(odd, odd, out=out) is out
+    assert out.addmm_(odd, odd) is out
+    assert_rounded(out.as_subclass(torch.Tensor), 2 * exact)
+    assert len(calls) == 3
+
+
+def test_the_bias_may_be_the_memory_of_out(calls):
+    x, memory = torch.ones(256, 256), torch.full((256, 256), 1000.0).numpy()
+    torch.addmm(torch.from_numpy(memory), x, x, out=torch.from_numpy(memory))
+    assert calls
+    assert (memory == 1256).all()
+
+
+def test_the_pieces_of_a_large_layer_need_little_memory(calls):
+    layer = nn.Linear(96, 20_000)
+    layer(torch.ones(1100, 96, requires_grad=True)).square().sum().backward()
+    assert calls
+    assert max(rows * max(terms, columns) for rows, terms, columns in calls) <= torch_onednn._TEMPORARY
+
+
+OWN_KERNEL = """
+import torch
+from hpctrain.torch_support import kernels
+
+kernels.is_onednn_faster = kernels._can_register
+x, calls = torch.ones(512, 512), []
+
+def register_own():
+    before = torch.library.get_kernel("aten::mm", "CPU")
+    library = torch.library.Library("aten", "IMPL")
+    library.impl("mm", lambda *given: calls.append(1) or before.call_boxed(*given), "CPU", with_keyset=True)
+    return library
+
+library = register_own()
+with kernels.using("auto"):
+    assert not kernels.uses_onednn()
+    x @ x
+    assert len(calls) == 1
+    del library
+    x @ x
+with kernels.using("auto"):
+    assert kernels.uses_onednn()
+    library = register_own()
+with torch.profiler.profile() as profile:
+    assert (x @ x)[0, 0] == 512
+assert len(calls) == 2
+assert not any(event.name.startswith("mkldnn::") for event in profile.events())
+"""
+
+
+@pytest.mark.outside_core
+def test_a_program_keeps_its_own_kernel():
+    done = subprocess.run([sys.executable, "-c", OWN_KERNEL], capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+def test_an_inner_run_leaves_the_choice_of_the_outer_one(onednn_calls):  # noqa: F811
+    with kernels.using("auto"):
+        kernels.add_model(nn.Linear(2, 2).parameters())
+        with kernels.using("auto"):
+            kernels.add_model(nn.Linear(96, 96).parameters())
+            assert kernels.uses_onednn()
+        kernels.choose("auto")
+        assert not kernels.uses_onednn()
+    assert kernels.uses_onednn()
+
+
 def test_transforms_autocast_and_inference_mode_work(calls):
     layer, x = nn.Linear(256, 256), torch.randn(4, 150, 256)
     exact = nn.functional.linear(x.double(), layer.weight.double(), layer.bias.double())
@@ -228,23 +305,23 @@ def test_small_products_and_those_without_mkldnn_stay_with_torch(calls):
 
 
 def test_batches_of_any_size_need_few_shapes(calls):
-    layer = nn.Linear(128, 256)
+    layer = nn.Linear(256, 256)
     for rows in range(1, 5000, 41):
-        layer(torch.ones(rows, 128, requires_grad=True)).square().sum().backward()
+        layer(torch.ones(rows, 256, requires_grad=True)).square().sum().backward()
     assert len(calls) > 500
     assert len({*calls}) <= 3 * 10
-    assert not kernels.notes_at_end()
+    assert not kernels.has_run_out_of_shapes()
 
 
 @pytest.mark.parametrize("is_reproducible", [False, True])
 def test_the_number_of_shapes_is_limited_unless_bits_matter_more(calls, monkeypatch, is_reproducible):
     monkeypatch.setattr(kernels, "_MOST_SHAPES", 5)
     with kernels.using("auto", is_reproducible=is_reproducible):
-        for columns in range(200, 208):
+        for columns in range(300, 308):
             bias, a, b = torch.randn(columns), torch.randn(256, 128), torch.randn(128, columns)
             assert_rounded(torch.addmm(bias, a, b), torch.addmm(bias.double(), a.double(), b.double()))
         assert len(calls) == (8 if is_reproducible else 5)
-        assert [note.id for note in kernels.notes_at_end()] == ([] if is_reproducible else ["many-shapes"])
+        assert kernels.has_run_out_of_shapes() != is_reproducible
 
 
 def test_the_kernels_stay_only_for_wide_float32_models_and_until_the_run_ends(onednn_calls):  # noqa: F811
@@ -272,6 +349,7 @@ def test_advice_is_given_once_and_only_if_the_user_has_not_chosen(onednn_calls):
         assert not kernels.take_advice(wide)
     assert not kernels.take_advice(nn.Linear(8, 2**16).parameters())
     assert not kernels.take_advice(nn.Linear(128, 128).parameters())
+    assert not kernels.take_advice(nn.LazyLinear(4096).parameters())
     assert [note.id for note in kernels.take_advice(wide)] == ["faster-kernels"]
     assert not kernels.take_advice(wide)
 
