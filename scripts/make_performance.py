@@ -17,6 +17,7 @@ from benchmarks.harness.result_files import KEPT, read_environment
 from benchmarks.harness.samples import read_samples
 from benchmarks.harness.summary import Spread, summarise
 from benchmarks.harness.verdict import MEMORY, TIME, verdict
+from benchmarks.kernels import __main__ as kernels
 from benchmarks.latency import __main__ as latency
 from benchmarks.reproduce import summary as reproduced
 from benchmarks.trainers import __main__ as trainers
@@ -34,6 +35,12 @@ NAMES = {
     "gpt": "GPT",
     "mlp": "MLP",
     "mlp_adam": "MLP with Adam",
+    "resnet": "ResNet-18",
+    "lstm": "LSTM",
+    "encoder": "torch's encoder",
+    "vit": "ViT",
+    "bert": "BERT",
+    "llama": "Llama",
     "hdf5-contiguous": "contiguous HDF5",
     "hdf5-chunks": "HDF5 in chunks of 128 rows",
     "hdf5-gzip": "gzip in h5py's own chunks",
@@ -67,11 +74,13 @@ NAMES = {
     "mpi4py + imports": "imports",
     "forked torch": "imports",
     "DataLoader": "DataLoader, no cache",
+    "DataLoader, in memory, measuring": "DataLoader, measuring",
     "together": "plain save",
     "opacus": "Opacus",
     "opacus_ghost": "Opacus",
     "native": "its own MPI",
-    "dcp": "DCP",
+    "dcp_manual": "DCP",
+    "dcp_tuned": "DCP, tuned",
     "barriers": "only its barriers",
     "transformers_64": "`generate`, batches of 64",
     "async_save": "`async_save`",
@@ -177,6 +186,23 @@ def tools() -> str:
     return markdown([header, *lines])
 
 
+def rates() -> str:
+    """A row for each model, and a column for each way to train it."""
+    result = "kernels/result"
+    rows = summarise(read_samples(KEPT / f"{result}.jsonl"), kernels.COMPARISONS, ())
+    cells: dict[str, dict[str, str]] = {}
+    for row in rows:
+        if slower := row.ratios.get("times product"):
+            middle, low, high = (f"{100 / factor:.0f}" for factor in (slower.median, slower.high, slower.low))
+            spread = f" ({low}\N{EN DASH}{high})" if low != high else ""
+            of_model = cells.setdefault(NAMES[str(row.case["model"])], {})
+            of_model[row.contender] = f"{kernels.gflops(row):.0f}, {middle}%{spread}"
+    lines = [[model, *(of_model.get(name, "") for name in kernels.CONTENDERS)] for model, of_model in cells.items()]
+    limit = median(kernels.gflops(row) for row in rows if row.contender == "product")
+    shown = markdown([["model", "plain torch", "torch, tuned", "hpctrain", "NumPy engine"], *lines])
+    return f"The best product reached {limit:.0f} GFLOP/s.\n\n{shown}\n\n{commands(result)}"
+
+
 def with_latency() -> str:
     """With the round trip that was measured."""
     result, steps = "latency/result", {"measured": ["step"]}
@@ -271,6 +297,7 @@ LIGHT_STEP = Pair(
 )
 STEP = Pair("step_time/result", "{model}", DDP, Kind.TOOL)
 MAIN_STEP = Pair("main_step/result", "`make train`, {ranks}", DDP, Kind.TOOL)
+MEASURING = Pair("input/result", "{data}", ["DataLoader, in memory, measuring"], Kind.TOOL, unit="s")
 GIVEN_STATISTICS = Pair("input/result", "{data}", DATA_LOADERS, Kind.BOUND, unit="s")
 TUNING = Pair("finetune/result", "distilgpt2", TRL, Kind.TOOL)
 SHARDED = Pair("sharded_parameters/result", "sharded {model}", ["fully_shard"], Kind.TOOL, {"clock": ["wall"]})
@@ -286,7 +313,9 @@ RING = Pair(
 HOSTS = Pair("hosts_step_time/result", "GPT, {link}", DDP, Kind.TOOL)
 PIPELINE = Pair("pipeline/result", "pipeline, {link}", ["torch_1f1b"], Kind.TOOL, ours="hpctrain_1f1b")
 START = Pair("startup/result", "torch, `mpirun`", ["mpi4py + torch"], Kind.BOUND, ours="torch job", unit="s")
-RESUME = Pair("saving/result-load", "resume", ["dcp"], Kind.TOOL, ours="node_shared")
+RESUME = Pair("saving/result-load", "resume", ["dcp_manual"], Kind.TOOL, ours="node_shared")
+TUNED_RESUME = Pair("saving/result-load", "resume", ["dcp_tuned"], Kind.TOOL, ours="node_shared")
+REPLICATED = "resume, `parallel.gradient_sync=replicated`"
 PAUSE = Pair("saving/result-pause", "pause", ["async_save", "async_save_cached"], Kind.TOOL, ours="background")
 
 
@@ -306,6 +335,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
             for result in OF_TOOLS
         ),
     ),
+    "rates": rates,
     "steps": partial(
         compare,
         STEP,
@@ -385,7 +415,9 @@ TABLES: Mapping[str, Callable[[], str]] = {
         PAUSE,
         Pair("saving/result", "encrypted save, 302 MB", ["together"], Kind.BOUND, {"place": ["disk"]}, "encrypted"),
         RESUME,
-        replace(RESUME, title="resume, `parallel.gradient_sync=replicated`", ours="replicas"),
+        TUNED_RESUME,
+        replace(RESUME, title=REPLICATED, ours="replicas"),
+        replace(TUNED_RESUME, title=REPLICATED, ours="replicas"),
     ),
     "goodput": partial(
         compare,
@@ -400,6 +432,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "input": partial(
         compare,
+        MEASURING,
+        by_chunks(MEASURING),
         GIVEN_STATISTICS,
         by_chunks(GIVEN_STATISTICS),
     ),
