@@ -32,6 +32,8 @@ _SHORT_PIECES = (8, 16, 32)  # only for a batch that is so short
 _PADDING = 64  # all other pieces are a multiple of it
 _TEMPORARY = 1 << 22  # the numbers in a copy of a piece, or in its product, unless it has only the fewest rows
 _FEWEST_ROWS = 128  # oneDNN reads the whole right factor again for each piece of rows
+_LONG = _TEMPORARY // _WHOLE_PIECES[-1]  # so a longer right factor, such as that of a vocabulary, is cut instead
+_TERMS_OF_LONG = 1024  # in each of its pieces, which then stay in the cache
 
 
 class _Piece(NamedTuple):
@@ -57,8 +59,13 @@ class OneDnn:
 
     def product(self, a: Tensor, b: Tensor, bias: Tensor | None = None, out: Tensor | None = None) -> Tensor:
         """`a @ b + bias` for factors that pass `is_faster`. `bias` is a contiguous vector; `out` gets the result."""
-        if out is None and a.is_contiguous() and _is_one_piece(len(a)):
+        if out is None and a.is_contiguous() and _is_one_piece(len(a)) and not _has_long_sums(b):
             return self._multiply(a, b, bias)  # nothing is copied
+        if b.shape[1] > _LONG and b.T.is_contiguous():
+            out = a.new_empty(len(a), b.shape[1]) if out is None else out
+            for start, stop, _ in _slabs(b.shape[1], _LONG):
+                self.product(a, b[:, start:stop], None if bias is None else bias[start:stop], out[:, start:stop])
+            return out
         row_pieces, term_pieces = _cut(a, b)
         for terms in term_pieces:
             right = _padded(b[terms.start : terms.stop], terms.length)
@@ -119,20 +126,29 @@ def _sums_over_batch(a: Tensor, b: Tensor) -> bool:
     return a.stride(0) == 1 and b.is_contiguous()
 
 
+def _has_long_sums(b: Tensor) -> bool:
+    """Whether it has many rows, whose pieces are dense."""
+    return len(b) > _LONG and b.is_contiguous()
+
+
 def _cut(a: Tensor, b: Tensor) -> tuple[list[_Piece], list[_Piece]]:
     """The pieces of the rows, and those of the terms."""
     (rows, terms), columns = a.shape, b.shape[1]
     if not _sums_over_batch(a, b):
-        return _pieces_of_batch(rows, _most_rows(max(terms, columns))), [_Piece(0, terms, terms)]
+        term_pieces = _slabs(terms, _TERMS_OF_LONG if _has_long_sums(b) else terms)
+        return _pieces_of_batch(rows, _most_rows(max(term_pieces[0].length, columns))), term_pieces
 
     # oneDNN copies the left factor. The product of a piece is a temporary only if there are several to add.
     term_pieces = _pieces_of_batch(terms, _WHOLE_PIECES[0])
     width = term_pieces[0].length
     if len(term_pieces) == 1 and rows * width <= _TEMPORARY:
         return [_Piece(0, rows, rows)], term_pieces
-    step = _most_rows(max(width, columns))
-    bounds = [(start, min(start + step, rows)) for start in range(0, rows, step)]
-    return [_Piece(start, stop, stop - start) for start, stop in bounds], term_pieces
+    return _slabs(rows, _most_rows(max(width, columns))), term_pieces
+
+
+def _slabs(size: int, length: int) -> list[_Piece]:
+    """The pieces of a dimension that does not change with the batch, and so needs no padding."""
+    return [_Piece(start, min(start + length, size), min(length, size - start)) for start in range(0, size, length)]
 
 
 def _most_rows(width: int) -> int:

@@ -80,9 +80,10 @@ def facts(result):
     return result.shape, result.stride(), result.dtype, storage, result._version
 
 
-@pytest.mark.parametrize("temporary", [torch_onednn._TEMPORARY, 1])
-def test_any_shapes_strides_and_factors_give_the_result_of_float64(calls, monkeypatch, temporary):
-    monkeypatch.setattr(torch_onednn, "_TEMPORARY", temporary)
+@pytest.mark.parametrize("limits", [{}, {"_TEMPORARY": 1}, {"_LONG": 100, "_TERMS_OF_LONG": 70}], ids=str)
+def test_any_shapes_strides_and_factors_give_the_result_of_float64(calls, monkeypatch, limits):
+    for name, limit in limits.items():
+        monkeypatch.setattr(torch_onednn, name, limit)
     draw, num_by_onednn = random.Random(0), 0
     for _ in range(300):
         call, *tensors = random_call(draw)
@@ -218,6 +219,12 @@ def test_the_pieces_of_a_large_layer_need_little_memory(calls):
     layer(torch.ones(1100, 96, requires_grad=True)).square().sum().backward()
     assert calls
     assert max(rows * max(terms, columns) for rows, terms, columns in calls) <= torch_onednn._TEMPORARY
+
+
+def test_the_weights_of_a_vocabulary_are_read_once_in_each_product(calls):
+    layer = nn.Linear(96, 20_000).requires_grad_(False)
+    layer(torch.ones(508, 96, requires_grad=True)).square().sum().backward()
+    assert sum(terms * columns for _, terms, columns in calls) == 2 * layer.weight.numel()
 
 
 OWN_KERNEL = """
