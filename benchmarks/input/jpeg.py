@@ -21,7 +21,8 @@ from hpctrain.data.sources.catalog import PackedList
 from hpctrain.layout.rank_group import ALONE
 from hpctrain.pretrained.torch_image_classification import LabelledImages
 from hpctrain.pretrained.torch_image_inputs import ImageInputs, _interpolated, _random_box, _whole_box, shrunk_size
-from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
+from hpctrain.run.loading.local_reader import SampleRequest
+from hpctrain.run.loading.torch_reader import SampleReader
 from hpctrain.train.node_storage import NodeStorage
 
 SIZE, CROP = (500, 375), (224, 224)

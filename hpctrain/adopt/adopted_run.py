@@ -250,7 +250,7 @@ class AdoptedRun(Run):
     def check_dataset(self, dataset: Any, sampler: Any, training: int, *, with_content: bool = True) -> None:
         """See `ResumedSamples.add`."""
         if self.settings.run.checks:
-            from hpctrain.checks.samples.torch_resumed_samples import ResumedSamples
+            from hpctrain.checks.samples.resumed_samples import ResumedSamples
 
             ResumedSamples.of(self).add(dataset, sampler, training, with_content=with_content)
 

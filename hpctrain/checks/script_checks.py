@@ -6,11 +6,16 @@ from collections.abc import Mapping
 from typing import Any
 
 from hpctrain.checks.resume.loop_check import LoopCheck
+from hpctrain.checks.samples.resumed_samples import ResumedSamples
+from hpctrain.checks.samples.same_data import check_same_data
 from hpctrain.checks.steps.log_comparison import OF_LOG, OF_METRIC, LogComparison
 from hpctrain.checks.steps.step_checks import StepChecks
 from hpctrain.run.following.passes import LoaderPass, UsedBatches
 from hpctrain.run.loading.batch_source import BatchSource, IndexedSource
+from hpctrain.run.loading.dataset_kinds import is_stream, stated_length
 from hpctrain.run.script_loop import ScriptLoop
+from hpctrain.torch_support.loaded import from_torch
+from hpctrain.torch_support.reachable import reached_from
 
 
 class ScriptChecks(LoopCheck):
@@ -28,9 +33,6 @@ class ScriptChecks(LoopCheck):
 
     def on_dataset(self, dataset: Any, options: Mapping[str, Any]) -> None:
         """Raises DataError if it differs between ranks."""
-        from hpctrain.checks.samples.torch_same_data import check_same_data
-        from hpctrain.run.loading.torch_stream_source import is_stream, stated_length
-
         if not is_stream(dataset) and stated_length(dataset) is not None:
             # Training may write into a data set, and each rank only for its own samples, as with their losses.
             is_used = id(dataset) in self._datasets and self._run.num_steps != self._first_step
@@ -41,14 +43,10 @@ class ScriptChecks(LoopCheck):
 
     def _compare_with_checkpoint(self, dataset: Any, options: Mapping[str, Any]) -> None:
         """Only data that a resumed script makes as the first start did, not those that depend on its progress."""
-        from torch.utils.data import Subset
-
-        from hpctrain.checks.samples.torch_resumed_samples import ResumedSamples
-        from hpctrain.torch_support.torch_user_state import reached_from
-
         run, position = self._run, self._loop.position
         check, has_stepped = ResumedSamples.of(run), run.num_steps != self._first_step
-        if position.section == (1, True) and isinstance(dataset, Subset) and not self._has_compared_subset:
+        is_subset = isinstance(dataset, from_torch("utils.data.Subset"))
+        if position.section == (1, True) and is_subset and not self._has_compared_subset:
             # A loader of each epoch: its split counts once it has turned out to be the same object again.
             if (has_stepped and dataset is self._first_subset) or check.knows(training=1):
                 check.add(dataset, options.get("sampler"), training=1, with_content=False)

@@ -88,7 +88,7 @@ class RestoredTask:
         """Return what the record of predictions knows them by: see `PredictionFolder.check`."""
         if not self._job.run.checks:
             return f"{len(samples)}|"
-        from hpctrain.checks.samples.torch_sample_digest import SampleDigest
+        from hpctrain.checks.samples.sample_digest import SampleDigest
 
         return self._ranks.once(lambda: f"{len(samples)}{SampleDigest.of(samples.reader.dataset).suffix}|")
 
@@ -136,7 +136,7 @@ class RestoredTask:
         if not len(samples):
             raise DataError(f"{path} has no samples")
         if self._job.run.checks and not (isinstance(self.task, IncludedTask) or isinstance(samples, TaskStream)):
-            from hpctrain.checks.samples.torch_same_data import check_same_data
+            from hpctrain.checks.samples.same_data import check_same_data
 
             options = {"num_workers": self._job.data.workers}
             check_same_data(samples.reader.dataset, self._run.world, options, self.notes.append)

@@ -15,7 +15,7 @@ from hpctrain.data.sources.marks import Replaced
 from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.inference.columns import as_arrow
 from hpctrain.layout.slabs import DomainPart
-from hpctrain.run.loading.torch_reader import SampleRequest
+from hpctrain.run.loading.local_reader import SampleRequest
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.torch_task_data import TaskData

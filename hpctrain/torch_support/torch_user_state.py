@@ -1,4 +1,4 @@
-"""What the code of a user can reach, and `state_kept`, which undoes a trial call of a model or a task.
+"""`state_kept`, which undoes a trial call of a model or a task.
 
 It knows where Python keeps state: in containers, attributes, closures and globals, in arrays, and in random generators.
 It cannot undo what happens to an iterator, to a file or in another thread, so it names these.
@@ -10,104 +10,39 @@ or bring back a closed file.
 from __future__ import annotations
 
 import random
-import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import count
-from types import BuiltinMethodType, FunctionType, MethodType, MethodWrapperType, ModuleType
+from types import FunctionType
 from typing import Any
 
 import numpy as np
 import torch
 
 from hpctrain.arrays.global_generators import generator_state
-from hpctrain.base.own_modules import is_library
 from hpctrain.base.user_objects import (
-    CONTAINERS,
-    closure_of,
-    content_of,
-    dict_of,
-    globals_of,
     undoing,
     walk,
-    wrapped_by,
+)
+from hpctrain.torch_support.reachable import (
+    MOST_OBJECTS,
+    SCALARS,
+    has_random_state,
+    is_of_library,
+    is_of_run,
+    is_opaque,
+    reached_from,
+    references,
 )
 
 GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
-_WRAPPERS = MethodType, BuiltinMethodType, MethodWrapperType, partial, property, staticmethod, classmethod
-_SCALARS = {type(None), bool, int, float, str, bytes}
-_LOCKS = type(threading.Lock()), type(threading.RLock())
-_MOST_OBJECTS = 200_000
-MOST_NEAR = 20_000  # objects, for a search of what a data set holds besides its samples
-_MOST_ITEMS = 100  # the further items of a container are taken for data
 _ARRAYS = torch.Tensor, torch.nn.Parameter, np.ndarray
 _MOST_WEIGHT_BYTES, _MOST_BYTES = 2**20, 2**25  # of one parameter that is copied, and of all copies
-
-
-def references(value: Any) -> Sequence[Any]:
-    """Return the objects that code can reach through this one; nothing for one that is left alone."""
-    kind = type(value)
-    if kind in _SCALARS or kind in _ARRAYS or issubclass(kind, GENERATORS):
-        return ()
-    if kind is FunctionType and _is_of_library(value):
-        return [vars(value).get("__wrapped__")]  # it may be a decorator
-    if kind is FunctionType:
-        outer = [*globals_of(value).values(), *closure_of(value).values()]
-        return [*outer, value.__defaults__, value.__kwdefaults__, vars(value)]
-    if issubclass(kind, _WRAPPERS):
-        return wrapped_by(value)
-    if issubclass(kind, type | ModuleType):
-        module = value.__name__ if issubclass(kind, ModuleType) else value.__module__
-        return () if is_library(str(module)) else [*vars(value).values(), *getattr(value, "__bases__", ())]
-    if _is_of_run(kind) or _is_opaque(value):
-        return ()
-    return [kind, *dict.values(dict_of(value)), *content_of(value, _MOST_ITEMS)]
-
-
-def reached_from(
-    roots: Iterable[Any], follow: Callable[[Any], Iterable[Any]] = references, most: int = _MOST_OBJECTS
-) -> list[Any]:
-    """Return what they lead to, as `walk` does, but within a limit."""
-    counter = count()
-
-    def within_limit(value: Any) -> Iterable[Any]:
-        with suppress(Exception):  # a proxy or a lazy object may raise anything
-            if next(counter) < most:
-                return follow(value)
-        return ()
-
-    return walk(roots, within_limit)
-
-
-def is_dataset(value: Any) -> bool:
-    """Return whether it is a Dataset of torch, or an object that acts as one."""
-    kind = type(value)
-    if issubclass(kind, (*CONTAINERS, *_ARRAYS, *_SCALARS, Mapping, torch.nn.Module)):
-        return False
-    return issubclass(kind, torch.utils.data.Dataset) or (hasattr(kind, "__getitem__") and hasattr(kind, "__len__"))
 
 
 def is_torch_dataset(value: Any) -> bool:
     """An object that only has the methods of one may be a replay buffer, which the model fills."""
     return issubclass(type(value), torch.utils.data.Dataset)
-
-
-def own_generators(dataset: Any) -> list[Any]:
-    """Return the random generators that it can reach, except the global ones."""
-    generators = {id(value): value for value in reached_from([dataset], most=MOST_NEAR) if _has_random_state(value)}
-    for generator in (*wrapped_by(random.random), *wrapped_by(np.random.rand), torch.default_generator):
-        generators.pop(id(generator), None)
-    return [*generators.values()]
-
-
-@contextmanager
-def own_generators_kept(dataset: Any) -> Iterator[None]:
-    """Context for reading samples that training does not use."""
-    with ExitStack() as undo:
-        for generator in map(generator_state, own_generators(dataset)):
-            undo.callback(generator.set, generator.get())
-        yield
 
 
 @contextmanager
@@ -155,11 +90,11 @@ class _Snapshot:
     def add(self, value: Any) -> Iterable[Any]:
         """Note the state of one object, and return those that it refers to."""
         self._num_objects += 1
-        if self._num_objects > _MOST_OBJECTS:
-            self.obstacle = f"over {_MOST_OBJECTS:,} objects"
+        if self._num_objects > MOST_OBJECTS:
+            self.obstacle = f"over {MOST_OBJECTS:,} objects"
             return ()
         try:
-            return () if type(value) in _SCALARS else self._add(value)
+            return () if type(value) in SCALARS else self._add(value)
         except Exception:  # a proxy or a lazy object may raise anything
             self.obstacle = f"a {type(value).__name__}"
             return ()
@@ -171,21 +106,21 @@ class _Snapshot:
             return ()
         if kind in _ARRAYS:
             self._add_array(value)
-        if hasattr(kind, "close") and hasattr(kind, "__exit__") and not _is_of_run(kind):  # such as a file of h5py
+        if hasattr(kind, "close") and hasattr(kind, "__exit__") and not is_of_run(kind):  # such as a file of h5py
             self.obstacle = f"a {kind.__name__}"
         self.add_generator_or_obstacle(value)
         parts = references(value)
-        if parts and not (kind is FunctionType and _is_of_library(value)):
+        if parts and not (kind is FunctionType and is_of_library(value)):
             self.undo += undoing(value)
         return parts
 
     def add_generator_or_obstacle(self, value: Any) -> None:
         """These count inside of a data set too."""
-        if _has_random_state(value) and id(value) not in self._generators:
+        if has_random_state(value) and id(value) not in self._generators:
             self._generators[id(value)] = value
             generator = generator_state(value)
             self.undo.append(partial(generator.set, generator.get()))
-        elif _is_opaque(value):
+        elif is_opaque(value):
             self.obstacle = f"a {type(value).__name__}"
 
     def seed_generators(self) -> None:
@@ -216,29 +151,6 @@ class _Snapshot:
                 return f"a {type(array).__name__}"
             self.undo.append(partial(_restore_array, array, values))
         return ""
-
-
-def _is_of_library(function: FunctionType) -> bool:
-    return is_library(str(function.__globals__.get("__name__")))
-
-
-def _is_of_run(kind: type) -> bool:
-    """Other threads use such objects."""
-    return str(kind.__module__).startswith(("hpctrain.", "logging"))
-
-
-def _has_random_state(value: Any) -> bool:
-    return issubclass(type(value), GENERATORS) and type(value) is not random.SystemRandom
-
-
-def _is_opaque(value: Any) -> bool:
-    """Whether it is an iterator, has slots, or is shared with other threads."""
-    kind = type(value)
-    if kind in _SCALARS or issubclass(kind, type | ModuleType) or _is_of_run(kind):
-        return False
-    has_slots = bool(getattr(kind, "__slots__", None)) and not is_library(str(kind.__module__))
-    has_lock = any(type(part) in _LOCKS for part in [*dict.values(dict_of(value))])
-    return hasattr(kind, "__next__") or has_slots or has_lock
 
 
 def _restore_array(array: Any, values: Any) -> None:

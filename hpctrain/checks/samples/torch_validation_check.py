@@ -14,12 +14,13 @@ from typing import Any
 from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.base.notes import warning
 from hpctrain.checkpoint.state import CheckpointState
-from hpctrain.checks.samples.torch_resumed_samples import OTHER_SAMPLES
-from hpctrain.checks.samples.torch_sample_digest import Fields, SampleDigest, differing_fields, fields_of
-from hpctrain.run.loading.torch_reader import ReadWatcher, SampleReader
+from hpctrain.checks.samples.resumed_samples import OTHER_SAMPLES
+from hpctrain.checks.samples.sample_digest import Fields, SampleDigest, differing_fields, fields_of
+from hpctrain.run.loading.local_reader import ReadWatcher
+from hpctrain.run.loading.torch_reader import SampleReader
 from hpctrain.run.run_state import RunState
 from hpctrain.run.service import Service
-from hpctrain.torch_support.torch_user_state import own_generators_kept
+from hpctrain.torch_support.reachable import own_generators_kept
 
 FORMAT = 1
 

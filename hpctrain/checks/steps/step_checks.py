@@ -65,7 +65,7 @@ class StepChecks:
 
     def watch_draws(self, reader: Any) -> None:
         """Before the first pass of a `SampleReader`. Those that a script makes later are not watched."""
-        from hpctrain.checks.samples.torch_repeated_draws import DrawWatcher
+        from hpctrain.checks.samples.repeated_draws import DrawWatcher
 
         if not (self._num_steps or self._run.privacy):
             self._num_readers += 1

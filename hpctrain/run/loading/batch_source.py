@@ -116,7 +116,7 @@ class IndexedSource:
 
     def batches(self, epoch: int, replica: Replica, start: int, state: Any) -> Generator[LoadedBatch]:
         """As with a DataLoader, a pass has the samples that exist when it begins. Raises DataError."""
-        from hpctrain.run.loading.torch_reader import SampleRequest
+        from hpctrain.run.loading.local_reader import SampleRequest
 
         length = present = len(self.reader.dataset)
         if start:

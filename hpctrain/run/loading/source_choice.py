@@ -33,9 +33,10 @@ def batch_source(
     **options: Any,
 ) -> BatchSource:
     """See `Run.loader`. All ranks. Raises SettingsError and DataError."""
+    from hpctrain.run.loading.dataset_kinds import is_stream, stated_length
     from hpctrain.run.loading.torch_reader import SampleReader
     from hpctrain.run.loading.torch_sampler_source import SamplerSource
-    from hpctrain.run.loading.torch_stream_source import StreamSource, is_stream, stated_length
+    from hpctrain.run.loading.torch_stream_source import StreamSource
 
     check_sampling(dataset, sampler, batch_sampler, cost, is_private=is_private)
     has_sampler = sampler is not None or batch_sampler is not None
@@ -78,7 +79,7 @@ def batch_source(
 
 def check_sampling(dataset: Any, sampler: Any, batch_sampler: Any, cost: Any, *, is_private: bool) -> None:
     """Raise SettingsError if these arguments of a loader cannot be honoured."""
-    from hpctrain.run.loading.torch_stream_source import is_stream
+    from hpctrain.run.loading.dataset_kinds import is_stream
 
     if sampler is not None and batch_sampler is not None:
         raise SettingsError("the loader got both sampler and batch_sampler: pass one of them")

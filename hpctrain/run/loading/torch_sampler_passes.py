@@ -25,10 +25,10 @@ from hpctrain.base.notes import warning
 from hpctrain.collectives.group import Group
 from hpctrain.errors import CheckpointError, DataError, SettingsError
 from hpctrain.run.loading.batch_source import other_batches_error
+from hpctrain.run.loading.dataset_kinds import stated_length
 from hpctrain.run.loading.repeated_work import RepeatedWork
-from hpctrain.run.loading.torch_checksum import checksum
+from hpctrain.run.loading.sample_checksum import checksum
 from hpctrain.run.loading.torch_sampler_state import SamplerState, same
-from hpctrain.run.loading.torch_stream_source import stated_length
 
 _VERSION = 2  # 1 has the checksum of the indices as text
 _NUM_TRIAL_BATCHES = 8

@@ -9,8 +9,9 @@ from itertools import tee
 from typing import Any
 
 from hpctrain.run.loading.batch_source import LoadedBatch, Replica
+from hpctrain.run.loading.local_reader import SampleRequest
 from hpctrain.run.loading.sample_costs import SampleCosts
-from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
+from hpctrain.run.loading.torch_reader import SampleReader
 from hpctrain.run.loading.torch_sampler_passes import DrawnBatch, SamplerPasses
 
 _EPOCHS_IN_KEY = 2**24  # the higher bits of the key of a pass count passes and loops

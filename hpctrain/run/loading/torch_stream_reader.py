@@ -14,9 +14,9 @@ from torch.utils.data import IterableDataset
 
 from hpctrain.errors import DataError
 from hpctrain.run.loading.batch_source import Replica
+from hpctrain.run.loading.local_reader import Collate, Failure, KeyedGenerators, collated
+from hpctrain.run.loading.sample_checksum import checksum
 from hpctrain.run.loading.stream_reader_id import WatchedWorkerInfo, reading_as
-from hpctrain.run.loading.torch_checksum import checksum
-from hpctrain.run.loading.torch_reader import Collate, Failure, KeyedGenerators, collated
 from hpctrain.torch_support import internals, patches
 
 Place = Mapping[str, Any]

@@ -14,7 +14,7 @@ from typing import Any
 from zlib import crc32
 
 import numpy as np
-from torch.utils.data import DataLoader, IterableDataset, default_collate
+from torch.utils.data import default_collate
 
 from hpctrain.base.notes import warning
 from hpctrain.collectives.group import Group
@@ -22,8 +22,10 @@ from hpctrain.comm.operation import Op
 from hpctrain.data.order import num_batches
 from hpctrain.errors import DataError, SettingsError
 from hpctrain.run.loading.batch_source import LoadedBatch, Replica
+from hpctrain.run.loading.dataset_kinds import stated_length
+from hpctrain.run.loading.local_reader import Collate, Failure
 from hpctrain.run.loading.repeated_work import RepeatedWork
-from hpctrain.run.loading.torch_reader import Collate, Failure, data_loader, items_of
+from hpctrain.run.loading.torch_reader import data_loader, items_of
 from hpctrain.run.loading.torch_stream_reader import Place, ReadBatch, StreamReader, state_of
 from hpctrain.run.saving.state_tree import encode
 
@@ -33,19 +35,6 @@ State = Mapping[str, Any]
 
 _WHOLE = Replica(0, 1)
 _DIVIDE = "let it read the part hpctrain.stream_part() of its files"
-
-
-def is_stream(dataset: Any) -> bool:
-    """Whether it is an IterableDataset, or can only be iterated."""
-    only_iterable = hasattr(dataset, "__iter__") and not hasattr(dataset, "__getitem__")
-    return isinstance(dataset, IterableDataset) or (only_iterable and not isinstance(dataset, DataLoader))
-
-
-def stated_length(dataset: Any) -> int | None:
-    """None if it has no `__len__`, or if that raises TypeError, as a chain of streams does."""
-    with suppress(TypeError, NotImplementedError):
-        return len(dataset)
-    return None
 
 
 class StreamSource:

@@ -17,8 +17,8 @@ from hpctrain.job.problem import settings_error
 from hpctrain.parallel.registry import distributed_models
 from hpctrain.privacy.torch_dp_sgd import DpSgd
 from hpctrain.run.loading.batch_source import BatchSource, IndexedSource, LoadedBatch, Replica
-from hpctrain.run.loading.torch_checksum import checksum
-from hpctrain.run.loading.torch_reader import SampleRequest
+from hpctrain.run.loading.local_reader import SampleRequest
+from hpctrain.run.loading.sample_checksum import checksum
 from hpctrain.run.service import Service
 from hpctrain.services.private.private_run import budget_of
 from hpctrain.services.private.torch_private_start import start_dp_sgd

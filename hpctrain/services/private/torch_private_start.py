@@ -15,7 +15,7 @@ import torch
 
 from hpctrain.privacy.budget import PrivacyBudget
 from hpctrain.privacy.torch_dp_sgd import DpSgd
-from hpctrain.run.loading.torch_checksum import checksum
+from hpctrain.run.loading.sample_checksum import checksum
 from hpctrain.run.run_state import RunState
 from hpctrain.version import __version__
 

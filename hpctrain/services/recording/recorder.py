@@ -234,6 +234,6 @@ def _new_saves() -> list[str]:
 def _sample_checksum(arrays: list[Any], row: int) -> int:
     if "torch" not in sys.modules:
         return crc32(b"".join(array[row : row + 1].tobytes() for array in arrays))
-    from hpctrain.run.loading.torch_checksum import checksum
+    from hpctrain.run.loading.sample_checksum import checksum
 
     return checksum([array[row] for array in arrays if hasattr(array, "dtype")])

@@ -18,12 +18,8 @@ from hpctrain.arrays.nest import map_arrays
 from hpctrain.base.own_modules import is_library
 from hpctrain.data.batch import Batch
 from hpctrain.layout.rank_group import ALONE, RankGroup
-from hpctrain.torch_support.torch_user_state import (
-    is_dataset,
-    own_generators_kept,
-    reached_from,
-    state_kept,
-)
+from hpctrain.torch_support.reachable import is_dataset, own_generators_kept, reached_from
+from hpctrain.torch_support.torch_user_state import state_kept
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.train.canary.probe import (
     FIRST,

@@ -14,9 +14,10 @@ from torch.utils.data import ConcatDataset, Subset
 from hpctrain.base.user_objects import attributes_of
 from hpctrain.data.batch import Batch
 from hpctrain.errors import DataError
+from hpctrain.run.loading.dataset_kinds import is_stream
+from hpctrain.run.loading.local_reader import Collate
 from hpctrain.run.loading.source_choice import num_samples_of
-from hpctrain.run.loading.torch_reader import Collate, SampleReader, in_whole_dataset
-from hpctrain.run.loading.torch_stream_source import is_stream
+from hpctrain.run.loading.torch_reader import SampleReader, in_whole_dataset
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.task_kind import IncludedTask, kind_of
 from hpctrain.train.tasks.torch_task_samples import TaskBatch, TaskSamples

@@ -26,8 +26,9 @@ from hpctrain.parallel.checks.counted_samples import CountedSamples
 from hpctrain.parallel.optimizers.modes import OptimizerModes
 from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 from hpctrain.parallel.trainable import one_or_more
+from hpctrain.torch_support.reachable import is_dataset, reached_from
 from hpctrain.torch_support.torch_dtypes import cast_module
-from hpctrain.torch_support.torch_user_state import is_dataset, is_torch_dataset, reached_from, state_kept
+from hpctrain.torch_support.torch_user_state import is_torch_dataset, state_kept
 from hpctrain.torch_support.tracing.torch_deferred_init import (
     DenseStandIns,
     allow_moves,

@@ -22,8 +22,9 @@ from hpctrain.data.rounds import Rounds
 from hpctrain.data.rows import LazyIndices
 from hpctrain.errors import DataError
 from hpctrain.layout.blocks import blocks
+from hpctrain.run.loading.local_reader import SampleRequest
 from hpctrain.run.loading.sample_costs import SampleCosts
-from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
+from hpctrain.run.loading.torch_reader import SampleReader
 from hpctrain.train.forecast.workload import SampleSizes
 from hpctrain.train.tasks.token_batches import TokenBatches
 from hpctrain.train.tasks.torch_batch_copy import copied

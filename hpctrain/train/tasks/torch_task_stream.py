@@ -19,9 +19,11 @@ from hpctrain.errors import SettingsError
 from hpctrain.layout.blocks import block
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.loading.batch_source import LoadedBatch, Replica, of_all_replicas
-from hpctrain.run.loading.torch_checksum import checksum
-from hpctrain.run.loading.torch_reader import Collate, SampleReader
-from hpctrain.run.loading.torch_stream_source import StreamSource, not_the_same, stated_length
+from hpctrain.run.loading.dataset_kinds import stated_length
+from hpctrain.run.loading.local_reader import Collate
+from hpctrain.run.loading.sample_checksum import checksum
+from hpctrain.run.loading.torch_reader import SampleReader
+from hpctrain.run.loading.torch_stream_source import StreamSource, not_the_same
 from hpctrain.run.run import Run
 from hpctrain.train.tasks.torch_task_samples import TaskBatch, TaskLoader, TaskSamples
 

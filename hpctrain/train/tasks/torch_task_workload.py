@@ -36,9 +36,10 @@ from hpctrain.parallel.optimizers.divisions import why_not_divided
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.device import use_torch_device
+from hpctrain.torch_support.reachable import own_generators_kept
 from hpctrain.torch_support.torch_dtypes import cast_module
 from hpctrain.torch_support.torch_part import plain
-from hpctrain.torch_support.torch_user_state import GENERATORS, own_generators_kept
+from hpctrain.torch_support.torch_user_state import GENERATORS
 from hpctrain.torch_support.tracing.torch_deferred_init import standing_in
 from hpctrain.torch_support.tracing.torch_initial_state import allocate_initial_state
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in

@@ -9,7 +9,7 @@ from types import CodeType, FunctionType
 from typing import Any
 
 from hpctrain.base.own_modules import is_library
-from hpctrain.torch_support.torch_user_state import reached_from, references
+from hpctrain.torch_support.reachable import reached_from, references
 from hpctrain.train.task import Callback, Task
 
 _NOT_FOR_BATCHES = {"__new__", "__init__", "__post_init__", "__repr__", "__eq__"}  # these name every attribute

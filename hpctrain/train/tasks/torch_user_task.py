@@ -27,8 +27,8 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.loading.sample_costs import SampleCosts
 from hpctrain.run.run import Run
+from hpctrain.torch_support.reachable import own_generators_kept
 from hpctrain.torch_support.torch_uncompiled import leave_compiler_unloaded
-from hpctrain.torch_support.torch_user_state import own_generators_kept
 from hpctrain.train.engines.torch_channels_last import choose_memory_format, set_memory_format
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_task import TaskOnRank
@@ -99,7 +99,7 @@ class UserTask:
             for samples in filter(None, (data.train, data.test)):
                 run.at_end(samples.reader.end_workers)
         if self._data is None and job.run.checks:
-            from hpctrain.checks.samples.torch_same_data import check_same_data
+            from hpctrain.checks.samples.same_data import check_same_data
 
             options = {"num_workers": job.data.workers}
             for dataset in data.indexed_by_user:
@@ -158,7 +158,7 @@ class UserTask:
         default = partial(optimizer_of, task, settings=job.optimizer, dtype=job.training.dtype)
         unfreezing = TaskUnfreezing(run, None if overrides(task, "optimizer") else default)
         if job.run.checks and not is_trial:
-            from hpctrain.checks.samples.torch_resumed_samples import ResumedSamples
+            from hpctrain.checks.samples.resumed_samples import ResumedSamples
 
             for dataset in data.indexed_by_user:
                 ResumedSamples.of(run).add(dataset)

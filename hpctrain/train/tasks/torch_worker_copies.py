@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from hpctrain.base.user_objects import CONTAINERS, content_of
-from hpctrain.run.loading.torch_checksum import checksum
+from hpctrain.run.loading.sample_checksum import checksum
 from hpctrain.train.tasks.torch_used_objects import used_by
 
 _MOST_BYTES = 2**25  # of an array that is compared whole

@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import RandomSampler, Subset, SubsetRandomSampler
 
 import hpctrain
-from hpctrain.checks.samples.torch_resumed_samples import ResumedSamples
+from hpctrain.checks.samples.resumed_samples import ResumedSamples
 
 pytestmark = pytest.mark.most_ranks(2)
 QUIET = ("run.curves=false", "run.progress=none", "run.count_flops=false", "run.resume=auto")
@@ -189,7 +189,7 @@ def test_other_entries_end_the_best_values_only_if_a_sample_confirms_them(group,
 def test_samples_that_are_not_compared_get_a_note(group, folder, monkeypatch, cause):
     if "newer" in cause:
         with monkeypatch.context() as patch:
-            patch.setattr("hpctrain.checks.samples.torch_resumed_samples.FORMAT", 3)
+            patch.setattr("hpctrain.checks.samples.resumed_samples.FORMAT", 3)
             as_loop(folder, [POINTS], 1)
     with hpctrain.Run("test", *QUIET, dir=folder) as run:
         run.loader(POINTS, 4)

@@ -15,7 +15,7 @@ from torch import nn
 from torch.utils import data
 
 import hpctrain
-from hpctrain.checks.samples.torch_same_data import check_same_data
+from hpctrain.checks.samples.same_data import check_same_data
 from hpctrain.run.loading import repeated_work
 from hpctrain.run.loading.source_choice import check_sampling, sampler_passes
 

@@ -17,7 +17,8 @@ import hpctrain
 from hpctrain.checkpoint.__main__ import main as checkpoint_command
 from hpctrain.job.load import load_job
 from hpctrain.launch.environment import without_launcher
-from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
+from hpctrain.run.loading.local_reader import SampleRequest
+from hpctrain.run.loading.torch_reader import SampleReader
 from hpctrain.run.start.load import load_continued
 from hpctrain.train.run import run_job, run_of
 from hpctrain.train.tasks.find_task import create_task

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
-from hpctrain.checks.samples.torch_sample_digest import SampleDigest
+from hpctrain.checks.samples.sample_digest import SampleDigest
 
 LENGTH = 40
 

@@ -112,7 +112,8 @@ def test_each_word_keeps_its_tag(task_of):
 
 @pytest.mark.slow
 def test_masks_change_with_the_epoch_only_in_training(task_of):
-    from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
+    from hpctrain.run.loading.local_reader import SampleRequest
+    from hpctrain.run.loading.torch_reader import SampleReader
 
     def masks(samples, rows, epoch):
         reader = SampleReader(samples, list, seed=0, rank=0)

@@ -4,7 +4,8 @@ import multiprocessing
 
 import numpy as np
 
-from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
+from hpctrain.run.loading.local_reader import SampleRequest
+from hpctrain.run.loading.torch_reader import SampleReader
 
 
 class Bytes:

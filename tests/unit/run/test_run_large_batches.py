@@ -11,8 +11,8 @@ import torch
 from hpctrain.errors import DataError
 from hpctrain.run.loading import repeated_work
 from hpctrain.run.loading.batch_source import Replica
+from hpctrain.run.loading.sample_checksum import checksum
 from hpctrain.run.loading.sample_costs import SampleCosts
-from hpctrain.run.loading.torch_checksum import checksum
 from hpctrain.run.loading.torch_sampler_passes import SamplerPasses
 from hpctrain.run.loading.torch_stream_source import StreamSource
 

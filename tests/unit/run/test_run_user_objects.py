@@ -13,10 +13,10 @@ torch = pytest.importorskip("torch")
 from hpctrain.adopt.call_data import describe_data  # noqa: E402
 from hpctrain.adopt.torch_fingerprint import Budget  # noqa: E402
 from hpctrain.adopt.torch_slots import SlotSearch  # noqa: E402
-from hpctrain.checks.samples.torch_sample_digest import SampleDigest  # noqa: E402
+from hpctrain.checks.samples.sample_digest import SampleDigest  # noqa: E402
 from hpctrain.parallel.torch_block_arguments import BlockArguments  # noqa: E402
 from hpctrain.run.following.fingerprints import Fingerprints, digest_of_batch  # noqa: E402
-from hpctrain.run.loading.torch_checksum import checksum  # noqa: E402
+from hpctrain.run.loading.sample_checksum import checksum  # noqa: E402
 from hpctrain.torch_support.torch_user_state import state_kept  # noqa: E402
 from hpctrain.train.task_arguments import describe_arguments  # noqa: E402
 

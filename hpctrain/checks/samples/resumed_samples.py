@@ -10,13 +10,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from torch.utils.data import IterableDataset, Subset, SubsetRandomSampler
-
 from hpctrain.base.notes import named_note, warning
 from hpctrain.checkpoint.state import CheckpointState
-from hpctrain.checks.samples.torch_sample_digest import SampleDigest
+from hpctrain.checks.samples.sample_digest import SampleDigest
 from hpctrain.run.run_state import RunState
 from hpctrain.run.service import Service
+from hpctrain.torch_support.loaded import from_torch
 
 FORMAT = 2
 OTHER_SAMPLES = (
@@ -57,7 +56,9 @@ class ResumedSamples(Service):
 
     def add(self, dataset: Any, sampler: Any = None, training: int = 0, *, with_content: bool = True) -> None:
         """Before the first step of a training. Without content, only the length and the indices count."""
-        if self._run.world.rank or self._run.settings.privacy.is_on or isinstance(dataset, IterableDataset):
+        if self._run.world.rank or self._run.settings.privacy.is_on:
+            return
+        if isinstance(dataset, from_torch("utils.data.IterableDataset")):
             return
         if self._training != str(training):
             self._conclude()
@@ -65,7 +66,9 @@ class ResumedSamples(Service):
             self._saved = self._trainings.pop(self._training, [])
         present = self._trainings.setdefault(self._training, [])
         try:
-            if isinstance(sampler, SubsetRandomSampler):
+            if isinstance(sampler, from_torch("utils.data.SubsetRandomSampler")):
+                from torch.utils.data import Subset
+
                 dataset = Subset(dataset, sorted(map(int, sampler.indices)))
             take = partial(SampleDigest.of, dataset, with_content=with_content)
             digest, place = take(), len(present)

@@ -11,11 +11,12 @@ import numpy as np
 from hpctrain.arrays.excerpts import spread
 from hpctrain.arrays.nest import map_arrays
 from hpctrain.base.notes import named_note
-from hpctrain.checks.samples.torch_sample_digest import Fields, SampleDigest, differing_fields, fields_of
+from hpctrain.checks.samples.sample_digest import Fields, SampleDigest, differing_fields, fields_of
 from hpctrain.collectives.group import Group
 from hpctrain.errors import DataError
-from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
-from hpctrain.torch_support.torch_user_state import own_generators_kept
+from hpctrain.run.loading.local_reader import LocalReader, SampleRequest
+from hpctrain.torch_support.loaded import from_torch
+from hpctrain.torch_support.reachable import own_generators_kept
 
 _NUM_READS = (1, 24)  # a difference counts only if it lasts: a random flip often falls the same way a few times
 _NUM_SAMPLES = 6
@@ -43,10 +44,12 @@ def check_same_data(
         text = f"{difference}, so {_NUM_SAMPLES} samples were read {where}, and they agree. If reading changes it"
         note(named_note("samples-read-to-compare", f"{text}, make these entries equal, or set run.checks=false"))
         return
+    example = "np.random.default_rng(0)"
+    if from_torch("Generator"):
+        example = "random_split(..., generator=torch.Generator().manual_seed(0))"
     error = DataError(
-        f"{difference}: give all ranks the whole data set. Make and split it with the same seed, as in "
-        "random_split(..., generator=torch.Generator().manual_seed(0)), and sort lists of files. Inside the "
-        "loops of a run, the global generators differ by replica"
+        f"{difference}: give all ranks the whole data set. Make and split it with the same seed, as in {example}, "
+        "and sort lists of files. Inside the loops of a run, the global generators differ by replica"
     )
     error.is_everywhere = True
     raise error
@@ -64,11 +67,12 @@ def _samples_differ(dataset: Any, world: Group, options: Mapping[str, Any], num_
 
 def _read_fields(dataset: Any, options: Mapping[str, Any], num_reads: int) -> list[Fields]:
     """Read some samples under fixed seeds, and return the fields that were the same each time. Raises DataError."""
-    in_worker = {}
+    reader = LocalReader(dataset, _fields_of_samples, seed=0, rank=0)
     if options.get("num_workers"):  # files that this process opened would be shared by all later workers
+        from hpctrain.run.loading.torch_reader import SampleReader
+
         in_worker = {name: options.get(name) for name in ("worker_init_fn", "multiprocessing_context")}
-        in_worker["num_workers"] = 1
-    reader = SampleReader(dataset, _fields_of_samples, seed=0, rank=0, **in_worker)
+        reader = SampleReader(dataset, _fields_of_samples, seed=0, rank=0, num_workers=1, **in_worker)
     indices = np.array(spread(len(dataset), _NUM_SAMPLES), np.int64)
     ((first, *others),) = reader.read([SampleRequest([indices] * num_reads, 0)])
     random_fields = set()

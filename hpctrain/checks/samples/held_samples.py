@@ -14,22 +14,22 @@ from pathlib import PurePath
 from typing import Any
 
 import numpy as np
-import torch
-from torch.utils.data import Dataset, IterableDataset, Subset
 
 from hpctrain.arrays.excerpts import spread
+from hpctrain.arrays.library import package_of
 from hpctrain.base.own_modules import file_of, is_of_script
-from hpctrain.base.user_objects import attributes_of, package_of_class
+from hpctrain.base.user_objects import attributes_of, is_array, package_of_class
 from hpctrain.checks.resume.source_names import SourceNames
-from hpctrain.run.loading.torch_stream_source import stated_length
-from hpctrain.torch_support.torch_user_state import MOST_NEAR, is_dataset, reached_from
+from hpctrain.run.loading.dataset_kinds import stated_length
+from hpctrain.torch_support.loaded import from_torch
+from hpctrain.torch_support.reachable import MOST_NEAR, is_dataset, reached_from
 
 NUM_ENTRIES = 16
 _MOST_PARTS = 8  # of a list of data sets or of columns; so few numbers are a shape or GPUs, and no ids
 _MOST_NAMES = 64
 _MOST_CLASSES = 100_000
 _DEEPEST = 6
-_SEQUENCES = list, tuple, range, np.ndarray, np.memmap, torch.Tensor
+_SEQUENCES = list, tuple, range, np.ndarray, np.memmap
 
 _source_names = cache(SourceNames)
 
@@ -37,9 +37,10 @@ _source_names = cache(SourceNames)
 def held_entries(value: Any, length: int, places: list[int], path: str = "dataset") -> Iterator[tuple[str, list[Any]]]:
     """Yield a name and some entries for each such part of a data set of this length; if possible, at these places."""
     kind = type(value)
+    names_and_datasets = (str, PurePath, *from_torch("utils.data.Dataset"))
     if path.count("/") > _DEEPEST:
         return
-    if issubclass(kind, Subset) and type(value.indices) in _SEQUENCES:
+    if issubclass(kind, from_torch("utils.data.Subset")) and _is_sequence(value.indices):
         inner_places = [int(value.indices[place]) for place in spread(len(value.indices), NUM_ENTRIES)]
         yield from held_entries(value.dataset, stated_length(value.dataset) or 0, inner_places, path)
     elif package_of_class(kind) == "pandas" and kind.__name__ in ("DataFrame", "Series"):
@@ -49,10 +50,10 @@ def held_entries(value: Any, length: int, places: list[int], path: str = "datase
     elif package_of_class(kind) == "datasets":
         if kind.__name__ == "Dataset" and len(value) == length:  # its own format may be a function of the script
             yield path, value.with_format("arrow")[places].to_pylist()
-    elif kind in _SEQUENCES and getattr(value, "ndim", 1) > 0 and len(value):
+    elif _is_sequence(value) and getattr(value, "ndim", 1) > 0 and len(value):
         if len(value) == length:
             yield path, [value[place] for place in places]
-        elif isinstance(value[0], str | PurePath | Dataset) or (type(value[0]) is int and len(value) > _MOST_PARTS):
+        elif isinstance(value[0], names_and_datasets) or (type(value[0]) is int and len(value) > _MOST_PARTS):
             yield f"{path} of {len(value)}", [value[place] for place in spread(len(value), NUM_ENTRIES)]
         if kind in (list, tuple) and len(value) != length:
             parts = {str(place): value[place] for place in spread(len(value), _MOST_PARTS)}
@@ -73,6 +74,13 @@ def reached_classes(dataset: Any) -> list[list[str]]:
     return [*map(_in_order, islice(filter(_are_classes, dicts.values()), _MOST_PARTS))]
 
 
+def _is_sequence(value: Any) -> bool:
+    """Whether indexing it runs no code of the user, as that of a subclass might."""
+    if package_of(value) == "cupy":
+        return is_array(value)
+    return type(value) in (*_SEQUENCES, *from_torch("Tensor"))
+
+
 def _in_order(classes: dict[Any, int]) -> list[str]:
     return [str(name) for name, _ in sorted(dict.items(classes), key=itemgetter(1))]
 
@@ -81,7 +89,8 @@ def _entries_of_parts(
     parts: dict[str, Any], length: int, places: list[int], path: str
 ) -> Iterator[tuple[str, list[Any]]]:
     for name, part in parts.items():
-        is_indexed = issubclass(type(part), Dataset) and not issubclass(type(part), IterableDataset)
+        is_of_torch = issubclass(type(part), from_torch("utils.data.Dataset"))
+        is_indexed = is_of_torch and not issubclass(type(part), from_torch("utils.data.IterableDataset"))
         inner = stated_length(part) if is_indexed else None
         if inner is None or inner == length:
             yield from held_entries(part, length, places, f"{path}/{name}")

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from hpctrain.arrays.global_generators import generator_state
-from hpctrain.run.loading.torch_checksum import checksum
-from hpctrain.run.loading.torch_reader import ReadWatcher
-from hpctrain.torch_support.torch_user_state import own_generators
+from hpctrain.run.loading.local_reader import ReadWatcher
+from hpctrain.run.loading.sample_checksum import checksum
+from hpctrain.torch_support.reachable import own_generators
 
 _MOST_GENERATORS = 32
 

@@ -15,13 +15,13 @@ from pathlib import PurePath
 from typing import Any, NamedTuple
 
 import numpy as np
-import torch
-from torch.utils.data import ConcatDataset, Subset
 
 from hpctrain.arrays.excerpts import excerpt, spread
-from hpctrain.base.user_objects import attributes_of
-from hpctrain.checks.samples.torch_held_samples import NUM_ENTRIES, held_entries, reached_classes
-from hpctrain.run.loading.torch_checksum import checksum
+from hpctrain.arrays.library import on_host, package_of
+from hpctrain.base.user_objects import attributes_of, is_array
+from hpctrain.checks.samples.held_samples import NUM_ENTRIES, held_entries, reached_classes
+from hpctrain.run.loading.sample_checksum import checksum
+from hpctrain.torch_support.loaded import from_torch
 
 _NUM_INDICES = 1024
 _NUM_VALUES = 32  # of an array or a list in a sample
@@ -98,8 +98,10 @@ def _values_in(value: Any, path: str, depth: int) -> Iterator[tuple[str, Any]]:
         yield path, str(value)
     elif isinstance(value, bytes):
         yield path, value.decode("latin-1")
-    elif isinstance(value, torch.Tensor):
+    elif isinstance(value, from_torch("Tensor")):
         yield path, np.array(excerpt(value.detach(), _NUM_VALUES).tolist())
+    elif package_of(value) == "cupy" and is_array(value):
+        yield path, on_host(excerpt(value, _NUM_VALUES))
     elif isinstance(value, int | float | np.generic | np.ndarray):
         yield path, excerpt(np.asarray(value), _NUM_VALUES)
     elif not depth:
@@ -139,10 +141,12 @@ def _reduced(numbers: np.ndarray) -> list[float]:
 
 def _indices_checksum(dataset: Any) -> int:
     """Return a checksum of up to 1,024 indices of each `Subset` in a data set."""
-    if isinstance(dataset, ConcatDataset):
+    subset_class = from_torch("utils.data.Subset")
+    sequences = (list, tuple, range, np.ndarray, *from_torch("Tensor"))
+    if isinstance(dataset, from_torch("utils.data.ConcatDataset")):
         return checksum([_indices_checksum(part) for part in dataset.datasets])
-    if isinstance(dataset, Subset) and isinstance(dataset.indices, list | tuple | range | np.ndarray | torch.Tensor):
+    if isinstance(dataset, subset_class) and isinstance(dataset.indices, sequences):
         indices = [dataset.indices[place] for place in spread(len(dataset.indices), _NUM_INDICES)]
         return checksum(indices, _indices_checksum(dataset.dataset))
-    wrapped = [value for value in getattr(dataset, "__dict__", {}).values() if isinstance(value, Subset)]
+    wrapped = [value for value in getattr(dataset, "__dict__", {}).values() if isinstance(value, subset_class)]
     return checksum([_indices_checksum(subset) for subset in wrapped if subset.dataset is not dataset])

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from typing import Any
 from zlib import crc32
 
 import numpy as np
-import torch
 
 _LOCATIONS = ("__url__", "__local_path__")  # of WebDataset's files, which may differ between nodes
 _DEEPEST = 8
@@ -15,7 +15,8 @@ _DEEPEST = 8
 
 def checksum(value: Any, before: int = 0, depth: int = 0) -> int:
     """Of the numbers and texts in `value`: the same in every process. Other things do not count."""
-    if isinstance(value, torch.Tensor):
+    torch = sys.modules.get("torch")
+    if torch and isinstance(value, torch.Tensor):
         dense = value.detach() if value.layout == torch.strided else value.detach().to_dense()
         flat = dense.cpu().resolve_conj().reshape(-1)
         flat = flat if flat.stride() == (1,) else flat.clone(memory_format=torch.contiguous_format)
