@@ -31,7 +31,7 @@ markdown_extensions:
 
 nav:
   - Start: [index.md, install.md, tutorial.md, troubleshooting.md, evidence.md, silent_errors.md]
-  - Train on MPI ranks: [jobs.md, data.md, tasks.md, own_loop.md, optimizers.md, pitfalls.md, rehearse.md, checkpoints.md, output.md, gpus.md]
+  - Train on MPI ranks: [jobs.md, data.md, tasks.md, own_loop.md, numpy.md, optimizers.md, pitfalls.md, rehearse.md, checkpoints.md, output.md, gpus.md]
   - Submit to Slurm: [slurm.md, centres.md, failures.md, without_mpi.md]
   - Study the scaling: [studies.md, performance.md, reproduced.md, scale.md]
   - Scripts, fields and tuning: [unchanged_scripts.md, trainers.md, fields.md, pretrained.md, tuning_tasks.md]

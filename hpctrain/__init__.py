@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     from hpctrain.job.settings import Job as Job
     from hpctrain.launch.user_key import open_encrypted as open_encrypted
     from hpctrain.launch.world import init as init
-    from hpctrain.model_parallel.forward_backward.torch_forward_backward import forward_backward as forward_backward
-    from hpctrain.model_parallel.forward_backward.torch_forward_backward import replica as replica
-    from hpctrain.model_parallel.forward_backward.torch_predict import predict as predict
+    from hpctrain.model_parallel.forward_backward.calls import forward_backward as forward_backward
+    from hpctrain.model_parallel.forward_backward.calls import predict as predict
+    from hpctrain.model_parallel.forward_backward.calls import replica as replica
     from hpctrain.model_parallel.placements import classes as classes
     from hpctrain.model_parallel.placements import column as column
     from hpctrain.model_parallel.placements import divided as divided
@@ -105,9 +105,9 @@ _HOMES = {
     "state_dict": "hpctrain.parallel.loop_state.state_dict",
     "load_state_dict": "hpctrain.parallel.loop_state.state_dict",
     "check_placements": "hpctrain.model_parallel.tensor.check_placements",
-    "forward_backward": "hpctrain.model_parallel.forward_backward.torch_forward_backward",
-    "replica": "hpctrain.model_parallel.forward_backward.torch_forward_backward",
-    "predict": "hpctrain.model_parallel.forward_backward.torch_predict",
+    "forward_backward": "hpctrain.model_parallel.forward_backward.calls",
+    "replica": "hpctrain.model_parallel.forward_backward.calls",
+    "predict": "hpctrain.model_parallel.forward_backward.calls",
     "Plan": "hpctrain.parallel.plan",
     "uneven": "hpctrain.parallel.uneven",
     "Run": "hpctrain.run.run",
@@ -127,6 +127,8 @@ sys.meta_path.append(MovedModuleFinder())
 
 
 def __getattr__(name: str) -> Any:
+    if name in ("nn", "optim"):
+        return import_module(f"{__name__}.{name}")
     if name not in _HOMES:
         raise AttributeError(f"module 'hpctrain' has no attribute {name!r}")
     return getattr(import_module(_HOMES[name]), name)

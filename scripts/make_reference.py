@@ -18,6 +18,7 @@ from typing import Any
 from unittest.mock import patch
 
 import hpctrain
+from hpctrain import nn, optim
 from hpctrain.__main__ import _COMMANDS, module_of
 from hpctrain.job.composition_table import mesh_table, table
 from hpctrain.job.describe import expected, sections, written
@@ -51,7 +52,11 @@ METHODS = {
     ],
     "Group": [
         *(name + form for form in ("", "_async") for name in OPERATIONS),
-        *("split", "create_group", "shared_array", "device", "close"),
+        *("split", "create_group", "shared_array", "device", "own_gpu", "close"),
+    ],
+    "Module": [
+        *("forward", "backward", "forward_pass", "backward_input", "backward_weight"),
+        *("named_parameters", "modules", "train", "eval"),
     ],
     "Op": [],
     "Job": [],
@@ -113,12 +118,32 @@ def api() -> Iterator[str]:
                     member = getattr(public[name], key)
                     if inspect.isroutine(member) or isinstance(member, property | cached_property):
                         yield from _entry("####", f"{name}.{key}", member)
+    yield from _of_arrays()
     rows = ["| class | base | exit code | meaning |", "| --- | --- | --- | --- |"]
     for name in errors:
         error = public[name]
         meaning = text(error.__doc__.partition("\n\n")[0])
         rows.append(f"| `{name}` | `{error.__base__.__name__}` | {error.exit_code} | {meaning} |")
     yield from ("## Errors", "\n".join(rows))
+
+
+def _of_arrays() -> Iterator[str]:
+    """The names of `hpctrain.nn` and `hpctrain.optim`."""
+    for package, heading in ((nn, "Layers for NumPy and CuPy"), (optim, "Optimizers for NumPy and CuPy")):
+        prefix = package.__name__.removeprefix("hpctrain.")
+        yield from (
+            f"## {heading}",
+            f"The names of `from hpctrain import {prefix}`. See [NumPy and CuPy](../numpy.md).",
+        )
+        for name in package.__all__:
+            value = getattr(package, name)
+            yield f"### {prefix}.{name}"
+            function = value.__init__ if isinstance(value, type) else inspect.unwrap(value)
+            if name not in ("Module", "Parameter"):
+                yield f"```python\n{_signature(f'{prefix}.{name}', function)}\n```"
+            yield from _docstring(value)
+            for key in METHODS.get(name, ()):
+                yield from _entry("####", f"{name}.{key}", getattr(value, key))
 
 
 def _entry(level: str, name: str, value: Any) -> Iterator[str]:

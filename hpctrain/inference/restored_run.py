@@ -229,7 +229,7 @@ class RestoredRun:
         job, state = self.job, self.checkpoint.state
         if job.task.factory:
             data = self.task.training_data(self.mesh)
-        lacks_samples = job.model.factory and not job.has_task and self._given.data
+        lacks_samples = job.has_own_module and not job.has_task and self._given.data
         canary = canary_of(part, None if lacks_samples else data, job.task, job.model)
         if lacks_samples and canary.verdicts(state).causes():  # only then are the training data worth opening
             with suppress(InputError):

@@ -141,9 +141,6 @@ def _split(job: Job) -> Iterator[Problem]:
 
 def _model(job: Job) -> Iterator[Problem]:
     model = job.model
-    if model.factory and model.engine != "torch":
-        text = f'model.factory returns a torch model, but model.engine is "{model.engine}": omit one of them'
-        yield Problem(("model.engine", "model.factory"), text)
     if job.run.profile and model.engine != "torch":
         text = f'run.profile needs torch, but model.engine is "{model.engine}": use run.trace=true'
         yield Problem(("run.profile", "model.engine"), text)

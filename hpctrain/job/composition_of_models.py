@@ -230,8 +230,12 @@ RULES_OF_LOOPS = (
         "with pipeline stages, forward_backward() gets all samples of a step at once, and divides them: use "
         "micro_batches=... instead",
     ),
-    _needs_torch_in_a_loop("parallel.pipeline", _has_stages, "use pipeline=1, or a job file"),
-    _needs_torch_in_a_loop("parallel.domain", _splits_samples, "use a job file"),
+    Rule(
+        ("parallel.pipeline", "parallel.tensor"),
+        lambda job: job.model.engine != "torch" and _has_stages(job) and _splits_layers(job),
+        "in your own loop, layers of hpctrain.nn support only one of them: use a job file with model.factory",
+    ),
+    _needs_torch_in_a_loop("parallel.domain", _splits_samples, "use pipeline=2 or more, or a built-in model"),
     _needs_torch_in_a_loop("parallel.shard", lambda job: job.parallel.shard == "parameters", 'use shard="gradients"'),
 )
 """What a job can do, and a user's own loop cannot."""

@@ -105,6 +105,7 @@ def mesh_table() -> str:
     kinds: Mapping[str, Callable[[Mapping[str, Any]], object]] = {
         "built-in transformer": _load_transformer,
         "your module in a job": lambda mesh: load_job(None, ["model.factory=model:make", *_overrides(mesh)]),
+        "`hpctrain.nn` in a job": _load_nn_factory,
         "your task": lambda mesh: load_job(None, ["task.factory=rain:Rain", *_overrides(mesh)]),
         "your module in your loop": lambda mesh: load_loop_settings({"strategy": "auto", **mesh}, "torch"),
         "`hpctrain.nn` in your loop": lambda mesh: load_loop_settings({"strategy": "auto", **mesh}, "numpy"),
@@ -123,6 +124,13 @@ def _overrides(mesh: Mapping[str, Any]) -> list[str]:
 def _load_transformer(mesh: Mapping[str, Any]) -> object:
     experts = ["model.experts=2"] * ("experts" in mesh)
     return load_job(None, ["model.kind=transformer", "data.source=stdlib", *experts, *_overrides(mesh)])
+
+
+def _load_nn_factory(mesh: Mapping[str, Any]) -> object:
+    """The job itself refuses `domain`, when it knows the layers that it can name."""
+    if "domain" in mesh:
+        raise SettingsError("only built-in models have rules for parallel.domain")
+    return load_job(None, ["model.factory=model:make", "model.engine=numpy", *_overrides(mesh)])
 
 
 def _refusal(load: Callable[[], object]) -> str:

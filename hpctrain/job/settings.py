@@ -90,8 +90,13 @@ class Job(Section):
 
     @property
     def has_own_model(self) -> bool:
-        """Whether the model is a torch module that is not built in."""
+        """Whether the model is not built in."""
         return self.has_task or bool(self.model.factory)
+
+    @property
+    def has_own_module(self) -> bool:
+        """Whether it is also a torch module. Those of `hpctrain.nn` are trained like built-in models."""
+        return self.has_own_model and self.model.engine == "torch"
 
     @property
     def reconstructs(self) -> bool:

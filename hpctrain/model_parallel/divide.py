@@ -9,8 +9,8 @@ from hpctrain.assembly.parallelize import parallelize
 from hpctrain.collectives.group import Group
 from hpctrain.errors import SettingsError
 from hpctrain.layout.mesh import Mesh
-from hpctrain.model_parallel.loop_division import LoopDivision
-from hpctrain.model_parallel.nn_user_model import NnLoopModel
+from hpctrain.model_parallel.loop_division import LoopDivision, NnLoopDivision
+from hpctrain.model_parallel.nn_loop_model import NnLoopModel
 from hpctrain.model_parallel.placements import LayerPlacement
 from hpctrain.parallel.apply_settings import LoopSettings
 from hpctrain.parallel.division import divides_weights
@@ -62,7 +62,7 @@ def divide(
         given = None if are_own_placements else placements
         divisible = LoopModule(model, example_inputs, given, optimizers, parallel, seed, training.precision, warn)
     else:
-        divisible = NnLoopModel(model, placements, optimizers)
+        divisible = NnLoopModel(model, placements, optimizers, parallel)
     _, synchronizer = parallelize(
         divisible,
         group,
@@ -74,11 +74,16 @@ def divide(
         optimizer_of=lambda stage: optimizer,
         read_gradients=read_gradients,
         warn=warn,
-        division=LoopDivision,
+        division=LoopDivision if is_torch(model) else NnLoopDivision,
         loop_parts=loop_parts,
     )
 
     # Let the user's code see the model of one process.
+    if isinstance(divisible, NnLoopModel):
+        of_layers = cast(NnLoopDivision, synchronizer.division)
+        of_layers.layers, of_layers.nn_stage = divisible.placed, divisible.stage
+        synchronizer.serve_loop(model)
+        return synchronizer
     division = cast(LoopDivision, synchronizer.division)
     division.layers = divisible.take_over(shows_wholes=loop_parts != "local")
     division.samples = divisible.samples

@@ -16,6 +16,7 @@ from hpctrain.parallel.memory import is_torch
 
 if TYPE_CHECKING:
     from hpctrain.model_parallel.domain.torch_split_samples import SplitSamples
+    from hpctrain.model_parallel.pipeline.nn_stage import NnStage
     from hpctrain.model_parallel.pipeline.torch_stage import LoopStage
 
 
@@ -127,6 +128,20 @@ class LoopDivision(ModelDivision):
     def close(self) -> None:
         if self.stage:
             self.stage.close()
+
+
+class NnLoopDivision(LoopDivision):
+    """That of a model of `hpctrain.nn`. `nn_stage`: this rank's, in a pipeline."""
+
+    nn_stage: NnStage | None = None
+
+    def whole_stages(self, *, is_wanted: bool) -> AbstractContextManager[object]:
+        return self.nn_stage.whole(is_wanted=is_wanted) if self.nn_stage else nullcontext()
+
+    def restore(self, optimizers: Sequence[Any]) -> None:
+        super().restore(optimizers)
+        if self.nn_stage:
+            self.nn_stage.restore(optimizers)
 
 
 def loop_stage(division: Division) -> LoopStage | None:

@@ -8,7 +8,6 @@ from math import prod
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.assembly.divisible import Blocks
-from hpctrain.models.initial_weights import gpt2_initial_weights, initial_weights
 from hpctrain.models.layers.blocks import LayerBlocks, NewBuilder
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder
 from hpctrain.models.layers.spec import LayerSpec, Shape
@@ -16,6 +15,7 @@ from hpctrain.models.layers.split import SplitModel
 from hpctrain.models.model_size import ModelSize, size_of_layers
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
+from hpctrain.nn.initial_weights import gpt2_initial_weights, initial_weights
 from hpctrain.nn.tensor_axis import TensorAxis
 
 if TYPE_CHECKING:
@@ -116,6 +116,10 @@ def build_torch(settings: job.Model, *, seed: int, dtype: str, **sizes: Any) -> 
 
 
 def build_nn(settings: job.Model, xp: ArrayModule, **sizes: Any) -> Module:
-    """The whole `built_in_model` of `hpctrain.nn`. Its `backward` returns None."""
+    """The whole model of `hpctrain.nn`, built-in or of `settings.factory`, for predictions. See `built_in_model`."""
+    if settings.factory:
+        from hpctrain.models.factory import call_nn_factory
+
+        return call_nn_factory(settings, xp, **sizes)
     model: Module = built_in_model(settings, xp, **sizes).build().chunks[0]
     return model

@@ -1,4 +1,4 @@
-"""A user's own torch model, given as "package.module:function"."""
+"""A user's own model, given as "package.module:function"."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from hpctrain.arrays.global_generators import generators_kept, seed_generator
+from hpctrain.arrays.library import package_of
 from hpctrain.errors import ModelError
+from hpctrain.nn.module import ArrayModule, Module
 
 if TYPE_CHECKING:
     import torch
@@ -37,9 +40,37 @@ def call_factory(
     arguments = _arguments(factory, settings, {"input_shape": input_shape, "num_outputs": num_outputs, **sizes})
     model = factory(**arguments)
     if not isinstance(model, torch.nn.Module):
+        other = ": set model.engine=numpy or cupy for layers of hpctrain.nn" * isinstance(model, Module)
         raise ModelError(
             f'model.factory "{settings.factory}" returned a {type(model).__name__}, but must return a torch.nn.Module'
+            + other
         )
+    return model
+
+
+def call_nn_factory(settings: job.Model, xp: ArrayModule, *, seed: int, dtype: str, **sizes: Any) -> Module:
+    """The same for `model.engine` numpy or cupy: the factory may also name `xp`, `dtype` and `seed`.
+
+    Global generators are seeded meanwhile, so that a factory that draws from them creates one model on all ranks.
+    """
+    from hpctrain.nn.own_model import check_arrays, check_model
+
+    factory = find_function("model.factory", settings.factory)
+    arguments = _arguments(factory, settings, {"xp": xp, "dtype": dtype, "seed": seed, **sizes})
+    with generators_kept():
+        for name in ("python", "numpy"):
+            seed_generator(name, seed)
+        model = factory(**arguments)
+    if not isinstance(model, Module):
+        other = "for a torch module, set model.engine=torch" if package_of(model) == "torch" else "such as a Sequential"
+        raise ModelError(
+            f'model.factory "{settings.factory}" returned a {type(model).__name__}, but with model.engine='
+            f"{settings.engine} it must return an hpctrain.nn.Module; {other}"
+        )
+    check_model(model)
+    if not model.named_parameters():
+        raise ModelError(f'model.factory "{settings.factory}" returned a model without parameters: nothing would learn')
+    check_arrays(model, xp, dtype)
     return model
 
 
@@ -48,7 +79,8 @@ def check_factory(settings: job.Model, *sizes: str) -> None:
 
     Raises the same errors as `call_factory` before its call.
     """
-    offered = dict.fromkeys(["input_shape", "num_outputs", *sizes], 0)
+    of_engine = () if settings.engine == "torch" else ("xp", "dtype", "seed")
+    offered = dict.fromkeys(["input_shape", "num_outputs", *of_engine, *sizes], 0)
     _arguments(find_function("model.factory", settings.factory), settings, offered)
 
 

@@ -20,7 +20,7 @@ from hpctrain.nn.patches import Canvas, num_windows, patches
 class Conv2d(Module):
     """Cross-correlation with square kernels, as torch.nn.Conv2d.
 
-    Weights are initially 0: the caller must initialise them.
+    Weights are 0 until `initialize` is called.
 
     Args:
         xp: numpy or cupy.

@@ -13,7 +13,7 @@ from hpctrain.nn.tensor_axis import Change, TensorAxis, keep
 
 
 class Embedding(Module):
-    """The vector of each token, as torch.nn.Embedding. Weights are initially 0: the caller must initialise them.
+    """The vector of each token, as torch.nn.Embedding. Weights are 0 until `initialize` is called.
 
     Args:
         xp: numpy or cupy.
@@ -95,7 +95,7 @@ class SplitEmbedding(Embedding):
 class Positions(Module):
     """Adds a learned vector to each position (Radford et al. 2019).
 
-    Weights are initially 0: the caller must initialise them.
+    Weights are 0 until `initialize` is called.
 
     Args:
         xp: numpy or cupy.

@@ -15,7 +15,7 @@ class LayerNorm(Module):
     """Ba, Kiros and Hinton 2016, "Layer normalization": mean 0 and variance 1 for each vector, then a learned scale
     and shift.
 
-    Weights are initially 0: the caller must initialise them.
+    Weights are 0 until `initialize` is called.
 
     Args:
         xp: numpy or cupy.

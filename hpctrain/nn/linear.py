@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from hpctrain.arrays.long_sums import sum_over
+from hpctrain.errors import ModelError
 from hpctrain.nn.module import Array, ArrayModule, Module, Parameter, Saved
 
 
 class Linear(Module):
-    """`x @ weight.T + bias`, over the last axis. Weights are initially 0: the caller must initialise them."""
+    """`x @ weight.T + bias`, over the last axis. Weights are 0 until `initialize` is called."""
 
     def __init__(
         self, xp: ArrayModule, in_features: int, out_features: int, dtype: str = "float32", *, bias: bool = True
@@ -19,6 +20,11 @@ class Linear(Module):
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """From (n, ..., in_features) to (n, ..., out_features)."""
         out_features, in_features = self.weight.value.shape
+        if x.shape[-1] != in_features:
+            raise ModelError(
+                f"a Linear layer from {in_features} to {out_features} features got inputs of shape {x.shape}: their "
+                f"last axis must have {in_features}; for images, put a Flatten() before it"
+            )
         flat = x.reshape(-1, in_features)
         output = flat @ self.weight.value.T
         if self.bias is not None:

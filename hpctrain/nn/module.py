@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from hpctrain.nn.own_passes import OwnPasses, has_own_passes
+
 Array = Any
 """A numpy.ndarray or cupy.ndarray, of the model's dtype; tokens and class numbers are int64."""
 ArrayModule = Any
@@ -39,7 +41,28 @@ class Parameter:
 
 
 class Module(ABC):
-    """Base of all layers and of models.
+    """Base of all layers and of models. A layer of your own implements these methods:
+
+        class Gain(nn.Module):
+            def __init__(self, xp, features, dtype):
+                super().__init__()
+                self.gain = nn.Parameter(xp.ones(features, dtype), xp.zeros(features, dtype))
+
+            def _forward(self, x):  # the output, and what the backward pass needs
+                return x * self.gain.value, x
+
+            def _backward_input(self, gradient, x):  # the gradient of the input, and what the next method needs
+                return gradient * self.gain.value, (gradient, x)
+
+            def _backward_weight(self, kept):  # adds to the gradients of the parameters
+                gradient, x = kept
+                self.gain.gradient += (gradient * x).sum(0)
+
+            def named_parameters(self):
+                return [("gain", self.gain)]
+
+    A layer without parameters needs only the first two. One that contains other layers also implements `modules`.
+    Only parameters are saved.
 
     `forward` and `backward` handle one pass at a time. For several passes in progress, `forward_pass` returns the state
     of its pass together with the output, and `backward_pass` takes this state; they may be called in any order.
@@ -56,12 +79,15 @@ class Module(ABC):
 
     training = True
     needs_input_gradient = True
+    own_passes: OwnPasses | None = None  # of a layer that a user has written
 
     def __init__(self) -> None:
         self._before_backward: dict[object, Callable[[], None]] = {}
         self._after_backward: dict[object, Callable[[], None]] = {}
         # State of the last pass, kept until the next one replaces it, because freeing and allocating memory is slow.
         self._saved: Saved = None
+        if has_own_passes(type(self)):
+            self.own_passes = OwnPasses()
 
     def forward(self, x: Array) -> Array:
         """The output for `x`, (n, ...) with n samples; n may be 0. `x` is not changed.
@@ -83,14 +109,17 @@ class Module(ABC):
 
     def forward_pass(self, x: Array) -> tuple[Array, Saved]:
         """The result of `forward`, and the state that `backward_pass` needs for this pass."""
-        output, self._saved = self._forward(x)
+        output, self._saved = self.own_passes.forward(self, x) if self.own_passes else self._forward(x)
         return output, self._saved
 
     def backward_pass(self, gradient: Array, saved: Saved) -> Array | None:
         """`backward` for the forward pass that returned `saved`."""
         for callback in tuple(self._before_backward.values()):
             callback()
-        input_gradient = self._backward(gradient, saved)
+        if self.own_passes:
+            input_gradient = self.own_passes.backward(self, gradient, saved)
+        else:
+            input_gradient = self._backward(gradient, saved)
         for callback in tuple(self._after_backward.values()):
             callback()
         return input_gradient
@@ -102,6 +131,8 @@ class Module(ABC):
         No gradient of a parameter changes, and no callback is called. `gradient` must not change until
         `backward_weight` is done, because it is not copied.
         """
+        if self.own_passes:
+            return self.own_passes.backward_input(self, gradient, saved)
         return self._backward_input(gradient, saved)
 
     def backward_weight(self, kept: Saved) -> None:
@@ -111,7 +142,10 @@ class Module(ABC):
         """
         for callback in tuple(self._before_backward.values()):
             callback()
-        self._backward_weight(kept)
+        if self.own_passes:
+            self.own_passes.backward_weight(self, kept)
+        else:
+            self._backward_weight(kept)
         for callback in tuple(self._after_backward.values()):
             callback()
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from hpctrain.errors import ModelError
 from hpctrain.nn.module import Array, Module, Parameter, Saved
 
 
 class Sequential(Module):
-    """Each layer takes the output of the previous one.
+    """Each layer takes the output of the previous one. A pipeline cuts the model between them.
+
+        model = nn.Sequential([nn.Linear(np, 64, 32), nn.Tanh(np), nn.Linear(np, 32, 10)])
 
     Names of parameters begin with the name of the layer, by default its position: "0.weight", "2.1.bias".
     """
@@ -17,14 +20,29 @@ class Sequential(Module):
         super().__init__()
         named = layers if isinstance(layers, Mapping) else {str(index): layer for index, layer in enumerate(layers)}
         self._names, self.layers = list(named), list(named.values())
-        self._first = 0  # backward ends with this layer
+        self._first_learning = 0
+        for name, layer in named.items():
+            if not isinstance(layer, Module):
+                raise ModelError(
+                    f'the layer "{name}" of a Sequential is {layer!r:.80}, but must be an hpctrain.nn.Module'
+                )
+
+    @property
+    def _first(self) -> int:
+        """Backward ends with this layer."""
+        return 0 if self.needs_input_gradient else self._first_learning
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """Calls all layers."""
         self._saved = None  # each layer has its own, and frees it when it has the next
-        saved = []
+        saved: list[Saved] = []
         for layer in self.layers:
-            x, its = layer.forward_pass(x)
+            try:
+                x, its = layer.forward_pass(x)
+            except Exception as error:
+                name, shape = self._names[len(saved)], getattr(x, "shape", None)
+                error.add_note(f'in the layer "{name}" ({type(layer).__name__}), whose input has the shape {shape}')
+                raise
             saved.append(its)
         return x, saved
 
@@ -81,6 +99,6 @@ class Sequential(Module):
         """End backward at the first layer with parameters."""
         super().skip_input_gradient()
         learning = [position for position, layer in enumerate(self.layers) if layer.named_parameters()]
-        self._first = learning[0] if learning else len(self.layers)
+        self._first_learning = learning[0] if learning else len(self.layers)
         for position in learning[:1]:
             self.layers[position].skip_input_gradient()

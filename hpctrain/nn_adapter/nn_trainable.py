@@ -12,9 +12,12 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.freed_memory import give_back_freed_memory
+from hpctrain.base.notes import warn_caller
 from hpctrain.collectives.broadcast.hierarchical import from_first_node
 from hpctrain.errors import ModelError
 from hpctrain.layout.buckets import BucketParameter, Slot
+from hpctrain.nn.module import Module
+from hpctrain.nn.own_model import first_mistake
 from hpctrain.nn_adapter.nn_parameters import ABSENT, NnPlace
 from hpctrain.nn_adapter.nn_state import NnState
 from hpctrain.optim.muon import Muon
@@ -28,7 +31,11 @@ from hpctrain.parallel.whole_matrices import MatrixPlace, WholeMatrices
 
 
 class NnTrainable:
-    """Implements `Trainable`: weights, gradients and state are moved into flat arrays once, and not copied again."""
+    """Implements `Trainable`: weights, gradients and state are moved into flat arrays once, and not copied again.
+
+    Attributes:
+        mistake: in a user's own layer, found before that move; else empty.
+    """
 
     def __init__(self, model: Any, optimizers: Sequence[Any], plan: Plan) -> None:
         """Raises ModelError for more than one optimizer."""
@@ -37,6 +44,7 @@ class NnTrainable:
                 f"a model of hpctrain.nn can only have one optimizer, but distribute() got {len(optimizers)}"
             )
         self._model = model
+        self.mistake = first_mistake(model) if isinstance(model, Module) else ""
         self._optimizer = optimizer = optimizers[0]
         self._group = plan.axes["data"]
         self._named = model.named_parameters()
@@ -241,6 +249,8 @@ class NnTrainable:
 
     def serve_loop(self, model: Any, synchronizer: Any, *, are_whole: bool) -> None:
         """Gradients are plain arrays. Unless they `are_whole`, they may be changed until the step sends them."""
+        if self.mistake and not self._group.rank:
+            warn_caller(self.mistake)
         if self._full and not are_whole:
             self._full.hold_all()
 
@@ -458,10 +468,13 @@ class FullBuckets:
 def _layers(
     model: Any, cuts: Sequence[Sequence[Slot]], parameters: Sequence[Any]
 ) -> Iterator[tuple[Any, int, list[int]]]:
-    """Each innermost module with parameters, how often the model lists it, and the bucket of each parameter."""
+    """Each module that adds to gradients, how often the model lists it, and the bucket of each of its parameters.
+
+    These are the innermost modules with parameters, and a user's own ones, which may have some beside their layers.
+    """
     buckets = {parameters[slot.index]: number for number, slots in enumerate(cuts) for slot in slots}
     for module, times in Counter(model.modules()).items():
-        if len(list(module.modules())) == 1 and module.named_parameters():
+        if (len(list(module.modules())) == 1 or module.own_passes) and module.named_parameters():
             yield module, times, [buckets[parameter] for _, parameter in module.named_parameters()]
 
 

@@ -1,1 +1,26 @@
-"""Optimizers for NumPy and CuPy, equal to their torch.optim namesakes step by step, and learning-rate schedules."""
+"""Optimizers for NumPy and CuPy, equal to their torch.optim namesakes step by step, and learning-rate schedules.
+
+optimizer = hpctrain.optim.Adam(model.named_parameters(), lr=1e-3)
+"""
+
+from __future__ import annotations
+
+from hpctrain.base.lazy_names import lazy_getattr
+
+_FILES = {
+    "Sgd": "sgd",
+    "Momentum": "sgd",
+    "Nesterov": "sgd",
+    "Adagrad": "adagrad",
+    "RmsProp": "rmsprop",
+    "Adam": "adam",
+    "AdamW": "adam",
+    "Muon": "muon",
+}
+
+__all__ = [*_FILES]
+__getattr__ = lazy_getattr(__name__, _FILES)
+
+
+def __dir__() -> list[str]:
+    return __all__

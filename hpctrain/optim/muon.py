@@ -68,10 +68,15 @@ class Muon(AdamW):
         matrices: Collection[str],
     ) -> None:
         """`matrices`: names of parameters with two dims that are updated by Muon, not by AdamW."""
+        self._matrix_names = frozenset(matrices)
         super().__init__(parameters, lr, beta1, beta2, eps, weight_decay)
         self.momentum = momentum
-        self.matrices = {name: parameter.value.shape for name, parameter in parameters if name in matrices}
         self.over_matrices: OverMatrices = self.alone
+
+    def set_parameters(self, parameters: Sequence[tuple[str, ValueAndGradient]]) -> None:
+        """See `Optimizer`."""
+        super().set_parameters(parameters)
+        self.matrices = {name: parameter.value.shape for name, parameter in parameters if name in self._matrix_names}
 
     def _update_all(self) -> None:
         named = dict(self.parameters)

@@ -76,20 +76,25 @@ class Optimizer(ABC):
         self.lr = lr
         self.lr_factors: dict[str, float] = {}
         self.weight_decay = weight_decay
-        self.parameters = tuple(parameters)
-        self.parts = {name: slice(0, int(parameter.value.size)) for name, parameter in parameters}
         self.gradients: dict[str, Array] = {}
         self.num_steps = 0
         self.are_used_up = False
-        self._state = {
-            # untouched memory, so that pages are only used for the part that is kept
-            f"{name}.{slot}": np.zeros(parameter.value.shape, parameter.value.dtype, like=parameter.value)
-            for name, parameter in parameters
-            for slot in self.slots
-        }
-        self._scratch = _scratch([parameter.value for _, parameter in parameters])
+        self._state: dict[str, Array] = {}
         self._pre_hooks: OrderedDict[object, StepHook] = OrderedDict()
         self._post_hooks: OrderedDict[object, StepHook] = OrderedDict()
+        self.set_parameters(parameters)
+
+    def set_parameters(self, parameters: Sequence[tuple[str, ValueAndGradient]]) -> None:
+        """Update these parameters from now on, each whole. Those that it has already keep their state."""
+        self.parameters = tuple(parameters)
+        self.parts = {name: slice(0, int(parameter.value.size)) for name, parameter in parameters}
+        values = {f"{name}.{slot}": parameter.value for name, parameter in parameters for slot in self.slots}
+        self._state = {
+            # untouched memory, so that pages are only used for the part that is kept
+            key: self._state[key] if key in self._state else np.zeros(value.shape, value.dtype, like=value)
+            for key, value in values.items()
+        }
+        self._scratch = _scratch([parameter.value for _, parameter in parameters])
 
     def step(self) -> None:
         """Update every value by its gradient."""

@@ -1,8 +1,9 @@
-"""Creates the built-in model of a job for its data, before ranks divide it."""
+"""Creates the model of a job for its data, before ranks divide it: a built-in one, or a user's of `hpctrain.nn`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -17,7 +18,7 @@ from hpctrain.data.open import OpenedData
 from hpctrain.errors import ModelError
 from hpctrain.job.settings import Job
 from hpctrain.layout.slabs import WHOLE
-from hpctrain.models.build import built_in_model, built_in_size
+from hpctrain.models.build import build_nn, built_in_model, built_in_size
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.optim.build import build_optimizer
 from hpctrain.train.engines.build_engine import Build, EngineBuilder
@@ -25,7 +26,7 @@ from hpctrain.train.engines.engine import TimedEngine
 
 
 def create_model(job: Job, data: OpenedData, size_check: SizeCheck | None = None, *, sharded: bool = False) -> Blocks:
-    """The whole model. Its weights have no memory yet.
+    """The whole model. The weights of a built-in one have no memory yet.
 
     `size_check`: gets the size of the model before it takes much memory. `sharded`: see `LayerBlocks`.
 
@@ -38,10 +39,17 @@ def create_model(job: Job, data: OpenedData, size_check: SizeCheck | None = None
         "seed": job.run.seed,
         "dtype": job.training.dtype,
     }
+    xp: Any = None if settings.engine == "torch" else import_module(settings.engine)
+    if settings.factory:
+        from hpctrain.models.nn_factory_blocks import FactoryBlocks
+
+        own = FactoryBlocks(partial(build_nn, settings, xp, **sizes))
+        if size_check:
+            size_check.check(own.size)
+        return own
     check_sequences(job, shape)
     if size_check:
         size_check.check(built_in_size(settings, shape, num_outputs))
-    xp: Any = None if settings.engine == "torch" else import_module(settings.engine)
     splits_inputs = job.data.partition == "feature"
     return built_in_model(
         settings,
@@ -102,6 +110,7 @@ def engine_builder(job: Job, data: OpenedData, world: Group) -> EngineBuilder:
         loss="adversarial" if job.draws else job.loss,
         samples=data.train,
         world=world,
+        checks_outputs=bool(job.model.factory),
     )
 
 

@@ -139,7 +139,7 @@ def workload_alone(job: Job) -> AbstractContextManager[Workload]:
 
         return task_workload_alone(job)
     data = JobData(job.data, job.training, job.predicts, job.sees_images, job.draws).open_alone()
-    if job.model.factory:
+    if job.has_own_module:
         from hpctrain.train.tasks.torch_factory_job import factory_workload
 
         return factory_workload(job, data, Group(Solo()))
@@ -165,7 +165,7 @@ def _unused_arithmetic(job: Job, engine: Engine) -> list[str]:
 
 def job_task(job: Job, run: Run, staged: StagedCopies | None, own: Task | None) -> JobTask:
     """Return what creates the data and the model of a job. All ranks."""
-    if not job.has_own_model:
+    if not job.has_own_module:
         return BuiltInTask(job, run, staged)
     import_engine(job, run)
     if not job.has_task:

@@ -27,7 +27,7 @@ from hpctrain.data.sources.images import decode_image, is_image_shape, legacy_re
 from hpctrain.data.sources.marks import Marks, MarksSetting, notes_on_replaced, usual_marks_at
 from hpctrain.data.sources.names import shown
 from hpctrain.data.transform import is_joined
-from hpctrain.errors import InputError
+from hpctrain.errors import InputError, ModelError
 from hpctrain.job.settings import Model
 from hpctrain.launch.user_key import checkpoint_key
 from hpctrain.models.build import build_nn, build_torch
@@ -254,8 +254,10 @@ def load_model(
     module, compute = load(job.model.model_copy(update={"noise": 0.0}), weights, sizes)
     if check and not (job.draws or job.model.noise):  # their evaluations add noise, which this model lacks
         probe: Probe = NoiseProbe(shape, arrays)
+        if job.has_own_module:
+            probe = Probe({}, why_skipped="load_model reads no training data")
         if job.model.factory:
-            probe = Probe(origins_of(module, job.model.factory), why_skipped="load_model reads no training data")
+            probe.origins = origins_of(module, job.model.factory)
         canary = Canary(probe, module, lambda batch: [SampleOutputs(batch.ids, compute(batch.inputs), None)])
         if finding := canary.check(checkpoint.state, has_ema=has_ema):
             _warn([finding.text])
@@ -368,6 +370,13 @@ def _load_torch(model: Model, weights: _Weights, sizes: dict[str, Any]) -> tuple
 def _load_nn(model: Model, weights: _Weights, sizes: dict[str, Any]) -> tuple[Any, Callable[..., np.ndarray]]:
     module = build_nn(model, np, **sizes)
     module.eval()
-    for name, parameter in module.named_parameters():
-        parameter.value[...] = weights[name]()
+    parameters = dict(module.named_parameters())
+    for name in sorted(parameters.keys() | weights.keys()):
+        saved, parameter = weights[name]() if name in weights else None, parameters.get(name)
+        if saved is None or parameter is None or saved.shape != parameter.value.shape:
+            raise ModelError(
+                f'"{name}" is {parameter.value.shape if parameter else "absent"} in the model, but '
+                f"{'absent' if saved is None else saved.shape} in its checkpoint: restore the code of {model.factory}"
+            )
+        parameter.value[...] = saved
     return module, lambda inputs: np.asarray(module.forward_pass(inputs)[0])

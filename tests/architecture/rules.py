@@ -285,7 +285,7 @@ def class_names_are_unique(codebase: Codebase) -> Iterator[str]:
 def a_world_of_one_is_no_special_case(codebase: Codebase) -> Iterator[str]:
     """In `parallel/` an axis of size 1 is a group of one; only a user's module is left unchanged by it."""
     for module in codebase.modules:
-        if module.subpackage not in OF_PARALLELISM or module.stem in ("divide", "torch_user_module"):
+        if module.subpackage not in OF_PARALLELISM or module.stem in ("divide", "torch_user_module", "nn_blocks"):
             continue
         for node in module.nodes:
             if isinstance(node, ast.Compare):

@@ -30,7 +30,9 @@ class Model(SectionWithOptions):
         "cnn",
         description="built-in model; rnn, lstm and transformer (a small GPT) read text, and unet returns images",
     )
-    factory: FactoryPath = Field("", description="function that returns your own torch model; replaces model.kind")
+    factory: FactoryPath = Field(
+        "", description="function that returns your own model, of torch or hpctrain.nn; replaces model.kind"
+    )
     pretrained: FilePath = Field(
         "", description="task.kind: a model of transformers, by its name on the hub or its folder"
     )

@@ -1,4 +1,4 @@
-"""`predict`: the whole outputs of a distributed model, on any mesh."""
+"""`predict` for torch modules: their whole outputs, on any mesh."""
 
 from __future__ import annotations
 
@@ -22,25 +22,8 @@ _Piece = tuple[list[int], Any]
 
 
 @torch.no_grad()
-def predict(model: torch.nn.Module, inputs: Any) -> Any:
-    """The result of `model(inputs)` in `torch.no_grad()`, on every rank of the replica, also in stages.
-
-        number, count = hpctrain.replica(model)
-        classes = hpctrain.predict(model.eval(), inputs[number::count]).argmax(1)
-
-    Outputs are whole: with all classes of a layer that `classes()` divides, and all rows of images. The model stays in
-    its mode, so call `model.eval()` first.
-
-    Args:
-        model: the one returned by `distribute`.
-        inputs: as for `forward_backward`: (n, ...), the part of this replica, the same on all its ranks. n may be 0.
-
-    Returns tensors, or tuples, lists and dicts of them. With stages or `domain`, other objects in these become None,
-    except numbers and strings.
-
-    All ranks must call this. Raises what `forward_backward` raises, and ModelError if the outputs of micro-batches
-    cannot be joined, such as a mean over their samples.
-    """
+def torch_predict(model: torch.nn.Module, inputs: Any) -> Any:
+    """See `hpctrain.predict`."""
     synchronizer = synchronizer_of(model, "predict()")
     axes, device = synchronizer.plan.axes, next(model.parameters()).device
     num_samples = max((len(tensor) for tensor in tensors_in(inputs) if tensor.dim()), default=0)

@@ -150,6 +150,12 @@ class PlacedLayers:
         self._change(optimizers, take_part)
         self._arrange()
 
+    def place_for_job(self) -> None:
+        """The same before there is an optimizer. Passes do not compare the samples of ranks, which a job chooses."""
+        self._change((), take_part)
+        for change, _ in self._changes:
+            change()
+
     def restore(self, optimizers: Sequence[Any] = ()) -> None:
         """Restore the whole model. All ranks of the axis."""
         self._disarrange()

@@ -170,7 +170,7 @@ def _runs(asked: StudyOptions, variant: Settings, each_run: Settings) -> Iterato
             _NO_AUTOMATIC_SAVES,
             *(setting.replace("{ranks}", str(ranks)) for setting in each_run),
             *(["run.forecast=true"] if shares_model else []),
-            *([_COUNT_FLOPS] if job.has_task or job.model.factory else []),
+            *([_COUNT_FLOPS] if job.has_own_module else []),
             *asked.overrides,
             *variant,
             *batch_settings,

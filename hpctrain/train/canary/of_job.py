@@ -9,7 +9,7 @@ from typing import Any, cast
 from hpctrain.data.batch import Batch
 from hpctrain.job import settings
 from hpctrain.train.canary.canary import Canary
-from hpctrain.train.canary.probe import NoiseProbe, Probe
+from hpctrain.train.canary.probe import NoiseProbe, Probe, origins_of
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.step import evaluation_outputs
@@ -35,7 +35,7 @@ def canary_of(
     is_divided = plan.passes_are_collective or is_split
     outputs_of: Callable[[Batch], list[SampleOutputs]] = partial(_outputs, part)
     probe: Probe
-    if part.task is not None or model.factory:
+    if part.task is not None or (model.factory and model.engine == "torch"):
         from hpctrain.train.canary.torch_probe import UserProbe, probe_of
 
         engine = cast(Any, part.engine)  # a `TaskEngine`
@@ -63,6 +63,8 @@ def canary_of(
             outputs_of, is_divided = probe.compute, False
     else:
         probe = NoiseProbe(data.train.sample_shape, data.preparation, part.domain, ranks)
+        if model.factory:
+            probe.origins = origins_of(module, model.factory)
 
     def compute(batch: Batch) -> list[SampleOutputs]:
         outputs = outputs_of(batch)

@@ -1,4 +1,4 @@
-"""`Probe`: the samples of a canary, and what it knows of the job. `NoiseProbe` is that of a built-in model."""
+"""`Probe`: the samples of a canary, and what it knows of the job. `NoiseProbe` needs no data."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ def error_factors(shape: tuple[int, ...], size: float, draw: int) -> np.ndarray:
 
 
 def origins_of(module: Any, factory: str, task: object = None) -> dict[str, str]:
-    """Return `Probe.origins` for a torch module, the setting `model.factory`, and a task."""
+    """Return `Probe.origins` for a module, the setting `model.factory`, and a task."""
     libraries = {"torch", "transformers", "peft"} & sys.modules.keys()
     origins = {name: str(sys.modules[name].__version__) for name in sorted(libraries)}
     names = {kind.__module__ for kind in (*type(task).__mro__, *map(type, module.modules()))}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from importlib import import_module
 from itertools import chain
@@ -21,6 +21,7 @@ from hpctrain.errors import EnvironmentProblem, SettingsError
 from hpctrain.job.describe import nearest
 from hpctrain.job.settings import Optimizer, Training
 from hpctrain.layout.rank_group import RankGroup
+from hpctrain.models.outputs import AfterOutputCheck
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer, set_lr_factors
 from hpctrain.parallel.precision import Precision
 from hpctrain.run.device import use_torch_device
@@ -44,6 +45,7 @@ class EngineBuilder:
         loss: the name of the loss that the job asks for, or "auto".
         samples: the training data.
         world: the ranks, of which those of a node use different GPUs.
+        checks_outputs: whether the first outputs of a model of `hpctrain.nn` are compared with the targets.
     """
 
     library: str
@@ -53,6 +55,7 @@ class EngineBuilder:
     loss: str
     samples: Dataset
     world: Group
+    checks_outputs: bool = False
 
     def optimizer_of(self, stage: Stage) -> Any:
         """Also moves a torch model to the device."""
@@ -115,6 +118,8 @@ class EngineBuilder:
         loss = build_loss(
             loss_name, self.training, LOSSES, split_cross_entropy, stage.classes, self.samples.targets.mask
         )
+        if self.checks_outputs:
+            loss = replace(loss, function=AfterOutputCheck(loss.function, self.samples.num_classes))
         xp = import_module(self.library)
         return NnEngine(
             stage.model,

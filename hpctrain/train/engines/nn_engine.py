@@ -4,18 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.nest import arrays_in, map_arrays
+from hpctrain.arrays.nest import arrays_in
+from hpctrain.assembly.nn_passes import NnChunks, NnPass
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
-from hpctrain.data.stored_inputs import StoredInputs
 from hpctrain.layout.slabs import WHOLE, DomainPart
-from hpctrain.nn.dropout import Dropout
-from hpctrain.nn.experts import Experts
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.module import Module
 from hpctrain.parallel.metric_sums import MetricSums
@@ -24,31 +21,8 @@ from hpctrain.train.engines.engine import EngineDefaults
 from hpctrain.train.outputs import SampleOutputs, join_outputs
 
 
-@dataclass
-class NnPass:
-    """One forward pass.
-
-    Attributes:
-        batch: its samples.
-        chunk: of the model.
-        outputs: in the memory layout of the last layer.
-        saved: data that the layers keep for backward.
-        loss_gradient: gradient of the summed loss with respect to the outputs, once it is computed.
-        kept: after the first half of the backward pass, the data that the second half needs.
-    """
-
-    batch: Batch
-    chunk: int
-    outputs: Any
-    saved: Any
-    loss_gradient: Any = None
-    kept: Any = None
-
-
-class NnEngine(EngineDefaults):
+class NnEngine(NnChunks, EngineDefaults):
     """Implements `TimedEngine` with `hpctrain.nn` and `hpctrain.optim`; `xp` is their library."""
-
-    joins_samples = False
 
     def __init__(
         self,
@@ -61,21 +35,11 @@ class NnEngine(EngineDefaults):
         domain: DomainPart = WHOLE,
         has_split_classes: bool = False,
     ) -> None:
-        """`chunks`: if the model is cut, the parts of `model` by their numbers in the whole one.
-
-        `domain`: the part of each batch that the model takes and returns.
-        """
-        self._domain = domain
-        self.model = model
+        """See `NnChunks`."""
+        super().__init__(model, xp, loss, chunks, domain)
         self.optimizer = optimizer
-        self._has_split_classes = has_split_classes
-        self._xp = xp
-        self._loss = loss
         self.class_weights = loss.class_weights
-        self._experts = [module for module in model.modules() if isinstance(module, Experts)]
-        self.metrics: Sequence[str] = (*loss.metrics, *(["dropped_tokens"] if self._experts else []))
-        self._chunks = chunks or {0: model}
-        self._dropouts = [module for module in model.modules() if isinstance(module, Dropout)]
+        self._has_split_classes = has_split_classes
         model.train()
 
     @property
@@ -109,62 +73,8 @@ class NnEngine(EngineDefaults):
         """Number of trained weights."""
         return sum(parameter.value.size for _, parameter in self.model.named_parameters())
 
-    def forward(self, batch: Batch, chunk: int = 0, inputs: Any = None) -> NnPass:
-        """Dropout and noise are keyed by sample."""
-        ids = batch.ids[self._domain.samples(len(batch))]
-        for dropout in self._dropouts:
-            dropout.key(batch.epoch, ids)
-        if inputs is None:
-            inputs = map_arrays(batch.inputs, self._to_device)
-        outputs, saved = self._chunks[chunk].forward_pass(inputs)
-        return NnPass(batch, chunk, outputs, saved)
-
-    def _to_device(self, array: Any) -> Any:
-        if isinstance(array, StoredInputs):
-            return array.on_device(self._xp.asarray, lambda values, dtype: values.astype(dtype, copy=False))
-        return self._xp.asarray(array)
-
-    def unobserved(self) -> AbstractContextManager[object]:
-        """Does nothing: these layers have no running statistics."""
-        return nullcontext()
-
-    def loss(self, forward_pass: NnPass) -> Sequence[Any]:
-        """Also computes its gradient."""
-        self._loss.check_targets(forward_pass.batch.targets)
-        own = self._domain.samples(len(forward_pass.batch))
-        targets = map_arrays(forward_pass.batch.targets, lambda array: self._xp.asarray(array[own]))
-        loss, forward_pass.loss_gradient, *others = self._loss.function(self._xp, forward_pass.outputs, targets)
-        sums = [loss, *others][: len(self._loss.metrics)]
-        if self._domain.share != 1:
-            forward_pass.loss_gradient *= self._domain.share
-            sums = [metric * self._domain.share for metric in sums]
-        dropped = [sum(layer.dropped for layer in self._experts) / len(self._experts)] if self._experts else []
-        return [*sums, *dropped]
-
-    def backward(self, forward_pass: NnPass, gradient: Any, is_last: bool = True) -> Any:
-        """Calls the backward passes of the layers."""
-        for layer in self._experts:
-            layer.loss_scale = 0.0 if forward_pass.loss_gradient is None else gradient  # a single block has no loss
-        return self._chunks[forward_pass.chunk].backward_pass(_of_outputs(forward_pass, gradient), forward_pass.saved)
-
     def prepare_backward(self, num_passes: int, in_halves: bool) -> None:
         """Does nothing: these layers need no preparation."""
-
-    def backward_input(self, forward_pass: NnPass, gradient: Any) -> Any:
-        """Frees the data that only this half needs."""
-        input_gradient, forward_pass.kept = self._chunks[forward_pass.chunk].backward_input(
-            _of_outputs(forward_pass, gradient), forward_pass.saved
-        )
-        forward_pass.saved = None
-        return input_gradient
-
-    def backward_weight(self, forward_pass: NnPass, is_last: bool = True) -> None:
-        """For all layers of the chunk."""
-        self._chunks[forward_pass.chunk].backward_weight(forward_pass.kept)
-
-    def empty(self, shape: tuple[int, ...], dtype: str) -> Any:
-        """Allocated on the current device."""
-        return self._xp.empty(shape, dtype)
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
@@ -193,11 +103,3 @@ class NnEngine(EngineDefaults):
         """Update the weights."""
         self.optimizer.lr = learning_rate
         self.optimizer.step()
-
-
-def _of_outputs(forward_pass: NnPass, gradient: Any) -> Any:
-    """The gradient with which backward begins: after a loss, `gradient` is its scale."""
-    if forward_pass.loss_gradient is None:
-        return gradient
-    forward_pass.loss_gradient *= gradient
-    return forward_pass.loss_gradient

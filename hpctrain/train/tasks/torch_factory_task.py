@@ -17,7 +17,7 @@ from hpctrain.data.dataset import Dataset
 from hpctrain.data.open import OpenedData
 from hpctrain.job.settings import Model, Training
 from hpctrain.models.factory import call_factory
-from hpctrain.models.torch_outputs import check_outputs
+from hpctrain.models.outputs import check_outputs
 from hpctrain.nn.torch_loss import LOSSES
 from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.train.build_model import first_samples

@@ -106,7 +106,6 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
             "data.source=stdlib model.kind=transformer training.loss=mse",
             'a model of text predicts the next byte: use "cross_entropy"',
         ),
-        ("model.engine=numpy model.factory=a:b", 'returns a torch model, but model.engine is "numpy"'),
         ("model.options.width=3", "model.options are passed to model.factory, which is not set"),
         ("model.channels=[]", "model.channels is [], but a cnn needs a convolution"),
         (

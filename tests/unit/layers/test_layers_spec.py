@@ -12,7 +12,6 @@ import torch
 from hpctrain.assembly.axes import ModelAxes
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Parts
-from hpctrain.models.initial_weights import initial_weights
 from hpctrain.models.layers.blocks import LayerBlocks, NewBuilder
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder
 from hpctrain.models.layers.conv import ConvSpec
@@ -23,6 +22,7 @@ from hpctrain.models.layers.split import SplitModel
 from hpctrain.nn.activation import Tanh
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
+from hpctrain.nn.initial_weights import initial_weights
 from hpctrain.nn.module import Module
 from hpctrain.nn.tensor_axis import TensorAxis
 

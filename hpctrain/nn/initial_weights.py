@@ -8,6 +8,9 @@ from math import prod, sqrt
 import numpy as np
 
 from hpctrain.arrays.keyed_random import generator
+from hpctrain.arrays.library import library_of
+from hpctrain.nn.module import Module, Parameter
+from hpctrain.nn.sequential import Sequential
 
 Shapes = Mapping[str, tuple[int, ...]]
 
@@ -59,3 +62,36 @@ def gpt2_initial_weights(shapes: Shapes, seed: int, num_branches: int) -> Iterat
             is_last = name.endswith(("projection.weight", "projection_weight"))
             deviation = 0.02 / sqrt(num_branches) if is_last else 0.02
             yield name, generator(seed, name).normal(0.0, deviation, shape)
+
+
+def initialize(model: Module, seed: int) -> None:
+    """Give the layers of `hpctrain.nn` in a model the initial weights that they have in a job. They begin with zeros.
+
+        nn.initialize(model, seed=0)
+
+    Weights depend only on the seed and on their names in the model, so they are the same on all ranks, and for NumPy
+    and CuPy. Your own layers keep their weights. Call it before `distribute`.
+    """
+    names = {parameter: name for name, parameter in model.named_parameters()}
+    for layer in model.modules():
+        own = _our_parameters(layer)
+        left = {name: parameter for name, parameter in own.items() if parameter in names}
+        if not left:
+            continue
+        first = next(iter(left))
+        prefix = f"{names[left[first]].removesuffix(first).removesuffix('.')}."
+        shapes = {prefix + name: parameter.value.shape for name, parameter in own.items()}
+        for name, array in initial_weights(shapes, seed):
+            if parameter := left.get(name.removeprefix(prefix)):
+                library_of(parameter.value).from_host(array.astype(parameter.value.dtype), parameter.value)
+                del names[parameter]  # a later layer may share it
+
+
+def _our_parameters(layer: Module) -> dict[str, Parameter]:
+    """Without those of inner layers. A user's subclass of one of our layers counts while its weights are all 0."""
+    ours = next(kind for kind in type(layer).__mro__ if kind.__module__.startswith("hpctrain."))
+    if isinstance(layer, Sequential) or not issubclass(ours, Module):
+        return {}
+    named = dict(ours.named_parameters(layer))
+    is_untouched = ours is type(layer) or not any(parameter.value.any() for parameter in named.values())
+    return named if is_untouched else {}

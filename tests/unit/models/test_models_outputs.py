@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.models.torch_outputs import check_outputs
+from hpctrain.models.outputs import check_outputs
 
 CLASSES, TOKENS, VALUES = torch.zeros(5, dtype=torch.int64), torch.zeros(5, 4, dtype=torch.int64), torch.zeros(5, 2)
 SCORES = torch.linspace(-1, 1, 15).reshape(5, 3)

@@ -1,0 +1,127 @@
+"""Checks how a user has put a model together, before hpctrain makes its passes. It calls no pass of the model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from hpctrain.arrays.library import package_of
+from hpctrain.errors import ModelError
+from hpctrain.nn.module import ArrayModule, Module, Parameter
+from hpctrain.nn.own_passes import has_own_passes, is_own, title
+from hpctrain.nn.sequential import Sequential
+
+
+def named_modules(model: Module, path: str = "") -> Iterator[tuple[str, Module]]:
+    """The model and all layers in it, with their paths. Those in a user's layer have the path of that layer."""
+    if isinstance(model, Sequential) and not is_own(type(model), "modules"):
+        yield path, model
+        for name, layer in model.named_layers():
+            yield from named_modules(layer, f"{path}.{name}" if path else name)
+    else:
+        yield from ((path, module) for module in model.modules())
+
+
+def check_model(model: Module) -> None:
+    """Raise ModelError for a `first_mistake`. From now on the passes of the model are strict."""
+    if mistake := first_mistake(model):
+        raise ModelError(mistake)
+    make_strict(model)
+
+
+def first_mistake(model: Module) -> str:
+    """Say why some weights of a model that is not distributed yet would not be trained or saved; else empty."""
+    problems = ((path, layer, _problem(layer)) for path, layer in named_modules(model))
+    return next((f"{title(layer, path)} {problem}" for path, layer, problem in problems if problem), "")
+
+
+def make_strict(model: Module) -> None:
+    """Before hpctrain makes its passes: see `OwnPasses`."""
+    for path, layer in named_modules(model):
+        if layer.own_passes:
+            layer.own_passes.path, layer.own_passes.is_strict = path, True
+
+
+def check_arrays(model: Module, xp: ArrayModule, dtype: str) -> None:
+    """Raise ModelError unless all weights are arrays of this library, and have the job's `training.dtype`."""
+    for name, parameter in model.named_parameters():
+        if not isinstance(parameter.value, xp.ndarray):
+            raise ModelError(
+                f'the weights "{name}" are an array of {package_of(parameter.value)}, but this model computes with '
+                f"{xp.__name__}: give the factory an argument xp, and create all arrays with it"
+            )
+        if parameter.value.dtype != dtype:
+            raise ModelError(
+                f'the weights "{name}" are {parameter.value.dtype}, but training.dtype is "{dtype}": give the factory '
+                "an argument dtype, and pass it to all layers; or change that setting"
+            )
+
+
+def _problem(layer: Module) -> str:
+    if "_before_backward" not in vars(layer):
+        return "does not call super().__init__(): begin its __init__ with that"
+    if not has_own_passes(type(layer)):
+        return ""
+    named = layer.named_parameters()
+    if not isinstance(named, list | tuple) or not all(map(_is_named_parameter, named)):
+        return 'must return a list of pairs from named_parameters(), such as [("gain", self.gain)], each a Parameter'
+    if len({name for name, _ in named}) < len(named):
+        return "has several parameters with the same name in named_parameters(): give each its own"
+    modules = [*layer.modules()]
+    if layer not in modules:
+        return "must also yield itself from modules()"
+    problems = [*_problems_of_parameters(dict(named)), *_problems_of_attributes(layer, dict(named), modules)]
+    if named and not is_own(type(layer), "_backward") and type(layer)._backward_weight is Module._backward_weight:
+        problems.append("has parameters, but no method _backward_weight, which must add to their gradients")
+    return problems[0] if problems else ""
+
+
+def _is_named_parameter(entry: Any) -> bool:
+    return (
+        isinstance(entry, tuple) and len(entry) == 2 and isinstance(entry[0], str) and isinstance(entry[1], Parameter)
+    )
+
+
+def _problems_of_parameters(named: Mapping[str, Parameter]) -> Iterator[str]:
+    for name, parameter in named.items():
+        value, gradient = parameter.value, parameter.gradient
+        if package_of(value) not in ("numpy", "cupy") or value.dtype.kind != "f":
+            yield f'has a {_kind(value)} as the value of "{name}", which must be an array of real numbers'
+        elif _kind(gradient) != _kind(value):
+            yield f'has a {_kind(gradient)} as the gradient of "{name}", whose value is a {_kind(value)}'
+        elif gradient is value:
+            yield f'has one array as both value and gradient of "{name}": give the gradient its own zeros'
+
+
+def _problems_of_attributes(layer: Module, named: Mapping[str, Parameter], modules: list[Module]) -> Iterator[str]:
+    arrays = {id(array): name for name, its in named.items() for array in (its.value, its.gradient)}
+    for attribute, held in vars(layer).items():
+        for value in _items(held) if attribute != "_saved" else ():
+            if isinstance(value, Module) and value not in modules:
+                yield f"contains a {type(value).__name__} in self.{attribute}, but modules() does not yield it"
+            elif isinstance(value, Module | Parameter) and not {*_parameters(value)} <= {*named.values()}:
+                yield (
+                    f"has weights in self.{attribute} that named_parameters() does not list, so they would be neither "
+                    "trained nor saved: list them, or keep constants in a plain array"
+                )
+            elif id(value) in arrays:
+                yield (
+                    f'keeps an array of the parameter "{arrays[id(value)]}" in self.{attribute}, but training moves '
+                    "these arrays: keep only the Parameter, and read its value and gradient in each pass"
+                )
+
+
+def _items(value: Any) -> list[Any]:
+    if isinstance(value, dict):
+        return [*value.values()]
+    return [*value] if isinstance(value, list | tuple) else [value]
+
+
+def _parameters(value: Module | Parameter) -> list[Parameter]:
+    return [value] if isinstance(value, Parameter) else [parameter for _, parameter in value.named_parameters()]
+
+
+def _kind(array: Any) -> str:
+    if not hasattr(array, "shape"):
+        return type(array).__name__
+    return f"{package_of(array)} array of {array.dtype} {array.shape}"
