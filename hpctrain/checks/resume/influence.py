@@ -78,7 +78,7 @@ class Influence:
                 effects = effects | _all_effects(node, function)
             case ast.stmt():
                 effects = _own_effects(node, function)
-                if isinstance(node, ast.Assign | ast.AnnAssign) and node.value and not spelled(node.value):
+                if isinstance(node, ast.Assign | ast.AnnAssign) and node.value and not _may_be_alias(node.value):
                     self._known |= {f"{name}[]" for name in effects if f"{name}[]" not in effects}  # it is no alias
             case ast.Call(func=ast.Name(id="getattr"), args=[_, ast.Constant(value=str(name)), *_]):
                 self._effects[f".{name}"] |= effects
@@ -103,6 +103,16 @@ class Influence:
     def _scoped(self, names: set[str], function: str) -> set[str]:
         plain = {name for name in names if name.isidentifier() and f"{name}[]" not in names}
         return (names - plain) | {f"{function if name in self._locals[function] else ''}:{name}" for name in plain}
+
+
+def _may_be_alias(value: ast.expr) -> bool:
+    """Whether a change of it in place may change another variable, as that of a view of the weights does."""
+    match value:
+        case ast.Call(func=ast.Attribute(value=owner, attr="reshape" | "ravel")):
+            return _may_be_alias(owner)
+        case ast.Tuple(elts=parts):
+            return any(_may_be_alias(part) for part in parts if isinstance(part, ast.Call | ast.Subscript))
+    return bool(spelled(value))
 
 
 def _locals_of(function: ast.FunctionDef) -> set[str]:

@@ -9,6 +9,7 @@ from typing import Any
 from hpctrain.base.own_modules import is_of_script
 from hpctrain.checks.resume.later_reads import GRADIENTS, LaterReads, count_assignments, variable_name
 from hpctrain.checks.resume.resume_check import LoopVariables, ResumeCheck, harmless
+from hpctrain.checks.resume.scratch_arrays import ScratchArrays
 from hpctrain.run.following.fingerprints import Fingerprints, is_fed_by_run, weights_in
 from hpctrain.run.following.passes import LoaderPass, SavedPass
 from hpctrain.run.following.script_stack import variables_of
@@ -125,7 +126,8 @@ class LoopCheck(LoopService):
             else:
                 restored.append(dataset)
         modules = [str(namespace.get("__name__")) for namespace in reads.namespaces.values()]
-        return LoopVariables(values, modules, unread, {id(thing) for thing in restored if thing is not None})
+        restored_ids = {id(thing) for thing in restored if thing is not None}
+        return LoopVariables(values, modules, unread, restored_ids, is_scratch=ScratchArrays(frames).is_scratch)
 
     def _has_gradients(self) -> bool:
         """Whether the next update would use those of an earlier backward pass."""

@@ -27,6 +27,7 @@ from hpctrain.base.own_modules import file_of, is_of_script
 from hpctrain.base.user_objects import attributes_of, is_array, is_generator, package_of_class
 from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.checks.resume.influence import Influence
+from hpctrain.checks.resume.memory_ranges import MemoryRanges
 from hpctrain.checks.resume.next_steps import NextSteps
 from hpctrain.checks.resume.origins import Origins
 from hpctrain.checks.resume.source_names import SourceNames, without_large_packages
@@ -59,6 +60,7 @@ class LoopVariables:
         modules: the names of those whose code sets them.
         unread: the parts of paths whose present values the script will not read.
         restored, left_out: see `Fingerprints`.
+        is_scratch: whether a value has only arrays that the script will overwrite in place before it reads them.
     """
 
     values: Mapping[str, Any]
@@ -66,6 +68,7 @@ class LoopVariables:
     unread: Collection[str] = ()
     restored: Collection[int] = ()
     left_out: LeftOut = lambda kind: ()
+    is_scratch: Callable[[Any], bool] = lambda value: False
 
 
 class _AtArrival(NamedTuple):
@@ -184,7 +187,9 @@ class ResumeCheck(Service):
             value = present.values[path]
             is_stream = path.startswith("dataset") and issubclass(type(value), Iterator)  # a trainer has begun it early
             has_changed = digest != self._baseline.get(path) or is_stream
-            if has_changed and _is_read(path, variables) and not self._begins_anew(path, value):
+            if not has_changed or not _is_read(path, variables):
+                continue
+            if not (self._begins_anew(path, value) or variables.is_scratch(value)):
                 changed[path] = digest, self._first.get(path)
         if self.run.privacy:
             changed = {path: digests for path, digests in changed.items() if path.endswith(" .last_epoch")}
@@ -208,7 +213,9 @@ class ResumeCheck(Service):
         holders = {
             name: one for name, one in tracked.items() if not {"_modules", "param_groups"} & {*attributes_of(one)}
         }
-        held = {id(one) for one in Fingerprints(holders).values.values() if not isinstance(one, int | float)}
+        held_values = [*Fingerprints(holders).values.values()]
+        held = {id(one) for one in held_values if not isinstance(one, int | float)}
+        held_memory = MemoryRanges(held_values)
         restored = [_spelled(name) for name, one in variables.values.items() if id(one) in map(id, holders.values())]
         names = {}  # several paths may lead to one attribute
         for path in sorted(paths, key=lambda path: (len(path), path), reverse=True):
@@ -220,6 +227,8 @@ class ResumeCheck(Service):
                 continue
             is_in_model = id(along[0]) in map(id, tracked.values())  # its own origin says nothing about its attributes
             if held.intersection(map(id, along)) or origins.may_be_made_again(parts[is_in_model:], restored):
+                continue
+            if held_memory.covers(along[-1]):  # such as a view of a tracked array
                 continue
             sources = self._sources_of(path, variables.modules, present)
             if any((source.timers | source.caches).intersection(parts) for source in sources):
