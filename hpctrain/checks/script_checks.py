@@ -13,6 +13,8 @@ from hpctrain.checks.steps.step_checks import StepChecks
 from hpctrain.run.following.passes import LoaderPass, UsedBatches
 from hpctrain.run.loading.batch_source import BatchSource, IndexedSource
 from hpctrain.run.loading.dataset_kinds import is_stream, stated_length
+from hpctrain.run.loading.local_reader import LocalReader
+from hpctrain.run.loading.table import ArrayTable
 from hpctrain.run.script_loop import ScriptLoop
 from hpctrain.torch_support.loaded import from_torch
 from hpctrain.torch_support.reachable import reached_from
@@ -35,8 +37,8 @@ class ScriptChecks(LoopCheck):
         """Raises DataError if it differs between ranks."""
         if not is_stream(dataset) and stated_length(dataset) is not None:
             # Training may write into a data set, and each rank only for its own samples, as with their losses.
-            is_used = id(dataset) in self._datasets and self._run.num_steps != self._first_step
-            self._datasets.add(id(dataset))
+            is_used = id(_given(dataset)) in self._datasets and self._run.num_steps != self._first_step
+            self._datasets.add(id(_given(dataset)))
             with_content = not (is_used or self._loop.private)
             check_same_data(dataset, self._run.world, options, self._loop.note_once, with_content=with_content)
         self._compare_with_checkpoint(dataset, options)
@@ -57,12 +59,12 @@ class ScriptChecks(LoopCheck):
             tracked += [part for thing in tracked if isinstance(thing, dict) for part in thing.values()]
             restored = {id(thing) for thing in tracked if not isinstance(thing, int | float | str | None)}
             is_set_up = all(loop.begins_again for loop in self._loop.stack.call().around)
-            if is_set_up and not (restored and restored & {*map(id, reached_from([dataset]))}):
+            if is_set_up and not (restored and restored & {*map(id, reached_from([_given(dataset)]))}):
                 check.add(dataset, options.get("sampler"))
 
     def on_source(self, source: BatchSource) -> None:
         """See `LoopService`."""
-        if reader := getattr(source, "reader", None):
+        if isinstance(reader := getattr(source, "reader", None), LocalReader):
             self._steps.watch_draws(reader)
 
     def on_batch(self, data: Any, num_samples: int) -> None:
@@ -96,3 +98,8 @@ class ScriptChecks(LoopCheck):
     def close(self) -> None:
         """See `Service`."""
         self._steps.close()
+
+
+def _given(dataset: Any) -> Any:
+    """Return the script's own object: each loader of its arrays makes a new `ArrayTable`."""
+    return dataset.columns if isinstance(dataset, ArrayTable) else dataset

@@ -31,6 +31,7 @@ class RunLoader:
         global_size: the number of samples of all ranks in the current batch.
         is_last: whether the current batch is the last of its pass.
         is_filler: whether the current batch has only a sample of another rank, because none is left for this one.
+            Never for a table, whose arrays then have no rows.
     """
 
     def __init__(self, loop: ScriptLoop, source: BatchSource, dataset: Any, batch_size: int | None) -> None:
@@ -73,13 +74,13 @@ class RunLoader:
                         break
                     loop.passes.add_batch(current, batch)
                     is_evaluation = is_alone and not (current.has_steps or current.feed.window.has_queue)
-                    if is_evaluation and not batch.num_samples and not getattr(self.source, "is_poisson", False):
+                    if is_evaluation and batch.is_filler and not getattr(self.source, "is_poisson", False):
                         if call.innermost.callee in ("list", "tuple"):
                             loop.run.warn(warning("filler-counted", _SHORTER_LIST.format(size=batch.global_size)))
                         continue  # such a loop adds up its own sums, in which a filler would count
                     self.index, self.is_last = current.num_batches - 1, batch.is_last
                     self.global_size, self.feed = batch.global_size, current.feed
-                    self._is_filler, before, num_steps = not batch.num_samples, traffic.seconds, loop.run.num_steps
+                    self._is_filler, before, num_steps = batch.is_filler, traffic.seconds, loop.run.num_steps
                     loop.draws.begin_batch(current)
                     for service in loop.run.services:
                         service.on_batch(batch.data, batch.num_samples)

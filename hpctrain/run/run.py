@@ -27,8 +27,6 @@ from hpctrain.run.votes import MOST_VALUES
 from hpctrain.run_dir.run_dir import RunDir
 
 if TYPE_CHECKING:
-    import torch
-
     from hpctrain.run.loader import RunLoader
     from hpctrain.run.script_run import ScriptRun
 
@@ -94,8 +92,9 @@ class Run(RunLifecycle):
     def track(self, **objects: Any) -> None:
         """Put the state of these objects into every checkpoint, and load it now if the run is continued.
 
-        An object has `state_dict()` and `load_state_dict()`, or is a random generator, a dict, a list, a tensor or an
-        array. Call it after `distribute`. Raises ModelError for an object that cannot be saved, or loaded.
+        An object has `state_dict()` and `load_state_dict()`, or is a random generator, a dict, a list, a tensor, or an
+        array of NumPy or CuPy. Call it after `distribute`. Raises ModelError for an object that cannot be saved, or
+        loaded.
         """
         if self._loop:
             self.metric_objects.watch()
@@ -135,6 +134,14 @@ class Run(RunLifecycle):
         rank, it gets a filler, to which `mean`, `sum` and `forward_backward` give no weight. A map-style data set is
         shuffled by default. `divided`: an IterableDataset gives each replica other samples, see `stream_part`.
         `sampler` and `batch_sampler` are those of one process, and `cost` balances the ranks: see docs/samplers.md.
+
+        A tuple or dict of NumPy or CuPy arrays is a table, with a row for each sample. Its batches are arrays of the
+        same library, which have 0 rows on a rank without samples. It takes `shuffle`, `drop_last` and `cost`:
+
+            for x, y in run.loader((inputs, targets), batch_size=64):
+                gradient = run.world.all_reduce(x.T @ (x @ weights - y))
+
+        Other data sets give tensors if torch is installed, and else arrays.
         """
         script = self._of_script("loader")
         self.metric_objects.watch()
@@ -157,19 +164,22 @@ class Run(RunLifecycle):
 
     # Values of the global batch
 
-    def mean(self, values: Any, weights: Any = None, *, loader: RunLoader | None = None) -> torch.Tensor:
+    def mean(self, values: Any, weights: Any = None, *, loader: RunLoader | None = None) -> Any:
         """The mean of `values` over the global batch, on every rank; its `backward()` gives the gradient of that mean.
 
         With `weights`, such as the number of real tokens of each sample, it is the sum of all values divided by the sum
         of all weights; 0 if that is 0. `loader`: that of the values, if the loop has batches of several.
+
+        The result is a tensor, unless torch is not installed or the run has made a loader of a table. Then values that
+        are no tensors give a NumPy scalar, or a CuPy array on their GPU. The same holds for `sum` and `gather`.
         """
         return self._of_script("mean").mean(values, weights, loader)
 
-    def sum(self, values: Any, *, loader: RunLoader | None = None) -> torch.Tensor:
+    def sum(self, values: Any, *, loader: RunLoader | None = None) -> Any:
         """The sum of `values`, (samples, ...), over the samples of the global batch: in 64 bits, without a gradient."""
         return self._of_script("sum").sum(values, loader)
 
-    def gather(self, values: Any, *, loader: RunLoader | None = None) -> torch.Tensor:
+    def gather(self, values: Any, *, loader: RunLoader | None = None) -> Any:
         """The `values`, (samples, ...), of the global batch on every rank: in its order, and without fillers.
 
         A loss that is computed from the result, such as a contrastive one, has the gradient of one process. All ranks

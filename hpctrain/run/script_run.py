@@ -4,24 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from hpctrain.arrays.library import package_of
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.parallel.checks.check_interval import is_check_due
 from hpctrain.parallel.checks.counted_samples import do_samples_count
+from hpctrain.run.batch_gather import array_gather
+from hpctrain.run.batch_sums import array_mean, array_sum
 from hpctrain.run.draws.script_draws import ScriptDraws
 from hpctrain.run.loader import RunLoader
 from hpctrain.run.loading.batch_source import LoadedBatch
-from hpctrain.run.loading.source_choice import batch_source
+from hpctrain.run.loading.local_reader import LocalReader
+from hpctrain.run.loading.source_choice import batch_source, readable_dataset
+from hpctrain.run.loading.table import ArrayTable
 from hpctrain.run.replica_place import ReplicaPlace
 from hpctrain.run.reports import RunReports
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.keep_best import BestCheckpoint
 from hpctrain.run.script_loop import ScriptLoop
 from hpctrain.run.step_end import StepEnd
-
-if TYPE_CHECKING:
-    import torch
+from hpctrain.torch_support.loaded import is_torch_installed
 
 
 class ScriptRun:
@@ -47,6 +50,7 @@ class ScriptRun:
         self.divisors: Any = 0.0
         self._num_losses = 0  # calls of `mean`
         self._gathered: LoadedBatch | None = None  # the batch of the last `gather`
+        self._has_table = False
 
     def seed_generators(self) -> None:
         """Call it once the run has chosen its device."""
@@ -56,11 +60,13 @@ class ScriptRun:
         """`options`: those of `batch_source` that the script gives."""
         loop, run = self.loop, self._run
         loop.draws.compare_seeds()
-        loop.checks.on_dataset(dataset, options)
+        readable = readable_dataset(dataset, batch_size, options, is_private=bool(loop.private))
+        self._has_table |= isinstance(readable, ArrayTable)
+        loop.checks.on_dataset(readable, options)
 
         # All ranks must describe the same batches.
         of_run: dict[str, Any] = {"seed": run.seed, "world": run.world, "note": loop.note_once}
-        source = batch_source(dataset, batch_size, is_private=bool(loop.private), **of_run, **options)
+        source = batch_source(readable, batch_size, is_private=bool(loop.private), **of_run, **options)
         if lengths := {*self._run.world.comm.gather_objects(source.description)} - {source.description}:
             raise SettingsError(
                 f"the loader has {source.description} here, and {lengths.pop()} on another rank: give all ranks the "
@@ -79,14 +85,18 @@ class ScriptRun:
     def end_workers(self) -> None:
         """See `SampleReader.end_workers`."""
         for source, _, _ in self.loop.sources:
-            if reader := getattr(source, "reader", None):
+            if isinstance(reader := getattr(source, "reader", None), LocalReader):
                 reader.end_workers()
 
-    def mean(self, values: Any, weights: Any, loader: RunLoader | None) -> torch.Tensor:
+    def mean(self, values: Any, weights: Any, loader: RunLoader | None) -> Any:
         """See `Run.mean`."""
-        from hpctrain.run.torch_mean import global_mean
+        is_filler = self._is_filler(values, loader)
+        if self._gives_tensor(values, weights):
+            from hpctrain.run.torch_mean import global_mean
 
-        mean, divisor = global_mean(self._run.world, values, weights, is_filler=self._is_filler(values, loader))
+            mean, divisor = global_mean(self._run.world, values, weights, is_filler=is_filler)
+        else:
+            mean, divisor = array_mean(self._run.world, values, weights, is_filler=is_filler)
         self._check_losses(values)
         if weights is not None:
             self.divisors = self.divisors + divisor
@@ -99,17 +109,17 @@ class ScriptRun:
         if is_check_due(self._num_losses) and (synchronizer := self._place.synchronizer):
             synchronizer.division.check_losses(values if getattr(values, "requires_grad", False) else ())
 
-    def sum(self, values: Any, loader: RunLoader | None) -> torch.Tensor:
+    def sum(self, values: Any, loader: RunLoader | None) -> Any:
         """See `Run.sum`."""
+        is_filler = self._is_filler(values, loader)
+        if not self._gives_tensor(values):
+            return array_sum(self._run.world, values, self.loop.models.num_copies, is_filler=is_filler)
         from hpctrain.run.torch_mean import global_sum
 
-        is_filler = self._is_filler(values, loader)
         return global_sum(self._run.world, values, self.loop.models.num_copies, is_filler=is_filler)
 
-    def gather(self, values: Any, loader: RunLoader | None) -> torch.Tensor:
+    def gather(self, values: Any, loader: RunLoader | None) -> Any:
         """See `Run.gather`."""
-        from hpctrain.run.torch_gather import global_values
-
         loop = self.loop
         if loop.private:
             raise ModelError(
@@ -124,11 +134,21 @@ class ScriptRun:
         if self._place.replica.count > 1:
             loop.served.check_order_is_known(None if loader is None else loader.feed)
         self._gathered = loop.batch_of(values, loader)
+        if not self._gives_tensor(values):
+            return array_gather(self._run.world, values, self._gathered, self._place, loop.note_once)
+        from hpctrain.run.torch_gather import global_values
+
         return global_values(self._run.world, values, self._gathered, self._place, loop.note_once)
+
+    def _gives_tensor(self, *arguments: Any) -> bool:
+        """Whether the result for these values is a tensor. Loops of torch get one for lists and NumPy arrays too."""
+        if any(package_of(argument) == "torch" for argument in arguments):
+            return True
+        return not self._has_table and is_torch_installed()
 
     def _is_filler(self, values: Any, loader: RunLoader | None) -> bool:
         batch = self.loop.batch_of(values, loader)
-        return batch is not None and not batch.num_samples
+        return batch is not None and batch.is_filler
 
     def counts_for_metric(self, arguments: Sequence[Any]) -> bool | None:
         """See `MetricObjects`."""

@@ -14,31 +14,24 @@ from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
+from hpctrain.run.batch_sums import SINGLE_NUMBER, invalid_weights, range_of_weights
 
 
 def global_mean(world: Group, values: Any, weights: Any, *, is_filler: bool) -> tuple[torch.Tensor, Any]:
     """See `Run.mean`; also its divisor. Ranks of a replica count with the same values, which cancels. All ranks."""
     values = torch.as_tensor(values)
     if weights is None and not values.dim():
-        raise ModelError(
-            "run.mean() got a single number, which may be a mean already, and ranks can have different numbers of "
-            'samples: pass a value for each sample, e.g. with reduction="none"; or a sum and its weight, '
-            "run.mean(total, count)"
-        )
+        raise ModelError(SINGLE_NUMBER)
     own, weight = summed(values), float(values.numel())
     if weights is not None:
         weights = torch.as_tensor(weights)
-        weight = sum_of_weights(weights if own.is_cuda else weights.cpu(), _refuse)
+        weight = sum_of_weights(weights if own.is_cuda else weights.cpu(), invalid_weights)
     total, divisor = sums_over_ranks(world, [0.0, 0.0] if is_filler else [as_scalar(own), weight], own.device)
     divisor = torch.where(divisor == 0, inf, divisor) if own.is_cuda else divisor or inf
     # Gradients are averaged over replicas: with this factor, their mean is that over samples.
     mean = scaled(own, 0.0 if is_filler else world.size / divisor)
     mean.data.fill_(total / divisor)  # it is a product with a number, whose gradient does not need it
     return mean, divisor
-
-
-def _refuse(found: str) -> ModelError:
-    return ModelError(f"run.mean() got {found}: pass finite weights of at least 0")
 
 
 def sum_of_weights(weights: torch.Tensor, error: Callable[[str], Exception]) -> Any:
@@ -48,7 +41,7 @@ def sum_of_weights(weights: torch.Tensor, error: Callable[[str], Exception]) -> 
     if weights.is_cuda:
         return torch.where(is_negative | total.isinf(), nan, total)
     if is_negative or not total < inf:
-        raise error(f"weights from {float(weights.min()):.6g} to {float(weights.max()):.6g}")
+        raise error(range_of_weights(weights))
     return total
 
 

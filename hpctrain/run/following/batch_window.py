@@ -36,8 +36,9 @@ class BatchWindow:
         self._is_exhausted = batch is None
         if batch:
             self._burst += 1
+            sizes = batch.num_samples, batch.global_size
             self.recent.append(
-                LoadedBatch(None, batch.num_samples, batch.global_size, batch.is_last, None, batch.places)
+                LoadedBatch(None, *sizes, batch.is_last, places=batch.places, may_be_empty=batch.may_be_empty)
             )
 
     def leave_out(self, since: int, clock: int, num_uses: int) -> None:
@@ -72,7 +73,7 @@ class BatchWindow:
         if self._is_exhausted and (not self.is_wide or num_used >= size):
             return []
         batches = [*self.recent][-size:]
-        fitting = [batch for batch in batches if max(batch.num_samples, 1) == num_rows]
+        fitting = [batch for batch in batches if batch.num_rows == num_rows]
 
         # A queue or a group is used in order, so the number of uses tells whose turn it is.
         is_queue = self.has_queue and (second <= 1 or not self._first_bursts)

@@ -41,7 +41,7 @@ class ServedBatches:
         self._feeds = [*(other for other in earlier if other is not feed and self._of_feed(other, None)), feed]
         self._clock = self._passes.clock
         self.tell_models()
-        if batch.num_samples:
+        if not batch.is_filler:
             yield
             return
         self.is_filler_handled = False
@@ -84,7 +84,10 @@ class ServedBatches:
         self._passes.num_uses += 1
         self.is_filler_handled = True
         batches = [batch for some in by_feed for batch in some]
-        batches = [batch for batch in batches if max(batch.num_samples, 1) == num_rows] or batches
+        batches = [batch for batch in batches if batch.num_rows == num_rows] or batches
+        if not any(batch.is_filler for batch in batches):
+            # Values of a batch without rows add nothing, so in doubt they are of a batch with samples.
+            batches = [batch for batch in batches if batch.num_samples] or batches
         if len({not batch.num_samples for batch in batches}) < 2:
             return batches[-1] if batches else None
         if len(by_feed) > 1:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import tee
 from typing import TYPE_CHECKING, Any, Protocol
@@ -12,11 +12,11 @@ import numpy as np
 from hpctrain.data.order import SampleOrder, batch_of, epoch_order, ids_at, num_batches
 from hpctrain.data.rows import RowRange
 from hpctrain.errors import DataError
+from hpctrain.run.loading.local_reader import SampleRequest
 from hpctrain.run.loading.sample_costs import SampleCosts
 
 if TYPE_CHECKING:
     from hpctrain.collectives.group import Group
-    from hpctrain.run.loading.torch_reader import SampleReader
 
 
 @dataclass(frozen=True)
@@ -44,6 +44,7 @@ class LoadedBatch:
             It may be a function that returns this, which `of_all_replicas` calls.
         places: of its samples in the global batch; None if the replicas take samples in turn.
         checksum: of the indices that a sampler has given in this pass, which all ranks must agree on; else 0.
+        may_be_empty: whether `data` has no rows in place of a filler, as with a table.
     """
 
     data: Any
@@ -53,6 +54,26 @@ class LoadedBatch:
     state: Any = None
     places: Sequence[int] | None = None
     checksum: int = 0
+    may_be_empty: bool = False
+
+    @property
+    def is_filler(self) -> bool:
+        """Whether `data` has only a sample of another rank."""
+        return not (self.num_samples or self.may_be_empty)
+
+    @property
+    def num_rows(self) -> int:
+        """The number of samples in `data`, with a filler."""
+        return 1 if self.is_filler else self.num_samples
+
+
+class BatchReader(Protocol):
+    """Makes batches of a map-style data set. `LocalReader` describes the members."""
+
+    dataset: Any
+    needs_filler: bool
+
+    def read(self, requests: Iterable[SampleRequest], worker_key: Sequence[int] = ()) -> Generator[list[Any]]: ...
 
 
 class BatchSource(Protocol):
@@ -94,7 +115,7 @@ def other_batches_error(sampler: str) -> DataError:
 class IndexedSource:
     """Implements `BatchSource` for a map-style data set. `num_samples` is its first length, which names its passes."""
 
-    reader: SampleReader
+    reader: BatchReader
     num_samples: int
     batch_size: int
     seed: int
@@ -116,8 +137,6 @@ class IndexedSource:
 
     def batches(self, epoch: int, replica: Replica, start: int, state: Any) -> Generator[LoadedBatch]:
         """As with a DataLoader, a pass has the samples that exist when it begins. Raises DataError."""
-        from hpctrain.run.loading.local_reader import SampleRequest
-
         length = present = len(self.reader.dataset)
         if start:
             length = state["samples"] if state else self.num_samples
@@ -130,17 +149,19 @@ class IndexedSource:
         state = {"samples": length} if change else None
         numbers = range(start, num_batches(length, self.batch_size, self.drop_last))
         order = epoch_order(length, self.seed, epoch, self.order) if self.shuffle else RowRange(0, length)
+        num_fillers = 1 if self.reader.needs_filler else 0
 
         def part(number: int) -> tuple[SampleRequest, int, int, list[int] | None]:
             batch = batch_of(length, self.batch_size, number)
             if self.costs:
                 places = self.costs.places(batch, replica.number, replica.count, order)
-                ids = order[batch.start + np.array(places or [0])]
+                ids = order[batch.start + np.array(places or [0] * num_fillers, np.int64)]
                 return SampleRequest([ids], epoch), len(places), len(batch), places
             own = replica.part(batch)
-            return SampleRequest([ids_at(order, own or batch[:1])], epoch), len(own), len(batch), None
+            return SampleRequest([ids_at(order, own or batch[:num_fillers])], epoch), len(own), len(batch), None
 
         ahead, current = tee(map(part, numbers))  # workers read ahead
         results = self.reader.read((request for request, *_ in ahead), (epoch, start, replica.number))
         for number, (_, num_own, global_size, places), (data,) in zip(numbers, current, results, strict=True):
-            yield LoadedBatch(data, num_own, global_size, number == numbers[-1], state, places, change)
+            is_last = number == numbers[-1]
+            yield LoadedBatch(data, num_own, global_size, is_last, state, places, change, may_be_empty=not num_fillers)

@@ -2,17 +2,61 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from numbers import Integral
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.errors import DataError, SettingsError
-from hpctrain.run.loading.batch_source import BatchSource, IndexedSource
+from hpctrain.run.loading.batch_source import BatchReader, BatchSource, IndexedSource
+from hpctrain.run.loading.dataset_kinds import is_stream, stated_length
+from hpctrain.run.loading.local_reader import OPTIONS, Collate, LocalReader
 from hpctrain.run.loading.sample_costs import SampleCosts
+from hpctrain.run.loading.table import ArrayTable, TableReader, is_table
+from hpctrain.torch_support.loaded import is_torch_installed
 
 if TYPE_CHECKING:
     from hpctrain.collectives.group import Group
     from hpctrain.run.loading.torch_sampler_passes import SamplerPasses
+
+_OWN_ARGUMENTS = ("shuffle", "divided", "drop_last", "collate", "sampler", "batch_sampler", "cost")
+
+
+def readable_dataset(dataset: Any, batch_size: Any, options: Mapping[str, Any], *, is_private: bool) -> Any:
+    """Return an `ArrayTable` for a table, and else the data set. `options`: the script's, for `batch_source`.
+
+    Raises SettingsError for what needs torch, if the loader reads without it, and DataError.
+    """
+    samplers = [name for name in ("sampler", "batch_sampler") if options[name] is not None]
+    # Options with their defaults, such as num_workers=0, ask for nothing.
+    of_torch = samplers + [name for name in (*OPTIONS, "worker_init_fn") if options.get(name)]
+    of_torch += sorted(options.keys() - {*OPTIONS, "worker_init_fn", *_OWN_ARGUMENTS})
+    has_collate = options["collate"] is not None
+
+    if is_table(dataset, batch_size, has_collate=has_collate, has_sampler=bool(samplers)):
+        if has_collate:
+            of_torch.append("collate_fn")
+        if of_torch:
+            raise SettingsError(
+                f"a loader of a table takes the rows of each array at once, and has no argument {of_torch[0]}: omit "
+                "it, or pass a Dataset of torch. A table takes shuffle, drop_last and cost"
+            )
+        if is_private:
+            raise SettingsError("privacy needs a Dataset of torch: put the arrays into a TensorDataset")
+        return ArrayTable(dataset)
+
+    if is_torch_installed():
+        return dataset
+    if is_stream(dataset):
+        raise SettingsError(
+            f"the {type(dataset).__name__} is a stream, which the loader reads only with torch: install torch, or "
+            "pass a tuple of arrays, or a data set with __len__ and __getitem__"
+        )
+    if of_torch:
+        raise SettingsError(
+            f"torch is not installed, and without it the loader has no argument {of_torch[0]}: omit it, or install "
+            "torch. Without torch, the loader takes shuffle, drop_last, cost and collate_fn"
+        )
+    return dataset
 
 
 def batch_source(
@@ -32,12 +76,7 @@ def batch_source(
     is_private: bool = False,
     **options: Any,
 ) -> BatchSource:
-    """See `Run.loader`. All ranks. Raises SettingsError and DataError."""
-    from hpctrain.run.loading.dataset_kinds import is_stream, stated_length
-    from hpctrain.run.loading.torch_reader import SampleReader
-    from hpctrain.run.loading.torch_sampler_source import SamplerSource
-    from hpctrain.run.loading.torch_stream_source import StreamSource
-
+    """See `Run.loader`; `dataset` is from `readable_dataset`. All ranks. Raises SettingsError and DataError."""
     check_sampling(dataset, sampler, batch_sampler, cost, is_private=is_private)
     has_sampler = sampler is not None or batch_sampler is not None
     if has_sampler and shuffle:
@@ -49,6 +88,8 @@ def batch_source(
         raise SettingsError(f"batch_size is {batch_size!r}, but must be the number of samples of all ranks in a step")
     name, common = type(dataset).__name__, {"seed": seed, "rank": world.rank, **options}
     if is_stream(dataset):
+        from hpctrain.run.loading.torch_stream_source import StreamSource
+
         if shuffle:
             note(f"shuffle=True has no effect on the {name}: a stream is read in its own order")
         divided = divided or getattr(dataset, "divided", False) is True
@@ -59,28 +100,40 @@ def batch_source(
         raise SettingsError(
             f"divided=True is for an IterableDataset: each rank reads only its samples of a {name} anyway"
         )
-    reader = SampleReader(dataset, collate, **common)
     # Only a sampler can do without the length of the data set.
     length = stated_length(dataset) if has_sampler and hasattr(dataset, "__getitem__") else num_samples_of(dataset)
     costs = None if cost is None else SampleCosts(cost, length)
     if has_sampler:
+        from hpctrain.run.loading.torch_reader import SampleReader
+        from hpctrain.run.loading.torch_sampler_source import SamplerSource
+
+        sample_reader = SampleReader(dataset, collate, **common)
         passes = sampler_passes(dataset, sampler, batch_sampler, batch_size, seed=seed, note=note, drop_last=drop_last)
         passes.agree(world)
         samples = "samples" if length is None else f"{length:,} samples"
         batches = "batches" if sampler is None else f"{'full ' * drop_last}batches of {batch_size:,}"
         description = f"{samples} in {batches} from a {passes.name}"
-        return SamplerSource(reader, passes, description, costs, sampler, passes.batch_sampler)
+        return SamplerSource(sample_reader, passes, description, costs, sampler, passes.batch_sampler)
     shuffle = shuffle is None or shuffle
+    reader = _reader(dataset, collate, **common)
     source = IndexedSource(reader, num_samples_of(dataset), int(batch_size), seed, shuffle, drop_last, costs=costs)
     if not source.length:
         raise DataError(f"the {name} gives no batch: it has {source.description}")
     return source
 
 
+def _reader(dataset: Any, collate: Collate | None, *, seed: int, rank: int, **options: Any) -> BatchReader:
+    if isinstance(dataset, ArrayTable):
+        return TableReader(dataset)
+    if not is_torch_installed():
+        return LocalReader(dataset, collate, seed=seed, rank=rank)
+    from hpctrain.run.loading.torch_reader import SampleReader
+
+    return SampleReader(dataset, collate, seed=seed, rank=rank, **options)
+
+
 def check_sampling(dataset: Any, sampler: Any, batch_sampler: Any, cost: Any, *, is_private: bool) -> None:
     """Raise SettingsError if these arguments of a loader cannot be honoured."""
-    from hpctrain.run.loading.dataset_kinds import is_stream
-
     if sampler is not None and batch_sampler is not None:
         raise SettingsError("the loader got both sampler and batch_sampler: pass one of them")
     for name, value in {"sampler": sampler, "batch_sampler": batch_sampler, "cost": cost}.items():

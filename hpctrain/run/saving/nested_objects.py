@@ -6,13 +6,14 @@ of the model at first, and gets copies later: filling those tensors would overwr
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection, Iterator, MutableMapping, MutableSequence
 from typing import Any
 from weakref import ref
 
 import numpy as np
 
-from hpctrain.arrays.library import package_of
+from hpctrain.arrays.library import library_of, namespace_of, package_of
 
 
 class NestedObjects:
@@ -21,7 +22,7 @@ class NestedObjects:
     def __init__(self, thing: Any) -> None:
         self._thing = thing
         self._ids = {path: id(value) for path, value in _walk(thing)}
-        self._arrays = {path: ref(value) for path, value in _walk(thing) if _is_array(value)}
+        self._arrays = {path: ref(value) for path, value in _walk(thing) if is_array_or_tensor(value)}
 
     def unreplaced(self) -> list[str]:
         """The paths, such as "['ema'][0]", that still have the same object."""
@@ -54,21 +55,26 @@ def replace_content(thing: Any, content: Any) -> None:
     elif thing.shape != content.shape:
         raise ValueError(f"its shape was {tuple(content.shape)}, and is {tuple(thing.shape)}")
     else:
-        (thing if isinstance(thing, np.ndarray) else thing.detach())[...] = content
+        (thing.detach() if package_of(thing) == "torch" else thing)[...] = content
 
 
 def _can_hold(old: Any, value: Any) -> bool:
-    if not (_is_array(old) and _is_array(value)):
+    if not (is_array_or_tensor(old) and is_array_or_tensor(value)):
         return any(isinstance(old, kind) and isinstance(value, kind) for kind in (MutableMapping, MutableSequence))
     if package_of(old) != package_of(value) or (old.shape, old.dtype) != (value.shape, value.dtype):
         return False
     if isinstance(old, np.ndarray):
         return bool(old.flags.writeable)
+    if package_of(old) == "cupy":
+        return not library_of(old).is_overlapping(old)
     return 0 not in old.stride() and not old.is_inference()
 
 
-def _is_array(value: Any) -> bool:
-    return isinstance(value, np.ndarray) or (package_of(value) == "torch" and hasattr(value, "detach"))
+def is_array_or_tensor(value: Any) -> bool:
+    """Return whether it is an array of NumPy or CuPy, or a tensor, and not another object of these libraries."""
+    if package_of(value) == "torch":
+        return bool(sys.modules["torch"].is_tensor(value))
+    return package_of(value) in ("numpy", "cupy") and isinstance(value, namespace_of(value).ndarray)
 
 
 def _items(thing: Any) -> list[tuple[Any, Any]]:
@@ -79,7 +85,7 @@ def _items(thing: Any) -> list[tuple[Any, Any]]:
 
 def _walk(thing: Any, path: str = "") -> Iterator[tuple[str, Any]]:
     for key, value in _items(thing):
-        if isinstance(value, MutableMapping | MutableSequence) or _is_array(value):
+        if isinstance(value, MutableMapping | MutableSequence) or is_array_or_tensor(value):
             inner_path = f"{path}[{key!r}]"
             yield inner_path, value
             yield from _walk(value, inner_path)

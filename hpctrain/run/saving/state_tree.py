@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.arrays.library import OnHost, package_of
 from hpctrain.checkpoint.tensor_file import Values
 from hpctrain.errors import CheckpointError, ModelError
 
@@ -43,7 +44,7 @@ def encode(state: Any, name: str) -> Arrays:
 def decode(read: Callable[[str], np.ndarray], *, below: tuple[Any, ...] = (), on_host: bool = False) -> Any:
     """The state whose arrays `read` returns by their names. Raises CheckpointError if they are damaged.
 
-    `below`: keys of nested dicts, to read only that entry. `on_host`: whether tensors of a GPU stay in host memory.
+    `below`: keys of nested dicts, to read only that entry. `on_host`: whether arrays of a GPU stay in host memory.
     """
     try:
         tree = json.loads(read(TREE).tobytes(), object_hook=_moved_to_host if on_host else None)
@@ -63,6 +64,8 @@ def keys_below(read: Callable[[str], np.ndarray], below: tuple[Any, ...]) -> lis
 
 
 def _moved_to_host(tree: dict[str, Any]) -> dict[str, Any]:
+    if "cupy" in tree:
+        return {"array": tree["cupy"]}
     return {"tensor": [*tree["tensor"][:-1], "cpu"]} if "tensor" in tree else tree
 
 
@@ -93,6 +96,8 @@ class _Encoder:
             return {"bytes": self._add(np.frombuffer(value, np.uint8), path)}
         if isinstance(value, PurePath):
             return {"path": str(value)}
+        if package_of(value) == "cupy" and hasattr(value, "dtype"):
+            return self._of_cupy(value, path)
         return self._of_torch(value, path)
 
     def _of_numpy(self, value: np.ndarray | np.generic, path: tuple[Any, ...]) -> Any:
@@ -102,6 +107,14 @@ class _Encoder:
         stored = content.reshape(-1).view(np.float64) if content.dtype == np.complex128 else content
         kind = "array" if isinstance(value, np.ndarray) else "scalar"
         return {kind: [content.dtype.name, [*content.shape], self._add(stored, path)]}
+
+    def _of_cupy(self, value: Any, path: tuple[Any, ...]) -> Any:
+        stored = value
+        if value.dtype == np.complex128:
+            stored = value.reshape(-1).view(np.float64)
+        elif value.dtype == np.float16:  # `OnHost` would widen it
+            stored = value.reshape(-1).view(np.int16)
+        return {"cupy": [value.dtype.name, [*value.shape], self._add(OnHost(stored), path)]}
 
     def _of_mapping(self, value: Mapping[Any, Any], path: tuple[Any, ...]) -> Any:
         pairs = [[self.encode(key, path), self.encode(item, (*path, key))] for key, item in value.items()]
@@ -167,6 +180,10 @@ def _decoded(tree: Any, read: Callable[[str], np.ndarray]) -> Any:
         case "array" | "scalar":
             array = read(content[2]).reshape(-1).view(content[0]).reshape(content[1])
             return array if kind == "array" else array[()]
+        case "cupy":
+            array = _decoded({"array": content}, read)
+            cupy = sys.modules.get("cupy")  # the run may go on with NumPy
+            return cupy.asarray(array) if cupy else array
     return _of_torch(kind, content, read)
 
 

@@ -1,0 +1,90 @@
+"""A table: a tuple or dict of NumPy or CuPy arrays with a row for each sample. A batch indexes each array once.
+
+A tuple can also be a data set whose items are the samples, like a list, and so can a dict whose keys a sampler gives.
+`is_table` tells the two apart, in the same way with and without torch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable, Sequence
+from numbers import Integral
+from typing import Any
+
+from hpctrain.arrays.library import namespace_of, package_of
+from hpctrain.data.order import Indices
+from hpctrain.errors import DataError
+from hpctrain.run.loading.local_reader import SampleRequest
+
+_MOST_ARRAYS = 8  # of a table that could also be a data set of samples
+
+
+def is_table(dataset: Any, batch_size: Any, *, has_collate: bool, has_sampler: bool) -> bool:
+    """Return whether a loader with these arguments reads the arrays in `dataset` by their rows."""
+    # A subclass that indexes in its own way is a data set of the user.
+    if getattr(type(dataset), "__getitem__", None) not in (tuple.__getitem__, dict.__getitem__):
+        return False
+    arrays = dataset.values() if isinstance(dataset, dict) else dataset
+    if not arrays or not all(package_of(array) in ("numpy", "cupy") and array.ndim for array in arrays):
+        return False
+
+    if isinstance(dataset, dict):
+        if not all(isinstance(key, str) for key in dataset):
+            return False
+        if not has_sampler:  # only a sampler can ask for samples by their names
+            return True
+    if has_collate or len(arrays) > _MOST_ARRAYS:
+        return False
+
+    # Samples have one dtype and one shape, apart from the length of a sequence.
+    are_alike = len({(array.dtype, array.shape[1:]) for array in arrays}) == 1
+    fills_a_batch = not isinstance(batch_size, Integral) or len(arrays) >= int(batch_size)
+    return not (are_alike and fills_a_batch)
+
+
+class ArrayTable:
+    """`columns`: the user's dict, or the arrays as a plain tuple."""
+
+    def __init__(self, arrays: Any) -> None:
+        """Raises DataError if the arrays differ in length."""
+        self.columns = arrays if isinstance(arrays, dict) else tuple(arrays)
+        self._make_tuple = getattr(arrays, "_make", tuple)  # a named tuple keeps its class
+        len(self)
+
+    def __len__(self) -> int:
+        """Raises DataError. The script may replace the arrays of a dict, so each call compares their lengths."""
+        named = self.columns if isinstance(self.columns, dict) else dict(enumerate(self.columns))
+        lengths = {name: len(array) for name, array in named.items()}
+        if len({*lengths.values()}) > 1:
+            rows = ", ".join(f"array {name!r} has {length:,}" for name, length in lengths.items())
+            raise DataError(
+                f"the loader's arrays differ in their numbers of rows ({rows}): give each a row for each sample. If "
+                "each array is one sample, pass them in a list"
+            )
+        return max(lengths.values())
+
+    def __getitem__(self, ids: Indices | int) -> Any:
+        if isinstance(self.columns, dict):
+            return {name: take_rows(array, ids) for name, array in self.columns.items()}
+        return self._make_tuple([take_rows(array, ids) for array in self.columns])
+
+
+class TableReader:
+    """Implements `BatchReader`. A rank without samples gets arrays without rows."""
+
+    needs_filler = False
+
+    def __init__(self, table: ArrayTable) -> None:
+        self.dataset = table
+
+    def read(self, requests: Iterable[SampleRequest], worker_key: Sequence[int] = ()) -> Generator[list[Any]]:
+        """See `LocalReader`."""
+        for request in requests:
+            yield [self.dataset[ids] for ids in request.parts]
+
+
+def take_rows(array: Any, ids: Indices | int) -> Any:
+    """Return these rows of a NumPy or CuPy array. The host does not wait for a GPU."""
+    if package_of(array) == "numpy":
+        return array[ids]
+    with array.device:
+        return array[namespace_of(array).asarray(ids)]
