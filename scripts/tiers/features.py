@@ -257,6 +257,10 @@ FEATURES = {
         "unit/test_docs* system/examples/* system/package/*",
         ("package/test_readme.py::test_the_commands_work_as_printed",),
     ),
+    "own_layers": Feature(
+        "*own_layers* */test_nn_factory.py */test_nn_loop.py */test_numpy_examples.py",
+        ("examples/test_numpy_examples.py::test_the_commands_of_the_page_work_without_torch",),
+    ),
     "benchmarks": Feature(
         "*benchmarks*",
         (
