@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from numbers import Integral
 from typing import TYPE_CHECKING, Any
 
@@ -12,7 +13,7 @@ from hpctrain.run.loading.dataset_kinds import is_stream, stated_length
 from hpctrain.run.loading.local_reader import OPTIONS, Collate, LocalReader
 from hpctrain.run.loading.sample_costs import SampleCosts
 from hpctrain.run.loading.table import ArrayTable, TableReader, is_table
-from hpctrain.torch_support.loaded import is_torch_installed
+from hpctrain.torch_support.loaded import from_torch, is_torch_installed
 
 if TYPE_CHECKING:
     from hpctrain.collectives.group import Group
@@ -21,7 +22,9 @@ if TYPE_CHECKING:
 _OWN_ARGUMENTS = ("shuffle", "divided", "drop_last", "collate", "sampler", "batch_sampler", "cost")
 
 
-def readable_dataset(dataset: Any, batch_size: Any, options: Mapping[str, Any], *, is_private: bool) -> Any:
+def readable_dataset(
+    dataset: Any, batch_size: Any, options: Mapping[str, Any], note: Callable[[str], None], *, is_private: bool
+) -> Any:
     """Return an `ArrayTable` for a table, and else the data set. `options`: the script's, for `batch_source`.
 
     Raises SettingsError for what needs torch, if the loader reads without it, and DataError.
@@ -32,7 +35,8 @@ def readable_dataset(dataset: Any, batch_size: Any, options: Mapping[str, Any], 
     of_torch += sorted(options.keys() - {*OPTIONS, "worker_init_fn", *_OWN_ARGUMENTS})
     has_collate = options["collate"] is not None
 
-    if is_table(dataset, batch_size, has_collate=has_collate, has_sampler=bool(samplers)):
+    is_table_if = partial(is_table, dataset, batch_size, has_collate=has_collate, has_sampler=bool(samplers))
+    if is_table_if(has_torch=bool(from_torch("Tensor"))):
         if has_collate:
             of_torch.append("collate_fn")
         if of_torch:
@@ -44,6 +48,11 @@ def readable_dataset(dataset: Any, batch_size: Any, options: Mapping[str, Any], 
             raise SettingsError("privacy needs a Dataset of torch: put the arrays into a TensorDataset")
         return ArrayTable(dataset)
 
+    if is_table_if(has_torch=False):
+        note(
+            f"the loader takes each of these {len(dataset)} arrays as one sample, because they are alike: if they "
+            'have a row for each sample, pass them in a dict, such as {"x": x, "y": y}'
+        )
     if is_torch_installed():
         return dataset
     if is_stream(dataset):

@@ -1,7 +1,7 @@
 """A table: a tuple or dict of NumPy or CuPy arrays with a row for each sample. A batch indexes each array once.
 
 A tuple can also be a data set whose items are the samples, like a list, and so can a dict whose keys a sampler gives.
-`is_table` tells the two apart, in the same way with and without torch.
+`is_table` tells the two apart. In a program that has imported torch, whatever can be samples is read as samples.
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ from hpctrain.errors import DataError
 from hpctrain.run.loading.local_reader import SampleRequest
 
 _MOST_ARRAYS = 8  # of a table that could also be a data set of samples
+_FEWEST_SAMPLES = 3  # two arrays are inputs and targets, also in batches of one
 
 
-def is_table(dataset: Any, batch_size: Any, *, has_collate: bool, has_sampler: bool) -> bool:
+def is_table(dataset: Any, batch_size: Any, *, has_collate: bool, has_sampler: bool, has_torch: bool) -> bool:
     """Return whether a loader with these arguments reads the arrays in `dataset` by their rows."""
     # A subclass that indexes in its own way is a data set of the user.
     if getattr(type(dataset), "__getitem__", None) not in (tuple.__getitem__, dict.__getitem__):
@@ -37,8 +38,8 @@ def is_table(dataset: Any, batch_size: Any, *, has_collate: bool, has_sampler: b
 
     # Samples have one dtype and one shape, apart from the length of a sequence.
     are_alike = len({(array.dtype, array.shape[1:]) for array in arrays}) == 1
-    fills_a_batch = not isinstance(batch_size, Integral) or len(arrays) >= int(batch_size)
-    return not (are_alike and fills_a_batch)
+    fills_a_batch = not isinstance(batch_size, Integral) or len(arrays) >= max(int(batch_size), _FEWEST_SAMPLES)
+    return not (are_alike and (fills_a_batch or has_torch))
 
 
 class ArrayTable:

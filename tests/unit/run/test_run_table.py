@@ -27,7 +27,10 @@ class OwnIndexing(tuple):
         (Pair(X, Y), 4, "", True),
         ((X, Y), 4, "sampler", True),
         ({"x": X, "y": X}, 1, "", True),
-        ((X, X), 2, "", False),
+        ((X, X), 1, "", True),
+        ((X, Y), 4, "torch", True),
+        ({"x": X, "y": X}, 4, "torch", True),
+        ((X, X), 4, "torch", False),
         (tuple(X), 64, "", False),
         (tuple(X[:4]), 4, "", False),
         ((X[:2], X[:5], X), 1, "", False),
@@ -37,11 +40,12 @@ class OwnIndexing(tuple):
         ((), 4, "", False),
         (OwnIndexing((X, Y)), 4, "", False),
         ({0: X, 1: Y}, 1, "", False),
-        ({"a": X, "b": X}, 2, "sampler", False),
+        ({"a": X, "b": X, "c": X}, 2, "sampler", False),
     ],
 )
 def test_what_can_be_samples_is_no_table(dataset, batch_size, given, expected):
-    assert is_table(dataset, batch_size, has_collate=given == "collate", has_sampler=given == "sampler") == expected
+    facts = {f"has_{name}": given == name for name in ("collate", "sampler", "torch")}
+    assert is_table(dataset, batch_size, **facts) == expected
 
 
 def test_rows_keep_the_structure_of_the_table(tmp_path):
