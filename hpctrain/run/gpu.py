@@ -44,7 +44,7 @@ def use_gpu(engine: str, device: str, group: Group) -> Gpu | None:
     """Make this rank's GPU the current one, by `model.engine` and `run.device`; None on the CPU."""
     if engine == "cupy":
         use_cupy_gpu(group)
-        return _CupyGpu()
+        return CupyGpu()
     return TorchGpu() if engine == "torch" and use_torch_device(device, group) != "cpu" else None
 
 
@@ -85,33 +85,42 @@ class TorchGpu:
         return float(first.elapsed_time(second)) / 1000
 
 
-class _CupyGpu:
-    def __init__(self) -> None:
+class CupyGpu:
+    """Implements `Gpu`, for the current one or that with this `number`. The caller's current GPU stays as it is."""
+
+    def __init__(self, number: int | None = None) -> None:
         self._cupy = import_module("cupy")
+        self._cuda = self._cupy.cuda
+        self.number: int = self._cuda.runtime.getDevice() if number is None else number
 
     def identity(self) -> str:
-        return str(self._cupy.cuda.runtime.deviceGetPCIBusId(self._cupy.cuda.runtime.getDevice()))
+        return str(self._cuda.runtime.deviceGetPCIBusId(self.number))
 
     def zeros(self, length: int) -> Any:
-        return self._cupy.zeros(length, "float32")
+        with self._cuda.Device(self.number):
+            return self._cupy.zeros(length, "float32")
 
     def free_bytes(self) -> int:
-        return int(self._cupy.cuda.runtime.memGetInfo()[0])
+        with self._cuda.Device(self.number):
+            return int(self._cuda.runtime.memGetInfo()[0])
 
     def peak_bytes(self) -> int:
-        return int(self._cupy.get_default_memory_pool().total_bytes())  # it keeps all, until memory runs out
+        with self._cuda.Device(self.number):
+            return int(self._cupy.get_default_memory_pool().total_bytes())  # it keeps all, until memory runs out
 
     def release(self) -> None:
-        self._cupy.get_default_memory_pool().free_all_blocks()
+        with self._cuda.Device(self.number):
+            self._cupy.get_default_memory_pool().free_all_blocks()
 
     def stream(self) -> Any:
-        return self._cupy.cuda.get_current_stream()
+        return self._cuda.get_current_stream(self.number)
 
     def record(self, stream: Any) -> Any:
-        return stream.record(self._cupy.cuda.Event())
+        with self._cuda.Device(self.number):
+            return stream.record(self._cuda.Event())
 
     def has_reached(self, event: Any) -> bool:
         return bool(event.done)
 
     def seconds(self, first: Any, second: Any) -> float:
-        return float(self._cupy.cuda.get_elapsed_time(first, second)) / 1000
+        return float(self._cuda.get_elapsed_time(first, second)) / 1000

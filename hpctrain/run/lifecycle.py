@@ -27,7 +27,7 @@ from hpctrain.launch.user_key import keyring_of, run_keys
 from hpctrain.launch.world import World, joined_world
 from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.run.device import use_torch_device
-from hpctrain.run.gpu import use_gpu
+from hpctrain.run.gpu import Gpu, use_gpu
 from hpctrain.run.metric_objects import MetricObjects
 from hpctrain.run.reports import RunReports
 from hpctrain.run.run_state import RunState
@@ -262,9 +262,12 @@ class RunLifecycle(RunState):
         """If this library computes on a GPU, make that the current one, and report its times and memory."""
         self.reports.engine = engine
         if self.reports.gpu is None and (gpu := use_gpu(engine, self.settings.run.device, self.world)):
-            self.reports.gpu = gpu
-            self.reports.usage.add_gpu(gpu.identity())
-            self._until_the_end.enter_context(self.timer.following(gpu))
+            self._report_gpu(gpu)
+
+    def _report_gpu(self, gpu: Gpu) -> None:
+        self.reports.gpu = gpu
+        self.reports.usage.add_gpu(gpu.identity())
+        self._until_the_end.enter_context(self.timer.following(gpu))
 
     def use_kernels(self, *, is_reproducible: bool = False) -> None:
         """Apply `run.kernels` until the `with` block ends."""

@@ -101,6 +101,10 @@ class Run(RunLifecycle):
             self._loop.draws.compare_seeds()
             self._loop.arrival.track(objects)
             self._loop.draws.after_track()
+            # Unlike with torch, the script has chosen its GPU itself.
+            if self.reports.gpu is None and (gpu := self._loop.models.cupy_gpu()):
+                self.reports.engine = "cupy"
+                self._report_gpu(gpu)
         else:
             self.tracked.add(objects)
         for thing in objects.values():

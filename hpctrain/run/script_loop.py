@@ -18,6 +18,7 @@ from hpctrain.run.following.passes import Feed, LoaderPass, UsedBatches
 from hpctrain.run.following.save_places import SavePlaces
 from hpctrain.run.following.script_stack import ScriptCall, ScriptStack
 from hpctrain.run.following.served_batches import ServedBatches
+from hpctrain.run.gpu import CupyGpu
 from hpctrain.run.loading.batch_source import BatchSource, LoadedBatch, of_all_replicas
 from hpctrain.run.position import LoopPosition
 from hpctrain.run.reporters.reporter import RunInfo, is_training_loss
@@ -509,10 +510,11 @@ class ScriptLoop:
         notes += kernels.take_advice(weight for module in modules for _, weight in module.named_parameters())
         if has_cudnn_dropout(modules):
             notes.append(UNSAVED_DROPOUT)
+        gpu = self._reports.gpu
         return RunInfo(
             name=run.name,
             run_dir=run.dir,
-            device=run.device_name,
+            device=f"cuda:{gpu.number}" if isinstance(gpu, CupyGpu) else run.device_name,
             model=kinds,
             num_weights=self._num_weights,
             data=f"{type(dataset).__name__}: {source.description}" if source else "",

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from hpctrain.arrays.nest import arrays_in
 from hpctrain.errors import ModelError
 from hpctrain.parallel.memory import is_torch
 from hpctrain.parallel.registry import distributed_models, is_synchronized
 from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.run.gpu import CupyGpu
 from hpctrain.run.loading.batch_source import Replica
 from hpctrain.run.run_state import RunState
 
@@ -45,6 +48,18 @@ class ScriptModels:
             elif is_torch(thing) and not self.synchronizers():
                 weights += thing.parameters()
         return weights
+
+    def cupy_gpu(self) -> CupyGpu | None:
+        """Return the GPU of the first CuPy array that the run tracks, also in a list, a dict or a model."""
+        cupy = sys.modules.get("cupy")
+        if cupy is None:
+            return None
+        held = [*self._run.tracked.objects.values()]
+        held += [bucket.weights for synchronizer in self.tracked() for bucket in synchronizer.trainable.buckets]
+        for module in self.modules():
+            held += [getattr(parameter, "value", None) for _, parameter in module.named_parameters()]
+        array = next(arrays_in(held, lambda value: isinstance(value, cupy.ndarray)), None)
+        return None if array is None else CupyGpu(array.device.id)
 
     def trained(self) -> list[Synchronizer]:
         """Of the models that have made a step in the run."""
