@@ -1,4 +1,4 @@
-"""The random generators of the process: those of Python, NumPy and torch."""
+"""The random generators of the process: those of Python, NumPy and torch, and that of CuPy."""
 
 from __future__ import annotations
 
@@ -77,3 +77,15 @@ def generators_kept() -> Iterator[None]:
         for generator in global_generators().values():
             undo.callback(generator.set, generator.get())
         yield
+
+
+@contextmanager
+def cupy_generator_seeded(seed: int) -> Iterator[None]:
+    """Context in which `cupy.random` has a new generator for the current GPU. CuPy cannot copy the state of one."""
+    cupy_random = sys.modules["cupy"].random
+    earlier = cupy_random.get_random_state()
+    cupy_random.set_random_state(cupy_random.RandomState(seed % 2**64))
+    try:
+        yield
+    finally:
+        cupy_random.set_random_state(earlier)

@@ -7,11 +7,12 @@ import inspect
 import pkgutil
 import sys
 from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 from difflib import get_close_matches
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hpctrain.arrays.global_generators import generators_kept, seed_generator
+from hpctrain.arrays.global_generators import cupy_generator_seeded, generators_kept, seed_generator
 from hpctrain.arrays.library import package_of
 from hpctrain.errors import ModelError
 from hpctrain.nn.module import ArrayModule, Module
@@ -57,7 +58,7 @@ def call_nn_factory(settings: job.Model, xp: ArrayModule, *, seed: int, dtype: s
 
     factory = find_function("model.factory", settings.factory)
     arguments = _arguments(factory, settings, {"xp": xp, "dtype": dtype, "seed": seed, **sizes})
-    with generators_kept():
+    with generators_kept(), cupy_generator_seeded(seed) if settings.engine == "cupy" else nullcontext():
         for name in ("python", "numpy"):
             seed_generator(name, seed)
         model = factory(**arguments)

@@ -174,5 +174,15 @@ def _qr(a: ndarray) -> tuple[ndarray, ndarray]:
     return launch(lambda values: np.linalg.qr(values).Q, a), launch(lambda values: np.linalg.qr(values).R, a)
 
 
+class _RandomState:
+    """It draws nothing."""
+
+    def __init__(self, seed: Any = None) -> None:
+        pass
+
+
+random = SimpleNamespace(
+    RandomState=_RandomState, get_random_state=lambda: _RandomState(), set_random_state=lambda rs: None
+)
 lib = SimpleNamespace(stride_tricks=SimpleNamespace(as_strided=_as_strided))
 linalg = SimpleNamespace(norm=_norm, qr=_qr)

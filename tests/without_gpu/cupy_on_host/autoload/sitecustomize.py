@@ -14,6 +14,7 @@ class _OnHost(SourceFileLoader):
         importlib.import_module("cupy_on_host.cuda_api").install()
         libraries = importlib.import_module("cupy_backends.cuda.libs")
         libraries.cublas = sys.modules[f"{libraries.__name__}.cublas"] = importlib.import_module("cupy_on_host.blas")
+        libraries.curand = sys.modules[f"{libraries.__name__}.curand"] = importlib.import_module("cupy_on_host.rand")
         super().exec_module(module)
         compiler = importlib.import_module("cupy_on_host.compiler")
         module.cuda.compiler._compile_module_with_cache = compiler.compile_module
