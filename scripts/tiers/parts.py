@@ -43,7 +43,7 @@ OVER_GLOO = f"{ONE_THREAD} PYTHONPATH=tests/without_mpi mpirun"
 # No permission fails for root. In a namespace it is an ordinary user who owns root's files.
 WITHOUT_ROOT = "unshare --map-user=1000 --map-group=1000 " if os.geteuid() == 0 else ""
 REAL_CUPY = f"{ONE_THREAD} PYTHONPATH={shlex.quote(str(CUPY_ON_HOST))} python -m pytest -m gpu --no-skips"
-OF_REAL_CUPY = [f"gpu/test_gpu_cupy_{name}.py" for name in ("kernels", "engine", "loop", "ranks")]
+OF_REAL_CUPY = [f"gpu/test_gpu_cupy_{name}.py" for name in ("kernels", "engine", "loop", "own_layers", "ranks")]
 
 QUICK = "-m 'not gpu and not slow'"
 IN_CORE = "-m 'not gpu and not slow and not outside_core' --no-skips"
