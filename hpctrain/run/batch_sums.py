@@ -60,6 +60,8 @@ def array_mean(world: Group, values: Any, weights: Any, *, is_filler: bool) -> t
             sums[0] = values.sum(dtype=np.float64)
             sums[1] = weight
         total, divisor = world.all_reduce(sums, Op.SUM, STABLE)
+        if xp is np:  # `where` would make arrays of these scalars, which is slow
+            return dtype(total / (divisor or inf)), divisor or inf
         divisor = xp.where(divisor == 0, inf, divisor)  # the mean is then 0
         return (total / divisor).astype(dtype), divisor
 

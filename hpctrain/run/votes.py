@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from math import isfinite
+from math import isfinite, nan
 from typing import NamedTuple
 from zlib import crc32
 
@@ -15,14 +15,14 @@ import numpy as np
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
-from hpctrain.parallel.data.execution_mode import ExecutionMode, Synchronous
+from hpctrain.parallel.data.execution_mode import ExecutionMode
 from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.run.loading.batch_source import other_batches_error
 
 MOST_VALUES = 60
 """In one call of `run.step`."""
 
-_SLOTS = [*map(str, range(MOST_VALUES))]  # the message has the same length whatever a rank passes
+_NUM_FACTS = 8  # that precede the values in the message of `agree_on_step`: three votes, the weight and four checks
 _SECONDS_BETWEEN_VOTES = 1.0
 
 
@@ -110,28 +110,30 @@ def agree_on_step(
     pass different names, and DataError if their samplers have drawn different batches.
     """
     names = sorted(values)
-    totals = dict.fromkeys(_SLOTS, 0.0)
+    numbers = np.zeros(_NUM_FACTS + MOST_VALUES)  # the message has the same length whatever a rank passes
+    of_values = numbers[_NUM_FACTS : _NUM_FACTS + len(names)]
     if weight:
-        for slot, name in zip(_SLOTS, names, strict=False):
-            totals[slot] = values[name] * weight
+        of_values[:] = [values[name] * weight for name in names]
 
     # The same sum over ranks shows whether they agree on these numbers.
     names_checksum = crc32(" ".join(names).encode())
-    drawn = sum(batch_checksums)
-    totals.update(names=names_checksum, drawn=drawn, passes=len(batch_checksums), squares=len(batch_checksums) ** 2)
-    agreed = agree(Synchronous(world, world), MetricSums(totals, weight), votes)
-    sums = agreed.sums.metrics
+    drawn, num_passes = sum(batch_checksums), len(batch_checksums)
+    numbers[: Votes.LENGTH] = votes.array()
+    numbers[Votes.LENGTH : _NUM_FACTS] = weight, names_checksum, drawn, num_passes, num_passes**2
+    world.all_reduce(numbers, Op.SUM)
+    total_weight, all_names, all_drawn, all_passes, all_squares = numbers[Votes.LENGTH : _NUM_FACTS].tolist()
 
-    if sums["names"] != names_checksum * world.size:
+    if all_names != names_checksum * world.size:
         raise ModelError(
             f"run.step() got {', '.join(names) or 'no values'} here, and others on another rank: pass the same "
             "names on all ranks, or use run.log() for what only rank 0 has"
         )
-    has_read_together = sums["passes"] ** 2 == sums["squares"] * world.size
-    if has_read_together and sums["drawn"] != drawn * world.size:
+    has_read_together = all_passes**2 == all_squares * world.size
+    if has_read_together and all_drawn != drawn * world.size:
         raise other_batches_error("the loader or its sampler")
-    means = dict(zip(names, agreed.sums.means().values(), strict=False))
-    return AgreedStep({name: means[name] for name in values}, agreed.votes, has_read_together)
+    totals = dict(zip(names, of_values.tolist(), strict=True))
+    means = {name: totals[name] / total_weight if total_weight else nan for name in values}
+    return AgreedStep(means, Votes.of(numbers[: Votes.LENGTH]), has_read_together)
 
 
 def meet(mode: ExecutionMode, step: int, votes: Votes) -> tuple[int, Votes]:

@@ -206,7 +206,7 @@ def test_a_loop_has_two_collectives_and_one_for_an_exact_divisor(nodes, folder, 
                 run.step(loss=loss)
     hpctrain.close(model)
     divisor = {"forward_backward": ["global_sums"], "run.mean": ["sums_over_ranks"]}.get(kind, [])
-    assert callers[steps[STEADY] : steps[STEADY + 1]] == [*divisor, "finish", "agree"]
+    assert callers[steps[STEADY] : steps[STEADY + 1]] == [*divisor, "finish", "agree_on_step"]
 
 
 def test_metrics_equal_those_of_a_separate_all_reduce(world, nodes, folder):
