@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from hpctrain.model_parallel.tensor.nn_placed import PlacedLayers
 
 _MOST_NAMED = 4
+_PASSES = [name for name in dir(Sequential) if name.lstrip("_").startswith(("forward", "backward"))]
 
 
 class StageLayers(Sequential):
@@ -51,8 +52,7 @@ class NnBlocks:
         self.placed: PlacedLayers | None = None
         self.parts: Mapping[str, Parts] = {}
         # A subclass with its own passes, such as Residual, is more than one layer after the other.
-        self._is_chain = isinstance(model, Sequential) and not model.own_passes
-        self._is_chain = self._is_chain and type(model)._forward is Sequential._forward
+        self._is_chain = all(getattr(type(model), name, None) is getattr(Sequential, name) for name in _PASSES)
 
     @property
     def blocks(self) -> dict[str, Module]:

@@ -97,7 +97,7 @@ class _Comparison:
             parameter.gradient = self._xp.zeros_like(parameter.value)
         if self._is_real:
             self._x = self._near(self._x, _INPUT_SHIFT)
-        for module in self._layer.modules():
+        for _, module in named_modules(self._layer):
             if module.own_passes:
                 module.own_passes.checks_dtypes = False  # a layer may convert to the dtype that it was made for
 

@@ -74,8 +74,9 @@ def initialize(model: Module, seed: int) -> None:
     """
     names = {parameter: name for name, parameter in model.named_parameters()}
     for layer in model.modules():
-        own = _our_parameters(layer)
-        left = {name: parameter for name, parameter in own.items() if parameter in names}
+        own = our_parameters(layer)
+        is_subclass = not type(layer).__module__.startswith("hpctrain.")  # it keeps the weights that it has set
+        left = {name: its for name, its in own.items() if its in names and not (is_subclass and its.value.any())}
         if not left:
             continue
         first = next(iter(left))
@@ -87,11 +88,9 @@ def initialize(model: Module, seed: int) -> None:
                 del names[parameter]  # a later layer may share it
 
 
-def _our_parameters(layer: Module) -> dict[str, Parameter]:
-    """Without those of inner layers. A user's subclass of one of our layers counts while its weights are all 0."""
-    ours = next(kind for kind in type(layer).__mro__ if kind.__module__.startswith("hpctrain."))
+def our_parameters(layer: Module) -> dict[str, Parameter]:
+    """Without those of inner layers. For a user's subclass of one of our layers, those that it inherits."""
+    ours = next((kind for kind in type(layer).__mro__ if kind.__module__.startswith("hpctrain.")), object)
     if isinstance(layer, Sequential) or not issubclass(ours, Module):
         return {}
-    named = dict(ours.named_parameters(layer))
-    is_untouched = ours is type(layer) or not any(parameter.value.any() for parameter in named.values())
-    return named if is_untouched else {}
+    return dict(ours.named_parameters(layer))

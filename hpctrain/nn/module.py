@@ -6,7 +6,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from importlib import import_module
+from types import ModuleType
+from typing import Any, Self
 
 from hpctrain.nn.own_passes import OwnPasses, has_own_passes
 
@@ -38,6 +40,10 @@ class Parameter:
     def zeros(cls, xp: ArrayModule, shape: tuple[int, ...], dtype: str, *, is_table: bool = False) -> Parameter:
         """A parameter of zeros, with no gradient yet."""
         return cls(xp.zeros(shape, dtype), xp.zeros(shape, dtype), is_table)
+
+
+class _ByName(str):
+    """Stands for a Python module in the state of a layer."""
 
 
 class Module(ABC):
@@ -89,6 +95,15 @@ class Module(ABC):
         if has_own_passes(type(self)):
             self.own_passes = OwnPasses()
 
+    def __getstate__(self) -> dict[str, Any]:
+        """For copies, which have no callbacks. Python cannot copy a module such as NumPy."""
+        state = {name: _ByName(its.__name__) if type(its) is ModuleType else its for name, its in vars(self).items()}
+        state |= {"_before_backward": {}, "_after_backward": {}}
+        return state | ({"own_passes": OwnPasses()} if self.own_passes else {})
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update({name: import_module(its) if type(its) is _ByName else its for name, its in state.items()})
+
     def forward(self, x: Array) -> Array:
         """The output for `x`, (n, ...) with n samples; n may be 0. `x` is not changed.
 
@@ -109,7 +124,11 @@ class Module(ABC):
 
     def forward_pass(self, x: Array) -> tuple[Array, Saved]:
         """The result of `forward`, and the state that `backward_pass` needs for this pass."""
-        output, self._saved = self.own_passes.forward(self, x) if self.own_passes else self._forward(x)
+        if self.own_passes:
+            output, state = self.own_passes.forward(self, x)
+            self._saved = state.saved
+            return output, state
+        output, self._saved = self._forward(x)
         return output, self._saved
 
     def backward_pass(self, gradient: Array, saved: Saved) -> Array | None:
@@ -186,15 +205,17 @@ class Module(ABC):
         """This module and all its submodules."""
         yield self
 
-    def train(self) -> None:
+    def train(self) -> Self:
         """Switch to training mode."""
         for module in self.modules():
             module.training = True
+        return self
 
-    def eval(self) -> None:
+    def eval(self) -> Self:
         """Switch to evaluation mode."""
         for module in self.modules():
             module.training = False
+        return self
 
     def skip_input_gradient(self) -> None:
         """Never compute the gradient of the input: for data it is not needed, and can cost a third of a pass."""

@@ -7,6 +7,7 @@ from typing import Any
 
 from hpctrain.arrays.library import package_of
 from hpctrain.errors import ModelError
+from hpctrain.nn.initial_weights import our_parameters
 from hpctrain.nn.module import ArrayModule, Module, Parameter
 from hpctrain.nn.own_passes import has_own_passes, is_own, title
 from hpctrain.nn.sequential import Sequential
@@ -19,7 +20,7 @@ def named_modules(model: Module, path: str = "") -> Iterator[tuple[str, Module]]
         for name, layer in model.named_layers():
             yield from named_modules(layer, f"{path}.{name}" if path else name)
     else:
-        yield from ((path, module) for module in model.modules())
+        yield from ((path, module) for module in model.modules() if isinstance(module, Module))
 
 
 def check_model(model: Module) -> None:
@@ -31,8 +32,18 @@ def check_model(model: Module) -> None:
 
 def first_mistake(model: Module) -> str:
     """Say why some weights of a model that is not distributed yet would not be trained or saved; else empty."""
-    problems = ((path, layer, _problem(layer)) for path, layer in named_modules(model))
+    inner_first = [*named_modules(model)][::-1]  # their parameters are among those of the outer ones
+    problems = ((path, layer, _problem(layer, model)) for path, layer in inner_first)
     return next((f"{title(layer, path)} {problem}" for path, layer, problem in problems if problem), "")
+
+
+def notes_on_zeros(model: Module, whole: Module) -> list[str]:
+    """A note if our layers in `model`, a part of the `whole` one, have only zeros. One such layer alone can learn."""
+    ours = [its for layer in model.modules() for its in our_parameters(layer).values()]
+    num_layers = sum(bool(our_parameters(layer)) for layer in whole.modules())
+    if num_layers < 2 or not ours or any(parameter.value.any() for parameter in ours):
+        return []
+    return ["the layers of hpctrain.nn in the model have only zeros, and cannot learn: call nn.initialize(model, seed)"]
 
 
 def make_strict(model: Module) -> None:
@@ -57,7 +68,7 @@ def check_arrays(model: Module, xp: ArrayModule, dtype: str) -> None:
             )
 
 
-def _problem(layer: Module) -> str:
+def _problem(layer: Module, model: Module) -> str:
     if "_before_backward" not in vars(layer):
         return "does not call super().__init__(): begin its __init__ with that"
     if not has_own_passes(type(layer)):
@@ -67,11 +78,16 @@ def _problem(layer: Module) -> str:
         return 'must return a list of pairs from named_parameters(), such as [("gain", self.gain)], each a Parameter'
     if len({name for name, _ in named}) < len(named):
         return "has several parameters with the same name in named_parameters(): give each its own"
-    modules = [*layer.modules()]
-    if layer not in modules:
+    inner = [module for module in layer.modules() if module is not layer]
+    if len(inner) == len([*layer.modules()]):
         return "must also yield itself from modules()"
-    problems = [*_problems_of_parameters(dict(named)), *_problems_of_attributes(layer, dict(named), modules)]
-    if named and not is_own(type(layer), "_backward") and type(layer)._backward_weight is Module._backward_weight:
+    problems = [*_problems_of_parameters(dict(named)), *_problems_of_attributes(layer, dict(named), model)]
+    beside_layers = {*_parameters(layer)}.difference(*map(_parameters, inner))
+    if (
+        beside_layers
+        and not is_own(type(layer), "_backward")
+        and type(layer)._backward_weight is Module._backward_weight
+    ):
         problems.append("has parameters, but no method _backward_weight, which must add to their gradients")
     return problems[0] if problems else ""
 
@@ -93,13 +109,17 @@ def _problems_of_parameters(named: Mapping[str, Parameter]) -> Iterator[str]:
             yield f'has one array as both value and gradient of "{name}": give the gradient its own zeros'
 
 
-def _problems_of_attributes(layer: Module, named: Mapping[str, Parameter], modules: list[Module]) -> Iterator[str]:
+def _problems_of_attributes(layer: Module, named: Mapping[str, Parameter], model: Module) -> Iterator[str]:
+    """It may hold a layer that stands elsewhere in the model, to share its weights."""
     arrays = {id(array): name for name, its in named.items() for array in (its.value, its.gradient)}
     for attribute, held in vars(layer).items():
         for value in _items(held) if attribute != "_saved" else ():
-            if isinstance(value, Module) and value not in modules:
+            if isinstance(value, Module) and not any(value is module for module in model.modules()):
                 yield f"contains a {type(value).__name__} in self.{attribute}, but modules() does not yield it"
-            elif isinstance(value, Module | Parameter) and not {*_parameters(value)} <= {*named.values()}:
+            elif isinstance(value, Module | Parameter) and not {*_parameters(value)} <= {
+                *named.values(),
+                *_shared(value, model),
+            }:
                 yield (
                     f"has weights in self.{attribute} that named_parameters() does not list, so they would be neither "
                     "trained nor saved: list them, or keep constants in a plain array"
@@ -109,6 +129,10 @@ def _problems_of_attributes(layer: Module, named: Mapping[str, Parameter], modul
                     f'keeps an array of the parameter "{arrays[id(value)]}" in self.{attribute}, but training moves '
                     "these arrays: keep only the Parameter, and read its value and gradient in each pass"
                 )
+
+
+def _shared(value: Module | Parameter, model: Module) -> list[Parameter]:
+    return _parameters(model) if isinstance(value, Module) else []
 
 
 def _items(value: Any) -> list[Any]:

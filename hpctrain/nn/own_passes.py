@@ -5,11 +5,12 @@ Only shapes, dtypes and identities are compared, so a GPU is never waited for.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from hpctrain.base.notes import warn_caller
 from hpctrain.errors import ModelError
+from hpctrain.nn.assignments import Assignments, Place
 from hpctrain.nn.read_attributes import read_attributes
 
 _PASSES = ("_forward", "_backward", "_backward_input", "_backward_weight")
@@ -34,13 +35,13 @@ def title(layer: Any, path: str = "") -> str:
 class _AfterForward(NamedTuple):
     saved: Any
     input_kind: tuple[tuple[int, ...], Any] | None  # shape and dtype, if the input has a gradient
-    attributes: dict[str, int]  # see `_Assignments.call`
+    attributes: dict[Place, int]  # see `Assignments.call`
     number: int
 
 
 class _AfterInput(NamedTuple):
     kept: Any
-    attributes: dict[str, int]
+    attributes: dict[Place, int]
 
 
 class OwnPasses:
@@ -50,52 +51,71 @@ class OwnPasses:
         path: the name of the layer in its model, if that is known.
         is_strict: whether hpctrain makes its passes. If a loop does, mistakes that need not change its results only
             get a warning.
+        follows_layer: whether an earlier layer gets the gradient of its input.
         checks_dtypes: whether the gradient of an input must have its dtype.
     """
 
     def __init__(self) -> None:
         self.path, self.is_strict, self.checks_dtypes = "", False, True
-        self._num_forward = 0
-        self._assignments = _Assignments()
+        self.follows_layer = False
+        self._num_forward = self._overwritten_until = 0
+        self._output: Any = None  # the memory of the last one
+        self._last: _AfterForward | None = None
+        self._assignments = Assignments()
 
     def forward(self, layer: Any, x: Any) -> tuple[Any, _AfterForward]:
         """See `Module.forward_pass`."""
         result, attributes = self._assignments.call(layer, layer._forward, x)
         output, saved = self._pair(layer, result, "_forward", "output, saved")
         self._num_forward += 1
+        memory = _memory_of(output)
+        if memory is self._output and memory is not _memory_of(x) and hasattr(memory, "shape"):
+            self._overwritten_until = self._num_forward
+        self._output = memory
         is_real = getattr(getattr(x, "dtype", None), "kind", "") == "f"
-        return output, _AfterForward(saved, (x.shape, x.dtype) if is_real else None, attributes, self._num_forward)
+        self._last = _AfterForward(saved, (x.shape, x.dtype) if is_real else None, attributes, self._num_forward)
+        return output, self._last
 
-    def backward(self, layer: Any, gradient: Any, state: _AfterForward) -> Any:
+    def _state_of(self, saved: Any) -> _AfterForward:
+        """`Module.backward` has only what the layer has saved, and a layer may have a `forward` of its own."""
+        if isinstance(saved, _AfterForward):
+            return saved
+        if self._last and self._last.saved is saved:
+            return self._last
+        return _AfterForward(saved, None, {}, self._num_forward)
+
+    def backward(self, layer: Any, gradient: Any, saved: Any) -> Any:
         """Both halves. Those of a base class would leave out the ones that the user has written."""
+        state = self._state_of(saved)
         if not is_own(type(layer), "_backward"):
             input_gradient, kept = self.backward_input(layer, gradient, state)
             self.backward_weight(layer, kept)
             return input_gradient
-        self._check_attributes(layer, "_backward", state.attributes)
-        return self._checked_gradient(layer, "_backward", layer._backward(gradient, state.saved), state)
+        result, _ = self._call(layer, "_backward", state.attributes, gradient, state.saved)
+        return self._checked_gradient(layer, "_backward", result, state)
 
-    def backward_input(self, layer: Any, gradient: Any, state: _AfterForward) -> tuple[Any, _AfterInput]:
+    def backward_input(self, layer: Any, gradient: Any, saved: Any) -> tuple[Any, _AfterInput]:
         """See `Module.backward_input`."""
-        self._check_attributes(layer, "_backward_input", state.attributes)
+        state = self._state_of(saved)
+        if state.number < self._overwritten_until:
+            raise self._error(layer, "_forward writes each output into the same array, which other passes still need")
         if state.number != self._num_forward:
             self._check_inner_layers(layer)
-        result, attributes = self._assignments.call(layer, layer._backward_input, gradient, state.saved)
+        result, attributes = self._call(layer, "_backward_input", state.attributes, gradient, state.saved)
         input_gradient, kept = self._pair(layer, result, "_backward_input", "input_gradient, kept")
         input_gradient = self._checked_gradient(layer, "_backward_input", input_gradient, state)
         return input_gradient, _AfterInput(kept, state.attributes | attributes)
 
     def backward_weight(self, layer: Any, state: _AfterInput) -> None:
         """See `Module.backward_weight`."""
-        self._check_attributes(layer, "_backward_weight", state.attributes)
         before = [(name, parameter, parameter.gradient) for name, parameter in layer.named_parameters()]
         try:
-            layer._backward_weight(state.kept)
+            self._call(layer, "_backward_weight", state.attributes, state.kept)
         except ValueError as error:  # NumPy does not say which array it means
             shapes = ", ".join(f'"{name}" {gradient.shape}' for name, _, gradient in before if gradient is not None)
             raise self._error(layer, f"_backward_weight has failed: {error}. Its gradients are {shapes}") from error
         for name, parameter, gradient in before:
-            if parameter.gradient is not gradient:
+            if gradient is not None and parameter.gradient is not gradient:
                 self._object(
                     layer,
                     f'_backward_weight replaces the gradient of "{name}", but must add to it in place, because a step '
@@ -115,7 +135,7 @@ class OwnPasses:
         shape, dtype = state.input_kind
         if getattr(gradient, "shape", None) != shape:
             text = f"{method} returns {_described(gradient)}, but the gradient must have the input's shape, {shape}"
-            if gradient is not None:
+            if self.follows_layer:
                 raise self._error(layer, text)
             self._object(layer, text)
         elif gradient.dtype != dtype and self.checks_dtypes:
@@ -126,9 +146,20 @@ class OwnPasses:
             )
         return gradient
 
-    def _check_attributes(self, layer: Any, method: str, attributes: Mapping[str, int]) -> None:
+    def _call(self, layer: Any, method: str, earlier: Mapping[Place, int], *arguments: Any) -> tuple[Any, Any]:
+        """See `Assignments.call`. `earlier`: what this pass has assigned. The method may put that back itself."""
+        replaced, assigned = self._assignments.replaced(earlier), {}
+        try:
+            result, assigned = self._assignments.call(layer, getattr(layer, method), *arguments)
+        finally:  # the arrays of another pass may be the cause of an exception
+            self._check_attributes(
+                layer, method, {name for name, _ in replaced} - {name for name, _ in replaced & {*assigned}}
+            )
+        return result, assigned
+
+    def _check_attributes(self, layer: Any, method: str, replaced: set[str]) -> None:
         kind: type = type(layer)
-        for name in self._assignments.replaced(attributes):
+        for name in sorted(replaced):
             if name in read_attributes(kind, method):
                 raise self._error(
                     layer,
@@ -156,34 +187,9 @@ class OwnPasses:
         return ModelError(f"{title(layer, self.path)}: {text}")
 
 
-class _Assignments:
-    """Counts how often the passes of a layer have assigned each of its attributes."""
-
-    def __init__(self) -> None:
-        self._counts: dict[str, int] = {}
-
-    def call(self, layer: Any, method: Any, *arguments: Any) -> tuple[Any, dict[str, int]]:
-        """Return the result of the method, and the counts of the attributes that it has assigned."""
-        before = dict(vars(layer))
-        result = method(*arguments)
-        assigned = {}
-        for name, value in vars(layer).items():
-            if name not in before or not _is_same(value, before[name]):
-                assigned[name] = self._counts[name] = self._counts.get(name, 0) + 1
-        return result, assigned
-
-    def replaced(self, assigned: Mapping[str, int]) -> Iterator[str]:
-        """Those of these attributes that a later call has assigned again."""
-        return (name for name, count in assigned.items() if self._counts[name] != count)
-
-
-def _is_same(value: Any, other: Any) -> bool:
-    """Numbers and shapes are the same if they are equal."""
-    if value is other:
-        return True
-    if type(value) is tuple and type(other) is tuple:
-        return len(value) == len(other) and all(map(_is_same, value, other))
-    return type(value) in (int, float) and type(other) is type(value) and bool(value == other)
+def _memory_of(array: Any) -> Any:
+    base = getattr(array, "base", None)
+    return array if base is None else base
 
 
 def _described(value: Any) -> str:

@@ -22,10 +22,13 @@ class Sequential(Module):
         self._names, self.layers = list(named), list(named.values())
         self._first_learning = 0
         for name, layer in named.items():
-            if not isinstance(layer, Module):
+            if isinstance(layer, type) or not hasattr(layer, "forward_pass"):
                 raise ModelError(
                     f'the layer "{name}" of a Sequential is {layer!r:.80}, but must be an hpctrain.nn.Module'
                 )
+        for layer in self.layers[1:]:
+            if own_passes := getattr(layer, "own_passes", None):
+                own_passes.follows_layer = True
 
     @property
     def _first(self) -> int:
@@ -96,7 +99,9 @@ class Sequential(Module):
         return part
 
     def skip_input_gradient(self) -> None:
-        """End backward at the first layer with parameters."""
+        """End backward at the first layer with parameters. A subclass with its own passes may need that gradient."""
+        if self.own_passes:
+            return
         super().skip_input_gradient()
         learning = [position for position, layer in enumerate(self.layers) if layer.named_parameters()]
         self._first_learning = learning[0] if learning else len(self.layers)

@@ -43,6 +43,12 @@ class NnTrainable:
             raise ModelError(
                 f"a model of hpctrain.nn can only have one optimizer, but distribute() got {len(optimizers)}"
             )
+        updated = {name for name, _ in optimizers[0].parameters}
+        if optimizers[0].slots and (left := [name for name, _ in model.named_parameters() if name not in updated]):
+            raise ModelError(
+                f'the optimizer lacks the parameter "{left[0]}": give it model.named_parameters(). To keep some '
+                'weights as they are, set optimizer.lr_factors = {"NAME": 0.0}'
+            )
         self._model = model
         self.mistake = first_mistake(model) if isinstance(model, Module) else ""
         self._optimizer = optimizer = optimizers[0]
@@ -473,8 +479,10 @@ def _layers(
     These are the innermost modules with parameters, and a user's own ones, which may have some beside their layers.
     """
     buckets = {parameters[slot.index]: number for number, slots in enumerate(cuts) for slot in slots}
-    for module, times in Counter(model.modules()).items():
-        if (len(list(module.modules())) == 1 or module.own_passes) and module.named_parameters():
+    modules = {id(module): module for module in model.modules()}  # a dataclass has no hash
+    for key, times in Counter(map(id, model.modules())).items():
+        module = modules[key]
+        if (len(list(module.modules())) == 1 or getattr(module, "own_passes", None)) and module.named_parameters():
             yield module, times, [buckets[parameter] for _, parameter in module.named_parameters()]
 
 

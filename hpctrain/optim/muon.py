@@ -73,9 +73,9 @@ class Muon(AdamW):
         self.momentum = momentum
         self.over_matrices: OverMatrices = self.alone
 
-    def set_parameters(self, parameters: Sequence[tuple[str, ValueAndGradient]]) -> None:
+    def set_updated_parameters(self, parameters: Sequence[tuple[str, ValueAndGradient]]) -> None:
         """See `Optimizer`."""
-        super().set_parameters(parameters)
+        super().set_updated_parameters(parameters)
         self.matrices = {name: parameter.value.shape for name, parameter in parameters if name in self._matrix_names}
 
     def _update_all(self) -> None:

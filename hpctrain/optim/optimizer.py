@@ -82,11 +82,14 @@ class Optimizer(ABC):
         self._state: dict[str, Array] = {}
         self._pre_hooks: OrderedDict[object, StepHook] = OrderedDict()
         self._post_hooks: OrderedDict[object, StepHook] = OrderedDict()
-        self.set_parameters(parameters)
+        self.set_updated_parameters(parameters)
 
-    def set_parameters(self, parameters: Sequence[tuple[str, ValueAndGradient]]) -> None:
+    def set_updated_parameters(self, parameters: Sequence[tuple[str, ValueAndGradient]]) -> None:
         """Update these parameters from now on, each whole. Those that it has already keep their state."""
         self.parameters = tuple(parameters)
+        for _, parameter in parameters:  # a step writes into flat views, which a transposed array does not have
+            if not parameter.value.flags.c_contiguous:
+                parameter.value = parameter.value.copy(order="C")
         self.parts = {name: slice(0, int(parameter.value.size)) for name, parameter in parameters}
         values = {f"{name}.{slot}": parameter.value for name, parameter in parameters for slot in self.slots}
         self._state = {

@@ -42,10 +42,13 @@ def create_model(job: Job, data: OpenedData, size_check: SizeCheck | None = None
     xp: Any = None if settings.engine == "torch" else import_module(settings.engine)
     if settings.factory:
         from hpctrain.models.nn_factory_blocks import FactoryBlocks
+        from hpctrain.nn.own_model import notes_on_zeros
 
         own = FactoryBlocks(partial(build_nn, settings, xp, **sizes))
         if size_check:
             size_check.check(own.size)
+        if not job.training.initial_weights:
+            own.notes = notes_on_zeros(own.model, own.model)
         return own
     check_sequences(job, shape)
     if size_check:

@@ -115,6 +115,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         model_state=part.model_state,
         model_name=part.model_name,
         numbers=part.numbers,
+        has_own_model=job.has_own_model,
         scorer=scorer,
         canary=canary,
         expected=part.expected,

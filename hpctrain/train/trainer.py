@@ -93,6 +93,7 @@ class Trainer:
         keep_samples: gives the data the memory that a step has left, for so many more epochs. All ranks.
         free_stored_samples: see `OpenedData`.
         data_waits: None if `data.workers` could not help.
+        has_own_model: whether a user's code computes, which a resume compares with that of the save.
         weights_sha256: hash of the final weights; empty after a `QuickStop`.
     """
 
@@ -123,6 +124,7 @@ class Trainer:
     keep_samples: Callable[[float], None] = lambda num_epochs: None
     free_stored_samples: Callable[[], None] = lambda: None
     data_waits: DataWaits | None = None
+    has_own_model: bool = False
     weights_sha256: str = field(default="", init=False)
 
     saves_generators = False  # each pass seeds them
@@ -152,6 +154,8 @@ class Trainer:
         self._task_check: TaskCheck | None = None
         if self.engine.task is not None and run.settings.run.checks:
             self._open_checks()
+        elif self.has_own_model and run.settings.run.checks:  # of `hpctrain.nn`
+            self._open_task_check()
 
         # For evaluations.
         names, terms = self._metric_names(), self.engine.terms
@@ -163,17 +167,21 @@ class Trainer:
         self._all_evaluate = bool(self.monitor.is_watching or self.average or is_observed or self.scorer.names)
 
     def _open_checks(self) -> None:
-        from hpctrain.checks.resume.task_check import TaskCheck
         from hpctrain.checks.steps.step_checks import StepChecks
 
         self._checks = StepChecks(self.run, lambda: [self.engine.module])
         self.run.at_end(self._checks.close)
         if not isinstance(self.engine.task, IncludedTask):
-            self._task_check = TaskCheck(self.run, has_stages=self.plan.axes["pipeline"].size > 1)
-            self.run.services.insert(0, self._task_check)
+            self._open_task_check()
             reader: Any = getattr(self.data.train, "reader", None)
             if hasattr(reader, "watch"):  # a factory has built-in data
                 self._checks.watch_draws(reader)
+
+    def _open_task_check(self) -> None:
+        from hpctrain.checks.resume.task_check import TaskCheck
+
+        self._task_check = TaskCheck(self.run, has_stages=self.plan.axes["pipeline"].size > 1)
+        self.run.services.insert(0, self._task_check)
 
     def _metric_names(self) -> list[str]:
         """Those that the job may watch; any name, if the user's code may log it."""

@@ -32,6 +32,7 @@ _OUTPUT_POSITIONS = {
     **dict.fromkeys(("Allreduce", "Iallreduce", "Reduce", "Allgather", "Gather", "Scatter", "Alltoall"), 1),
     **dict.fromkeys(("matmul", "dot"), 2),
 }
+_SENDING = {"all_reduce", "all_reduce_async", "send", "send_async", "Allreduce", "Iallreduce", "Send", "Isend"}
 _LAYOUT = {"shape", "size", "dtype", "ndim", "nbytes", "itemsize"}
 _READING_NO_VALUES = {"len", "hasattr", "isinstance", "zeros_like", "empty_like", "ones_like"}
 _VIEWS = {"reshape", "ravel", "view", "transpose"}
@@ -49,13 +50,24 @@ class _Part:
     array: Any
 
 
+@dataclass(frozen=True, eq=False)
+class _Perhaps:
+    """An item that a computed index may choose, as in `history[step % 3]`. Writing to it leaves the others alone."""
+
+    item: Any
+
+
 @dataclass
 class _Scope:
-    """`present`: the values of the variables. `assigned`: the candidates of those that the code has set since."""
+    """`present`: the values of the variables. `assigned`: the candidates of those that the code has set since.
+
+    `counters`: the variables of loops over all indices of a container.
+    """
 
     present: MutableMapping[str, Any]
     assigned: dict[str, _Candidates] = field(default_factory=dict)
     results: _Candidates = field(default_factory=list)
+    counters: set[str] = field(default_factory=set)
     depth: int = 0
 
 
@@ -109,14 +121,16 @@ class _ArrayUses:
                 continue
             for name in ("body", "orelse", "finalbody"):
                 self.follow_from(getattr(statement, name, []), line, scope)
-            if isinstance(statement, ast.For | ast.While):
+            if isinstance(statement, ast.For):
+                self._follow_loop(statement, scope, is_within_step=False)
+            elif isinstance(statement, ast.While):
                 self._follow_statement(statement, scope)
             self._follow(block[place + 1 :], scope)
             return
 
     def _follow(self, block: list[ast.stmt], scope: _Scope) -> None:
         for place, statement in enumerate(block):
-            if isinstance(statement, ast.If) and isinstance(statement.body[-1], ast.Return):
+            if isinstance(statement, ast.If) and isinstance(statement.body[-1], ast.Return | ast.Continue | ast.Break):
                 self._follow_branches(statement.test, statement.body, statement.orelse + block[place + 1 :], scope)
                 return
             self._follow_statement(statement, scope)
@@ -129,12 +143,12 @@ class _ArrayUses:
                     self._assign(target, candidates, scope)
             case ast.AugAssign(target=target, op=ast.Mult(), value=ast.Constant(value=0)):
                 self._write(self._candidates(target, scope))
-            case ast.For(target=target, iter=iterable, body=body):
-                before = {*self._partly_written}
-                self._assign(target, self._candidates_of_items(iterable, scope), scope)
-                self._follow(body, scope)
-                # A loop within a step that writes a part in each round packs a buffer.
-                self._write([array for key, array in self._partly_written.items() if key not in before])
+            case ast.For():
+                self._follow_loop(statement, scope, is_within_step=True)
+            case ast.While(test=test, body=body):
+                self._follow_branches(test, body, [], scope)
+            case ast.ExceptHandler(body=body):
+                self._follow_branches(ast.Constant(True), body, [], scope)
             case ast.If(test=ast.Call(func=ast.Name(id="hasattr" | "isinstance")), orelse=[]):
                 self._follow(statement.body, scope)  # it only picks the layers that have gradients
             case ast.If():
@@ -150,6 +164,19 @@ class _ArrayUses:
             case _:
                 for part in ast.iter_child_nodes(statement):
                     self._follow_statement(part, scope)
+
+    def _follow_loop(self, loop: ast.For, scope: _Scope, *, is_within_step: bool) -> None:
+        """What it writes is written for later code only if it goes over a whole container: others may have no round."""
+        items = self._candidates_of_items(loop.iter, scope)
+        self._assign(loop.target, items, scope)
+        names = {node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)}
+        indices = (node.slice for node in ast.walk(loop) if isinstance(node, ast.Subscript))
+        if not items and not any(isinstance(index, ast.Name) and index.id in names for index in indices):
+            self._follow_branches(ast.Constant(True), loop.body, [], scope)
+            return
+        if is_within_step:
+            scope.counters |= names
+        self._follow(loop.body, scope)
 
     def _follow_branches(self, test: ast.expr, first: list[ast.stmt], second: list[ast.stmt], scope: _Scope) -> None:
         self._read(self._candidates(test, scope))
@@ -167,6 +194,7 @@ class _ArrayUses:
         match target:
             case ast.Name(id=name):
                 scope.assigned[name] = candidates
+                scope.counters.discard(name)
             case ast.Tuple(elts=parts) | ast.List(elts=parts):
                 rows = [row for row in candidates if type(row) in (list, tuple) and len(row) == len(parts)]
                 self._read([other for other in candidates if not any(other is row for row in rows)])
@@ -190,7 +218,7 @@ class _ArrayUses:
                 return [self._attribute(thing, name) for thing in self._candidates(owner, scope)]
             case ast.Subscript(value=owner, slice=index):
                 self._read(self._candidates(index, scope))
-                return [item for thing in self._candidates(owner, scope) for item in self._indexed(thing, index)]
+                return [item for thing in self._candidates(owner, scope) for item in self._indexed(thing, index, scope)]
             case ast.Tuple(elts=parts) | ast.List(elts=parts):
                 return [*zip_longest(*(self._candidates(part, scope) for part in parts))]
             case ast.Starred(value=value):
@@ -231,7 +259,7 @@ class _ArrayUses:
                 items += content
         return items
 
-    def _indexed(self, thing: Any, index: ast.expr) -> _Candidates:
+    def _indexed(self, thing: Any, index: ast.expr, scope: _Scope) -> _Candidates:
         if has_memory(thing) and _is_whole(index):
             return [thing]
         if has_memory(thing) and _is_part(index):
@@ -242,7 +270,8 @@ class _ArrayUses:
             return [thing.get(index.value)]
         if type(thing) in (list, tuple) and isinstance(index, ast.Constant) and isinstance(index.value, int):
             return [*thing[index.value : index.value + 1]]
-        return self._items_of([thing])
+        items = self._items_of([thing])
+        return items if isinstance(index, ast.Name) and index.id in scope.counters else [*map(_Perhaps, items)]
 
     def _attribute(self, thing: Any, name: str) -> Any:
         if has_memory(thing) or type(thing) is _Part:
@@ -258,6 +287,8 @@ class _ArrayUses:
 
     def _call(self, call: ast.Call, scope: _Scope) -> _Candidates:
         name = name_of_call(call)
+        if name == "super":
+            self._read([thing for candidates in scope.assigned.values() for thing in candidates])
         is_method = isinstance(call.func, ast.Attribute)
         owners = self._candidates(call.func.value if isinstance(call.func, ast.Attribute) else call.func, scope)
         arguments: dict[int | str | None, _Candidates] = {}
@@ -285,6 +316,9 @@ class _ArrayUses:
 
     def _call_library(self, name: str, call: ast.Call, arguments: dict[int | str | None, _Candidates]) -> _Candidates:
         """It reads all arguments but its output, which it overwrites and returns."""
+        if name in _SENDING:  # a step that fills a buffer in parts and sends it has packed it: `flat[:n] = a; ...`
+            sent = MemoryRanges(array for its in arguments.values() for one in its for array in self._arrays_in(one))
+            self._write([*filter(sent.covers, self._partly_written.values())])
         outputs = {*_OUTPUT_KEYWORDS, _OUTPUT_POSITIONS.get(name, -1)}
         is_in_place = any(getattr(argument, "attr", "") == "IN_PLACE" for argument in call.args)
         if is_in_place or "where" in arguments:
@@ -307,6 +341,8 @@ class _ArrayUses:
         scope = _Scope(ChainMap(closure_of(function), function.__globals__), depth=depth)
         scope.assigned = {name: [] for name in function.__code__.co_varnames}
         parameters = function.__code__.co_varnames[: function.__code__.co_argcount]
+        defaults = zip(reversed(parameters), reversed(function.__defaults__ or ()), strict=False)
+        scope.assigned |= {name: [value] for name, value in (*defaults, *(function.__kwdefaults__ or {}).items())}
         if bound and parameters:
             scope.assigned[parameters[0]] = bound
         names = dict(enumerate(parameters[len(bound) :]))
@@ -335,18 +371,17 @@ class _ArrayUses:
         if id(thing) not in self._reached:
             reached = reached_from([thing], most=MOST_NEAR)
             wholes = [other.array if type(other) is _Part else other for other in reached]
+            wholes += [array for other in reached if type(other) is _Perhaps for array in self._arrays_in(other.item)]
             self._reached[id(thing)] = thing, [*filter(has_memory, wholes)]
         return self._reached[id(thing)][1]
 
     def _write(self, candidates: _Candidates) -> None:
         for thing in candidates:
-            array = thing.array if type(thing) is _Part else thing
-            if type(thing) is _Part and id(array) not in self._partly_written:
-                # A step that writes two parts packs a buffer, as in `flat[:n] = a; flat[n:] = b`.
-                self._partly_written[id(array)] = array
-            elif has_memory(array):
-                self._written.append(array)
-                self.ever_written.add(array)
+            if type(thing) is _Part:
+                self._partly_written[id(thing.array)] = thing.array
+            elif has_memory(thing):
+                self._written.append(thing)
+                self.ever_written.add(thing)
 
 
 def _items(thing: Any) -> list[Any]:

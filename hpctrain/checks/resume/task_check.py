@@ -45,17 +45,21 @@ class TaskCheck(ResumeCheck):
     def start(self, engine: Engine, callbacks: Sequence[Callback], samples: Any, base: type[Task]) -> None:
         """Call it after `on_start`, in which a callback may restore values. `base`: the class of all tasks."""
         roots = {"model": engine.module}
-        for thing in (engine.task, *callbacks):
+        for thing in callbacks if engine.task is None else (engine.task, *callbacks):
             name = type(thing).__name__
             roots[f"{name}_{len(roots)}" if name in roots else name] = thing
         if hasattr(samples, "reader") and "stream" not in self.run.tracked.objects:
             roots["dataset"] = getattr(samples.reader, "dataset", None)
         kinds = {kind for thing in roots.values() for kind in type(thing).__mro__}
+        optimizers = engine.optimizer
+        if engine.task is None:  # a model of `hpctrain.nn`, whose own code is in its layers
+            kinds |= {type(layer) for layer in engine.module.modules()}
+            optimizers = [optimizers]
         other_tasks = _names_of_subclasses(base) - {kind.__name__ for kind in kinds}  # they may use the same names
         self._names = cache(partial(SourceNames, unused_classes=other_tasks))
         self._origins = cache(partial(Origins, unused_classes=other_tasks))
         self._own_modules = sorted(filter(is_of_script, {kind.__module__ for kind in kinds}))
-        self.begin(partial(self._variables_of, roots, engine.optimizer))
+        self.begin(partial(self._variables_of, roots, optimizers))
         self.saved = self.saved or self._saved_by_0_4(roots)
         self.arrive(is_same_place=False)  # load_state_dict() may give a number another type, and on_start() count on
 

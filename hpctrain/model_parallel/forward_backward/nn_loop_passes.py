@@ -14,6 +14,7 @@ from hpctrain.arrays.library import package_of
 from hpctrain.arrays.nest import arrays_in, map_arrays
 from hpctrain.assembly.nn_passes import NnChunks
 from hpctrain.assembly.step import StepPasses
+from hpctrain.base.notes import warn_caller
 from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.errors import ModelError
@@ -24,7 +25,7 @@ from hpctrain.model_parallel.loop_division import NnLoopDivision
 from hpctrain.model_parallel.nn_blocks import may_skip_input_gradient
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.module import Module
-from hpctrain.nn.own_model import make_strict
+from hpctrain.nn.own_model import make_strict, notes_on_zeros
 from hpctrain.parallel.registry import synchronizer_of
 from hpctrain.parallel.synchronizer import Synchronizer
 
@@ -52,8 +53,10 @@ class NnLoopPasses:
             raise ModelError(mistake)
         make_strict(model)
         own, chunks = (stage.model, stage.chunks) if stage else (model, {0: model})
+        for note in () if self._plan.world.rank else notes_on_zeros(own, model):
+            warn_caller(note)
         self._xp: Any = import_module(package_of(synchronizer.trainable.buckets[0].weights))
-        self._loss = NnUserLoss()
+        self._loss = NnUserLoss(checks=not synchronizer.settings or synchronizer.settings.check)
         self._chunks = NnChunks(own, self._xp, Loss(self._loss), chunks)
         self._first = chunks.get(0) if may_skip_input_gradient(model) and not self._plan.parts else None
         self._last_key = -1, 0
@@ -61,6 +64,12 @@ class NnLoopPasses:
     def train(self, loss_fn: Callable[..., Any], inputs: Any, targets: Any, weights: Any) -> float:
         """See `forward_backward`."""
         synchronizer, plan = self._synchronizer, self._plan
+        if self._stage and synchronizer.has_unused_gradients:
+            raise ModelError(
+                "forward_backward() was called again before optimizer.step(), but stages of hpctrain.nn have summed "
+                "their gradients already: pass all samples of a step at once, with more micro_batches if need be. For "
+                "the loss of test data, take the outputs of hpctrain.predict()"
+            )
         if synchronizer.is_filler:  # of a run's loader
             synchronizer.note_filler(is_filler=synchronizer.is_filler(next(arrays_in(inputs), None)))
         if synchronizer.has_filler:
@@ -93,7 +102,7 @@ class NnLoopPasses:
         step, _ = self._step_of(inputs, inputs, None, self._synchronizer.optimizers[0].num_steps)
         pieces: list[Any] = []
         failure = self._attempt(
-            step, lambda: step.evaluate(lambda its: pieces.append(its.outputs), computes_loss=False)
+            step, lambda: step.evaluate(lambda its: pieces.append(its.outputs.copy()), computes_loss=False)
         )
         outputs = self._xp.concatenate(pieces) if pieces and not failure else None
         if self._stage:

@@ -23,7 +23,9 @@ _TOLERANCE = 0.01  # a mean differs from a sum by a factor of 2
 class NnUserLoss:
     """The `function` of a `Loss`."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, checks: bool) -> None:
+        """`checks`: whether each new function is called once more, to show that it returns no mean."""
+        self._checks = checks
         self._function: Callable[..., Any] = tuple
         self._code: object = None
         self._may_be_mean = False
@@ -35,17 +37,16 @@ class NnUserLoss:
         inner = loss_fn.func if isinstance(loss_fn, partial) else loss_fn
         self._code = getattr(inner, "__code__", type(inner))
         is_ours = getattr(inner, "__module__", "") == "hpctrain.nn.loss"
-        self._may_be_mean = not is_ours and self._code not in self._sums
+        self._may_be_mean = self._checks and not is_ours and self._code not in self._sums
         if is_ours and isinstance(loss_fn, partial):  # its sums then stay on the GPU
             self._function = partial(inner.__wrapped__, *loss_fn.args, **loss_fn.keywords)  # type: ignore[attr-defined]
 
     def __call__(self, xp: Any, outputs: Any, targets: Any) -> tuple[Any, Any]:
         """The summed loss, and a copy of its gradient. Raises ModelError."""
         losses, gradient = self._checked(outputs, targets)
-        is_scalar = not getattr(losses, "ndim", 0)
-        total = as_scalar(losses if is_scalar else losses.sum(dtype="float64"))
+        total = _total(losses)
         gradient = gradient.astype(outputs.dtype)
-        if is_scalar and self._may_be_mean:
+        if self._may_be_mean:
             self._check_sum(xp, outputs, targets, float(total), gradient)
         return total, gradient
 
@@ -67,7 +68,7 @@ class NnUserLoss:
         return losses, gradient
 
     def _check_sum(self, xp: Any, outputs: Any, targets: Any, total: float, gradient: Any) -> None:
-        """One number does not show whether it is a mean. With each sample twice, a mean stays as it is."""
+        """Nothing in a result shows whether it is that of a mean. With each sample twice, a mean stays as it is."""
         size = float(abs(gradient).sum())
         if not (total and size):
             return
@@ -75,14 +76,18 @@ class NnUserLoss:
         twice = map_arrays((outputs, targets), lambda array: xp.concatenate([array, array]))
         try:
             with generators_kept():
-                other_total, other_gradient = self._checked(*twice)
+                other_losses, other_gradient = self._checked(*twice)
         except Exception:  # the user's code may use other arrays of this length
             self._sums.add(self._code)
             return
-        for name, once, other in (("gradient", size, abs(other_gradient).sum()), ("loss", total, other_total)):
+        for name, once, other in (("gradient", size, abs(other_gradient).sum()), ("loss", total, _total(other_losses))):
             if isclose(once, float(other), rel_tol=_TOLERANCE):
                 raise ModelError(
                     f"the loss function divides its {name} by the number of samples, but gets only a part of a batch: "
                     "return sums over the samples. forward_backward() divides them by the size of the global batch"
                 )
         self._sums.add(self._code)
+
+
+def _total(losses: Any) -> Any:
+    return as_scalar(losses.sum(dtype="float64") if getattr(losses, "ndim", 0) else losses)

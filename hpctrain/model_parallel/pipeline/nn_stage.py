@@ -61,27 +61,26 @@ class NnStage:
         self._others = {name: parameter for name, parameter in self._named if name not in own}
         self._trained = [optimizer.parameters for optimizer in optimizers]
         for optimizer in optimizers:
-            optimizer.set_parameters([entry for entry in optimizer.parameters if entry[0] not in self._others])
-        self._free()
-
-    def _free(self) -> None:
+            optimizer.set_updated_parameters([entry for entry in optimizer.parameters if entry[0] not in self._others])
         for name, parameter in self._others.items():
             parameter.value = parameter.gradient = OnOtherStage(name)
 
     @contextmanager
     def whole(self, *, is_wanted: bool) -> Iterator[None]:
         """Context in which this rank has the weights of all stages, if they are `is_wanted` here."""
+        before = [(parameter, parameter.value, parameter.gradient) for parameter in self._others.values()]
         self._gather(keeps=is_wanted)
         try:
             yield
         finally:
-            self._free()
+            for parameter, value, gradient in before:  # an outer context may have them too
+                parameter.value, parameter.gradient = value, gradient
 
     def restore(self, optimizers: Sequence[Any]) -> None:
         """Give the model and its optimizers all stages for good."""
         self._gather(keeps=True)
         for optimizer, parameters in zip(optimizers, self._trained, strict=True):
-            optimizer.set_parameters(parameters)
+            optimizer.set_updated_parameters(parameters)
             state = optimizer.state_dict()
             for name, _ in parameters:
                 for slot in optimizer.slots:

@@ -48,7 +48,7 @@ def readable_dataset(
             raise SettingsError("privacy needs a Dataset of torch: put the arrays into a TensorDataset")
         return ArrayTable(dataset)
 
-    if is_table_if(has_torch=False):
+    if isinstance(dataset, tuple) and is_table_if(has_torch=False):
         note(
             f"the loader takes each of these {len(dataset)} arrays as one sample, because they are alike: if they "
             'have a row for each sample, pass them in a dict, such as {"x": x, "y": y}'

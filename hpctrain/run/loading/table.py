@@ -31,15 +31,18 @@ def is_table(dataset: Any, batch_size: Any, *, has_collate: bool, has_sampler: b
     if isinstance(dataset, dict):
         if not all(isinstance(key, str) for key in dataset):
             return False
-        if not has_sampler:  # only a sampler can ask for samples by their names
-            return True
+        return not (has_sampler and has_torch)  # only a sampler can ask for samples by their names
     if has_collate or len(arrays) > _MOST_ARRAYS:
         return False
 
-    # Samples have one dtype and one shape, apart from the length of a sequence.
-    are_alike = len({(array.dtype, array.shape[1:]) for array in arrays}) == 1
-    fills_a_batch = not isinstance(batch_size, Integral) or len(arrays) >= max(int(batch_size), _FEWEST_SAMPLES)
-    return not (are_alike and (fills_a_batch or has_torch))
+    # Samples have one shape apart from the length of a sequence, unless each rank gets only one of a batch.
+    are_alike = len({array.shape[1:] for array in arrays}) == 1
+    fills_a_batch = not isinstance(batch_size, Integral) or len(arrays) >= int(batch_size)
+    if has_torch:
+        have_same_axes = len({array.ndim for array in arrays}) == 1
+        are_ragged = have_same_axes and (fills_a_batch or len({*map(len, arrays)}) > 1)
+        return not (are_alike or are_ragged)
+    return not (are_alike and fills_a_batch and len(arrays) >= _FEWEST_SAMPLES)
 
 
 class ArrayTable:

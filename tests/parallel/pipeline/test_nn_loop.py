@@ -1,5 +1,6 @@
 """A user's model of `hpctrain.nn` in their own loop, with `forward_backward`: steps equal those of one process."""
 
+from contextlib import nullcontext
 from functools import partial
 
 import numpy as np
@@ -72,7 +73,7 @@ def check(group, settings, kind=optim.Adam, **options):
         {},
         {"algorithm": "ring", "gradient_sync": "replicated"},
         {"accumulate_batches": 3},
-        {"shard": "gradients", "read_gradients": False},
+        {"shard": "gradients"},
     ],
     ids=str,
 )
@@ -104,6 +105,8 @@ def test_a_model_in_stages_is_whole_in_consensus_and_after_close(group, settings
     for rows in (X, X[:1], X[:0]):
         np.testing.assert_allclose(hpctrain.predict(model, rows), whole.forward(rows), rtol=1e-8)
     with hpctrain.consensus(model):
+        with hpctrain.consensus(model):
+            pass
         np.testing.assert_allclose(model.forward(X), whole.forward(X), rtol=1e-8)
     assert len(optimizer.parameters) < len(of_whole.parameters)
     model.train(), whole.train()
@@ -119,6 +122,24 @@ def test_a_state_goes_from_replicas_to_stages(group):
     hpctrain.load_state_dict(model, optimizer, hpctrain.state_dict(first, of_first))
     assert together(model, optimizer) == pytest.approx(alone(*reference), rel=1e-8)
     hpctrain.close(model), hpctrain.close(first)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_stages_refuse_a_second_batch_for_one_step(group):
+    model, optimizer = hpctrain.distribute(*make(), group=group, pipeline=group.size)
+    hpctrain.forward_backward(model, squares, X, Y)
+    with pytest.raises(ModelError, match=r"called again before optimizer.step\(\)"):
+        hpctrain.forward_backward(model, squares, X, Y)
+    optimizer.step()
+    hpctrain.close(model)
+
+
+def test_weights_of_zero_get_a_warning(group):
+    model = nn.Sequential([nn.Linear(np, 5, 4, "float64"), nn.Linear(np, 4, 3, "float64")])
+    hpctrain.distribute(model, optimizer := optim.Sgd(model.named_parameters(), 0.1), group=group)
+    with pytest.warns(UserWarning, match="nn.initialize") if not group.rank else nullcontext():
+        together(model, optimizer)
+    hpctrain.close(model)
 
 
 def test_sums_our_losses_and_weights(group):
@@ -149,6 +170,7 @@ def test_sums_our_losses_and_weights(group):
     [
         (lambda o, t: (((o - t) ** 2).mean(), 2 * (o - t) / o.size), "divides its gradient by the number of samples"),
         (lambda o, t: (((o - t) ** 2).sum(1).mean(), 2 * (o - t)), "divides its loss by the number of samples"),
+        (lambda o, t: (((o - t) ** 2).sum(1), 2 * (o - t) / len(t)), "divides its gradient by the number of samples"),
         (lambda o, t: ((o - t) ** 2).sum(1), "returns a ndarray, but it must return a pair"),
         (lambda o, t: squares(o, t)[::-1], r"returns the gradient of shape \(\d+,\)"),
     ],
@@ -175,6 +197,9 @@ def test_a_layer_that_keeps_its_input_is_refused_where_it_would_be_wrong(group):
 def test_what_cannot_be_cut_is_refused_and_stays_whole(group):
     model = nn.Residual([nn.Linear(np, 3, 3), nn.Linear(np, 3, 3)])
     with pytest.raises(ModelError, match="the model is a Residual with passes of its own"):
+        hpctrain.distribute(model, optim.Sgd(model.named_parameters(), 0.1), group=group, pipeline=group.size)
+    model = type("Scaled", (nn.Sequential,), {"forward_pass": lambda self, x: None})(model.layers)
+    with pytest.raises(ModelError, match="the model is a Scaled with passes of its own"):
         hpctrain.distribute(model, optim.Sgd(model.named_parameters(), 0.1), group=group, pipeline=group.size)
     model = nn.Sequential([nn.Linear(np, 3, 3), *(nn.Tanh(np) for _ in range(group.size))])
     optimizer = optim.Sgd(model.named_parameters(), 0.1)

@@ -102,7 +102,7 @@ def test_wrong_values_are_refused(run):
 def test_a_table_refuses_what_it_cannot_do(run, name):
     assert len(run.loader((X, Y), 4, num_workers=0, pin_memory=False)) == 4
     with pytest.raises(SettingsError, match=f"a table .* has no argument {name}"):
-        run.loader({"x": X, "y": Y}, 4, **{name: [1]})
+        run.loader((X, Y) if "sampler" in name else {"x": X, "y": Y}, 4, **{name: [1]})
 
 
 @pytest.mark.mpi(min_size=2)

@@ -68,6 +68,9 @@ def test_later_commands_rebuild_the_model_of_a_job_and_notice_an_edit(run):
     assert (loaded.stdout, loaded.stderr) == ("(3,)\n", "")
 
     layer = Path("own_layer.py")
+    layer.write_text(layer.read_text().replace("+= (gradient * x)", "+= (2 * gradient * x)"))
+    assert run(*JOB, "training.epochs=2", "run.dir=own", "run.resume=auto", ranks=2).returncode == 0
+    assert warning_ids(summary(Path("own"))) == {"resume-edited-code"}
     layer.write_text(layer.read_text().replace("return x * self.gain.value, x", "return 2 * x * self.gain.value, x"))
     refused = run("hpctrain", "evaluate", "own")
     assert refused.returncode == 2

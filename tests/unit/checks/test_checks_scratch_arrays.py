@@ -38,6 +38,8 @@ x, w, g, v, flat = np.ones(3), np.ones(3), np.zeros(3), np.zeros(3), np.zeros(6)
 first, second = flat[:3], flat[3:]
 gs, vs = [np.zeros(3), np.zeros(3)], [np.zeros(3), np.zeros(3)]
 named = {"g": np.zeros(3), "v": np.zeros(3)}
+def blend(x, earlier=g):
+    return 0.9 * earlier + x
 layer = Layer()
 layers = [layer, Relu()]
 for epoch in range(1):
@@ -56,6 +58,11 @@ STEPS = {
     "through a temporary": ("g[:] = x; new = 0.9 * v + g; v[:] = new; run.step()", "g"),
     "out": ("np.matmul(np.eye(3), x, out=g); np.add(v, g, out=v); run.step()", "g"),
     "out of a view": ("np.matmul(np.eye(3), x[:, None], out=g.reshape(3, 1)); run.step()", "g"),
+    "ring of a list": ("gs[step % 2][:] = x; w -= gs[0] + gs[1]; run.step()", ""),
+    "slices of a history": ("flat[step : step + 1] = 1; flat[5 - step : 6 - step] = 1; w -= flat[:3]; run.step()", ""),
+    "reset in a handler": ("try: pass\nexcept OSError: g.fill(0)\ng += x; run.step()", ""),
+    "reset in a loop without rounds": ("for _ in range(epoch): g.fill(0)\ng += x; run.step()", ""),
+    "default argument": ("g[:] = blend(x); run.step()", ""),
     "masked out": ("np.add(x, x, out=g, where=x > 1); run.step()", ""),
     "copy": ("np.copyto(g, x); run.step()", "g"),
     "after the step": ("g += x; w -= g; run.step()\ng[...] = 0", "g"),
@@ -67,8 +74,8 @@ STEPS = {
     "flat buffer": ("flat[:] = 0; first += x; second += x; run.step()", "flat first second"),
     "its views": ("first[:] = x; second.fill(1); run.sum(flat); run.step()", "flat first second"),
     "one of its views": ("first[:] = x; w -= first; second += x; run.step()", "first"),
-    "packed": ("flat[:3] = x; flat[3:] = x; run.sum(flat); run.step()", "flat first second"),
-    "packed in a loop": ("for at in (0, 3): flat[at : at + 3] = x\nrun.sum(flat); run.step()", "flat first second"),
+    "packed": ("flat[:3] = x; flat[3:] = x; run.all_reduce(flat); run.step()", "flat first second"),
+    "packed in a loop": ("for i in (0, 3): flat[i : i + 3] = x\nrun.all_reduce(flat); run.step()", "flat first second"),
     "ring buffer": ("flat[step : step + 3] = x; run.step()", ""),
     "history": ("flat[step] = 1; run.step()", ""),
     "receive buffer": ("run.Allreduce(x, [g, 'double']); w -= g; run.step()", "g"),
@@ -93,7 +100,7 @@ class Run:
     def __init__(self):
         self.scratch = None
         self.step = lambda: self._look(sys._getframe(1))
-        self.sum = self.Allreduce = self.IN_PLACE = lambda *_: None
+        self.sum = self.all_reduce = self.Allreduce = self.IN_PLACE = lambda *_: None
 
     def _look(self, frame):
         arrays = ScratchArrays([frame])

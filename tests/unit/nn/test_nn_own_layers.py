@@ -1,5 +1,6 @@
 """What a user needs for a layer of their own: the public names, initial weights, and messages for mistakes."""
 
+import copy
 import subprocess
 import sys
 
@@ -97,6 +98,7 @@ class Draws(nn.Module):
         (lambda: Rounds(np, 3, "float32"), X),
         (lambda: Gated(np, 3), X),
         (Draws, X),
+        (lambda: Wrapped(restores=True), X),
         (convolutional, images()),
         (of_tokens, np.array([[0, 4, 1], [2, 2, 3]])),
         (lambda: own_layers.network(np, "float32", 0, (3,), 2, width=200, tied=True), X),
@@ -107,10 +109,10 @@ def test_right_gradients_pass_and_the_layer_stays_as_it_was(make, x):
     before = [(its.value, its.value.copy(), its.gradient) for _, its in layer.named_parameters()]
     state = np.random.get_state()[1].copy()
     nn.check_gradients(layer, x)
-    for (value, copy, gradient), (_, parameter) in zip(before, layer.named_parameters(), strict=True):
+    for (value, numbers, gradient), (_, parameter) in zip(before, layer.named_parameters(), strict=True):
         assert parameter.value is value
         assert parameter.gradient is gradient
-        np.testing.assert_array_equal(value, copy)
+        np.testing.assert_array_equal(value, numbers)
         assert not gradient.any()
     np.testing.assert_array_equal(np.random.get_state()[1], state)
 
@@ -138,6 +140,31 @@ def last_pass_only(self, gradient, saved):
     return gradient * gate + self.gate.backward(gradient * x), (gradient, [])
 
 
+class Square:
+    """A layer of a course."""
+
+    def forward(self, x):
+        self.x = x
+        return x * x
+
+    def backward(self, gradient):
+        return 2 * self.x * gradient
+
+
+class Wrapped(nn.Module):
+    def __init__(self, restores):
+        super().__init__()
+        self.layer, self.restores = Square(), restores
+
+    def _forward(self, x):
+        return self.layer.forward(x), x
+
+    def _backward_input(self, gradient, x):
+        if self.restores:
+            self.layer.x = x
+        return self.layer.backward(gradient), None
+
+
 WRONG = {
     "wrong gradient of the input": changed(_backward_input=lambda self, g, x: (g, (g, x))),
     'wrong gradient of "gain"': changed(_backward_weight=lambda self, kept: add(self, (kept[0] * kept[1]).mean(0))),
@@ -146,6 +173,10 @@ WRONG = {
     ),
     'overwrites the gradient of "gain"': changed(_backward_weight=overwrite),
     "changes its input or the gradient": changed(_backward_input=in_place),
+    "writes each output into the same array": changed(
+        _forward=lambda self, x: (np.multiply(x, self.gain.value, out=self.out), x), out=np.empty_like(X)
+    ),
+    "uses self.layer, which another pass has replaced": Wrapped(restores=False),
     "uses self.x, which another pass has replaced": KeepsInput(np, 3),
     r"calls backward\(\) of a layer in it": changed(Gated, _backward_input=last_pass_only),
     'replaces the gradient of "gain"': changed(_backward_weight=replace),
@@ -212,8 +243,36 @@ def test_the_passes_of_a_subclass_of_sequential_are_not_bypassed():
             return super()._backward_input(2 * gradient, saved)
 
     layer = Doubled([Gain(np, 3)])
+    nn.Sequential([layer]).skip_input_gradient()
     layer.forward(X)
     np.testing.assert_array_equal(layer.backward(X), 2 * X)
+
+
+def test_layers_of_a_loop_may_use_the_last_pass_in_their_own_way():
+    own_forward = changed(forward=lambda self, x: x, _backward_input=lambda self, g, _: (g, (g, X)))
+    np.testing.assert_array_equal(own_forward.backward(own_forward.forward(X)), X)
+    peeking = changed(_backward_input=lambda self, g, _: (g, (g, self._saved)))
+    peeking.backward(peeking.forward(X))
+    np.testing.assert_allclose(peeking.gain.gradient, (X * X).sum(0))
+    first = nn.Sequential([Wider(np, 3), nn.Tanh(np)])
+    with pytest.warns(UserWarning, match="must have the input's shape"):
+        first.backward(first.forward(X))
+
+
+def test_a_copy_has_its_own_passes():
+    keeping = KeepsInput(np, 3)
+    shared = nn.Sequential([keeping, nn.Tanh(np), copy.copy(keeping)])
+    other = copy.deepcopy(shared)
+    for model in (shared, other):
+        model.backward(model.forward(X))
+    assert other.layers[0].gain is other.layers[2].gain is not keeping.gain
+    np.testing.assert_array_equal(other.layers[0].gain.gradient, keeping.gain.gradient)
+
+
+def test_transposed_weights_are_trained():
+    parameter = nn.Parameter(X.copy().T, np.ones_like(X).T)
+    optim.Sgd([("weight", parameter)], lr=0.5).step()
+    np.testing.assert_array_equal(parameter.value, X.T - 0.5)
 
 
 def with_attribute(name, value):

@@ -40,11 +40,15 @@ class OwnIndexing(tuple):
         ((), 4, "", False),
         (OwnIndexing((X, Y)), 4, "", False),
         ({0: X, 1: Y}, 1, "", False),
-        ({"a": X, "b": X, "c": X}, 2, "sampler", False),
+        ({"a": X, "b": X}, 4, "sampler torch", False),
+        ((X, X[:, :2]), 4, "torch", True),
+        ((X, X[:, :2]), 1, "torch", False),
+        ((X, X[:5, :2]), 4, "torch", False),
+        ((X, X.astype("float32")), 4, "torch", False),
     ],
 )
 def test_what_can_be_samples_is_no_table(dataset, batch_size, given, expected):
-    facts = {f"has_{name}": given == name for name in ("collate", "sampler", "torch")}
+    facts = {f"has_{name}": name in given for name in ("collate", "sampler", "torch")}
     assert is_table(dataset, batch_size, **facts) == expected
 
 
