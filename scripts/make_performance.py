@@ -63,6 +63,7 @@ NAMES = {
     "ddp_gloo": "Gloo",
     "fsdp2_gloo": "Gloo",
     "mpi_flat": "mpi4py",
+    "built_in": "the built-in model",
     "trl": "TRL",
     "trl_returning": "TRL",
     "torch_1f1b": "torch's 1F1B",
@@ -336,6 +337,11 @@ TABLES: Mapping[str, Callable[[], str]] = {
         ),
     ),
     "rates": rates,
+    "numpy_steps": partial(
+        compare,
+        Pair("numpy_steps/result", "{case}", ["mpi4py"], Kind.TOOL),
+        Pair("numpy_steps/result", "{case}", ["built_in"], Kind.BOUND, ours="factory"),
+    ),
     "steps": partial(
         compare,
         STEP,

@@ -148,7 +148,8 @@ class OwnPasses:
 
     def _call(self, layer: Any, method: str, earlier: Mapping[Place, int], *arguments: Any) -> tuple[Any, Any]:
         """See `Assignments.call`. `earlier`: what this pass has assigned. The method may put that back itself."""
-        replaced, assigned = self._assignments.replaced(earlier), {}
+        replaced = self._assignments.replaced(earlier)
+        assigned: dict[Place, int] = {}
         try:
             result, assigned = self._assignments.call(layer, getattr(layer, method), *arguments)
         finally:  # the arrays of another pass may be the cause of an exception
