@@ -25,6 +25,7 @@ from hpctrain.adopt.own_resume import OwnResume
 from hpctrain.adopt.own_saves import OwnSaves
 from hpctrain.adopt.plain_stop import PlainStop, end_script
 from hpctrain.adopt.save_files import LOG
+from hpctrain.adopt.stop_handlers import handled_signals, has_heard_stop, order_of_supervisor
 from hpctrain.adopt.trainer_gate import LIBRARIES
 from hpctrain.base.formatting import count
 from hpctrain.base.fresh_files import afresh
@@ -37,9 +38,10 @@ from hpctrain.launch.newest_placeholder import expand, option_names, patterns_in
 from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.resume_advice import newest_save, pattern_of, resume_advice
 from hpctrain.launch.saved_files import folders_in, looks_like_save, saved_since
-from hpctrain.launch.supervision import StopOrder, current_orders, supervision
+from hpctrain.launch.supervision import current_orders, supervision
 from hpctrain.launch.user_script import UserScript
 from hpctrain.launch.world import World
+from hpctrain.resilience.stop_relay import SECONDS_FOR_LAUNCHER
 from hpctrain.run_dir.run_dir import RunDir
 
 log = logging.getLogger("hpctrain")
@@ -73,7 +75,7 @@ class PlainLoop:
         self._quick_looks = 0  # which follow the next steps
         self._looked_at = self._look_seconds = self._searched_at = 0.0
         self._stop: PlainStop | None = None
-        self._has_forwarded = False
+        self._told_handler: object = None
         self._lock = threading.Lock()
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="hpctrain plain loop", daemon=True)
@@ -128,6 +130,8 @@ class PlainLoop:
     def attach(self, run: AdoptedRun) -> None:
         """The run is open."""
         self._run, self._run_dir, self._settings = run, run.run_dir, run.settings.checkpoint
+        if self._told_handler and self._told_handler in map(signal.getsignal, handled_signals()):
+            run.stop_request.signal = run.stop_request.signal or signal.SIGUSR1  # so that the relay does not repeat it
         run.resume_words = option_names(self._script.arguments) | {*self._matches.values()}
         if not self._is_first:
             return
@@ -224,22 +228,28 @@ class PlainLoop:
     @property
     def is_stopped_by_script(self) -> bool:
         """Whether a script without a run has heard a request, so that its end is no completion or failure."""
-        return self._run is None and bool(_handled_signals()) and _order_of_supervisor() is not None
+        return self._run is None and has_heard_stop()
 
     def _forward_request(self) -> None:
-        if not self._has_forwarded and _handled_signals() == [signal.SIGTERM] and _order_of_supervisor():
-            self._has_forwarded = True
-            os.kill(self._pid, signal.SIGTERM)
+        """No launcher sends SIGTERM for a request, and not every one passes SIGUSR1 on: see `StopRelay`."""
+        handled = handled_signals()
+        if self._told_handler or not handled or not order_of_supervisor():
+            return
+        number = signal.SIGUSR1 if signal.SIGUSR1 in handled else signal.SIGTERM
+        if number is signal.SIGUSR1 and (self._is_over.wait(SECONDS_FOR_LAUNCHER) or self._run):
+            return
+        self._told_handler = signal.getsignal(number)
+        os.kill(self._pid, number)
 
     def _follow_request(self) -> PlainStop | None:
         """None unless there is one that nobody else obeys."""
         run = self._run
         if run and (run.trainer or not (run.stop_request.signal or self._stop)):
             return None
-        listens = run.stop_request.script_listens if run else _handled_signals()
+        listens = run.stop_request.script_listens if run else handled_signals()
         if listens and self._stop is None:  # a handler that is installed after the request has missed it
             return None
-        orders = [*filter(None, [run.stop_request.order if run else None, _order_of_supervisor()])]
+        orders = [*filter(None, [run.stop_request.order if run else None, order_of_supervisor()])]
         if not orders:
             return None
         is_new = self._stop is None
@@ -337,13 +347,3 @@ class PlainLoop:
         if self._run_dir:
             with suppress(HpctrainError):
                 write_whole(self._run_dir.resume_advice, os.fsencode(advice))
-
-
-def _handled_signals() -> list[signal.Signals]:
-    """Before the run is open, each handler is the script's."""
-    return [number for number in (signal.SIGTERM, signal.SIGUSR1) if callable(signal.getsignal(number))]
-
-
-def _order_of_supervisor() -> StopOrder | None:
-    files = supervision()
-    return files.read_stop() if files else None

@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 
 from hpctrain.launch.supervision import StopOrder
+from hpctrain.resilience.stop_relay import SECONDS_FOR_LAUNCHER, StopRelay
 from hpctrain.resilience.stop_request import StopRequest
 
 _SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
@@ -35,10 +36,12 @@ class SharedStopRequest(StopRequest):
         self._has_got_sigterm = False
         threading.Thread(target=self._listen, args=(reader,), name="hpctrain signals", daemon=True).start()
         os.register_at_fork(after_in_child=self._leave_child_alone)
+        self._relay = StopRelay(self.__bool__, SECONDS_FOR_LAUNCHER)  # a script's handler may save at each signal
         return self
 
     def __exit__(self, *_: object) -> None:
         """Another request while the process ends would change its exit code."""
+        self._relay.close()
         for number in _SIGNALS:
             signal.signal(number, signal.SIG_IGN)
 

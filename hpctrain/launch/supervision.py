@@ -5,7 +5,7 @@ runs-N.json     rank 0 of launch N: the runs that it has opened; a script may ha
 progress-N      rank 0 of launch N, after each step: the steps that its last run has made and saved
 failure-N.json  the first process of launch N that knows of a failure
 origin-N        rank 0 of launch N: a text that changes with the own save that an unchanged script has read
-stop.json       the supervisor: a `StopOrder`, for ranks that have no run yet, and so ignore its signal
+stop.json       the supervisor: a `StopOrder`, for ranks that its signal does not reach, or that still ignore it
 marker          rank 0: a link to the file that marks its run directory as supervised
 """
 

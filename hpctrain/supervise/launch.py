@@ -34,6 +34,7 @@ from hpctrain.launch.environment import (
     supervised,
 )
 from hpctrain.launch.interpreter import Interpreter, plan_options
+from hpctrain.launch.launcher_group import terminate_group
 from hpctrain.launch.step_gpus import StepGpus
 from hpctrain.launch.supervision import Supervision
 from hpctrain.slurm.ranks_python import starts_container
@@ -150,14 +151,13 @@ class Launch:
         return None
 
     def ask_to_stop(self) -> None:
-        """All launchers pass this signal on."""
+        """The quick way. If a wrapper keeps this signal to itself, `StopRelay` brings the request to the ranks."""
         self._process.send_signal(signal.SIGUSR1)
 
     def end(self) -> None:
         """End what is left on this node."""
-        if not self._is_local:
-            self._process.terminate()
-            self.exit_code(_SECONDS_TO_END)
+        if not self._is_local and self._process.poll() is None:
+            terminate_group(self._process, _SECONDS_TO_END)
         self._process.kill()
         sweep(self._name, self._first_launch)
         self._process.wait()

@@ -51,7 +51,10 @@ STARTS_WITHOUT_PROGRESS = 3
 STOPPED, BAD_INPUT, FAILED = Preempted.exit_code, InputError.exit_code, HpctrainError.exit_code
 
 _OWN_CODES = range(126)  # launchers report signals with others
-_WITHOUT_RUN = "the script has not opened a hpctrain.Run or called hpctrain.fit: see docs/own_loop.md"
+_WITHOUT_RUN = (
+    "the script has ended with exit code 0. It has opened no hpctrain.Run, so hpctrain has written no run directory "
+    "or checkpoints: see docs/own_loop.md"
+)
 _NOT_FINITE = re.compile(r"NonFiniteLossError: .*?step \d+")  # without the ranks, which may differ between starts
 _RESCUE = ("-m", "hpctrain.run.rescue")
 _SECONDS_TO_RESCUE = 1800.0
@@ -259,7 +262,7 @@ class Supervisor:
             if cause := self._trouble(launch, outcome, stalls):
                 outcome.cause = cause
                 return outcome
-            self._pass_on_deadline(launch.files)
+            self._write_stop_order(launch.files)
             self._pass_on_input(launch.files)
             if self._stop and now - asked_at > _ASK_SECONDS and not has_stopped:
                 launch.ask_to_stop()
@@ -270,9 +273,9 @@ class Supervisor:
                 with suppress(HpctrainError):  # the run goes on without one
                     self._standby = self._new_standby(launch, outcome.runs[-1].imports)
 
-    def _pass_on_deadline(self, files: Supervision) -> None:
-        """Ranks get SIGUSR1 for any request, which does not say how much time is left."""
-        if self._stop.signal is None or self._program.words[:2] != ADOPT:
+    def _write_stop_order(self, files: Supervision) -> None:
+        """A launcher may keep SIGUSR1 from the ranks, and that signal does not say how much time is left."""
+        if self._stop.signal is None:
             return
         order, earlier = StopOrder.of(self._stop.signal), self._stop_order
         if earlier is None or (order.signal != earlier.signal and 0 < order.deadline < (earlier.deadline or inf)):
@@ -371,7 +374,7 @@ class Supervisor:
         # What a script does outside of its runs is its own affair, unless a signal has ended it.
         has_ended_itself = is_script and code in _OWN_CODES and not outcome.failure.get("is_rank_killed")
         is_over = has_ended_itself and (outcome.status == "completed" or (code == 0 and bool(outcome.status)))
-        lacks_run = has_ended_itself and code == 0 and not outcome.runs
+        lacks_run = has_ended_itself and code == 0 and not (outcome.runs or outcome.failure)
         if not is_over and ((self._stop and not lacks_run) or self._allocation.is_preempted()):
             return STOPPED  # the request has killed the ranks; their checkpoints are complete
         outcome.lost += self._lost_by(launch, self._allocation.sweep(launch.files.launch))
@@ -380,7 +383,7 @@ class Supervisor:
         elif is_over:
             return code
         elif lacks_run:
-            return _said(_WITHOUT_RUN, BAD_INPUT)
+            return _said(_WITHOUT_RUN, 0)
         elif self._may_lack_hpctrain(outcome) and lacks_hpctrain(self._program, launch.placement):
             return _said(_without_hpctrain(self._program.interpreter), BAD_INPUT)
         outcome.cause = outcome.cause or _error_of(outcome)

@@ -32,6 +32,7 @@ from hpctrain.launch.command import (
 from hpctrain.launch.cores import cores_of_node
 from hpctrain.launch.environment import SETTINGS, allocated_cores, for_launcher
 from hpctrain.launch.interpreter import plan_options
+from hpctrain.launch.launcher_group import terminate_group
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.study.runs.options import StudyOptions
 from hpctrain.study.runs.study_plan import OTHER_PYTHON, PlannedRun, StudyPlan, threads_of_runs
@@ -189,12 +190,8 @@ def _lines(log: Path) -> list[str]:
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:
-    with suppress(ProcessLookupError):
-        os.killpg(process.pid, signal.SIGTERM)  # a launcher passes it on to its ranks
     try:
-        process.wait(_SECONDS_TO_STOP)
-    except subprocess.TimeoutExpired:
-        pass
+        terminate_group(process, _SECONDS_TO_STOP)
     finally:  # also if the wait is interrupted
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
