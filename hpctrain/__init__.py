@@ -142,4 +142,9 @@ def _adapt_pdb(pdb: ModuleType) -> None:
     import_module("hpctrain.launch.breakpoints").adapt_pdb(pdb)
 
 
+def _check_mpi(mpi: ModuleType) -> None:
+    import_module("hpctrain.launch.lone_mpi").check_import(mpi)
+
+
+after_import("mpi4py.MPI", _check_mpi)
 after_import("pdb", _adapt_pdb)  # here, because a script may have a breakpoint before it joins the other ranks

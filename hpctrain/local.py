@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from importlib.util import find_spec
 
 from hpctrain.base.printable import say
 from hpctrain.errors import HpctrainError, InputError
@@ -11,6 +12,7 @@ from hpctrain.job.limits import check_flags
 from hpctrain.launch.environment import LOCAL, detect_launcher
 from hpctrain.launch.interpreter import check_plan
 from hpctrain.launch.local_launch import start_local_ranks
+from hpctrain.launch.lone_mpi import lone_mpi_text
 from hpctrain.launch.mismatch import check_local_launch
 from hpctrain.launch.preload import imports_of_program, run_program
 
@@ -48,6 +50,7 @@ def _start(words: Sequence[str], size: int) -> int:
         check_flags({"-n": size})
         check_plan(size, LOCAL)
         check_local_launch(detect_launcher(), size)
+        _check_mpi(words, size)
         is_job = list(words[:2]) == ["-m", "hpctrain.train"]
         code = start_local_ranks(words, size, _imports_of_job(words[2:], size) if is_job else imports_of_program(words))
     except InputError as problem:
@@ -56,6 +59,20 @@ def _start(words: Sequence[str], size: int) -> int:
     if code is None:
         run_program(words)
     return code or 0
+
+
+def _check_mpi(words: Sequence[str], size: int) -> None:
+    """Ranks that import hpctrain notice MPI themselves, and only if the script does import it."""
+    if size == 1 or any(word.startswith("hpctrain.") for word in words) or not find_spec("mpi4py"):
+        return
+    from hpctrain.launch.user_script import UserScript  # slow to import
+
+    try:
+        script = UserScript.of(words)
+    except InputError:  # such as python -c
+        return
+    if script.uses_mpi and not script.imports_hpctrain:
+        raise InputError(lone_mpi_text(script.target, size))
 
 
 def _imports_of_job(arguments: Sequence[str], size: int) -> list[str]:

@@ -42,6 +42,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Rehearse, and print the result; return the exit code."""
     try:
         words, script = split_script(sys.argv[1:] if arguments is None else arguments)
+        script = replace(script, needs_steps=True) if script else None
         return _rehearse(_parser().parse_intermixed_args(words), script)
     except KeyboardInterrupt:
         say("hpctrain: the rehearsal was interrupted", file=sys.stderr)

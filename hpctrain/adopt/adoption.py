@@ -39,8 +39,9 @@ from hpctrain.torch_support import patches
 class Adoption:
     """Each rank has one."""
 
-    def __init__(self, script: UserScript, world: World) -> None:
+    def __init__(self, script: UserScript, world: World, *, may_import_hpctrain: bool = False) -> None:
         self._script = script
+        self._may_import_hpctrain = may_import_hpctrain
         self._world = world
         self._folder = Path.cwd()
         self._pid = os.getpid()
@@ -118,10 +119,12 @@ class Adoption:
             return None
         if self._run is None:
             # Each optimizer step asks, and the search reads all modules.
-            self._script_imports_hpctrain = self._script_imports_hpctrain or _has_imported_hpctrain()
+            if not (self._may_import_hpctrain or self._script_imports_hpctrain):
+                self._script_imports_hpctrain = _has_imported_hpctrain()
             if self._script_imports_hpctrain:
                 return None
             self._run = AdoptedRun(self._script.name)
+            self._run.step_parts.sees_messages = not self._may_import_hpctrain
             arguments, sys.argv = sys.argv, self._script.command
             try:
                 with chdir(self._folder), self._loop.own_resume.paused():  # Hydra may have changed the directory
@@ -169,7 +172,7 @@ def _has_imported_hpctrain() -> bool:
     fit = getattr(sys.modules.get("hpctrain.train.fit"), "fit", package)
     entrances = {id(package), id(package.Run), id(fit)}
     ignored = {"hpctrain"}
-    if BACKEND_MODULE in sys.modules:  # its import binds the package; see `UserScript.is_studied`
+    if BACKEND_MODULE in sys.modules:  # its import binds the package; see `UserScript.needs_steps`
         ignored |= {"__main__", "__mp_main__"}
     return any(
         not entrances.isdisjoint(map(id, [*vars(module).values()]))

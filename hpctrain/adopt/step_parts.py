@@ -32,6 +32,7 @@ class StepParts:
 
     def __init__(self, run: RunState) -> None:
         self._run = run
+        self.sees_messages = True  # a profile does not show those that the script sends through hpctrain
         self._wanted: set[int] = set()
         self._on_gpu = False
         self._profiler: GuestProfiler | None = None
@@ -42,6 +43,8 @@ class StepParts:
 
     def choose_steps(self, last: int, *, may_end_sooner: bool, on_gpu: bool) -> None:
         """They end with step `last`, which is 0 if it is not known, and are at most a third of the run."""
+        if not self.sees_messages:
+            return
         self._on_gpu = on_gpu
         number = min(_MOST_STEPS + 1, last // 3)
         if number > 1:

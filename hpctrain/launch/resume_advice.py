@@ -31,6 +31,11 @@ def resume_advice(script: UserScript, files: Sequence[Path], folder: Path) -> st
             "again: let it save more often than it is stopped"
         )
     save = newest_save(files, folder)
+    if script.imports_hpctrain:  # it cannot have placeholders
+        return (
+            f"the script has saved {save}. Unless it loads that by itself, its next start begins again: let it load "
+            "its newest save, or use hpctrain.Run (docs/own_loop.md)"
+        )
     placeholder = f"{{newest:{pattern_of(save)}}}"
     if patterns := patterns_in(script.arguments):
         return f"the script has saved {save}, which {{newest:{patterns[0]}}} does not match: write {placeholder}"

@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from pathlib import Path
 
 from hpctrain.errors import EnvironmentProblem, InputError, SettingsError
@@ -20,7 +21,9 @@ from hpctrain.job.load import job_of, name_from
 from hpctrain.job.run_settings import script_settings
 from hpctrain.job.settings import Job
 from hpctrain.job.source import JobSource
+from hpctrain.launch.command import find_mpirun
 from hpctrain.launch.environment import given_settings
+from hpctrain.launch.interpreter import Interpreter
 from hpctrain.launch.newest_placeholder import check_placeholders
 
 _PYTHON = re.compile(r"python(3(\.\d+)?)?")
@@ -29,6 +32,10 @@ _RUN_BY_PYTHON = re.compile(rb"#!(.*\n'''exec')?.*python")  # pip writes two lin
 _ENTRANCES = {"Run", "fit"}
 _LAUNCHERS = {"torchrun", "accelerate", "deepspeed", "torch.distributed.run", "torch.distributed.launch"}
 ADOPT = ("-m", "hpctrain.adopt")
+COUNT_STEPS, WITHOUT_RUN = "--count-steps", "--without-run"  # the options of that module
+_OF_LOOPS = {"init", "distribute", "compat"}
+_OF_FIRST_INIT = {"tuning", "device_path", "thread_level", "comm"}  # arguments that only the first call can take
+_MPI_PACKAGES = {"mpi4py", "horovod", "petsc4py"}
 BACKEND_MODULE = "hpctrain.compat.torch_distributed"
 _MOST_FILES = 200  # the ranks notice an import that is missed here
 
@@ -42,14 +49,14 @@ class UserScript:
         arguments: its own.
         is_module: whether Python runs it with -m.
         options: of Python, such as -u.
-        is_studied: a study needs a run, so it also adopts a script that imports only `BACKEND_MODULE`.
+        needs_steps: a study and a rehearsal need a run, so they also adopt a loop that uses hpctrain without one.
     """
 
     target: str
     arguments: tuple[str, ...] = ()
     is_module: bool = False
     options: tuple[str, ...] = ()
-    is_studied: bool = False
+    needs_steps: bool = False
 
     @classmethod
     def of(cls, words: Sequence[str]) -> UserScript:
@@ -75,16 +82,71 @@ class UserScript:
     @property
     def rank_words(self) -> tuple[str, ...]:
         """The arguments of Python in a rank."""
-        return (*self.options, *ADOPT, *self.words[len(self.options) :]) if self.is_adopted else self.words
+        before: tuple[str, ...] = ()
+        if self.is_adopted:
+            before = (*ADOPT, COUNT_STEPS) if self._imports_more_than_backend else ADOPT
+        elif self._lacks_run and not self.needs_steps:
+            before = (*ADOPT, WITHOUT_RUN)
+        return (*self.options, *before, *self.words[len(self.options) :])
 
     @cached_property
     def is_adopted(self) -> bool:
-        """Whether neither it nor a module of its own is seen to import hpctrain."""
-        if self.file is None:
+        """Whether hpctrain opens a run for it."""
+        if not self.imports_hpctrain:
             return True
+        if not (self.needs_steps and self._lacks_run):
+            return False
+        # The ranks of an adopted script are joined before its first line.
+        sets_up_world = any(map(_sets_up_world, self._calls("init")))
+        return not (sets_up_world or _OF_LOOPS.isdisjoint(self._hpctrain_names))
+
+    @property
+    def imports_hpctrain(self) -> bool:
+        """Whether it or a module of its own is seen to."""
+        return any(names[0] == "hpctrain" for names in self._imported)
+
+    @property
+    def uses_mpi(self) -> bool:
+        """Whether it or a module of its own is seen to use MPI without hpctrain."""
+        backends = (node for call in self._calls("init_process_group") for node in ast.walk(call))
+        has_mpi_backend = any(isinstance(node, ast.Constant) and node.value == "mpi" for node in backends)
+        return has_mpi_backend or any(names[0] in _MPI_PACKAGES for names in self._imported)
+
+    @property
+    def _lacks_run(self) -> bool:
+        """Whether it is a user's, and neither it nor a module of its own is seen to take `Run` or `fit`."""
+        is_ours = self.is_module and self.target.partition(".")[0] == "hpctrain"
+        return not is_ours and _ENTRANCES.isdisjoint(self._hpctrain_names)
+
+    @property
+    def _imports_more_than_backend(self) -> bool:
+        return any(names[0] == "hpctrain" and ".".join(names) != BACKEND_MODULE for names in self._imported)
+
+    @property
+    def _hpctrain_names(self) -> set[str]:
+        """The modules and other names that its files take from hpctrain."""
+        modules = {name for names in self._imported if names[0] == "hpctrain" for name in names}
+        return modules.union(*map(_names_from_hpctrain, self._sources.values()))
+
+    @cached_property
+    def _imported(self) -> list[list[str]]:
+        """The parts of each name that its files import from outside of their packages."""
+        return [names for syntax in self._sources.values() for level, names in _imports(syntax) if not level]
+
+    @cached_property
+    def _sources(self) -> dict[Path, ast.Module]:
+        if self.file is None:
+            return {}
         file = self.file.resolve()
         depth = self.target.count(".") + (file.stem == "__main__") if self.is_module else 0
-        return not imports_hpctrain(file, file.parents[depth], ignores_backend=self.is_studied and not self.entrances)
+        return _own_sources(file, file.parents[depth])
+
+    def _calls(self, name: str) -> Iterator[ast.Call]:
+        """Those of any function or method with this name, in its files."""
+        for syntax in self._sources.values():
+            for node in ast.walk(syntax):
+                if isinstance(node, ast.Call) and name == getattr(node.func, "attr", getattr(node.func, "id", "")):
+                    yield node
 
     @property
     def name(self) -> str:
@@ -118,7 +180,7 @@ class UserScript:
             return ""
         return (
             f"{self.target} names neither hpctrain.Run nor hpctrain.fit. Unless a module that it imports does, it gets "
-            "no run directory, step limit or checkpoints, and ignores stop requests: see docs/own_loop.md"
+            "no run directory, step limit or checkpoints: see docs/own_loop.md"
         )
 
     def check(self, *, has_this_python: bool) -> None:
@@ -136,10 +198,10 @@ class UserScript:
 
     def check_placeholders(self, *, fills_others: bool = False) -> None:
         """Raise InputError for a {newest:PATTERN} that is malformed, or that nothing would replace."""
-        if check_placeholders(self.arguments, fills_others=fills_others) and not self.is_adopted:
+        if check_placeholders(self.arguments, fills_others=fills_others) and self.imports_hpctrain:
             raise InputError(
                 f"{{newest:PATTERN}} is only for scripts that do not import hpctrain, but {self.target} does: omit it, "
-                "because its run resumes from the newest checkpoint in run.dir"
+                "and resume with hpctrain.Run, or let the script find its newest save itself"
             )
 
     def syntax(self) -> ast.Module:
@@ -190,6 +252,13 @@ class UserScript:
             name = "run.local_ranks" if job.run.local_ranks else "run.stage"
             raise SettingsError(f"{name} only works in jobs, not for the script {self.target}: omit it")
         return job
+
+
+def mpirun_for(script: UserScript | None, interpreter: Interpreter) -> str | None:
+    """The launcher that takes the place of local ranks for a script that uses MPI itself, if MPI is installed."""
+    if script and interpreter.is_this_one and find_spec("mpi4py") and script.uses_mpi:
+        return find_mpirun()
+    return None
 
 
 def split_script(arguments: Sequence[str], *, fills_others: bool = False) -> tuple[list[str], UserScript | None]:
@@ -256,37 +325,40 @@ def _names_from_hpctrain(syntax: ast.Module) -> Iterator[str]:
             yield node.attr
 
 
-def imports_hpctrain(script: Path, root: Path, *, ignores_backend: bool = False) -> bool:
-    """Whether a script or the modules beside it import hpctrain, found by reading them.
+def _sets_up_world(call: ast.Call) -> bool:
+    """Whether this call of an `init` may have arguments that choose or connect the ranks."""
+    return bool(call.args) or any(keyword.arg in _OF_FIRST_INIT for keyword in call.keywords)
+
+
+def _own_sources(script: Path, root: Path) -> dict[Path, ast.Module]:
+    """The syntax of a script and of the modules beside it that it imports, found by reading them.
 
     `root`: the folder in which Python looks for the script's own modules.
     """
-    files = [script]
+    files, sources = [script], {}
     for file in files:
-        for folder, names in _imports(file, root):
-            if ignores_backend and file is script and ".".join(names) == BACKEND_MODULE:
+        try:
+            with warnings.catch_warnings(action="ignore"):
+                sources[file] = ast.parse(file.read_bytes())
+        except (OSError, SyntaxError, ValueError):
+            continue
+        for level, names in _imports(sources[file]):
+            if not level and names[0] == "hpctrain":  # it may lie beside the script
                 continue
-            if names[:1] == ["hpctrain"]:
-                return True
+            folder = file.parents[:level][-1] if level else root
             for name in names:
                 folder = folder / name
                 for module in (folder / "__init__.py", folder.with_suffix(".py")):
                     if len(files) < _MOST_FILES and module not in files and module.is_file():
                         files.append(module)
-    return False
+    return sources
 
 
-def _imports(file: Path, root: Path) -> Iterator[tuple[Path, list[str]]]:
-    """The parts of each imported name, with the folder that it is relative to."""
-    try:
-        with warnings.catch_warnings(action="ignore"):
-            syntax = ast.parse(file.read_bytes())
-    except (OSError, SyntaxError, ValueError):
-        return
+def _imports(syntax: ast.Module) -> Iterator[tuple[int, list[str]]]:
+    """The parts of each imported name, after the number of its leading dots."""
     for node in ast.walk(syntax):
         if isinstance(node, ast.Import):
-            yield from ((root, alias.name.split(".")) for alias in node.names)
+            yield from ((0, alias.name.split(".")) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
-            folder = file.parents[: node.level][-1] if node.level else root
             package = node.module.split(".") if node.module else []
-            yield from ((folder, [*package, alias.name]) for alias in node.names)
+            yield from ((node.level, [*package, alias.name]) for alias in node.names)

@@ -92,7 +92,7 @@ class Rehearsal:
             raise InputError(
                 "the script has ended without a step of a torch optimizer. If it has resumed from its own files, give "
                 "it arguments with which it starts from scratch. A script that trains with JAX or NumPy, or in workers "
-                "of its own, cannot be rehearsed"
+                "of its own, needs hpctrain.Run to be rehearsed: see docs/own_loop.md"
             )
         if not reference.steps:
             raise InputError("the run has made no step: end each step of the loop with run.step(loss=loss)")

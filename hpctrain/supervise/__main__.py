@@ -21,10 +21,10 @@ from hpctrain.job.command_line import parse
 from hpctrain.job.load import validate
 from hpctrain.job.settings import Data
 from hpctrain.job.source import JobSource
-from hpctrain.launch.command import find_mpirun
+from hpctrain.launch.command import OVERSUBSCRIBE, find_mpirun, launch_command
 from hpctrain.launch.environment import LOCAL, SETTINGS, detect_launcher, slurm_job_id, slurm_nodes, submitted_job_text
 from hpctrain.launch.interpreter import Interpreter
-from hpctrain.launch.user_script import UserScript, split_script
+from hpctrain.launch.user_script import UserScript, mpirun_for, split_script
 from hpctrain.slurm.interpreter_flags import add_interpreter_flags, interpreter_and_launcher
 from hpctrain.slurm.ranks_python import starts_container
 from hpctrain.supervise.container_checks import container_checks, shared_memory_check, working_directory_check
@@ -78,7 +78,7 @@ def _parser() -> Parser:
         help="keep the next launch waiting with its imports done, if memory allows (default: outside of Slurm)",
     )
     parser.add_argument("--debug", type=count, metavar="RANK", help="open pdb at its breakpoints, in a new run.dir")
-    add_interpreter_flags(parser, default_launcher="local; on several nodes mpirun, else srun")
+    add_interpreter_flags(parser, default_launcher="local; for mpi4py or several nodes mpirun, else srun")
     return parser
 
 
@@ -103,6 +103,11 @@ def _supervisor(arguments: Sequence[str]) -> Supervisor:
     nodes = slurm_nodes()
     interpreter, asked = interpreter_and_launcher(given)
     launcher = asked or [_default_launcher(len(nodes), given, interpreter)]
+    variables = {}
+    if not asked and launcher == [LOCAL] and given.ranks > 1 and (mpirun := mpirun_for(script, interpreter)):
+        # Like local ranks, these may use all cores, and be more than the cores.
+        launcher = launch_command([mpirun], has_threads=True)
+        variables = dict(word.split("=") for word in OVERSUBSCRIBE.split()[1:])
     nodes = [] if launcher[0] == LOCAL else nodes
     _check(given, nodes)
     request = parse(script.settings(given.job) if script else given.job)
@@ -115,7 +120,8 @@ def _supervisor(arguments: Sequence[str]) -> Supervisor:
         replace(script, arguments=()).check(has_this_python=interpreter.is_this_one)  # they are stored nowhere
         arguments = [*script.settings([]), *arguments]  # those of the environment
         words = script.rank_words[len(script.options) :]
-        program = Program(launcher, interpreter, words, {SETTINGS: shlex.join(settings)}, True, options=script.options)
+        variables[SETTINGS] = shlex.join(settings)
+        program = Program(launcher, interpreter, words, variables, True, options=script.options)
     else:
         words = ("-m", "hpctrain.train", *filter(None, [request.job]), *settings)
         program = Program(launcher, interpreter, words, {}, False, with_file.text if request.job else None)

@@ -23,7 +23,7 @@ from hpctrain.launch.command import find_mpirun, is_srun, launch_command
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.interpreter import Interpreter
 from hpctrain.launch.step_gpus import StepGpus
-from hpctrain.launch.user_script import UserScript, split_script
+from hpctrain.launch.user_script import UserScript, mpirun_for, split_script
 from hpctrain.run_dir.trust import check_writers
 from hpctrain.slurm.interpreter_flags import add_interpreter_flags, interpreter_and_launcher
 from hpctrain.slurm.ranks_python import starts_container
@@ -67,17 +67,17 @@ def _parser() -> Parser:
     parser.add_argument("--restarts", type=count, metavar="K", help="the most for a run, as for hpctrain supervise")
     parser.add_argument("--dry-run", action="store_true", help="check and list the runs, and exit")
     add_sweep_flags(parser)
-    add_interpreter_flags(parser, default_launcher="local; for other nodes mpirun, else srun")
+    add_interpreter_flags(parser, default_launcher="local; for mpi4py or other nodes mpirun, else srun")
     return parser
 
 
-def _launcher(asked: list[str], interpreter: Interpreter) -> list[str]:
+def _launcher(asked: list[str], interpreter: Interpreter, script: UserScript | None) -> list[str]:
     outer = environment.detect_launcher()
     if outer.launched and (outer.name, outer.size) != ("srun", 1):
         raise InputError(f"a sweep starts the ranks itself: run it once, without {outer.name}")
     nodes = environment.slurm_nodes()
     if not asked and nodes in ([], [environment.slurm_node()]):
-        return [environment.LOCAL]
+        return [mpirun_for(script, interpreter) or environment.LOCAL]
     if not asked:
         mpirun = find_mpirun() if interpreter.is_this_one else None
         return [mpirun or "srun"]
@@ -107,7 +107,7 @@ def _check_job(job: Job, slot: RunSlot, interpreter: Interpreter) -> None:
 
 def _sweep(given: argparse.Namespace, script: UserScript | None) -> int:
     interpreter, asked = interpreter_and_launcher(given)
-    launcher = _launcher(asked, interpreter)
+    launcher = _launcher(asked, interpreter, script)
     has_container = bool(interpreter.enter) or starts_container(launcher)
     grid = Grid(given, script, lambda path: has_container and _is_absent(path), environment.submitted_job_text())
     if not grid.out:

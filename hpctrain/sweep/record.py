@@ -84,7 +84,9 @@ class SweepRecord:
         is_as_left = run.state in (None, self.state_of(run))
         if run.script:
             # Only its exit code shows whether it has made all its runs. It may have given up some, after a restart.
-            is_completed = run.status == "completed" and "completed" in names and (len(names) == 1 or is_as_left)
+            has_all_runs = "completed" in names and (len(names) == 1 or is_as_left)
+            has_opened_none = run.state == "" and is_as_left
+            is_completed = run.status == "completed" and (has_all_runs or has_opened_none)
         else:
             is_completed = names == {"completed"}
 

@@ -7,8 +7,10 @@ from dataclasses import replace
 from typing import Any
 
 from hpctrain.base.formatting import count, listed
+from hpctrain.launch.user_script import COUNT_STEPS
 from hpctrain.study.results import StudyRun
 from hpctrain.study.runs.finished import FinishedRun
+from hpctrain.study.runs.script_runs import WITHOUT_STEPS
 from hpctrain.study.runs.study_plan import StudyPlan
 
 FEWEST_STEPS = 4
@@ -27,10 +29,13 @@ NO_SAMPLES = (
 
 def too_few_steps(steps: int) -> str:
     """Why a run that has ended after so many steps cannot be timed."""
-    return (
+    text = (
         f"the script has ended after {count(steps, 'step')} of a torch optimizer, and a study needs {FEWEST_STEPS}. "
         f"If it resumes from the files of an earlier run, {_FROM_SCRATCH}; else raise --steps or its own limit"
     )
+    if steps == 0:
+        text += f". If it trains without torch, as with NumPy, {WITHOUT_STEPS}"
+    return text
 
 
 def adopted_columns(plan: StudyPlan, run: FinishedRun) -> dict[str, Any]:
@@ -91,7 +96,10 @@ def notes_on_adopted(plan: StudyPlan, runs: Sequence[FinishedRun]) -> Iterator[s
             f"In {count(len(short), 'run')} the script ended before --steps, after as few as "
             f"{min(run.summary['steps'] for run in short)}: it has reached its own limit, or resumed from its files."
         )
-    if unsplit := sum(not run.has_parts for run in runs):
+    uses_hpctrain = COUNT_STEPS in plan.rank_words
+    if uses_hpctrain:
+        yield "Steps are not split into computing, communication and waiting: for that, give the loop a hpctrain.Run."
+    elif unsplit := sum(not run.has_parts for run in runs):
         yield (
             f"Steps are not split into computing, communication and waiting, because no profile was made in "
             f"{count(unsplit, 'run')}. That needs --steps of 6 or more, which all ranks reach, no other profiler in "
@@ -102,6 +110,8 @@ def notes_on_adopted(plan: StudyPlan, runs: Sequence[FinishedRun]) -> Iterator[s
             f"In {count(resumed, 'run')} the script resumed from its own files. Step times hold, but set-up and "
             f"metrics cannot be compared, and later runs may have no steps left: {_FROM_SCRATCH}."
         )
+    if uses_hpctrain:  # it needs no process group
+        return
     weights = {run.summary.get("weights_without_messages") for run in runs}
     if "equal" in weights:
         yield (

@@ -109,7 +109,7 @@ def parse(arguments: Sequence[str]) -> NewStudy | ExistingStudy | ImportedStudy:
     if arguments and arguments[0] in _OLD:
         return replace(parse_existing(arguments[0], arguments[1:]), arguments=arguments[1:])
     own, script = split_script(arguments, fills_others=True)
-    script = replace(script, is_studied=True) if script else None
+    script = replace(script, needs_steps=True) if script else None
     given = _new_parser().parse_intermixed_args(own)
     for name in _FOR_SUBMIT:
         if getattr(given, name) and not given.submit:
@@ -123,7 +123,9 @@ def parse(arguments: Sequence[str]) -> NewStudy | ExistingStudy | ImportedStudy:
     if given.launcher and "{ranks}" not in given.launcher:
         raise InputError(f'--launcher "{given.launcher}": write {{ranks}} where the number of ranks goes')
     if (given.samples_per_rank or given.samples_per_step) and not (script and script.is_adopted):
-        raise InputError("--samples-per-rank and --samples-per-step are for a script that does not import hpctrain")
+        raise InputError(
+            "--samples-per-rank and --samples-per-step are for a script without hpctrain.Run or hpctrain.fit"
+        )
     asked = _asked(given, arguments, script)
     if not (given.launcher or given.submit):
         check_count(max(asked.ranks), RANKS_OF_A_NODE, "ranks on this machine (--ranks without --launcher or --submit)")

@@ -9,7 +9,11 @@ from math import sqrt
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.results import StudyRun
 
-NO_RUN = "the script has ended without opening a hpctrain.Run or calling hpctrain.fit: see docs/own_loop.md"
+WITHOUT_STEPS = (
+    "end each step with run.step() of a hpctrain.Run (docs/own_loop.md), or time the script yourself and give the "
+    "table to hpctrain study import"
+)
+NO_RUN = f"the script has ended without opening a hpctrain.Run or calling hpctrain.fit: {WITHOUT_STEPS}"
 
 
 def with_measured_mode(runs: Sequence[StudyRun]) -> list[StudyRun]:

@@ -101,3 +101,36 @@ def test_a_console_script_is_found_and_a_launcher_is_refused() -> None:
     assert (script.name, script.arguments) == ("pytest", ("rain.py",))
     with pytest.raises(InputError, match=r"omit torch\.distributed\.run and its options"):
         UserScript("torch.distributed.run", is_module=True).check(has_this_python=True)
+
+
+@pytest.mark.parametrize(
+    ("source", "supervised", "studied"),
+    [
+        ("import torch", "-m hpctrain.adopt", "-m hpctrain.adopt"),
+        ("import hpctrain\nhpctrain.Run()", "", ""),
+        ("import hpctrain\nhpctrain.init()", "-m hpctrain.adopt --without-run", "-m hpctrain.adopt --count-steps"),
+        ("import hpctrain.compat.horovod", "-m hpctrain.adopt --without-run", "-m hpctrain.adopt --count-steps"),
+        ("import hpctrain\nhpctrain.init(comm=part)", "-m hpctrain.adopt --without-run", ""),
+    ],
+)
+def test_what_runs_a_script_in_a_rank(source: str, supervised: str, studied: str) -> None:
+    Path("rain.py").write_text("import loop")
+    Path("loop.py").write_text(source)
+    assert UserScript("rain.py").rank_words == (*supervised.split(), "rain.py")
+    assert UserScript("rain.py", needs_steps=True).rank_words == (*studied.split(), "rain.py")
+
+
+@pytest.mark.parametrize(
+    ("source", "uses_mpi"),
+    [
+        ("def main():\n    from mpi4py import MPI", True),
+        ("import horovod.torch as hvd", True),
+        ("dist.init_process_group(backend='mpi')", True),
+        ("dist.init_process_group('gloo')  # not mpi4py", False),
+        ("import hpctrain.compat.horovod as hvd", False),  # it joins local ranks too
+    ],
+)
+def test_mpi_is_seen_in_the_modules_of_a_script(source: str, uses_mpi: bool) -> None:
+    Path("rain.py").write_text("import loop")
+    Path("loop.py").write_text(source)
+    assert UserScript("rain.py").uses_mpi == uses_mpi

@@ -76,10 +76,11 @@ def restore_handlers(request, *_):
         ("says completed; exit 3", SCRIPT, 3, 1),  # after its run
         ("says completed; exit 75", SCRIPT, 75, 1),
         ("says completed; [ $launch = 2 ] || exit 137", SCRIPT, 0, 2),
-        ("exit 0", SCRIPT, 2, 1),
+        ("exit 0", SCRIPT, 0, 1),  # it needs no run
+        ("fails 1; exit 0", SCRIPT, 1, 3),
         ("kill -USR1 $PPID; exit 138", (), 75, 1),  # Slurm resets what a process ignores
         ("kill -USR1 $PPID; exit 2", (), 2, 1),
-        ("kill -USR1 $$ $PPID; exit 0", SCRIPT, 2, 1),  # without a run it would be requeued for ever
+        ("kill -USR1 $$ $PPID; exit 0", SCRIPT, 0, 1),  # without a run it would be requeued for ever
     ],
 )
 def test_how_a_launch_ends(supervise, rank, words, code, starts):
