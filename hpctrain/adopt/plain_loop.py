@@ -38,10 +38,10 @@ from hpctrain.launch.newest_placeholder import expand, option_names, patterns_in
 from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.resume_advice import newest_save, pattern_of, resume_advice
 from hpctrain.launch.saved_files import folders_in, looks_like_save, saved_since
+from hpctrain.launch.stop_relay import SECONDS_FOR_LAUNCHER
 from hpctrain.launch.supervision import current_orders, supervision
 from hpctrain.launch.user_script import UserScript
 from hpctrain.launch.world import World
-from hpctrain.resilience.stop_relay import SECONDS_FOR_LAUNCHER
 from hpctrain.run_dir.run_dir import RunDir
 
 log = logging.getLogger("hpctrain")

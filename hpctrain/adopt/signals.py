@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
 
+from hpctrain.launch.stop_relay import SECONDS_FOR_LAUNCHER, StopRelay
 from hpctrain.launch.supervision import StopOrder
-from hpctrain.resilience.stop_relay import SECONDS_FOR_LAUNCHER, StopRelay
 from hpctrain.resilience.stop_request import StopRequest
 
 _SIGNALS = (signal.SIGTERM, signal.SIGUSR1)

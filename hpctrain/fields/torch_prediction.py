@@ -22,7 +22,7 @@ from hpctrain.fields.torch_forecasts import FieldForecasts
 from hpctrain.inference.progress import SampleProgress, tell_supervisor
 from hpctrain.inference.restored_run import RestoredRun
 from hpctrain.inference.settings import result_options
-from hpctrain.resilience.stop_request import StopRequest
+from hpctrain.launch.stop_relay import RelayedStopRequest
 from hpctrain.security.access import Access
 from hpctrain.train.outputs import SampleOutputs
 
@@ -124,7 +124,7 @@ def _write_rounds(
 
     ranks.once(partial(tell, num_done))
     recorded_at = time.monotonic()
-    with StopRequest() as stop, closing(SampleProgress(total, num_done, is_shown=ranks.rank == 0)) as progress:
+    with RelayedStopRequest() as stop, closing(SampleProgress(total, num_done, is_shown=ranks.rank == 0)) as progress:
         for num_done, of_rank in forecasts.rounds(num_done):  # noqa: B020
             ranks.each(partial(write, of_rank))
             progress.show(num_done)

@@ -24,7 +24,7 @@ from hpctrain.inference.progress import SampleProgress, tell_supervisor
 from hpctrain.inference.restored_run import RestoredRun
 from hpctrain.inference.settings import result_options
 from hpctrain.job.sections.run import BEFORE_0_3
-from hpctrain.resilience.stop_request import StopRequest
+from hpctrain.launch.stop_relay import RelayedStopRequest
 from hpctrain.security.access import Access
 from hpctrain.train.job_task import TaskOnRank
 
@@ -137,7 +137,7 @@ def _run_rounds(
         run.say(f"{folder.path} already has {predictor.num_done:,} of {count(total, 'sample')}")
     writer = PartWriter(folder, ranks)
     progress = SampleProgress(total, predictor.num_done, is_shown=ranks.rank == 0)
-    with StopRequest() as stop, closing(progress):
+    with RelayedStopRequest() as stop, closing(progress):
         while predictor.num_done < total and not any(ranks.gather(bool(stop))):
             if ranks.rank == 0:
                 tell(predictor.num_done)

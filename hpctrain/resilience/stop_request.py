@@ -5,8 +5,6 @@ from __future__ import annotations
 import signal
 from types import FrameType
 
-from hpctrain.resilience.stop_relay import StopRelay
-
 # SIGINT: Ctrl-C. SIGTERM: a launcher or Slurm. SIGUSR1: Slurm's --signal, sent some time before a limit. SIGHUP: the
 # terminal was closed, or the connection to it is lost.
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
@@ -33,11 +31,9 @@ class StopRequest:
         for number in SIGNALS:
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
                 self._before[number] = signal.signal(number, self._on_signal)
-        self._relay = StopRelay(self.__bool__)
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._relay.close()
         for number, handler in self._before.items():
             again = signal.SIG_IGN if self and number != signal.SIGINT else handler
             signal.signal(number, again)  # type: ignore[arg-type]

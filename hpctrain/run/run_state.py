@@ -15,6 +15,7 @@ from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.collectives.group import Group
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.launch.startup import Startup
+from hpctrain.launch.stop_relay import RelayedStopRequest
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run.device import describe_device
 from hpctrain.run.reporters.reporter import Reporter, RunInfo
@@ -68,7 +69,7 @@ class RunState(ABC):
     epoch_of_step: Callable[[int], int] = staticmethod(lambda step: 0)  # jobs and adopted runs replace it
 
     def __init__(self) -> None:
-        self.stop_request = StopRequest()
+        self.stop_request: StopRequest = RelayedStopRequest()
         self.reporters: Sequence[Reporter] = ()
         self.statistics = StepStatistics()
         self.code = CodeRecord()

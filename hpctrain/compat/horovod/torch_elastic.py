@@ -32,6 +32,7 @@ from hpctrain.compat.horovod.torch_sampler import ElasticSampler as ElasticSampl
 from hpctrain.compat.horovod.torch_state import broadcast_object, broadcast_optimizer_state, broadcast_parameters
 from hpctrain.errors import Preempted, SettingsError
 from hpctrain.launch.directory_lock import hold
+from hpctrain.launch.stop_relay import RelayedStopRequest
 from hpctrain.layout.shards import Shard, whole
 from hpctrain.resilience.stop_request import StopRequest
 
@@ -163,7 +164,7 @@ def run(func: Callable[..., T] | None = None, *, directory: str | Path | None = 
     @wraps(func)
     def from_last_commit(state: TorchState, *args: Any, **kwargs: Any) -> T:
         with ExitStack() as stack:
-            commits = _Commits(directory, stack.enter_context(StopRequest()))
+            commits = _Commits(directory, stack.enter_context(RelayedStopRequest()))
             if world_group().rank == 0:
                 commits.directory.mkdir(parents=True, exist_ok=True)
                 instead = "wait for its end, or use @hvd.elastic.run(directory=...)"

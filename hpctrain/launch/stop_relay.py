@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from hpctrain.launch.environment import detect_launcher
 from hpctrain.launch.supervision import Supervision, supervision
+from hpctrain.resilience.stop_request import StopRequest
 
 SECONDS_FOR_LAUNCHER = 3.0  # to pass a signal on; more than the supervisor takes to repeat it
 
@@ -41,3 +42,16 @@ class StopRelay:
                 return
         if not self._is_closed.wait(self._patience) and not self._has_heard():
             os.kill(os.getpid(), signal.SIGUSR1)
+
+
+class RelayedStopRequest(StopRequest):
+    """That of a rank, which may have a supervisor."""
+
+    def __enter__(self) -> RelayedStopRequest:
+        super().__enter__()
+        self._relay = StopRelay(self.__bool__)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._relay.close()
+        super().__exit__()
