@@ -45,6 +45,7 @@ from hpctrain.slurm.ranks_python import (
     warn_of_other_environment,
 )
 from hpctrain.slurm.resources import SlurmResources, check, early_signal_warning, first_element, this_python
+from hpctrain.slurm.sbatch_flags import check_total_gpus, with_our_flags
 from hpctrain.slurm.script import code_dir, log_pattern, render
 from hpctrain.slurm.site import Site, add_site_flags, site_of
 from hpctrain.slurm.sizing import cores_per_rank, show_account, with_gpu_needs, with_gpus_and_ranks
@@ -62,6 +63,7 @@ A script for torchrun, or with hpctrain.Run or fit, comes last, after --, with i
 
   python -m hpctrain.submit --nodes 4 checkpoint.keep=5 -- rain.py --lr 3e-4
 
+The usual flags of sbatch work too, such as -N, -t, -p, -A, --ntasks-per-node, --mem and --qos.
 With --over the job is a sweep, whose runs share its nodes: see docs/sweeps.md.
 """
 _EPILOG = """\
@@ -74,7 +76,8 @@ See docs/slurm.md."""
 def main(arguments: Sequence[str] | None = None) -> int:
     """Submit a job; return the exit code."""
     own, user_script = split_script(sys.argv[1:] if arguments is None else arguments)
-    given = _parser().parse_intermixed_args(own)
+    given = _parser().parse_intermixed_args(with_our_flags(own))
+    check_total_gpus(own, given.gpus_per_node, given.nodes + given.spare_nodes)
     site = _site(given)
     if given.doctor:
         user_script = as_doctor_job(given, site, user_script)

@@ -57,6 +57,8 @@ def _is_override(argument: str) -> bool:
 
 def _no_flag(flag: str) -> str:
     name, _, value = flag.lstrip("-").replace("-", "_").partition("=")
+    if name in ("config", "config_file", "config_path", "cfg", "c", "job", "file", "f"):
+        return f'unknown option "{flag}"; give the job file without an option: python -m hpctrain.train JOB.toml'
     section, _, key = name.rpartition(".")
     meant = nearest_setting(section, key)
     if meant:

@@ -13,7 +13,7 @@ from hpctrain.job.describe import expected, sections, written
 
 _USAGE = """\
 usage: python -m hpctrain.train [JOB.toml] [section.key=value ...]
-       python -m hpctrain.train --help | --version
+       python -m hpctrain.train --help [SECTION | all] | --version
 
 Trains the model described in JOB.toml, or by default a small network on handwritten digits.
 
@@ -27,21 +27,36 @@ exit codes: 0 completed, 2 wrong input, 75 stopped and resumable, 1 any other fa
 """
 
 _SETTINGS = """\
-All settings with their defaults, written as in a job file, below the name of their section. On the command line, use
-section.key=value, e.g. training.epochs=3 'model.hidden=[64, 32]'.
+All settings stand in sections of a job file. On the command line, use section.key=value, e.g. training.epochs=3
+'model.hidden=[64, 32]'. --help SECTION shows the defaults and meanings of a section, and --help all those of all.
 """
 
 _INDENT = 28  # where the right column begins
+_NAMES_INDENT = 14
 
 
-def train_help(width: int | None = None) -> str:
-    """The whole text, in lines of at most `width` characters (default: the width of the terminal)."""
+def train_help(width: int | None = None, topic: str | None = "all") -> str:
+    """The text, in lines of at most `width` characters (default: the width of the terminal).
+
+    `topic`: a section, a setting in it, or "all". For anything else, sections have only the names of their settings.
+    """
     width = max(width or min(shutil.get_terminal_size().columns, 120), _INDENT + 20)
-    blocks = [_USAGE, fill(_SETTINGS, width) + "\n"]
-    for name, section in sections().items():
-        entries = (line for key, field in section.model_fields.items() for line in _entry(key, field, width))
-        blocks.append("\n".join([fill(f"[{name}]  {getdoc(section)}", width), *entries]) + "\n")
-    return "\n".join(blocks)
+    if (name := (topic or "").partition(".")[0]) in sections():
+        return _section(name, width)
+    describe = _section if topic == "all" else _names
+    return "\n".join([_USAGE, fill(_SETTINGS, width) + "\n", *(describe(name, width) for name in sections())])
+
+
+def _section(name: str, width: int) -> str:
+    section = sections()[name]
+    entries = (line for key, field in section.model_fields.items() for line in _entry(key, field, width))
+    return "\n".join([fill(f"[{name}]  {getdoc(section)}", width), *entries]) + "\n"
+
+
+def _names(name: str, width: int) -> str:
+    first = f"[{name}]".ljust(_NAMES_INDENT)
+    keys = " ".join(sections()[name].model_fields)
+    return fill(keys, width, initial_indent=first, subsequent_indent=" " * _NAMES_INDENT)
 
 
 def _entry(key: str, field: FieldInfo, width: int) -> Iterator[str]:

@@ -132,6 +132,8 @@ def _bad_value(name: str, value: Any, field: FieldInfo) -> Problem:
     shown = f"the text {written(value)}" if isinstance(value, str) and not wants_text else written(value)
     choices = [choice for choice in get_args(field.annotation) if isinstance(choice, str)]
     meant = nearest(value, choices) if isinstance(value, str) else None
+    if str(value).lower().startswith(("gpu", "cuda")):  # by their letters, "gpu" is nearest to "cpu"
+        meant = next((choice for choice in ("cuda", "cupy") if choice in choices), meant)
     if get_origin(field.annotation) is list and not isinstance(value, list | dict):
         meant = f"[{value}]"
     quotes = "; in a shell, put all of it in single quotes" if isinstance(value, str) and value[:1] == "{" else ""

@@ -30,6 +30,16 @@ _MOST_SHOWN = 300  # characters of an override, in a message
 _MOST_PARSED = 10**6  # characters, to find the line of a setting: the time grows with the square of the lines
 _QUOTED_OR_BARE_POINT = re.compile(r""""(?:\\.|[^"\\])*"|'[^']*'|(?<![\w.])(\.\d+|\d+\.(?![\d.]))""")
 
+_SOURCES = {
+    ".csv": "csv",
+    ".tsv": "csv",
+    ".parquet": "parquet",
+    ".npy": "npy",
+    ".npz": "npy",
+    ".h5": "hdf5",
+    ".txt": "text",
+}
+
 
 class JobSource:
     """Settings before validation.
@@ -212,7 +222,7 @@ def _read(path: Path) -> str:
     except FileNotFoundError:
         raise SettingsError(f"job file {path} not found (in {Path.cwd()}){_others(path)}") from None
     except TextError as error:
-        raise SettingsError(f"job file {path}, {error}") from None
+        raise SettingsError(_other_kind(str(path)) or f"job file {path}, {error}") from None
     except OSError as error:
         raise SettingsError(f"job file {path} cannot be read: {error.strerror}") from None
 
@@ -229,12 +239,26 @@ def _others(path: Path) -> str:
     return f"; available: {', '.join(found[:5])}" if found else ""
 
 
+def _other_kind(name: str) -> str:
+    """What to do with a file that is no TOML, by its suffix; empty if that says nothing."""
+    suffix = Path(name.removesuffix(".gz")).suffix.lower()
+    if suffix == ".py":
+        return f"{name} is a script, and no job file: start it with `mpirun -n 2 python {name}`, or submit it after --"
+    if suffix in (".yaml", ".yml", ".json"):
+        return f"{name} is no TOML, which job files are: `hpctrain new job digits_cnn` writes one to start from"
+    if source := _SOURCES.get(suffix):
+        return f"{name} has data, and is no job file: write data.source={source} data.path={name}; see docs/data.md"
+    return ""
+
+
 def _parse(name: str, text: str) -> Tables:
     try:
         tables = tomllib.loads(text)
     except RecursionError:
         raise SettingsError(f"{name}: brackets are nested too deeply") from None
     except tomllib.TOMLDecodeError as error:
+        if advice := _other_kind(name):
+            raise SettingsError(advice) from None
         reason, _, at = str(error).partition(" (at ")
         found = re.match(r"line (\d+), column (\d+)", at)
         lines = text.rstrip().split("\n")

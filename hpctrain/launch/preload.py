@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import builtins
 import os
 import runpy
 import sys
@@ -102,4 +103,5 @@ def run_program(words: Sequence[str]) -> None:
     # runpy would change sys.argv[0], and remove the module before exit handlers run.
     main = sys.modules["__main__"] = ModuleType("__main__")
     main.__file__, main.__loader__ = str(script), SourceFileLoader("__main__", str(script))
+    vars(main)["__builtins__"] = builtins  # `exec` would make it a dict
     exec(compile(script.read_bytes(), script, "exec", dont_inherit=True), vars(main))

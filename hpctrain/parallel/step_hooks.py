@@ -83,6 +83,10 @@ class StepHooks:
             finally:
                 self._entered.close()
 
+        if hasattr(optimizer, "param_groups"):  # of torch, whose compiler cannot follow how hooks exchange its tensors
+            from hpctrain.torch_support.torch_autograd import eager
+
+            step_to_its_end = eager(step_to_its_end)
         self._step = optimizer.step = MethodType(step_to_its_end, optimizer)
 
     def is_in_step(self) -> bool:

@@ -101,6 +101,7 @@ class Run(RunLifecycle):
             self._loop.draws.compare_seeds()
             self._loop.arrival.track(objects)
             self._loop.draws.after_track()
+            self._loop.checks.on_track(objects)
             # Unlike with torch, the script has chosen its GPU itself.
             if self.reports.gpu is None and (gpu := self._loop.models.cupy_gpu()):
                 self.reports.engine = "cupy"

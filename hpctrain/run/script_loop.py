@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from math import ceil, isfinite
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
@@ -450,7 +451,7 @@ class ScriptLoop:
     def _exit_preempted(self) -> NoReturn:
         self._step_end.note_stop()
         self._end("preempted")
-        raise SystemExit(Preempted.exit_code)
+        sys.exit(Preempted.exit_code)
 
     def finish(self) -> None:
         """The script has come to its end."""
@@ -496,8 +497,8 @@ class ScriptLoop:
         sources = [entry for entry in self.sources if entry[0].description in driving] or self.sources
         source, dataset, batch_size = sources[0] if sources else (None, None, 0)
         total = self._total_steps
-        if not total and (source is None or source.length):
-            total = self._num_epochs * (self._steps_per_epoch or (source and source.length) or 1)
+        if not total and source and source.length:  # a script's own batches cannot be counted
+            total = self._num_epochs * (self._steps_per_epoch or source.length)
 
         # The models.
         modules = self.models.modules()

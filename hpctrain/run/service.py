@@ -92,6 +92,9 @@ class LoopService(Service):
     def on_source(self, source: BatchSource) -> None:
         """That loader will read from this source. All ranks."""
 
+    def on_track(self, objects: Mapping[str, Any]) -> None:
+        """The script has passed these to `run.track`."""
+
     def on_loop(self, *, is_baseline: bool = True, has_rounds: bool = True) -> None:
         """The script begins a loop, or has tracked objects. `is_baseline`: whether training has changed nothing yet."""
 

@@ -25,6 +25,7 @@ from hpctrain.comm.rank_ranges import ranks_by_text
 from hpctrain.errors import NonFiniteLossError
 from hpctrain.parallel.metric_sums import MetricSums
 from hpctrain.run.reporters.reporter import EvaluationRecord, StepRecord, is_training_loss
+from hpctrain.run.reporters.terminal import tell_terminal
 from hpctrain.run.reports import RunReports
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
@@ -334,5 +335,7 @@ class StepEnd:
         names = run.world.comm.gather_objects(signal.name if signal else None)
         asked = ranks_by_text((rank, name) for rank, name in enumerate(names) if name)
         who = " and ".join(f"{name} ({named_ranks(ranks)})" for name, ranks in asked.items())
+        if names[0] == "SIGTERM" and not run.world.rank and run.num_steps and self.is_saved:
+            tell_terminal(f"hpctrain: step {run.num_steps} is saved in {run.dir}, from where the run can be resumed")
         run.note(f"asked to stop by {who}: stops after step {run.num_steps}")
         run.quick_stop.agree()

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from hpctrain.errors import ModelError
+from hpctrain.parallel.adapters.gradients.torch_sparse import densified
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace
 from hpctrain.parallel.data.gradient_sync.gradient_sync import TemporaryBuffers
 
@@ -35,7 +36,7 @@ class GradientsThroughBuffers:
             self._open[place.bucket] = self._buffers.open(place.bucket, gradient, zeros=False), {}
         _, gradients = self._open[place.bucket]
         if place.start < place.stop:
-            flat = place.flattened(gradient.to_dense() if gradient.is_sparse else gradient)
+            flat = place.flattened(densified(gradient))
             earlier = gradients.get(place.start)  # reentrant checkpoints compute a gradient in parts
             gradients[place.start] = flat if earlier is None else earlier + flat
         parameter.grad = None
@@ -118,7 +119,7 @@ class GradientsOfStep(GradientsThroughBuffers):
         is_narrow = gradient.itemsize == 2
         like = gradient.new_empty(0, dtype=torch.float32) if is_narrow else gradient
         view = place.view(self._buffers.open(place.bucket, like))
-        dense = gradient.to_dense() if gradient.is_sparse else gradient
+        dense = densified(gradient)
         if is_narrow:
             view += dense
             parameter.grad = None

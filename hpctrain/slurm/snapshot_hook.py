@@ -272,6 +272,7 @@ def run_script() -> None:
     main = sys.modules["__main__"] = ModuleType("__main__")
     main.__file__ = os.path.join(os.getcwd(), sys.argv[0])
     loader = main.__loader__ = SourceFileLoader("__main__", main.__file__)
+    vars(main)["__builtins__"] = sys.modules["builtins"]  # `exec` would make it a dict
     exec(loader.source_to_code(loader.get_data(loader.path), loader.path), vars(main))
 
 

@@ -44,7 +44,7 @@ def _information(request: ParsedArguments) -> str:
     if request.help:
         from hpctrain.job.help import train_help
 
-        return train_help()
+        return train_help(topic=request.job)
     from hpctrain.version import __version__
 
     return f"hpctrain {__version__}"

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from types import FrameType
 from typing import Any
 
 from hpctrain.base.own_modules import is_of_script
 from hpctrain.checks.resume.later_reads import GRADIENTS, LaterReads, count_assignments, variable_name
+from hpctrain.checks.resume.replaced_objects import ReplacedObjects
 from hpctrain.checks.resume.resume_check import LoopVariables, ResumeCheck, harmless
 from hpctrain.checks.resume.scratch_arrays import ScratchArrays
 from hpctrain.run.following.fingerprints import Fingerprints, is_fed_by_run, weights_in
@@ -38,6 +39,12 @@ class LoopCheck(LoopService):
         self._has_stepped = self._has_arrived = self._has_skipped = False
         self._as_loaded: dict[str, int] = {}  # of the tracked objects
         self._repeated: set[str] = set()  # those that have changed again on the way to the checkpoint
+        self._replaced = ReplacedObjects()
+
+    @harmless
+    def on_track(self, objects: Mapping[str, Any]) -> None:
+        """See `LoopService`."""
+        self._replaced.on_track(objects, self._named_values(self._stack.frames()))
 
     @harmless
     def on_loop(self, *, is_baseline: bool = True, has_rounds: bool = True) -> None:
@@ -73,6 +80,8 @@ class LoopCheck(LoopService):
     @harmless
     def on_save_place(self, loops: Collection[SourceLoop], *, is_between_rounds: bool) -> None:
         """See `LoopService`."""
+        variables = self._named_values(self._stack.frames())
+        self.check.replacements += self._replaced.findings(self._run.tracked.objects, variables)
         self.check.record(
             loops=_headers(loops),
             is_between_rounds=is_between_rounds,
@@ -102,6 +111,14 @@ class LoopCheck(LoopService):
         if place not in self._reads:
             self._reads[place] = LaterReads(frames, has_rounds=self._has_rounds)
         return self._reads[place]
+
+    def _named_values(self, frames: Sequence[FrameType]) -> dict[str, Any]:
+        """The variables of the running functions, and the globals that they see."""
+        values: dict[str, Any] = {}
+        for frame in reversed(frames):
+            values |= frame.f_globals
+            values |= {variable_name(frame.f_code, name): value for name, value in variables_of(frame).items()}
+        return values
 
     def _variables(self) -> LoopVariables:
         frames = self._stack.frames()

@@ -112,6 +112,7 @@ class ResumeCheck(Service):
         self._key = f"fingerprints_of_rank_{run.world.rank}" if run.world.rank and self.is_on else "fingerprints"
         self.is_edited = False
         self.saved: dict[str, Any] = {}
+        self.replacements: list[str] = []  # sentences for the next save, on tracked objects that the script has left
         self._began = time.monotonic()
         self._names = cache(SourceNames)
         self._influence = cache(Influence)
@@ -240,6 +241,9 @@ class ResumeCheck(Service):
 
     def state(self) -> CheckpointState:
         """See `Service`. Checkpoints have that of rank 0."""
+        for sentence in self.replacements:
+            self._warn("state-not-saved", sentence)
+        self.replacements = []
         if self._unsaved:
             names, self._unsaved = listed(_shortened(sorted(self._unsaved))), set()
             self._warn(

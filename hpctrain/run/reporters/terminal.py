@@ -10,8 +10,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TextIO
+
+from hpctrain.base.printable import say
 
 _LAUNCHERS = {
     "mpirun", "mpiexec", "prterun", "prted", "orterun", "orted", "mpiexec.hydra", "hydra_pmi_proxy",
@@ -31,6 +34,15 @@ def watched_terminal(stream: TextIO) -> os.terminal_size | None:
             os.close(descriptor)
     except OSError:  # closed, not ours to open, or not a file at all
         return None
+
+
+def tell_terminal(text: str) -> None:
+    """Write a line past the launcher, to its terminal: after Ctrl-C, Open MPI's mpirun passes on no output."""
+    launchers = [pid for pid, name in _ancestors() if name in _LAUNCHERS]
+    with suppress(OSError):
+        if launchers and os.readlink(path := f"/proc/{launchers[-1]}/fd/1").startswith(("/dev/pts/", "/dev/tty")):
+            with open(os.open(path, os.O_WRONLY | os.O_NOCTTY | os.O_NONBLOCK), "w", encoding="utf-8") as terminal:
+                say(f"\n{text}", file=terminal)
 
 
 def _terminal_size(descriptor: int) -> os.terminal_size | None:

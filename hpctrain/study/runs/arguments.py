@@ -18,6 +18,7 @@ from hpctrain.job.command_line import refuse_credentials
 from hpctrain.job.limits import RANKS, RANKS_OF_A_NODE, RUNS, check_count
 from hpctrain.job.load import load_job, name_from
 from hpctrain.launch.user_script import UserScript, split_script
+from hpctrain.slurm.sbatch_flags import check_total_gpus
 from hpctrain.slurm.site import add_site_flags, site_of
 from hpctrain.study.forecast import LARGEST_WORLD, Scaling
 from hpctrain.study.runs.options import ForecastOptions, RequestOptions, StudyOptions
@@ -114,6 +115,7 @@ def parse(arguments: Sequence[str]) -> NewStudy | ExistingStudy | ImportedStudy:
     for name in _FOR_SUBMIT:
         if getattr(given, name) and not given.submit:
             raise InputError(f"--{name.replace('_', '-')} is for --submit: omit it, or add --submit")
+    check_total_gpus(own, given.gpus_per_node, given.nodes or 1)
     if given.ranks_per_node and not (given.submit or given.launcher):
         raise InputError(
             "--ranks-per-node is for --submit or --launcher: on a single machine all ranks are on one node"

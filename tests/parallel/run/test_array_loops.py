@@ -147,3 +147,13 @@ def test_what_needs_torch_is_refused_without_it(run, monkeypatch):
     for name in ("num_workers", "sampler"):
         with pytest.raises(SettingsError, match=f"torch is not installed, .* no argument {name}"):
             run.loader(X, 4, **{name: [1]})
+
+
+def test_own_batches_in_epochs_give_no_total_of_steps(group, folder, capsys):
+    with hpctrain.Run("test", "run.curves=false", "run.progress=lines", "run.count_flops=false", dir=folder) as run:
+        for _ in run.epochs(4):
+            for _ in range(3):
+                run.step(loss=1.0)
+    shown = capsys.readouterr().out
+    assert "/4  epoch" not in shown
+    assert group.rank or "step 1  epoch 1/4" in " ".join(shown.split()).replace(" epoch", "  epoch")

@@ -40,3 +40,11 @@ def test_help_and_loading_import_nothing_slow(repository: Path) -> None:
     )
     done = subprocess.run([sys.executable, "-c", code], cwd=repository, capture_output=True, text=True, check=True)
     assert done.stdout == "[]\n"
+
+
+def test_the_first_page_names_every_setting_and_a_section_explains_its_own() -> None:
+    first_page = train_help(100, None)
+    assert len(first_page.splitlines()) < 80
+    assert {key for _, key, _ in settings()} <= {*first_page.split()}
+    assert train_help(100, "training.epochs") == train_help(100, "training")
+    assert train_help(100, "training") in train_help(100, "all")

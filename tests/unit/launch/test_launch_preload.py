@@ -37,7 +37,7 @@ import hpctrain, beside
 def typed(x: int): ...
 world = hpctrain.init()
 same = [__name__, __file__, sys.argv, sys.orig_argv[1:], typed.__annotations__["x"] is int, world.size]
-same += [float((torch.ones(500, 500) @ torch.ones(500, 500)).mean()), torch.get_num_threads()]
+same += [float((torch.ones(500, 500) @ torch.ones(500, 500)).mean()), torch.get_num_threads(), __builtins__.len('ab')]
 drawn = [random.random(), numpy.random.rand(), torch.rand(1, dtype=torch.float64).item()]
 with open(f"{world.rank}.json", "w") as file:
     json.dump([same, drawn, sys.stdin.read()], file)
@@ -64,6 +64,6 @@ def test_forked_ranks_are_like_new_processes(tmp_path):
     assert "rank 1 of 2" in done.stderr
     assert done.stderr.count(" torch._C\n") == 1
     same, drawn, read = zip(*(json.loads((tmp_path / f"{rank}.json").read_text()) for rank in range(2)), strict=True)
-    assert same == (["__main__", str(tmp_path / words[0]), words, words, True, 2, 500.0, 2],) * 2
+    assert same == (["__main__", str(tmp_path / words[0]), words, words, True, 2, 500.0, 2, 2],) * 2
     assert not set(drawn[0]) & set(drawn[1])
     assert read == ("hello", "")

@@ -349,3 +349,9 @@ shutil.rmtree("copies")
     os.remove("conf/b.yaml")
     assert rank("train.py") == ["0.125"] * 3
     assert capfd.readouterr().err.count("b.yaml was removed") == 1
+
+
+def test_a_frozen_script_has_the_module_of_builtins():
+    write("train.py", text="print(__builtins__.__name__)")
+    submit("--snapshot")
+    assert rank("train.py") == ["builtins"]

@@ -11,6 +11,7 @@ import torch
 from hpctrain.base.notes import warn_caller, warning
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError
+from hpctrain.parallel.adapters.gradients.torch_sparse import densified
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace, in_own_storage
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_lost_hooks import guard_prehooks
@@ -138,7 +139,7 @@ class _GradientSlot:
             )
         if gradient.requires_grad:  # cheaper than no_grad(), several times for each parameter and step
             gradient = gradient.detach()
-        dense = gradient.to_dense() if gradient.is_sparse else gradient
+        dense = densified(gradient)
         if self.vacate() and self._is_in_place(dense):
             dense = dense.clone()  # before torch 2.12, for example `p.grad.T`: read everything before writing
         parameter.grad = self.view.copy_(dense)
