@@ -43,6 +43,8 @@ CORE_READY := .venv/.ready-mpi,torch,test-core
 TEST_READY := .venv/.ready-mpi,torch,report,data,live,pretrained,test
 CHECK_READY := $(TEST_READY),check
 ALL_READY := $(TEST_READY),test-slow .venv/cupy-wheel/.ready .venv-mpich/.ready
+# Intel MPI exists only for x86-64, and only slow tests need it.
+INTEL_READY := $(if $(filter x86_64,$(shell uname -m)),.venv-impi/.ready)
 PACKAGE := setup.py MANIFEST.in pyproject.toml constraints.txt
 
 .PHONY: help train check test test-features test-all test-gpu test-oldest test-newest test-system-mpi check-pins soak fuzz
@@ -69,11 +71,13 @@ test: $(CORE_READY)  ## the core, after a small installation: five to eight minu
 test-features: $(ALL_READY)  ## the quick tests and a story of every feature; or all tests of one: FEATURE=pipeline
 	$(IN_VENV) python -m scripts.tiers features $(FEATURE) $(if $(AFTER_CORE),--after-core)
 
-test-all: $(ALL_READY)  ## the parts that have not passed on these files yet, in some hours; or one part: PART=slurm
+test-all: $(ALL_READY) $(INTEL_READY)  ## the parts that have not passed on these files yet, in some hours; or one part: PART=slurm
 	$(IN_VENV) python -m scripts.tiers all $(PART)
 
+test-all: export HPCTRAIN_INTEL_VENV := $(CURDIR)/.venv-impi
+
 # Other names, which releases had.
-test-all-%: $(ALL_READY)
+test-all-%: $(ALL_READY) $(INTEL_READY)
 	$(IN_VENV) python -m scripts.tiers all $*
 test-unit test-parallel test-emulated test-system: test-%: test-all-quick-%
 test-versions: check-pins test-oldest test-newest test-system-mpi
@@ -164,7 +168,7 @@ clean:  ## remove the created files, except runs/
 	find . -name __pycache__ -prune -exec rm -rf {} +
 
 # An old Python includes an old pip: that of 3.11 takes a minute longer to select the packages.
-.venv/.made .venv-mpich/.made:
+.venv/.made .venv-mpich/.made .venv-impi/.made:
 	@sh scripts/make_venv.sh $(@D) $(PYTHON)
 	-$(@D)/bin/python -m pip install -c constraints.txt --upgrade pip
 	@touch $@
@@ -190,6 +194,11 @@ clean:  ## remove the created files, except runs/
 # For system tests under MPICH: without torch.
 .venv-mpich/.ready: .venv-mpich/.made $(PACKAGE)
 	.venv-mpich/bin/python -m pip install -c constraints.txt -e . mpi4py mpich
+	@touch $@
+
+# The same for Intel MPI.
+.venv-impi/.ready: .venv-impi/.made $(PACKAGE)
+	.venv-impi/bin/python -m pip install -c constraints.txt -e . mpi4py impi-rt
 	@touch $@
 
 .venv-oldest/.ready .venv-newest/.ready .venv-system-mpi/.ready: .venv-%/.ready: $(PACKAGE) scripts/make_versions_venv.sh

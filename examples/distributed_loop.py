@@ -21,7 +21,7 @@ model, optimizer = hpctrain.distribute(model, optimizer)
 
 for _ in range(6):
     for batch in torch.randperm(1440).split(120):
-        batch = batch[world.rank :: world.size]
+        batch = world.broadcast(batch)[world.rank :: world.size]  # a part of rank 0's batch
         optimizer.zero_grad()
         cross_entropy(model(images[train][batch]), labels[train][batch]).backward()
         optimizer.step()

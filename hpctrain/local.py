@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from importlib.util import find_spec
+from pathlib import Path
 
 from hpctrain.base.printable import say
 from hpctrain.errors import HpctrainError, InputError
@@ -65,7 +68,10 @@ def _check_mpi(words: Sequence[str], size: int) -> None:
     """Ranks that import hpctrain notice MPI themselves, and only if the script does import it."""
     if size == 1 or any(word.startswith("hpctrain.") for word in words) or not find_spec("mpi4py"):
         return
-    from hpctrain.launch.user_script import UserScript  # slow to import
+    with suppress(OSError):  # spares most scripts the slow import below
+        if Path(words[0]).is_file() and re.search(rb"(?m)^(import|from) hpctrain\b", Path(words[0]).read_bytes()):
+            return
+    from hpctrain.launch.user_script import UserScript
 
     try:
         script = UserScript.of(words)

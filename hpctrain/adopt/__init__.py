@@ -1,1 +1,1 @@
-"""Runs a script that does not import hpctrain as a run: see docs/unchanged_scripts.md."""
+"""Runs a script that opens no run of its own: see docs/unchanged_scripts.md."""

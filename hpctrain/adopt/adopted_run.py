@@ -321,7 +321,7 @@ class AdoptedRun(Run):
         if is_stopped:
             self.step_end.note_stop()
         self.finish(is_stopped=is_stopped)
-        raise SystemExit(Preempted.exit_code if is_stopped else 0)
+        sys.exit(Preempted.exit_code if is_stopped else 0)
 
     def save_now(self) -> None:
         """Write a checkpoint even if this step has one, as at the end of a fit."""

@@ -28,6 +28,7 @@ from hpctrain.collectives.messages import (
     receive_labelled,
     send_labelled,
     sendable,
+    summed_lengths,
 )
 from hpctrain.collectives.operands import shape_but_length
 from hpctrain.comm.background import BackgroundTask, BackgroundWorker
@@ -150,13 +151,20 @@ def reduce_scatter(comm: Communicator, array: Any, op: Op) -> ArraySteps[None, A
     return ArraySteps(steps, lambda _: _array_of(buffer[block(buffer.size, comm.size, comm.rank)].copy(), array))
 
 
-def all_gather(comm: Communicator, array: Any, read: Read = copied) -> ArraySteps[np.ndarray, Any]:
-    """Returns a new array: those of all ranks, concatenated along the first axis. All ranks."""
+def all_gather(
+    comm: Communicator, array: Any, read: Read = copied, add_up: Callable[[np.ndarray], object] | None = None
+) -> ArraySteps[np.ndarray, Any]:
+    """Returns a new array: those of all ranks, concatenated along the first axis. All ranks.
+
+    `add_up` sums an array over all ranks, in place. If it is given, the lengths travel in one call of it.
+    """
     length, *rest = tuple(array.shape) or (1,)
     own, kind = read(bits_of(array)).reshape(-1), f"{array.dtype} {shape_but_length(array)}"
 
     def steps() -> Steps[np.ndarray]:
-        lengths = yield from exchange_lengths(comm, length, kind)
+        lengths = summed_lengths(comm, length, kind, add_up) if add_up else None
+        if lengths is None:
+            lengths = yield from exchange_lengths(comm, length, kind)
         gathered = np.empty((sum(lengths), *rest), own.dtype)
         rows, buffer = np.cumsum([0, *lengths]), sendable(gathered.reshape(-1))
         gathered[rows[comm.rank] : rows[comm.rank + 1]] = own.reshape(length, *rest)

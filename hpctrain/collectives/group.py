@@ -246,6 +246,9 @@ class Group:
         with self.calls.collective("all_gather", any_length("all_gather", array)):
             if queued := self._on_device.all_gather(array):
                 return queued.run()
+            if self.num_nodes > 1:  # a sum begins by comparing the calls, so this saves half a round trip
+                add_up = partial(self._all_reducer.reduce_buffer, op=Op.SUM)
+                return array_steps.all_gather(self.comm, array, on_host, add_up).run()
             self.nodes.group_barrier(fingerprint("all_gather"))
             return array_steps.all_gather(self.comm, array, on_host).run()
 

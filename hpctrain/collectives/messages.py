@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from math import prod
 from typing import Any
@@ -50,6 +50,17 @@ def exchange_lengths(comm: Communicator, length: int, kind: str) -> Steps[list[i
             f"all_gather: arrays may only differ in the length of their first axis: {_by_rank(headers)}"
         )
     return _lengths(headers)
+
+
+def summed_lengths(
+    comm: Communicator, length: int, kind: str, add_up: Callable[[np.ndarray], object]
+) -> list[int] | None:
+    """The result of `exchange_lengths`, by one sum over all ranks; None on all ranks if `kind` differs."""
+    headers = np.zeros((comm.size, 2), np.uint64)
+    headers[comm.rank] = length, fingerprint(kind) % 2**64
+    add_up(headers.reshape(-1))
+    lengths, kinds = headers.T.tolist()
+    return lengths if len(set(kinds)) == 1 else None
 
 
 def exchange_lengths_pairwise(comm: Communicator, outgoing: Sequence[Any]) -> Steps[list[int]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from importlib import import_module
 
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.local.memory import LocalProcess
@@ -57,3 +58,13 @@ def mpi_library() -> str:
     except (ImportError, RuntimeError):
         return ""
     return library()
+
+
+def mpi_load_error() -> str:
+    """The loader's words, in one line, if mpi4py is installed and its MPI cannot be loaded; else empty."""
+    try:
+        import_module("hpctrain.comm.mpi")
+    except (ImportError, RuntimeError) as error:
+        if not (isinstance(error, ModuleNotFoundError) and error.name == "mpi4py"):
+            return "; ".join(str(error).splitlines())
+    return ""

@@ -8,6 +8,7 @@ and one-sided operations are made piece by piece.
 from __future__ import annotations
 
 import faulthandler
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -50,6 +51,9 @@ _SPINS = range(50)  # some microseconds, in which a rank on another core will us
 _SECONDS_TO_YIELD = 1e-4  # a yield reaches the ranks of this node alone, and Linux wakes a sleeper in half of that
 # seconds: in this time 60 KB arrive at 1 Gbit/s, which fit into the system's buffers; MPI needs polling
 _LONGEST_SLEEP = 5e-4
+
+_OPEN_WINDOWS: list[MpiWindow] = []  # oldest first, so that all ranks free them in the same order
+_LAST_MEETING: list[MPI.Intracomm] = []  # at most one: a communicator of all ranks, which is used for nothing else
 
 
 def _wait(test: Callable[[], bool]) -> None:
@@ -129,6 +133,49 @@ def finish() -> None:
     if MPI.Is_initialized() and not MPI.Is_finalized():
         _meet(MPI.COMM_WORLD)
         MPI.Finalize()
+
+
+def prepare_finalize() -> bool:
+    """Wait for the other ranks to end, and free the windows that are still open, unless MPI has been ended. All ranks.
+
+    Returns whether all ranks of the launch have met. They cannot if only a part of them uses this library.
+    """
+    if MPI.Is_finalized():
+        return False
+    has_all_ranks = bool(_LAST_MEETING)
+    if MPI.COMM_SELF.Get_attr(_finalize_key()):
+        MPI.COMM_SELF.Delete_attr(_finalize_key())
+    return has_all_ranks
+
+
+@cache
+def _finalize_key() -> int:
+    """The key of an attribute of MPI_COMM_SELF. MPI_Finalize begins by deleting these attributes (MPI 4.1, section
+    11.2.4), so a program that calls it itself takes part in the last meeting too.
+    """
+
+    def meet_and_free(*_: object) -> None:
+        if _LAST_MEETING:
+            idle().until(_LAST_MEETING[0].Ibarrier().Test)
+            _LAST_MEETING.pop().Free()
+        while _OPEN_WINDOWS:  # with an open window, MPICH over libfabric aborts in MPI_Finalize
+            _OPEN_WINDOWS[0].close()
+
+    return MPI.Comm.Create_keyval(delete_fn=meet_and_free)
+
+
+def free_windows_in_finalize() -> None:
+    """Have MPI_Finalize begin with the work of `prepare_finalize`, if that is still to be done."""
+    if not MPI.COMM_SELF.Get_attr(_finalize_key()):
+        MPI.COMM_SELF.Set_attr(_finalize_key(), True)
+
+
+def arrange_last_meeting(of: MPI.Intracomm | None) -> None:
+    """Let `prepare_finalize` wait for all ranks of the launch, if `of` has them or is None. All ranks of `of`."""
+    comm = MPI.COMM_WORLD if of is None else of
+    if not _LAST_MEETING and MPI.Comm.Compare(comm, MPI.COMM_WORLD) != MPI.UNEQUAL:
+        _meet(comm)
+        _LAST_MEETING.append(comm.Dup())
 
 
 @cache
@@ -211,15 +258,21 @@ class MpiRequests:
 class MpiReceive:
     """Implements `Request` for a receive, and checks the length: MPI accepts shorter messages."""
 
-    __slots__ = ("_buffer", "_problem", "_request", "_shortest", "_source", "_status")
+    __slots__ = ("_buffer", "_lock", "_pending", "_problem", "_request", "_shortest", "_source", "_status")
 
-    def __init__(self, request: MPI.Request, buffer: Buffer, source: int, at_least: int | None = None) -> None:
+    def __init__(
+        self, request: MPI.Request, buffer: Buffer, source: int, at_least: int | None, pending: set[MpiReceive]
+    ) -> None:
+        """It is a member of `pending` until it is complete."""
         self._request = request
         self._buffer = buffer
         self._source = source
         self._shortest = buffer.nbytes if at_least is None else at_least
         self._status = MPI.Status()
         self._problem: str | None = None  # "": none; None: it is not complete
+        self._lock = threading.Lock()  # MPI forbids that one thread cancels a request while another tests it
+        self._pending = pending
+        pending.add(self)
 
     def wait(self) -> None:
         """Return when the message has arrived; raises CommunicationError if it has another length."""
@@ -227,21 +280,36 @@ class MpiReceive:
 
     def test(self) -> bool:
         """Whether the message has arrived; raises the same errors as `wait`."""
-        if self._problem is None:
-            try:
-                if not self._request.Test(self._status):
-                    return False
-                length = self._status.Get_count()
-                if length < 0:  # MPI_UNDEFINED: it needs more than 32 bits
-                    length = self._status.Get_elements(MPI.BYTE)
-                self._problem = "" if length >= self._shortest else self._refusal(f"{length}")
-            except MPI.Exception as error:
-                if error.Get_error_class() != MPI.ERR_TRUNCATE:
-                    raise
-                self._problem = self._refusal(f"more than {self._buffer.nbytes}")
+        with self._lock:
+            if self._problem is None:
+                self._poll()
         if self._problem:
             raise CommunicationError(self._problem)
-        return True
+        return self._problem is not None
+
+    def cancel(self) -> None:
+        """Withdraw the receive. It stays pending if its message has begun to arrive."""
+        with self._lock:
+            if self._problem is None:
+                self._request.Cancel()
+                self._poll()
+
+    def _poll(self) -> None:
+        try:
+            if not self._request.Test(self._status):
+                return
+            length = self._status.Get_count()
+            if length < 0:  # MPI_UNDEFINED: it needs more than 32 bits
+                length = self._status.Get_elements(MPI.BYTE)
+            if self._status.Is_cancelled():
+                self._problem = f"the group was closed before a message from rank {self._source} arrived"
+            else:
+                self._problem = "" if length >= self._shortest else self._refusal(f"{length}")
+        except MPI.Exception as error:
+            if error.Get_error_class() != MPI.ERR_TRUNCATE:
+                raise
+            self._problem = self._refusal(f"more than {self._buffer.nbytes}")
+        self._pending.discard(self)
 
     def _refusal(self, length: str) -> str:
         return f"a message of {length} bytes from rank {self._source} for a buffer of {self._buffer.nbytes}"
@@ -325,7 +393,8 @@ class MpiWindow:
         with self._locked(comm.rank, MPI.LOCK_EXCLUSIVE):
             np.frombuffer(cast(Any, self._window.tomemory()), np.uint8).fill(0)
         _meet(comm)
-        self._comm = comm
+        self._comm = comm.Dup()  # the window may outlive its group
+        _OPEN_WINDOWS.append(self)
 
     @contextmanager
     def _locked(self, rank: int, kind: int) -> Iterator[None]:
@@ -374,8 +443,11 @@ class MpiWindow:
 
     def close(self) -> None:
         """MPI_Win_free."""
-        _meet(self._comm)
-        self._window.Free()
+        if self in _OPEN_WINDOWS:
+            _OPEN_WINDOWS.remove(self)
+            _meet(self._comm)
+            self._window.Free()
+            self._comm.Free()
 
 
 class MpiCommunicator:
@@ -388,6 +460,7 @@ class MpiCommunicator:
         self._comm = comm
         self._on_node = on_node
         self._stays_open = stays_open
+        self._receives: set[MpiReceive] = set()  # that are not known to be complete
         self.rank = comm.rank
         self.size = comm.size
         self.library = library()
@@ -415,8 +488,10 @@ class MpiCommunicator:
     def irecv(self, buffer: Buffer, source: int, tag: int = 0, at_least: int | None = None) -> MpiReceive:
         """MPI_Irecv."""
         if buffer.nbytes > MOST_BYTES:
-            return MpiReceive(_as_one_element(self._comm.Irecv, buffer, source, tag), buffer, source, at_least)
-        return MpiReceive(self._comm.Irecv(buffer, source, tag), buffer, source, at_least)
+            request = _as_one_element(self._comm.Irecv, buffer, source, tag)
+        else:
+            request = self._comm.Irecv(buffer, source, tag)
+        return MpiReceive(request, buffer, source, at_least, self._receives)
 
     def barrier(self) -> None:
         """MPI_Ibarrier."""
@@ -483,9 +558,14 @@ class MpiCommunicator:
         raise SystemExit(code)
 
     def close(self) -> None:
-        """Free the communicator, unless it is that of the world, which later calls use again."""
+        """Cancel its receives and free the communicator, unless it is that of the world, which is used again."""
+        if self._stays_open:
+            return
+        # With UCX, a receive that is still posted would take a message of the next communicator with this number.
+        for receive in self._receives.copy():
+            receive.cancel()
         # MPICH would deliver messages that nobody has received to the next communicator. A probe may only fetch them.
-        if not (self._stays_open or self._comm.Iprobe() or self._comm.Iprobe()):
+        if not (self._receives or self._comm.Iprobe() or self._comm.Iprobe()):
             self._comm.Free()
 
     def is_congruent(self, comm: MPI.Intracomm) -> bool:

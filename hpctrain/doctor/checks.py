@@ -62,6 +62,9 @@ def transport(found: Diagnostics) -> tuple[Status, str]:
         words = "Gloo, of torch.distributed, over TCP"
         if found.launcher.name == "srun" and found.mpi.library and found.variables.get("HPCTRAIN_LAUNCHER") != "torch":
             return Status.WARNING, f"{words}: srun has not started {found.mpi.library}; see srun --mpi=list"
+        is_chosen = found.variables.get("HPCTRAIN_LAUNCHER") == "torch" or found.launcher.name == "torchrun"
+        if found.mpi.error and "mpi4py" in found.packages and not is_chosen:
+            return Status.WARNING, f"{words}, because MPI does not start: load the module of your MPI"
         if found.has_fabric and not any(host.gpus for host in found.hosts):  # the gradients of GPUs go through NCCL
             return Status.WARNING, f"{words}, although this node has a faster network: use the MPI of the cluster"
         return Status.OK, words

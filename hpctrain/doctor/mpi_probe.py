@@ -98,6 +98,10 @@ def _probe(thread_level: str) -> FoundMpi:
 
 
 def _main(level: str) -> None:
+    from hpctrain.comm.connect import mpi_load_error
+
+    if error := mpi_load_error():  # in one line, because the parent reports only the last
+        sys.exit(error)
     from hpctrain.comm.mpi import library, start, thread_level
 
     prepare_mpi(replace(detect_launcher(), local_size=None))  # as on several nodes: with all transports

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import sys
 from functools import partial
 from importlib.util import find_spec
+from typing import TYPE_CHECKING
 
 from hpctrain.comm.communicator import Communicator
-from hpctrain.comm.connect import connect, mpi_library
+from hpctrain.comm.connect import connect, mpi_library, mpi_load_error
 from hpctrain.comm.gloo.communicator import GLOO
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.environment import Launcher, chosen_library, local_process, offers_pmi, prepare_mpi
 from hpctrain.launch.mismatch import check_before_start, check_world
+from hpctrain.launch.mpi_end import mpi_end
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 _OLD_OPEN_MPI = tuple(f"Open MPI {version}." for version in range(1, 5))
 
@@ -48,10 +54,34 @@ def needs_torch(launcher: Launcher) -> bool:
 
 
 def notes_on_library(launcher: Launcher, comm: Communicator) -> list[str]:
-    """A note if MPI is installed, and an option of srun would let it connect the ranks."""
+    """A note if MPI is installed, and an option of srun or its missing library would let it connect the ranks."""
     if launcher.name == "srun" and comm.library.startswith(GLOO) and not chosen_library() and mpi_library():
         return [f"srun has not started {mpi_library()}, so messages go over TCP: for MPI, see srun --mpi=list"]
-    return []
+    return notes_on_unloadable_mpi(launcher, comm)
+
+
+def notes_on_unloadable_mpi(launcher: Launcher, comm: Communicator) -> list[str]:
+    """A note with the loader's words, if Gloo connects the ranks only because mpi4py cannot load its MPI."""
+    if not comm.library.startswith(GLOO) or chosen_library() or launcher.name == "torchrun":
+        return []
+    if not (error := mpi_load_error()):
+        return []
+    return [
+        f"mpi4py is installed, but its MPI cannot be loaded ({error}), so messages go over TCP, by Gloo: load the "
+        "module of your MPI, or set HPCTRAIN_LAUNCHER=torch to accept Gloo"
+    ]
+
+
+def watch_end(comm: Communicator, of: MPI.Intracomm | None) -> None:
+    """If MPI connects the ranks, let them meet at their end, and end even if MPI_Finalize hangs. All ranks."""
+    mpi = sys.modules.get("hpctrain.comm.mpi")
+    if mpi is None or not isinstance(comm, mpi.MpiCommunicator):
+        return
+    mpi.free_windows_in_finalize()
+    # Under `python -m mpi4py`, a rank that exits with an error ends all others at its very end: it must not wait.
+    if "mpi4py.run" not in sys.modules:
+        mpi.arrange_last_meeting(of)
+        mpi_end().watch()
 
 
 def _is_srun_without_pmi(launcher: Launcher) -> bool:

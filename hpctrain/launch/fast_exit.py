@@ -9,14 +9,17 @@ import sys
 from contextlib import suppress
 from typing import NoReturn
 
+from hpctrain.launch.mpi_end import mpi_end
+
 
 def fast_exit(code: int) -> NoReturn:
     """End the process quickly with an exit code. All ranks must call it.
 
     It runs exit handlers, flushes output and finalizes MPI, but does not finalize the interpreter, which takes seconds
     after an import of torch if ranks share cores. It ends with C's `exit` and not `_exit`, after which MPICH's launcher
-    would report a crash.
+    would report a crash. `mpi_end.py` ends the process if MPI_Finalize hangs.
     """
+    mpi_end().code = code
     atexit._run_exitfuncs()
     logging.shutdown()
     for stream in (sys.stdout, sys.stderr):

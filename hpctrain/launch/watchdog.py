@@ -16,6 +16,7 @@ from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.flight_recorder import FlightRecorder
 from hpctrain.errors import CommunicationError
 from hpctrain.launch.environment import local_process, slurm_job_id
+from hpctrain.launch.mpi_end import mpi_end
 from hpctrain.resilience.fatal import end_for_lost_rank
 from hpctrain.resilience.node_flights import NodeFlights
 from hpctrain.resilience.peers import PeerWatch
@@ -45,6 +46,7 @@ class Watchdog:
         With 0 seconds, or more than a thread can wait, nothing is started. `comm` has all ranks. All ranks must
         call it, with the same `seconds`.
         """
+        mpi_end().seconds = seconds
         if not 0 < seconds < threading.TIMEOUT_MAX:
             return
         timeout = max(self.recorder.device_timeout_seconds, 2 * seconds)

@@ -128,6 +128,7 @@ _DEFAULTS: Mapping[str, Any] = {
     "thread_level": "auto",
 }
 _HERE: list[_Joined] = []  # at most one
+AFTER_INIT: list[Callable[[World], None]] = []  # called when `init` has joined the ranks
 
 
 def join(
@@ -160,7 +161,7 @@ def join(
     compat_variable()  # a loop without `Run` would not notice a wrong value
     preparation = prepare(launcher, threads)
     from hpctrain.collectives.group import Group  # these import NumPy, which reads its threads from the environment
-    from hpctrain.launch.connection import connect_ranks, notes_on_library
+    from hpctrain.launch.connection import connect_ranks, notes_on_library, watch_end
     from hpctrain.launch.cuda_probe import prove_cuda_aware
     from hpctrain.launch.tuning_file import agreed_tuning, notes_on
     from hpctrain.launch.watchdog import watchdog_of_process
@@ -183,6 +184,7 @@ def join(
             )
         check_world(launcher, max(of.size, num_started()), library())
         comm = part = world(of)
+    watch_end(comm, of)
     if launcher.launched:
         end_world_on_exceptions(comm)
     correct_slurm_variables(launcher)
@@ -333,13 +335,20 @@ def init(
         return _HERE[0].again(comm, given)
     world = join(0, settings["tuning"], settings["device_path"], seconds, action, comm, settings["thread_level"])
     _HERE[:] = [_Joined(world, settings)]
+    from hpctrain.launch.connection import notes_on_unloadable_mpi
+
     for note in notes_on_override():  # else a forgotten variable would make copies of a script without a word
         say(f"hpctrain: {note}", file=sys.stderr)
+    if world.comm.rank == 0:  # a script without a run has no header
+        for note in notes_on_unloadable_mpi(world.launcher, world.comm):
+            say(f"hpctrain: {note}", file=sys.stderr)
     world.watchdog.record_to_temporary_file()
     world.watchdog.watch_peers(world.group.node_comm, partial(end_for_lost_rank, comm=world.comm))
     _HERE[0].watch_stalls()
     if settings["check"]:
         world.group.check_calls()
+    for callback in [*AFTER_INIT]:
+        callback(world)
     return world.group
 
 

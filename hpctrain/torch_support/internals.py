@@ -242,6 +242,14 @@ NAMES = {
     "find_builtin": _of_constructors("torch.jit._builtins:_find_builtin"),
     "register_builtin": _of_constructors("torch.jit._builtins:_register_builtin"),
     # torch.distributed
+    "nccl_group": PrivateName(
+        "torch.distributed:ProcessGroupNCCL", effect="ProcessGroupNCCL2 is used", probe="has_nccl_interface"
+    ),
+    "nccl2_group": PrivateName(  # the backend "nccl" of torch 2.15, which is to replace the older class
+        "torch.distributed:ProcessGroupNCCL2",
+        effect="ProcessGroupNCCL is used; without both, NCCL is refused",
+        probe="has_nccl_interface",
+    ),
     "all_gather_base": _attribute("torch._C._distributed_c10d:Backend._allgather_base", (NCCL,)),
     "reduce_scatter_base": _attribute("torch._C._distributed_c10d:Backend._reduce_scatter_base", (NCCL,)),
     "start_coalescing": _attribute("torch._C._distributed_c10d:Backend._start_coalescing", (NCCL,)),

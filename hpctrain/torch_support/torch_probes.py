@@ -131,3 +131,10 @@ def sees_assignments(get_instructions: Callable[..., Any]) -> bool:
     steps = [*get_instructions(compile(source, "<probe>", "exec").co_consts[0])]
     stores = {("STORE_GLOBAL", "name"), ("STORE_DEREF", "outer"), ("STORE_ATTR", "attribute"), ("STORE_SUBSCR", None)}
     return stores <= {(step.opname, step.argval) for step in steps} and any(step.argrepr == "+=" for step in steps)
+
+
+def has_nccl_interface(group: Any) -> bool:
+    """The class has the options that hpctrain sets, and reports errors. No GPU is used."""
+    options = group.Options()
+    has_options = all(hasattr(options, name) for name in ("_timeout", "global_ranks_in_group", "group_name"))
+    return has_options and hasattr(group, "get_error")

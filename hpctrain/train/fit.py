@@ -97,7 +97,7 @@ def fit(task: Task | str | Path, *settings: str) -> FitResult:
     if run.summary["status"] == "preempted":
         if _is_interactive():
             raise KeyboardInterrupt(f'to resume, call fit() with "run.dir={run.dir}", "run.resume=auto"')
-        raise SystemExit(Preempted.exit_code)
+        sys.exit(Preempted.exit_code)
     if trainer.average and not job.run.has_old_meanings:
         trainer.average.move_to_model()
     return FitResult(trainer.engine.module, run.summary, run.dir)

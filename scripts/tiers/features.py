@@ -255,7 +255,11 @@ FEATURES = {
     # The project itself.
     "manual": Feature(
         "unit/test_docs* system/examples/* system/package/*",
-        ("package/test_readme.py::test_the_commands_work_as_printed",),
+        (
+            "package/test_readme.py::test_the_commands_work_as_printed",
+            "examples/test_ways_to_start.py::test_a_cell[distributed_loop-submit]",
+            "examples/test_ways_to_start.py::test_a_cell[mpi4py_loop-supervise]",
+        ),
     ),
     "own_layers": Feature(
         "*own_layers* */test_nn_factory.py */test_nn_loop.py */test_numpy_examples.py",
@@ -284,10 +288,12 @@ NOT_IN_CI = {
     "commands/test_report.py": "needs Chromium",
     "compat/test_horovod_suite.py": "needs a clone of Horovod, or Horovod itself",
     "compat/test_tensorflow.py": "needs TensorFlow",
+    "launch/test_mpis.py": "needs Intel MPI, and has 18 launches on two hosts; CI has Open MPI and MPICH on one",
     "launch/test_over_2_gib.py": "needs about 18 GB of memory",
     "parallel/test_habit_survey.py": "tests the tool that surveys the habits, whose cells CI runs as parallel tests",
     "parallel/test_model_larger_than_a_rank.py": "its tests launch up to 7 ranks for minutes",
     "parallel/test_three_axes.py": "launches 8 ranks with torch; CI has pairs of these axes as parallel tests",
+    "slurm/test_intel_mpi.py": "needs Intel MPI; CI stops a job behind a wrapper in test_supervise_wrappers.py",
     "slurm/test_lost_nodes.py": "runs 13 jobs on 17 hosts; CI loses nodes in test_preemption.py",
     "slurm/test_slurm_allocations.py": "needs a Slurm with its own defaults; CI checks the requests in unit tests",
     "slurm/test_three_folds.py": "takes minutes; CI requeues a script in test_first_day.py",

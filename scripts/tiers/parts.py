@@ -55,6 +55,7 @@ SLOW_LAUNCHES = {
     "jobs": "train/test_model_jobs.py train/test_tuning_jobs.py",
     "faults": "resilience/test_faults_around_saves.py",
     "resilience": "checkpoint data resilience security",
+    "mpis": "launch/test_mpis.py slurm/test_intel_mpi.py",
     "launch": "launch",
     "slurm": "slurm",
     "nfs": "nfs",

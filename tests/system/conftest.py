@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import platform
 import runpy
 import shutil
 import subprocess
@@ -97,10 +98,22 @@ def train_all(ranks: Ranks) -> Callable[..., None]:
 @pytest.fixture(scope="session")
 def mpich_venv(repository: Path) -> Path:
     """A virtual environment whose MPI is MPICH. Without it, tests that need it are skipped, or fail under make."""
-    told = os.environ.get("HPCTRAIN_MPICH_VENV")
-    venv = Path(told) if told else repository / ".venv-mpich"
+    return _venv_of_mpi("MPICH", "HPCTRAIN_MPICH_VENV", repository / ".venv-mpich")
+
+
+@pytest.fixture(scope="session")
+def intel_venv(repository: Path) -> Path:
+    """The same for Intel MPI, which exists only for x86-64."""
+    if platform.machine() != "x86_64":
+        pytest.skip("Intel MPI needs an x86-64 processor")
+    return _venv_of_mpi("Intel MPI", "HPCTRAIN_INTEL_VENV", repository / ".venv-impi")
+
+
+def _venv_of_mpi(name: str, variable: str, default: Path) -> Path:
+    told = os.environ.get(variable)
+    venv = Path(told) if told else default
     if not (venv / "bin" / "mpirun").exists():
-        missing = f"no MPICH in {venv}: make .venv-mpich/.ready"
+        missing = f"no {name} in {venv}: make {default.name}/.ready"
         pytest.fail(missing) if told else pytest.skip(missing)
     return venv
 

@@ -109,6 +109,18 @@ class _ProcessGroup:
         return int(total)
 
 
+def nccl_group_class() -> Any:
+    """torch's process group for NCCL: the older class as long as torch has it. Raises EnvironmentProblem."""
+    if internals.has("nccl_group"):
+        return internals.nccl_group
+    if internals.has("nccl2_group"):
+        return internals.nccl2_group
+    raise EnvironmentProblem(
+        f"{internals.NCCL} is not available: torch {torch.__version__} has no ProcessGroupNCCL or ProcessGroupNCCL2 "
+        'that hpctrain can use. Install torch 2.14 or a newer hpctrain, or set device_path="staged"'
+    )
+
+
 class TorchNccl(_ProcessGroup):
     """Implements `Backend` for CUDA tensors."""
 
@@ -126,12 +138,15 @@ class TorchNccl(_ProcessGroup):
     def connect(self, number: int) -> int:
         """The first collective creates the communicator, which grouped messages then use too."""
         torch.cuda.set_device(self.device)
-        options: Any = dist.ProcessGroupNCCL.Options()
+        group_class = nccl_group_class()
+        options = group_class.Options()
+        if hasattr(options, "lazy_init"):  # else ProcessGroupNCCL2 connects at once, on a GPU that it guesses
+            options.lazy_init = True
         options._timeout = self._timeout
         options.global_ranks_in_group = self._world_ranks
         options.group_name = self._name
         internals.require(internals.NCCL)
-        self.process_group = dist.ProcessGroupNCCL(*self._members, options)
+        self.process_group = group_class(*self._members, options)
         # A sum that never ends must not hold up the default stream.
         with torch.cuda.stream(torch.cuda.Stream()):  # type: ignore[no-untyped-call]
             return self._sum(number, "cuda")

@@ -29,7 +29,8 @@ _HEADER = struct.Struct("=Bqqqqi")  # kind, label, tag, length; and for "ready" 
 _SHORT, _LONG, _READY, _SLOTS_READ = range(1, 5)  # kinds; 0 is an empty slot
 
 _SLOTS = 8  # for each other rank; further messages wait in Gloo, at their sender
-_SLOT_BYTES = 16 * 1024
+# A short message takes half a round trip, and a long one a whole. 64 KiB fit, also behind the fingerprint of a call.
+_SLOT_BYTES = 68 * 1024
 SHORT_BYTES = _SLOT_BYTES - _HEADER.size
 
 _SECONDS_TO_YIELD, _LONGEST_SLEEP = 1e-4, 5e-4  # as with MPI

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from hpctrain.collectives.group import Group
 from hpctrain.comm.backoff import Backoff
 from hpctrain.comm.communicator import sendrecv, wait_for
 from hpctrain.comm.gloo.communicator import GlooCommunicator
@@ -67,6 +68,23 @@ def test_messages_in_one_direction_keep_their_order_and_are_freed(on_gloo_ranks:
         assert mailbox._long_receives == mailbox._unexpected == {}
 
     on_gloo_ranks(2, work)
+
+
+def test_an_all_gather_of_48_kib_takes_one_round_trip(on_gloo_ranks: Callable) -> None:
+    """Two short messages each way, of half a round trip each. A long one would add a header and a "ready"."""
+
+    def work(comm: GlooCommunicator) -> list[bool]:
+        group, own = Group(comm), np.full(48 * 1024, comm.rank, np.uint8)
+        group.all_gather(own)  # the first call makes plans
+        are_short, send = [], comm._mailbox.send
+        comm._mailbox.send = lambda posted: (are_short.append(len(posted.payload) <= SHORT_BYTES), send(posted))
+        assert (group.all_gather(own) == np.repeat([0, 1], own.size)).all()
+        counted = are_short.copy()
+        with pytest.raises(CommunicationError, match="may only differ in the length"):
+            group.all_gather(np.zeros((1, 1 + comm.rank)))
+        return counted
+
+    assert on_gloo_ranks(2, work, nodes="ab") == [[True, True]] * 2
 
 
 def test_a_posted_receive_gets_a_long_message_without_another_call_of_its_rank(on_gloo_ranks: Callable) -> None:

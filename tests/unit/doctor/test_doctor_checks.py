@@ -83,6 +83,7 @@ CHOSEN = PreparedEnvironment(4, threads_chosen=True)
         (launched(2, (NODE,), mpi=NO_MPI), "launcher", Status.PROBLEM, "without MPI its processes cannot connect"),
         (replace(ALONE, mpi=NO_MPI), "mpi", Status.PROBLEM, "MPI does not start: cannot load MPI library"),
         (launched(2, (NODE,) * 2, mpi=NO_MPI, by_torch=True), "mpi", Status.WARNING, "MPI does not start"),
+        (launched(2, (NODE,) * 2, mpi=NO_MPI, by_torch=True), "transport", Status.WARNING, "load the module"),
         (launched(2, (NODE,) * 2, "srun", by_torch=True), "transport", Status.WARNING, "see srun --mpi=list"),
         (launched(2, (NODE,) * 2, by_torch=True, has_fabric=True), "transport", Status.WARNING, "a faster network"),
         (launched(2, (NODE,), by_torch=True, connect_problem="no route"), "launcher", Status.PROBLEM, "no route"),

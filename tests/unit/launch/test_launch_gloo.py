@@ -61,6 +61,29 @@ def test_torch_takes_over_if_mpi_finds_no_other_task_of_srun(monkeypatch: pytest
         connection.connect_ranks(launcher())
 
 
+@pytest.mark.parametrize(
+    ("name", "chosen", "error", "is_noted"),
+    [
+        ("mpirun (Open MPI)", "", RuntimeError("cannot load MPI library\nlibmpi.so: no such file"), True),
+        ("srun", "", ImportError("libmpi.so: no such file"), True),
+        ("srun", "", ModuleNotFoundError("No module named 'mpi4py'", name="mpi4py"), False),
+        ("srun", "torch", ImportError("libmpi.so: no such file"), False),
+        ("torchrun", "", ImportError("libmpi.so: no such file"), False),
+    ],
+)
+def test_an_mpi_that_cannot_be_loaded_is_named(monkeypatch, name, chosen, error, is_noted) -> None:
+    def fail(module):
+        raise error
+
+    monkeypatch.setattr("hpctrain.comm.connect.import_module", fail)
+    monkeypatch.setattr(connection, "mpi_library", lambda: "")
+    monkeypatch.setattr(connection, "chosen_library", lambda: chosen)
+    comm = Solo()
+    comm.library = "Gloo 2.13.0"
+    notes = connection.notes_on_library(launcher(name), comm)
+    assert ["libmpi.so: no such file" in note and "\n" not in note for note in notes] == [True] * is_noted
+
+
 def test_a_launcher_must_tell_the_number_of_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HPCTRAIN_LAUNCHER", "torch")
     with pytest.raises(EnvironmentProblem, match="must be told their number, and PMIx does not"):

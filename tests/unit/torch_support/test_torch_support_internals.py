@@ -8,11 +8,12 @@ import pytest
 import torch
 
 import hpctrain
+from hpctrain.collectives.device.torch_backend import nccl_group_class
 from hpctrain.comm.solo import Solo
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.torch_support import internals, patches, torch_layer_kinds, torch_probes
 
-NOT_IN_EVERY_VERSION = {"swap_data_ptr", "functorch_config", "attach_flight_recorder"}
+NOT_IN_EVERY_VERSION = {"swap_data_ptr", "functorch_config", "attach_flight_recorder", "nccl_group", "nccl2_group"}
 
 
 def forget():
@@ -66,6 +67,35 @@ def usual_weights():
 
 def test_this_torch_has_every_name():
     assert {name for name in internals.NAMES if not internals.has(name)} <= NOT_IN_EVERY_VERSION
+
+
+@pytest.mark.skipif(not torch.distributed.is_nccl_available(), reason="needs a torch with NCCL, but no GPU")
+def test_this_torch_has_a_process_group_for_nccl():
+    assert nccl_group_class().__name__.startswith("ProcessGroupNCCL")
+
+
+def test_the_newer_class_of_nccl_replaces_a_missing_one(monkeypatch, request):
+    request.addfinalizer(forget)
+
+    def chosen(older, newer):
+        forget()
+        monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", older, raising=False)
+        monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL2", newer, raising=False)
+        return nccl_group_class()
+
+    class Older:
+        get_error = None
+
+        class Options:
+            _timeout = global_ranks_in_group = group_name = None
+
+    class Newer(Older):
+        pass
+
+    assert chosen(Older, Newer) is Older
+    assert chosen(None, Newer) is Newer
+    with pytest.raises(EnvironmentProblem, match="no ProcessGroupNCCL or ProcessGroupNCCL2"):
+        chosen(None, object)
 
 
 @pytest.mark.parametrize("name", internals.NAMES)

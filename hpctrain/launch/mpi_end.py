@@ -1,0 +1,86 @@
+"""The end of a process that uses MPI: it ends even if MPI_Finalize hangs.
+
+    the program's threads and exit handlers end -> all ranks meet -> a timer starts -> MPI_Finalize
+
+So no rank's work is under the timer, however slow that rank is. For a script, mpi4py calls MPI_Finalize after the
+interpreter has ended, when files are flushed and other libraries are done with MPI. For a job, `fast_exit` calls it.
+"""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import math
+import os
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+
+from hpctrain.base.native_timer import call_later, exit_later, print_later
+from hpctrain.launch.exit_code import ExitCode
+
+_FEWEST_SECONDS = 15  # a script's interpreter ends in this time too, which takes seconds after an import of torch
+_MOST_SECONDS = 86400
+
+
+class MpiEnd:
+    """What this process does between its last exit handler and MPI_Finalize.
+
+    Attributes:
+        seconds: for which MPI_Finalize may hang; 0: for ever.
+        code: the exit code, if the program has told it.
+    """
+
+    def __init__(self) -> None:
+        self.seconds = 300.0
+        self.code: int | None = None
+        self._code_of_script: ExitCode | None = None
+        self._pid = 0
+
+    def watch(self) -> None:
+        """Act at the end of this process, which has joined other ranks by MPI."""
+        if self._code_of_script is None:
+            self._code_of_script, self._pid = ExitCode(), os.getpid()
+            # Handlers that the program has registered earlier run after ours. But Python releases the arguments of
+            # handlers only when all have run.
+            atexit.register(lambda _: None, _CallOnRelease(self._end))
+
+    def _end(self) -> None:
+        from hpctrain.comm import mpi
+
+        assert self._code_of_script is not None
+        code = self._code_of_script.take()
+        if self._pid != os.getpid():  # a forked process
+            return
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(OSError, ValueError, AttributeError):  # it is broken, closed or None
+                stream.flush()
+        if mpi.prepare_finalize() and self.seconds > 0:
+            self._start_timer(code if self.code is None else self.code, prints=mpi.MPI.COMM_WORLD.rank == 0)
+
+    def _start_timer(self, code: int | None, *, prints: bool) -> None:
+        seconds = math.ceil(min(max(self.seconds, _FEWEST_SECONDS), _MOST_SECONDS))
+        outcome = f"exit code {code}"
+        if code is None:
+            code, outcome = 1, "exit code 1, because the script's own code is not known"
+        if prints:
+            print_later(seconds, f"hpctrain: all ranks are done, but MPI_Finalize hangs for {seconds} s: {outcome}")
+        # Open MPI's mpirun takes it for a failure if a rank ends without this call, which MPI_Finalize makes last.
+        with suppress(OSError, AttributeError):
+            call_later(seconds, ctypes.CDLL("libpmix.so.2", os.RTLD_NOLOAD).PMIx_Finalize, 0)
+        exit_later(seconds + 2, code)
+
+
+class _CallOnRelease:
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._function = function
+
+    def __del__(self) -> None:
+        self._function()
+
+
+@cache
+def mpi_end() -> MpiEnd:
+    """The one of this process."""
+    return MpiEnd()

@@ -1,0 +1,161 @@
+"""Every program of README, the tutorial and `hpctrain new`, under every way to start it.
+
+A cell works, or is refused with what to do. Each is one command. Those of `QUICK` are not marked slow.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+import signal
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+from hpctrain import new
+
+SECONDS = 900.0  # for the six launches of a rehearsal, on a very busy machine
+WAYS = {
+    "supervise": "supervise --ranks 2 --no-standby",
+    "submit": "submit --ranks-per-node 2 --time 30 --follow",
+    "rehearse": "rehearse --ranks 2 --steps 6",
+    "study": "study --ranks 2 --steps 6 --repeats 1 --out scaling",
+}
+WITHOUT_STEPS = {"rehearse": "hpctrain.Run", "study": "hpctrain study import"}
+LEARNED = r"test loss 0\.3798"  # as in one process
+COMPLETED = r"(?s)ranks +2 on 1 node.*completed: "
+SHORT = "training.max_steps=6"
+
+
+@dataclass(frozen=True)
+class Program:
+    """What it prints once if two ranks have worked together, and the advice of each way that refuses it."""
+
+    words: str
+    prints: str = COMPLETED
+    refusals: dict[str, str] = field(default_factory=dict)
+
+
+PROGRAMS = {
+    "readme_job": Program(f"digits.toml {SHORT}"),
+    "distributed_loop": Program("distributed_loop.py", LEARNED),
+    "horovod_loop": Program("horovod_loop.py", LEARNED),
+    "mpi4py_loop": Program("mpi4py_loop.py --epochs 1", r"epoch 1  loss", WITHOUT_STEPS),
+    "collectives": Program("collectives.py", r"scores \[2\. 1\.\]", WITHOUT_STEPS),
+    "numpy_loop": Program("numpy_loop.py --epochs 1"),
+    "numpy_stages": Program("numpy_stages.py --epochs 1"),
+    "own_layer": Program(f"digits_mlp.toml model.factory=own_layer:network model.engine=numpy {SHORT}"),
+    "new_loop": Program("mine.py --epochs 1"),
+    "new_task": Program(f"rain.toml {SHORT}"),
+    "new_job": Program(f"digits_cnn.toml {SHORT}"),
+    "houses": Program("houses.toml training.epochs=10"),
+    "gossip_loop": Program("gossip_loop.py", LEARNED),
+    "sharded_loop": Program("sharded_loop.py", LEARNED),
+    "pipeline_loop": Program("pipeline_loop.py", LEARNED),
+    "tensor_loop": Program("tensor_loop.py", LEARNED),
+    "torch_distributed_loop": Program("torch_distributed_loop.py", LEARNED),
+}
+QUICK = {("collectives", "supervise"), ("mpi4py_loop", "study")}
+CELLS = [
+    pytest.param(name, way, marks=() if (name, way) in QUICK else pytest.mark.slow)
+    for name in PROGRAMS
+    for way in ("mpirun", *WAYS)
+]
+
+
+@pytest.fixture
+def project(repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A folder with all the programs, as a reader gets them."""
+    monkeypatch.chdir(tmp_path)
+    examples = [f"example {name}" for name in new.KINDS["example"].names()]
+    for words in ("loop mine", "task rain", "job digits_cnn", "job digits_mlp", *examples):
+        assert new.main(words.split()) == 0
+    for name, page in {"digits": "README.md", "houses": "docs/tutorial.md"}.items():
+        Path(f"{name}.toml").write_text(re.findall(r"(?s)```toml\n(.*?)```", (repository / page).read_text())[0])
+    rows = [f"{rooms},{area},{500 * rooms + 1000 * area}" for rooms in range(1, 8) for area in range(30, 121, 7)]
+    Path("houses.csv").write_text("\n".join(["rooms,area,price", *rows]))
+    return tmp_path
+
+
+@pytest.mark.parametrize(("name", "way"), CELLS)
+def test_a_cell(launch, request, repository, project, name, way):
+    program = PROGRAMS[name]
+    words = program.words.split()
+    is_script = words[0].endswith(".py")
+    env = {"PYTHONPATH": str(repository), **(request.getfixturevalue("cluster") if way == "submit" else {})}
+    how = {"cwd": project, "env": env, "timeout": SECONDS}
+    if way == "mpirun":
+        done = launch("python", *([] if is_script else ["-m", "hpctrain.train"]), *words, ranks=2, **how)
+    else:
+        done = launch("hpctrain", *WAYS[way].split(), *(["--"] if is_script else []), *words, **how)
+
+    if way in program.refusals:
+        assert done.returncode == 2
+        assert program.refusals[way] in done.stderr.splitlines()[-1]
+        return
+    assert done.returncode == 0
+    if way == "study":
+        (row,) = csv.DictReader((project / "scaling" / "results.csv").read_text().splitlines())
+        assert (row["status"], row["ranks"], row["steps"]) == ("completed", "2", "6")
+        assert row["communication"] != "0.0"  # it is measured, or left empty
+    elif way == "rehearse":
+        assert "steps on 2 ranks" in done.stdout
+    else:
+        assert len(re.findall(program.prints, done.stdout)) == 1
+    if way == "submit":
+        number = re.search(r"as job (\d+)", done.stdout)[1]
+        assert "JobState=COMPLETED" in launch("scontrol", "show", "job", number, **how).stdout
+
+
+@pytest.mark.parametrize(
+    ("command", "script"),
+    [
+        ("supervise --ranks 2 --launcher local --", "from mpi4py import MPI"),
+        ("local -n 2", "from mpi4py import MPI"),
+        pytest.param("supervise --ranks 2 --", "__import__('mpi4py.MPI')", marks=pytest.mark.slow),
+        pytest.param("local -n 2", "from mpi4py import MPI\nimport hpctrain", marks=pytest.mark.slow),
+    ],
+)
+def test_mpi4py_is_refused_in_local_ranks(launch, tmp_path, command, script):
+    (tmp_path / "fit.py").write_text(f"{script}\nprint('trained')")
+    done = launch("hpctrain", *command.split(), "fit.py", cwd=tmp_path, timeout=SECONDS)
+    assert (done.returncode, done.stdout) == (2, "")
+    assert done.stderr.count("--launcher mpirun") == 1
+
+
+@pytest.mark.parametrize(
+    "handler", ["", pytest.param("signal.signal(signal.SIGTERM, save)", marks=pytest.mark.slow)], ids=["none", "term"]
+)
+def test_a_script_without_a_run_is_restarted_and_stopped(start, tmp_path, handler):
+    (tmp_path / "loop.py").write_text(f"""
+import pathlib, signal, sys, time
+import hpctrain
+
+def save(*_):
+    pathlib.Path(f"saved-{{world.rank}}").touch()
+    sys.exit(0)
+
+world = hpctrain.init()
+{handler}
+if world.rank == 0 and not pathlib.Path("failed").exists():
+    pathlib.Path("failed").touch()
+    raise ValueError("once")
+world.barrier()
+pathlib.Path(f"training-{{world.rank}}").touch()
+while True:
+    time.sleep(0.05)
+""")
+    running = start("hpctrain", "supervise", "--ranks", "2", "--", "loop.py", cwd=tmp_path)
+    running.wait_until(lambda: len([*tmp_path.glob("training-*")]) == 2, "the second start", SECONDS)
+    running.process.send_signal(signal.SIGUSR1)
+    assert running.finish(SECONDS).returncode == 75
+    assert len([*tmp_path.glob("saved-*")]) == (2 if handler else 0)
+
+
+@pytest.mark.slow
+def test_the_loop_of_readme_needs_no_seed(launch, project):
+    loop = (project / "distributed_loop.py").read_text().replace("torch.manual_seed(0)", "seen = torch.zeros(1440)")
+    loop = loop.replace("optimizer.step()", "seen[batch] += 1")
+    (project / "unseeded.py").write_text(f"{loop}assert (world.all_reduce(seen) == 6).all()")
+    assert launch("python", "unseeded.py", ranks=2, cwd=project, timeout=SECONDS).returncode == 0
