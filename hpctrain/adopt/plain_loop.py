@@ -130,7 +130,7 @@ class PlainLoop:
     def attach(self, run: AdoptedRun) -> None:
         """The run is open."""
         self._run, self._run_dir, self._settings = run, run.run_dir, run.settings.checkpoint
-        if self._told_handler and self._told_handler in map(signal.getsignal, handled_signals()):
+        if self._told_handler and self._told_handler in [*map(signal.getsignal, handled_signals())]:
             run.stop_request.signal = run.stop_request.signal or signal.SIGUSR1  # so that the relay does not repeat it
         run.resume_words = option_names(self._script.arguments) | {*self._matches.values()}
         if not self._is_first:

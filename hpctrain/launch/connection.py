@@ -81,7 +81,7 @@ def watch_end(comm: Communicator, of: MPI.Intracomm | None) -> None:
     # Under `python -m mpi4py`, a rank that exits with an error ends all others at its very end: it must not wait.
     if "mpi4py.run" not in sys.modules:
         mpi.arrange_last_meeting(of)
-        mpi_end().watch()
+        mpi_end().watch(prints=comm.rank == 0)
 
 
 def _is_srun_without_pmi(launcher: Launcher) -> bool:

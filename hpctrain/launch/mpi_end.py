@@ -37,9 +37,11 @@ class MpiEnd:
         self.code: int | None = None
         self._code_of_script: ExitCode | None = None
         self._pid = 0
+        self._prints = False
 
-    def watch(self) -> None:
-        """Act at the end of this process, which has joined other ranks by MPI."""
+    def watch(self, *, prints: bool) -> None:
+        """Act at the end of this process, which has joined other ranks by MPI. One of them `prints`."""
+        self._prints = prints
         if self._code_of_script is None:
             self._code_of_script, self._pid = ExitCode(), os.getpid()
             # Handlers that the program has registered earlier run after ours. But Python releases the arguments of
@@ -57,14 +59,14 @@ class MpiEnd:
             with suppress(OSError, ValueError, AttributeError):  # it is broken, closed or None
                 stream.flush()
         if mpi.prepare_finalize() and self.seconds > 0:
-            self._start_timer(code if self.code is None else self.code, prints=mpi.MPI.COMM_WORLD.rank == 0)
+            self._start_timer(code if self.code is None else self.code)
 
-    def _start_timer(self, code: int | None, *, prints: bool) -> None:
+    def _start_timer(self, code: int | None) -> None:
         seconds = math.ceil(min(max(self.seconds, _FEWEST_SECONDS), _MOST_SECONDS))
         outcome = f"exit code {code}"
         if code is None:
             code, outcome = 1, "exit code 1, because the script's own code is not known"
-        if prints:
+        if self._prints:
             print_later(seconds, f"hpctrain: all ranks are done, but MPI_Finalize hangs for {seconds} s: {outcome}")
         # Open MPI's mpirun takes it for a failure if a rank ends without this call, which MPI_Finalize makes last.
         with suppress(OSError, AttributeError):
