@@ -45,7 +45,7 @@ _GZIP_WINDOW = 16 + zlib.MAX_WBITS  # selects the header and checksum of gzip
 # Settings that change no finding. What the paths lead to is in the stamp.
 _WITHOUT_EFFECT = {
     "path", "test_path", "mix", "changed", "partition", "prefetch", "workers", "cache_dir",
-    "retries", "timeout_seconds", "decoded_copy", "chunk_order", "other_regions", "drop_last",
+    "retries", "timeout_seconds", "decoded_copy", "chunk_order", "other_regions", "drop_last", "legacy_partition",
 }  # fmt: skip
 _DAMAGE = (zlib.error, ValueError, TypeError, LookupError, AttributeError, RecursionError)
 _CURRENT: ContextVar[SurveyRecord | None] = ContextVar("survey_record", default=None)

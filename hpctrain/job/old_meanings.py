@@ -36,7 +36,10 @@ def old_defaults(value_of: Callable[[str], Any]) -> dict[str, Any]:
 
 
 def _defaults_of_0_6(value_of: Callable[[str], Any]) -> dict[str, Any]:
-    return {"run.kernels": "torch"}
+    defaults: dict[str, Any] = {"run.kernels": "torch"}
+    if value_of("data.source") in ("csv", "parquet") and not value_of("task.kind"):
+        defaults["data.legacy_partition"] = True
+    return defaults
 
 
 def _defaults_of_0_4(value_of: Callable[[str], Any]) -> dict[str, Any]:

@@ -28,7 +28,7 @@ _SAFE_KEYS = {
     "prefetch workers retries timeout_seconds grid context text max_tokens chat_template cache_dir "
     "text_pair mask_fraction augment shrink_to image_size ignore split_column time_format digits_as_dates "
     "missing_marks unseen_categories decoded_copy shuffle_bytes chunk_order history series legacy_files legacy_netcdf "
-    "other_regions dimensions select test_select anomalies future_forcings bounds legacy_reading",
+    "other_regions dimensions select test_select anomalies future_forcings bounds legacy_reading legacy_partition",
     "model": "factory pretrained pretrained_key lora options channels kernel_size norm hidden layers width heads "
     "kv_heads tied dropout noise capacity revision from_config added_tokens freeze_backbone wrap",
     "training": "epochs max_steps batch_size batch_per_rank accumulate dtype loss label_smoothing class_weights "

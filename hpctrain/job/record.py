@@ -178,6 +178,8 @@ def _when_lacking(settings: Mapping[str, Any]) -> dict[str, Any]:
         values["data.legacy_files"] = True
     if settings.get("data.source") in ("csv", "images", "fields"):
         values["data.legacy_reading"] = True
+    if settings.get("data.source") in ("csv", "parquet") and not settings.get("task.kind"):
+        values["data.legacy_partition"] = True
     if settings.get("data.split") == "time":
         values["data.digits_as_dates"] = False
     if settings.get("data.source") == "hdf5":

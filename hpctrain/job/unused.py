@@ -41,6 +41,7 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "data.categories": {"data.source": _TABLES},
     "data.missing_marks": {"data.source": _TABLES},
     "data.unseen_categories": {"data.source": _TABLES},
+    "data.legacy_partition": {"data.source": _TABLES},
     "data.header": {"data.source": ("csv",)},
     "data.delimiter": {"data.source": ("csv",)},
     "data.channels": {"data.source": (*_ARRAYS, *_TABLES, "idx")},

@@ -19,7 +19,7 @@ from hpctrain.sweep.values import changes_results, describe
 _SEED = re.compile(r"(.*[ ._-])?(?<!split.)seed(_everything)?")
 # All other settings of [data] may change which samples validate, or what is predicted of them.
 _SAME_SAMPLES = re.compile(
-    r"data\.(scale|normalize|normalize_per|partition|shuffle|order|augment|shrink_to|features|ignore)"
+    r"data\.(scale|normalize|normalize_per|(legacy_)?partition|shuffle|order|augment|shrink_to|features|ignore)"
 )
 _OTHER_LOSS = ("training.loss", "training.label_smoothing", "training.class_weights")
 

@@ -233,8 +233,14 @@ class Data(Section):
     partition: Literal["auto", "batch", "range", "random", "hash", "feature"] = Field(
         "auto",
         description="which samples a rank reads. batch: one block of every batch; range, random, hash: a fixed "
-        "part of the data, of which it computes the samples in each batch; auto: batch if samples can be read one "
-        "by one; feature: as auto, but ranks that share the layers of an mlp read only some inputs of each sample",
+        "part of the data, of which it computes the samples in each batch; auto: batch, but each rank holds an even "
+        "sample of a large csv or parquet table; feature: as auto, but ranks that share the layers of an mlp read only "
+        "some inputs of each sample",
+    )
+    legacy_partition: bool = Field(
+        False,
+        description="csv, parquet: data.partition=auto means range, as up to version 0.6.0, whose runs resume with "
+        "true. The ranks then see different classes if the rows are sorted",
     )
     shuffle: bool = Field(
         True, description="use a new order of the samples in each epoch, the same at every world size"
