@@ -42,11 +42,6 @@ FEWEST_BYTES = 256 * 2**10
 """Smaller data are surveyed at each start, which notices every change and costs nothing."""
 _BYTES_PER_FILE = 4096  # opening a file costs as much as reading these
 _GZIP_WINDOW = 16 + zlib.MAX_WBITS  # selects the header and checksum of gzip
-# Settings that change no finding. What the paths lead to is in the stamp.
-_WITHOUT_EFFECT = {
-    "path", "test_path", "mix", "changed", "partition", "prefetch", "workers", "cache_dir",
-    "retries", "timeout_seconds", "decoded_copy", "chunk_order", "other_regions", "drop_last", "legacy_partition",
-}  # fmt: skip
 _DAMAGE = (zlib.error, ValueError, TypeError, LookupError, AttributeError, RecursionError)
 _CURRENT: ContextVar[SurveyRecord | None] = ContextVar("survey_record", default=None)
 
@@ -169,7 +164,8 @@ def findings_about(
     record = _CURRENT.get()
     if record is None or not ranks.once(lambda: files is not None):
         return UNRECORDED
-    conditions = settings.model_dump(mode="json", exclude=_WITHOUT_EFFECT, exclude_defaults=True)
+    # The paths are among the keys that are left out: what they lead to is in the stamp.
+    conditions = settings.model_dump(mode="json", exclude=settings.keys_outside_survey(), exclude_defaults=True)
     # The findings of 0.3.0 do not name this setting, and hold only if it is true.
     if conditions.pop("legacy_files", False) is not True and settings.source in ("csv", "images"):
         conditions["legacy_files"] = settings.legacy_files

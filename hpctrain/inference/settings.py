@@ -9,62 +9,50 @@ from pathlib import Path
 from hpctrain.base.url import without_credentials
 from hpctrain.errors import SettingsError
 from hpctrain.job.composition import check_composition
+from hpctrain.job.describe import facts_of, setting_facts
 from hpctrain.job.inherit import inherit
 from hpctrain.job.load import job_of
 from hpctrain.job.pretrained import ENDINGS
 from hpctrain.job.problem import settings_error
 from hpctrain.job.record import JobRecord
+from hpctrain.job.sections.facts import Effect, Trait
 from hpctrain.job.settings import Job
 from hpctrain.job.source import JobSource
 from hpctrain.launch.environment import compat_settings, given_settings
 
-# The settings that are taken from the record, and those that a user may give, by section. "*" stands for all.
-_RECORDED = {
-    "data": "*",
-    "model": "*",
-    "task": "*",
-    "run": "name seed compat checks kernels",
-    "checkpoint": "canary",
-    "training": "dtype loss label_smoothing class_weights precision channels_last metrics positive_class ignored_label",
-}
-_CHANGEABLE = {
-    "data": "source target text missing header delimiter decimal encoding skip_lines max_tokens packing cache_dir "
-    "missing_marks unseen_categories workers prefetch retries timeout_seconds changed series netcdf decoded_copy "
-    "other_regions dimensions",
-    "model": "engine factory pretrained",
-    "task": "factory options",
-    "run": "device threads compat checks kernels",
-    "checkpoint": "canary",
-    "training": "precision compile metrics positive_class ignored_label",
-    "parallel": "data tensor pipeline domain experts shard shard_group order cut sequence_parallel",
-    "comm": "*",
-}
 _OF_BATCH_JOB = ("run.dir=", "run.name=", "run.private=", "run.group=")
 
-# These may change between the starts of one prediction, because they affect its rounding at most.
-_OF_ONE_START = (
-    "parallel.",
-    "comm.",
-    "run.",
-    "checkpoint.canary",
-    "training.compile",
-    "model.engine",
-    "data.workers",
-    "data.prefetch",
-    "data.retries",
-    "data.timeout_seconds",
-    "data.cache_dir",
-    "data.decoded_copy",
-    "data.changed",
-    "data.other_regions",
-    "data.unseen_categories",  # the samples before a refusal had none
-    "data.missing=",  # see `PredictionFolder.check`; not data.missing_marks
-)
+
+def _is_recorded(name: str) -> bool:
+    """Whether the setting is taken from the record of the run."""
+    if name.startswith(("data.", "model.", "task.")):
+        return True
+    facts = facts_of(name)
+    if facts is None:
+        return False
+    return facts.effect in (Effect.MODEL, Effect.LOSS, Effect.METRICS) or Trait.RECORDED in facts.traits
 
 
-def _is_in(name: str, table: dict[str, str]) -> bool:
-    section, key = [*name.split("."), ""][:2]
-    return table.get(section) == "*" or key in table.get(section, "").split()
+def _is_changeable(name: str) -> bool:
+    """Whether a user may give the setting."""
+    if name.startswith("comm."):
+        return True
+    facts = facts_of(name)
+    if facts is None:
+        return False
+    return Trait.CHANGEABLE in facts.traits or (name.startswith("data.") and facts.effect is Effect.NOTHING)
+
+
+def _decides_predictions(name: str) -> bool:
+    """False for settings that may change between the starts of one prediction: they affect its rounding at most."""
+    facts = facts_of(name)
+    if facts is None:
+        return True
+    return facts.effect not in (Effect.NOTHING, Effect.PARALLELISM) and Trait.SAME_PREDICTIONS not in facts.traits
+
+
+def _name_in(setting: str) -> str:
+    return setting.partition("=")[0].strip()
 
 
 def all_settings(settings: Sequence[str]) -> list[str]:
@@ -74,17 +62,18 @@ def all_settings(settings: Sequence[str]) -> list[str]:
 
 def result_options(settings: Sequence[str]) -> list[str]:
     """Those of the settings that decide the predictions."""
-    return sorted(without_credentials(text) for text in settings if not text.startswith(_OF_ONE_START))
+    return sorted(without_credentials(text) for text in settings if _decides_predictions(_name_in(text)))
 
 
 def given_job(settings: Sequence[str]) -> Job:
     """Check the settings of a command line by themselves. Raises SettingsError."""
     for setting in settings:
-        name = setting.partition("=")[0].strip()
+        name = _name_in(setting)
         if "=" not in setting:
             raise SettingsError(f'"{setting}" is not section.key=value: name one run, and new data with --data')
-        if not _is_in(name, _CHANGEABLE):
-            allowed = ", ".join(f"{section}.{key}" for section, keys in _CHANGEABLE.items() for key in keys.split())
+        if not _is_changeable(name):
+            others = [other for other in setting_facts() if _is_changeable(other) and not other.startswith("comm.")]
+            allowed = ", ".join([*others, "comm.*"])
             raise SettingsError(f"{name} cannot be set for a trained model, but --data, --batch-size and {allowed}")
     of_ranks = [setting for setting in settings if setting.startswith(("run.", "comm."))]
     return job_of(JobSource(None, of_ranks, is_empty=True), is_complete=False)
@@ -92,7 +81,7 @@ def given_job(settings: Sequence[str]) -> Job:
 
 def restored_job(record: JobRecord, settings: Sequence[str], path: str) -> Job:
     """Return the job of a record on plain replicas, unless `settings` name a mesh. `path`: of new data, if any."""
-    recorded = {name: value for name, value in record.settings.items() if _is_in(name, _RECORDED)}
+    recorded = {name: value for name, value in record.settings.items() if _is_recorded(name)}
     if recorded.get("task.kind") and recorded.get("data.source") in (*ENDINGS, "stdlib") and path:
         endings = {*Path(path.lower()).suffixes}
         trained = recorded["data.source"].replace("stdlib", "text")

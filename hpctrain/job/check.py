@@ -10,13 +10,15 @@ from pydantic import ValidationError
 from hpctrain.base.fresh_files import afresh
 from hpctrain.base.url import is_url
 from hpctrain.job.composition import check_composition
-from hpctrain.job.describe import expected, nearest, written
-from hpctrain.job.fields import OF_FIELDS, check_fields, check_without_fields
-from hpctrain.job.pretrained import OF_PRETRAINED, check_mix, check_pretrained
+from hpctrain.job.describe import expected, nearest, setting_facts, written
+from hpctrain.job.fields import check_fields, check_without_fields
+from hpctrain.job.pretrained import check_mix, check_pretrained
 from hpctrain.job.privacy_rules import check_privacy
 from hpctrain.job.problem import Problem
+from hpctrain.job.sections.conditions import TUNING_TASKS
+from hpctrain.job.sections.facts import Effect, Trait
 from hpctrain.job.sections.training import EarlyStopping
-from hpctrain.job.settings import Data, Job, Model
+from hpctrain.job.settings import Job, Model, Task
 from hpctrain.job.unused import is_set
 
 # Sources that do not read files, and the source that is probably intended if a path is given.
@@ -34,12 +36,6 @@ _SOURCES_BY_ENDING = {
     ".jsonl": "jsonl",
 }
 _WITHOUT_CLASS = ("causal_lm", "masked_lm", "seq2seq", "token_classification")
-_OF_LOADERS = ("shuffle", "drop_last", "order", "workers", "prefetch", "changed")
-_REPLACED_BY_TASK = (
-    *(f"data.{key}" for key in Data.model_fields if key not in _OF_LOADERS),
-    *(f"model.{key}" for key in Model.model_fields),
-    *("training.loss", "training.label_smoothing", "training.class_weights"),
-)
 
 
 def check(job: Job) -> Iterator[Problem]:
@@ -67,10 +63,24 @@ def _task(job: Job) -> Iterator[Problem]:
     if job.task.options and not job.task.factory:
         text = "task.options are passed to task.factory, which is not set: set it, or omit the options"
         yield Problem(("task.options", "task.factory"), text)
-    of_kind = OF_FIELDS if job.task.forecasts_fields else OF_PRETRAINED
-    for name in _REPLACED_BY_TASK if job.has_task else ():
-        if is_set(job, name) and not (job.task.kind and name in of_kind):
+    if not job.has_task:
+        return
+    for name in setting_facts():
+        if is_replaced_by_task(name, job.task) and is_set(job, name):
             yield Problem((name, "task.factory"), f"{name} has no effect, because the task brings its own: omit it")
+
+
+def is_replaced_by_task(name: str, task: Task) -> bool:
+    """Whether a setting has no effect with this task, which brings its own data, model and loss."""
+    facts = setting_facts()[name]
+    if Trait.ANY_TASK in facts.traits or not (name.startswith(("data.", "model.")) or facts.effect is Effect.LOSS):
+        return False
+    kinds = facts.used_with.get("task.kind", ())
+    if task.forecasts_fields:
+        return Trait.FIELDS not in facts.traits and task.kind not in kinds
+    if task.is_tuning:  # `unused.py` says so if the setting is for another kind of tuning
+        return Trait.TUNING not in facts.traits and not any(kind in TUNING_TASKS for kind in kinds)
+    return True
 
 
 def _chunks(job: Job) -> Iterator[Problem]:

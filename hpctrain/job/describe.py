@@ -1,4 +1,4 @@
-"""Descriptions of settings: their names, allowed values, and syntax in a job file."""
+"""Descriptions of settings: their names, facts, allowed values, and syntax in a job file."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Any, Literal, get_args, get_origin
 from annotated_types import Ge, Gt, Le, Lt
 from pydantic.fields import FieldInfo
 
+from hpctrain.job.sections.facts import Effect, SettingFacts, Trait, declared_facts
 from hpctrain.job.sections.section import Section, Words
 from hpctrain.job.settings import Job
 
@@ -32,6 +33,27 @@ def settings() -> Iterator[tuple[str, str, FieldInfo]]:
     for section, kind in sections().items():
         for key, field in kind.model_fields.items():
             yield section, key, field
+
+
+@cache
+def setting_facts() -> Mapping[str, SettingFacts]:
+    """The facts of every setting, by "section.key"."""
+    return {f"{section}.{key}": declared_facts(f"{section}.{key}", field) for section, key, field in settings()}
+
+
+def facts_of(name: str) -> SettingFacts | None:
+    """The facts of a setting, also for an entry of its table, such as "task.options.width"; None for other names."""
+    return setting_facts().get(".".join(name.split(".")[:2]))
+
+
+def with_effect(effect: Effect) -> tuple[str, ...]:
+    """The names of the settings that have this effect."""
+    return tuple(name for name, facts in setting_facts().items() if facts.effect is effect)
+
+
+def with_trait(trait: Trait) -> tuple[str, ...]:
+    """The names of the settings that have this trait."""
+    return tuple(name for name, facts in setting_facts().items() if trait in facts.traits)
 
 
 def expected(field: FieldInfo) -> str:

@@ -1,4 +1,4 @@
-"""The settings of a job with task.kind="field_forecast": which ones apply, their defaults, and their checks."""
+"""The settings of a job with task.kind="field_forecast": their defaults and their checks."""
 
 from __future__ import annotations
 
@@ -11,15 +11,6 @@ from hpctrain.base.url import is_url
 from hpctrain.job.problem import Problem
 from hpctrain.job.settings import Job
 
-OF_FIELDS = frozenset(
-    {
-        *(f"data.{key}" for key in ("source", "path", "test_path", "test_fraction", "split", "decoded_copy")),
-        *(f"data.{key}" for key in ("features", "target", "history", "series", "shuffle_bytes", "chunk_order")),
-        *(f"data.{key}" for key in ("dimensions", "select", "test_select", "anomalies", "future_forcings", "bounds")),
-        *("data.netcdf", "data.legacy_netcdf", "data.legacy_reading"),
-        *(f"model.{key}" for key in ("kind", "channels", "kernel_size", "norm", "wrap", "factory", "options")),
-    }
-)
 _SOURCES = ("fields", "ocean")
 
 

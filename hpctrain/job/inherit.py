@@ -6,25 +6,19 @@ from collections.abc import Collection, Mapping, Sequence
 from math import prod
 from typing import Any
 
+from hpctrain.job.describe import with_trait
 from hpctrain.job.load import validate
 from hpctrain.job.option_words import table_of
 from hpctrain.job.record import JobRecord
+from hpctrain.job.sections.facts import Trait
 from hpctrain.job.sections.parallel import AXES
 from hpctrain.job.source import JobSource
 from hpctrain.job.unused import REPLACES, default_of, missing_kind
 
-OF_ONE_START = frozenset(
-    {"run.dir", "run.resume", "run.trust_dir", "data.changed", "parallel.error_feedback", "checkpoint.key_command"}
-    | {"run.count_flops", "run.profile", "data.other_regions"}
-)
+OF_ONE_START = frozenset(with_trait(Trait.ONE_START))
 """Settings that say how to start or continue this time. They are never inherited."""
 
 _DEGREES = tuple(f"parallel.{axis}" for axis in AXES)
-_OF_MESH = (
-    *_DEGREES,
-    *(f"parallel.{key}" for key in ("order", "cut", "chunks", "schedule", "micro_batches")),
-    *("parallel.sequence_parallel", "parallel.split_block_inputs", "parallel.tensor_communication"),
-)
 
 
 def inherit(
@@ -49,7 +43,7 @@ def inherit(
         left_out |= {"parallel.data", "parallel.cut"}
     degrees = [plain.value(name) if name in left_out else recorded.get(name, default_of(name)) for name in _DEGREES]
     if num_ranks and not _fits(degrees, num_ranks):
-        left_out |= {*_OF_MESH}
+        left_out |= {*with_trait(Trait.MESH)}
     if num_ranks and isinstance(size := recorded.get("parallel.shard_group"), int) and 0 < size < num_ranks:
         left_out |= {"parallel.shard_group"} if num_ranks % size else set()
     while True:

@@ -1,17 +1,22 @@
 """Upper limits of the numbers and lists in a job and on command lines; docs/reference/limits.md shows them.
 
+A setting declares its own limit (`sections/facts.py`), often as one of the constants here.
+
 A limit is above anything real, and catches a slip of the keyboard before time or memory is spent on it. Whether a model
 or a table fits into the memory of this machine is checked later, by `train/forecast/memory_check.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from itertools import chain
 from math import inf
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hpctrain.errors import InputError, SettingsError
+
+if TYPE_CHECKING:
+    from hpctrain.job.sections.facts import SettingFacts
 
 ANY = 10**100
 """For a whole number that costs nothing, however large it is. Products of such numbers still fit into a float."""
@@ -29,107 +34,6 @@ VARIANTS = 1000
 """Of a study or a sweep."""
 _DEPTH = 100
 _BITS = 14_284  # Python prints 4,300 digits
-
-SETTINGS: Mapping[str, float] = {
-    "run.local_ranks": RANKS_OF_A_NODE,
-    "run.threads": 4096,
-    "run.log_every": ANY,
-    "data.split_seed": ANY,
-    "data.shape": WIDTH,
-    "data.mix": inf,
-    "data.scale": inf,
-    "data.shuffle_bytes": 10**15,
-    "data.prefetch": ANY,
-    "data.grid": 10**6,
-    "data.context": 10**8,
-    "model.channels": WIDTH,
-    "model.kernel_size": 9999,
-    "model.hidden": WIDTH,
-    "model.layers": LAYERS,
-    "model.width": WIDTH,
-    "model.heads": 10**6,
-    "model.kv_heads": 10**6,
-    "model.experts": 10**7,
-    "model.capacity": 1e100,
-    "training.epochs": ANY,
-    "training.max_steps": ANY,
-    "training.batch_size": ANY,
-    "training.batch_per_rank": ANY,
-    "training.accumulate": MICRO_BATCHES,
-    "training.micro_batch_tokens": ANY,
-    "training.class_weights": 1e30,
-    "training.clip_norm": inf,
-    "training.micro_batches": MICRO_BATCHES,
-    "training.evaluate_every": ANY,
-    "training.evaluate_every_steps": ANY,
-    "optimizer.lr": inf,
-    "optimizer.lr_factors": inf,
-    "optimizer.eps": inf,
-    "optimizer.weight_decay": inf,
-    "schedule.warmup_steps": ANY,
-    "schedule.step_size": ANY,
-    "schedule.decay_steps": ANY,
-    "schedule.patience": ANY,
-    "parallel.trial_seconds": inf,
-    "parallel.data": RANKS,
-    "parallel.pipeline": STAGES,
-    "parallel.tensor": RANKS_OF_A_NODE,
-    "parallel.domain": RANKS_OF_A_NODE,
-    "parallel.experts": RANKS_OF_A_NODE,
-    "parallel.micro_batches": MICRO_BATCHES,
-    "parallel.chunks": LAYERS,
-    "parallel.cut": ANY,
-    "parallel.shard_group": RANKS,
-    "parallel.num_servers": RANKS,
-    "parallel.max_staleness": ANY,
-    "parallel.sync_every": 2**63 - 1,
-    "parallel.sync_growth": inf,
-    "parallel.outer_lr": inf,
-    "parallel.fragments": 100_000,
-    "parallel.compression_rank": WIDTH,
-    "comm.stall_seconds": inf,
-    "comm.verify_every": ANY,
-    "comm.bucket_bytes": ANY,
-    "checkpoint.every_steps": ANY,
-    "checkpoint.every_minutes": inf,
-    "checkpoint.snapshot_seconds": inf,
-    "checkpoint.own_save_seconds": inf,
-    "checkpoint.keep": ANY,
-    "checkpoint.backup_keep": ANY,
-}
-"""The largest value of each setting whose type has none; of a list or a table, that of each entry."""
-
-LENGTHS: Mapping[str, int] = {
-    "run.metrics_to": 1000,
-    "run.silence": 1000,
-    "data.mix": 10_000,
-    "data.dimensions": 100,
-    "data.select": 100,
-    "data.test_select": 100,
-    "data.bounds": 10_000,
-    "data.features": 10**6,
-    "data.target": 10**6,
-    "data.ignore": 10**6,
-    "data.categories": 10**6,
-    "data.missing_marks": 100,
-    "data.shape": 31,  # arrays of NumPy 1 have at most 32 axes, and one is that of the samples
-    "data.grid": 2,
-    "task.options": 10_000,
-    "model.options": 10_000,
-    "model.lora": 4,
-    "model.added_tokens": 10_000,
-    "model.channels": LAYERS,
-    "model.hidden": LAYERS,
-    "training.metrics": 100,
-    "training.levers": 100,
-    "training.early_stopping": 100,
-    "training.class_weights": 10**6,
-    "training.new_weights": 10_000,
-    "optimizer.lr_factors": 10_000,
-    "parallel.order": 5,
-    "parallel.cut": LAYERS,
-}
-"""The largest number of entries of each list and table."""
 
 FLAGS: Mapping[str, float] = {
     "--ranks": RANKS,
@@ -179,16 +83,16 @@ FLAGS: Mapping[str, float] = {
 """The largest value of each numeric option, in every command that has it."""
 
 
-def past_limits(section: str, table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """The key and a message for each setting of a section that is too large. The values need not be valid otherwise."""
-    for key, value in table.items():
-        name = f"{section}.{key}"
-        entries = [*value.values()] if isinstance(value, dict) else value if isinstance(value, list) else None
-        if entries is not None and len(entries) > LENGTHS.get(name, inf):
-            yield key, f"{name} has {len(entries):,} entries, but may have {_at_most(LENGTHS[name])}"
-        elif (number := _largest(entries or [value])) > SETTINGS.get(name, inf):
-            verb = "is" if entries is None else "has an entry of"
-            yield key, f"{name} {verb} {written(number)}, but must be {_at_most(SETTINGS[name])}"
+def past_limit(name: str, value: Any, facts: SettingFacts) -> str:
+    """A message if the value of a setting is too large, else "". The value need not be valid otherwise."""
+    entries = [*value.values()] if isinstance(value, dict) else value if isinstance(value, list) else None
+    if entries is not None and facts.max_entries is not None and len(entries) > facts.max_entries:
+        return f"{name} has {len(entries):,} entries, but may have {_at_most(facts.max_entries)}"
+    number = _largest(entries or [value])
+    if facts.limit is not None and number > facts.limit:
+        verb = "is" if entries is None else "has an entry of"
+        return f"{name} {verb} {written(number)}, but must be {_at_most(facts.limit)}"
+    return ""
 
 
 def too_large_to_show(tables: Mapping[str, Any]) -> str:

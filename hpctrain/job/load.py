@@ -11,8 +11,15 @@ from pydantic import ValidationError
 from pydantic.fields import FieldInfo
 
 from hpctrain.job.check import check
-from hpctrain.job.describe import expected, nearest, nearest_setting, sections, written
-from hpctrain.job.limits import past_limits
+from hpctrain.job.describe import (
+    expected,
+    nearest,
+    nearest_setting,
+    sections,
+    setting_facts,
+    written,
+)
+from hpctrain.job.limits import past_limit
 from hpctrain.job.problem import Problem, settings_error
 from hpctrain.job.sections.section import Section
 from hpctrain.job.settings import Job, Parallel
@@ -115,9 +122,13 @@ def _table(tables: Tables, section: str) -> dict[str, Any]:
 
 def _validate(section: str, kind: type[S], table: dict[str, Any]) -> tuple[S, list[Problem]]:
     """The section, with defaults instead of invalid values, and a problem for each of those."""
-    large = dict(past_limits(section, table))
-    table = {key: value for key, value in table.items() if key not in large}
-    problems = [Problem((f"{section}.{key}",), text) for key, text in large.items()]
+    problems = []
+    table = dict(table)
+    for key, value in [*table.items()]:
+        name = f"{section}.{key}"
+        if text := past_limit(name, value, setting_facts()[name]):
+            problems.append(Problem((name,), text))
+            del table[key]
     try:
         return kind.model_validate(table, strict=True), problems
     except ValidationError as error:

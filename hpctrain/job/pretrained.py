@@ -1,4 +1,4 @@
-"""The settings of a job with `task.kind`, which tunes a pretrained model: which ones apply, and their checks."""
+"""The settings of a job with `task.kind`, which tunes a pretrained model: their defaults and checks."""
 
 from __future__ import annotations
 
@@ -13,17 +13,6 @@ from hpctrain.job.problem import Problem
 from hpctrain.job.settings import Job
 from hpctrain.job.unused import is_set
 
-OF_PRETRAINED = frozenset(
-    {
-        *("data.text_pair", "data.mask_fraction", "data.legacy_reading", "training.loss", "training.class_weights"),
-        *(f"data.{key}" for key in ("source", "path", "test_path", "test_fraction", "split_seed", "text", "target")),
-        *(f"data.{key}" for key in ("max_tokens", "packing", "chat_template", "cache_dir", "augment", "encoding")),
-        *("data.split", "data.split_column", "data.time_format", "data.mix", "data.legacy_records"),
-        *("model.pretrained", "model.revision", "model.pretrained_key", "model.lora", "model.options"),
-        *("model.from_config", "model.added_tokens", "model.freeze_backbone", "model.sync_batch_norm"),
-        *("data.image_size", "data.shrink_to", "data.digits_as_dates", "data.decoded_copy", "data.legacy_files"),
-    }
-)
 ENDINGS: Mapping[str, tuple[str, ...]] = {
     "jsonl": (".jsonl", ".ndjson", ".json"),
     "parquet": (".parquet",),

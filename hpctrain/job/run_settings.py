@@ -6,13 +6,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from hpctrain.base.formatting import listed
 from hpctrain.errors import SettingsError
+from hpctrain.job.describe import facts_of, with_trait
 from hpctrain.job.load import job_of
+from hpctrain.job.sections.facts import Trait
 from hpctrain.job.settings import Checkpoint, Comm, Job, Privacy, Run
 from hpctrain.job.source import JobSource
 
-_OF_SCRIPTS = ("run.", "checkpoint.", "privacy.", "comm.stall_", "comm.check", "training.max_steps")
-_OF_LAUNCH = ("run.local_ranks", "run.stage", "run.forecast")
+_SECTIONS_OF_SCRIPTS = ("run.", "checkpoint.", "privacy.")
 
 
 @dataclass(frozen=True)
@@ -43,17 +45,20 @@ def script_settings(overrides: Sequence[str]) -> RunSettings:
 
 def is_of_scripts(name: str) -> bool:
     """Whether a script with `Run` takes the setting "section.key"."""
-    return name.startswith(_OF_SCRIPTS) and not name.startswith(_OF_LAUNCH)
+    facts = facts_of(name)
+    traits = facts.traits if facts else Trait.NONE
+    return Trait.SCRIPTS in traits or (name.startswith(_SECTIONS_OF_SCRIPTS) and Trait.JOBS_ONLY not in traits)
 
 
 def script_job(source: JobSource) -> Job:
     """The same as a job, whose other sections say nothing."""
     for name in sorted(source.given):
-        if source.value(name) is not None and not is_of_scripts(name):
+        # For an unknown name, `job_of` suggests the setting that was meant.
+        if facts_of(name) and source.value(name) is not None and not is_of_scripts(name):
             raise SettingsError(
-                f"{name} only works in jobs. A script with hpctrain.Run takes training.max_steps, comm.check, "
-                "comm.stall_seconds, comm.stall_action, and the settings of [checkpoint], [privacy] and [run], except "
-                "local_ranks, stage and forecast: pass others to distribute() or to your own code"
+                f"{name} only works in jobs. A script with hpctrain.Run takes {', '.join(with_trait(Trait.SCRIPTS))}, "
+                "and the settings of [checkpoint], [privacy] and [run], except "
+                f"{listed(with_trait(Trait.JOBS_ONLY))}: pass others to distribute() or to your own code"
             )
     # A script prepares its own data, so the rules of privacy for those of a job do not apply.
     return job_of(source.with_overrides(["data.normalize=none"]))

@@ -91,8 +91,8 @@ STRATEGY_FACTS: Mapping[str, StrategyFacts] = {
         rules=(
             Rule(
                 ("optimizer.name", "parallel.strategy"),
-                lambda job: job.optimizer.name == "muon",
-                "muon needs complete matrices, but servers update parts of them: use optimizer.name=adamw, or "
+                lambda job: job.optimizer.facts.needs_matrices,
+                "the optimizer needs complete matrices, but servers update parts of them: use optimizer.name=adamw, or "
                 "parallel.strategy=all_reduce",
             ),
             Rule(

@@ -6,139 +6,33 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from typing import Any
 
-from hpctrain.job.describe import sections
+from hpctrain.job.describe import sections, setting_facts
+from hpctrain.job.optimizers import optimizers_with
 from hpctrain.job.problem import Problem
+from hpctrain.job.sections.facts import SettingFacts
 from hpctrain.job.settings import Job
-from hpctrain.job.strategies import STRATEGY_FACTS, having
-
-_MANY = 2**62
-_TABLES, _ARRAYS, _TOKENS = ("csv", "parquet"), ("npy", "hdf5"), ("text", "stdlib", "functions")
-_NUMBERS = (*_TABLES, *_ARRAYS, "idx", "cifar", "images", "digits", "burgers")
-_TEXT_TASKS = ("causal_lm", "masked_lm", "seq2seq", "text_classification", "token_classification")
-_FIELDS = ("fields", "ocean")
-_ONLY_OF_FIELDS = (
-    *("data.history", "data.series", "data.dimensions", "data.select", "data.test_select", "data.anomalies"),
-    *("data.future_forcings", "data.bounds", "model.wrap", "training.rollout"),
-)
-_COMPRESSED = ("fp16", "bf16", "int8", "sign", "top_k", "random_k", "powersgd")
+from hpctrain.job.strategies import having
 
 
-def _of_model(*kinds: str) -> Mapping[str, Sequence[Any]]:
-    return {"model.factory": ("",), "model.kind": kinds}
+def _conditions(name: str, facts: SettingFacts) -> Mapping[str, Sequence[Any]]:
+    """The `used_with` of a setting, after the strategies or optimizers whose tables list it."""
+    section, _, key = name.partition(".")
+    if section == "parallel" and having(key):
+        return {"parallel.strategy": having(key), **facts.used_with}
+    if section == "optimizer" and optimizers_with(key):
+        return {"optimizer.name": optimizers_with(key), **facts.used_with}
+    return facts.used_with
 
 
 USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
-    "run.stage_dir": {"run.stage": ("node",)},
-    "run.stage_keep": {"run.stage": ("node",)},
-    "data.features": {"data.source": (*_TABLES, *_ARRAYS, *_FIELDS)},
-    "data.ignore": {"data.source": (*_TABLES, *_ARRAYS)},
-    "data.other_regions": {"data.source": _ARRAYS},
-    "data.split_column": {"data.source": (*_TABLES, *_ARRAYS, "jsonl", "conll")},
-    "data.time_format": {"data.split": ("time",)},
-    "data.digits_as_dates": {"data.split": ("time",)},
-    "data.target": {"data.source": (*_TABLES, *_ARRAYS, "cifar", "jsonl", "conll", *_FIELDS)},
-    **{name: {"task.kind": ("field_forecast",)} for name in _ONLY_OF_FIELDS},
-    "data.categories": {"data.source": _TABLES},
-    "data.missing_marks": {"data.source": _TABLES},
-    "data.unseen_categories": {"data.source": _TABLES},
-    "data.legacy_partition": {"data.source": _TABLES},
-    "data.header": {"data.source": ("csv",)},
-    "data.delimiter": {"data.source": ("csv",)},
-    "data.channels": {"data.source": (*_ARRAYS, *_TABLES, "idx")},
-    "data.scale": {"data.source": _NUMBERS},
-    "data.normalize_per": {"data.source": _NUMBERS, "data.normalize": ("standard",)},
-    "data.mix": {"task.kind": ("causal_lm", "masked_lm", "seq2seq")},
-    "data.shuffle_bytes": {"data.order": ("chunks",)},
-    "data.chunk_order": {"data.order": ("chunks",)},
-    "data.grid": {"data.source": ("burgers",)},
-    "data.context": {"data.source": _TOKENS},
-    "data.text": {"task.kind": _TEXT_TASKS, "data.source": (*_TABLES, "jsonl", "conll")},
-    "data.text_pair": {"task.kind": ("text_classification",)},
-    "data.mask_fraction": {"task.kind": ("masked_lm",)},
-    "data.max_tokens": {"task.kind": _TEXT_TASKS},
-    "data.decoded_copy": {"data.source": (*_ARRAYS, *_TABLES, "idx", "cifar", "images", "burgers", *_FIELDS)},
-    "data.cache_dir": {"task.kind": _TEXT_TASKS},
-    "data.packing": {"task.kind": ("causal_lm",)},
-    "training.levers": {"task.kind": ("causal_lm",)},
-    "data.chat_template": {"task.kind": ("causal_lm",), "data.source": ("jsonl", *_TABLES)},
-    "data.legacy_records": {"task.kind": ("causal_lm", "text_classification", "image_classification")},
-    "data.augment": {"task.kind": ("image_classification",)},
-    "data.shrink_to": {"task.kind": ("image_classification",)},
-    "data.image_size": {"task.kind": ("image_classification",)},
-    "model.sync_batch_norm": {"task.kind": ("image_classification",)},
-    "model.freeze_backbone": {"task.kind": ("text_classification", "token_classification", "image_classification")},
-    "model.pretrained": {"task.kind": (*_TEXT_TASKS, "image_classification")},
-    "model.pretrained_key": {"task.kind": (*_TEXT_TASKS, "image_classification")},
-    "model.revision": {"task.kind": (*_TEXT_TASKS, "image_classification")},
-    "model.lora": {"task.kind": (*_TEXT_TASKS, "image_classification")},
-    "model.from_config": {"task.kind": (*_TEXT_TASKS, "image_classification")},
-    "model.added_tokens": {"task.kind": _TEXT_TASKS},
-    "model.channels": _of_model("cnn", "unet"),
-    "model.kernel_size": _of_model("cnn", "unet"),
-    "model.norm": _of_model("cnn", "unet"),
-    "model.hidden": _of_model("mlp", "cnn", "rnn", "lstm", "tree_lstm", "autoencoder", "gan"),
-    "model.dropout": _of_model("mlp", "cnn", "rnn", "lstm", "transformer", "tree_lstm", "autoencoder", "gan"),
-    "model.noise": _of_model("autoencoder"),
-    "model.width": {**_of_model("transformer", "lstm", "rnn", "tree_lstm"), "data.source": _TOKENS},
-    "model.layers": _of_model("transformer"),
-    "model.heads": _of_model("transformer"),
-    "model.kv_heads": _of_model("transformer"),
-    "model.tied": _of_model("transformer"),
-    "model.experts": _of_model("transformer"),
-    "model.capacity": {**_of_model("transformer"), "model.experts": range(2, _MANY)},
-    "training.tf32": {
-        "model.engine": ("torch", "cupy"),
-        "run.device": ("auto", "cuda"),
-        "training.dtype": ("float32",),
-    },
-    "training.deterministic": {"model.engine": ("torch", "cupy")},
-    "training.micro_batches": {"training.reproducible": (True,)},
-    "training.micro_batch_tokens": {"task.kind": _TEXT_TASKS},
-    "training.label_smoothing": {"training.loss": ("auto", "cross_entropy")},
-    "training.class_weights": {"training.loss": ("auto", "cross_entropy", "binary_cross_entropy")},
-    "optimizer.momentum": {"optimizer.name": ("momentum", "nesterov", "muon")},
-    "optimizer.beta1": {"optimizer.name": ("adam", "adamw", "muon")},
-    "optimizer.beta2": {"optimizer.name": ("adam", "adamw", "muon")},
-    "optimizer.alpha": {"optimizer.name": ("rmsprop",)},
-    "optimizer.eps": {"optimizer.name": ("adam", "adamw", "muon", "rmsprop", "adagrad")},
-    "schedule.step_size": {"schedule.name": ("step",)},
-    "schedule.gamma": {"schedule.name": ("step", "plateau")},
-    "schedule.final_factor": {"schedule.name": ("cosine", "warmup_stable_decay", "plateau")},
-    "schedule.decay_steps": {"schedule.name": ("warmup_stable_decay",)},
-    **{f"schedule.{key}": {"schedule.name": ("plateau",)} for key in ("metric", "mode", "patience")},
-    "parallel.trial_seconds": {"parallel.strategy": ("auto",)},
-    "parallel.allow_approximate": {"parallel.strategy": ("auto",)},
-    **{
-        f"parallel.{key}": {"parallel.strategy": having(key)}
-        for facts in STRATEGY_FACTS.values()
-        for key in facts.settings
-    },
-    "parallel.balance": {"parallel.strategy": having("balance"), "parallel.consistency": ("synchronous",)},
-    "parallel.shard_group": {
-        "parallel.strategy": having("shard"),
-        "parallel.shard": ("optimizer", "gradients", "parameters"),
-    },
-    "parallel.chunks": {"parallel.schedule": ("interleaved_1f1b",)},
-    "parallel.max_staleness": {"parallel.strategy": having("max_staleness"), "parallel.consistency": ("bounded",)},
-    "parallel.compression_ratio": {"parallel.compression": ("top_k", "random_k")},
-    "parallel.compression_rank": {"parallel.compression": ("powersgd",)},
-    "parallel.compression_precision": {"parallel.compression": ("powersgd",)},
-    "parallel.error_feedback": {"parallel.compression": _COMPRESSED},
-    "comm.tuning_file": {"comm.algorithm": ("auto",)},
-    "comm.verify_action": {"comm.verify_every": range(1, _MANY)},
+    name: conditions for name, facts in setting_facts().items() if (conditions := _conditions(name, facts))
 }
 """By the name of a setting, the values of other settings with which it has an effect.
 
 Other settings always have one.
 """
 
-REPLACES: Mapping[str, str] = {
-    "training.max_steps": "training.epochs",
-    "training.batch_per_rank": "training.batch_size",
-    "training.evaluate_every_steps": "training.evaluate_every",
-    "model.factory": "model.kind",
-    "parallel.mixing_matrix": "parallel.topology",
-}
+REPLACES: Mapping[str, str] = {name: facts.replaces for name, facts in setting_facts().items() if facts.replaces}
 """Settings that, if they are set, make another one ineffective."""
 
 _ONLY_NOTED = frozenset(
@@ -153,7 +47,7 @@ _ONLY_NOTED = frozenset(
     }.items()
     for key in keys
 )
-"""Settings that a release accepted where they have no effect: they get a note, and others are refused."""
+"""Settings that a release accepted where they have no effect: they get a note. New settings are refused."""
 _ONLY_NOTED_MODELS = ("cnn", "mlp", "transformer")  # the built-in models of that release
 
 _INSTEAD = {

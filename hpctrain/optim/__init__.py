@@ -6,17 +6,9 @@ optimizer = hpctrain.optim.Adam(model.named_parameters(), lr=1e-3)
 from __future__ import annotations
 
 from hpctrain.base.lazy_names import lazy_getattr
+from hpctrain.job.optimizers import OPTIMIZER_FACTS
 
-_FILES = {
-    "Sgd": "sgd",
-    "Momentum": "sgd",
-    "Nesterov": "sgd",
-    "Adagrad": "adagrad",
-    "RmsProp": "rmsprop",
-    "Adam": "adam",
-    "AdamW": "adam",
-    "Muon": "muon",
-}
+_FILES = {name: file for file, name in (facts.array_class.split(":") for facts in OPTIMIZER_FACTS.values())}
 
 __all__ = [*_FILES]
 __getattr__ = lazy_getattr(__name__, _FILES)

@@ -9,17 +9,12 @@ from typing import Any
 
 from hpctrain.base.patterns import matches_a_file
 from hpctrain.base.url import is_url
+from hpctrain.job.describe import with_trait
 from hpctrain.job.record import JobRecord
+from hpctrain.job.sections.facts import Trait
 from hpctrain.run_dir.run_dir import RUNS
 
-PATH_SETTINGS = (
-    "data.path",
-    "data.test_path",
-    "model.pretrained",
-    "model.pretrained_key",
-    "comm.tuning_file",
-    "parallel.mixing_matrix",
-)
+PATH_SETTINGS = with_trait(Trait.PATH)
 _LEVELS = 4  # a project's folder is three above runs/<job>/<stamp>, and four above an element of a job array
 
 

@@ -9,6 +9,8 @@ from math import fsum, hypot, nan, sqrt
 
 from hpctrain.base import formatting
 from hpctrain.base.printable import one_line
+from hpctrain.job.describe import facts_of, with_effect
+from hpctrain.job.sections.facts import Effect
 from hpctrain.run.start.request import DATA
 from hpctrain.security.access import Access
 from hpctrain.study.report.exports import as_csv
@@ -17,11 +19,6 @@ from hpctrain.sweep.results import RunResult
 from hpctrain.sweep.values import changes_results, describe
 
 _SEED = re.compile(r"(.*[ ._-])?(?<!split.)seed(_everything)?")
-# All other settings of [data] may change which samples validate, or what is predicted of them.
-_SAME_SAMPLES = re.compile(
-    r"data\.(scale|normalize|normalize_per|(legacy_)?partition|shuffle|order|augment|shrink_to|features|ignore)"
-)
-_OTHER_LOSS = ("training.loss", "training.label_smoothing", "training.class_weights")
 
 
 class Comparison:
@@ -124,7 +121,7 @@ class Comparison:
             yield f"The validation data may differ between these runs ({evidence}): compare their figures with care."
         elif self._have_other_samples():
             yield "The validation data may differ between these runs (their checksums do): use evaluate --data."
-        if losses := [name for name in differing if name in _OTHER_LOSS]:
+        if losses := [name for name in differing if name in with_effect(Effect.LOSS)]:
             yield f"The runs differ in {formatting.listed(losses)}, so their losses measure different things."
         if "training.positive_class" in differing:
             yield "The runs differ in training.positive_class, so their F1, precision and recall are of other classes."
@@ -146,7 +143,8 @@ class Comparison:
 
     def _selects_data(self, name: str) -> bool:
         if name.startswith("data."):
-            return changes_results(name) and not _SAME_SAMPLES.fullmatch(name)
+            facts = facts_of(name)
+            return facts is None or facts.effect is Effect.DATA
         return any(str(run.value(name)).startswith(DATA) for run in self.runs)
 
     def text(self) -> str:

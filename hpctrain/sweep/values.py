@@ -11,8 +11,9 @@ from typing import Any
 
 from hpctrain.base.url import without_credentials
 from hpctrain.errors import InputError
-from hpctrain.job.describe import written
+from hpctrain.job.describe import facts_of, written
 from hpctrain.job.record import JobRecord
+from hpctrain.job.sections.facts import Effect
 
 Values = dict[str, Any]
 """Numbers and texts, by names such as "task.options.width"."""
@@ -20,8 +21,6 @@ Values = dict[str, Any]
 PLACEHOLDER = re.compile(r"(?<!\$)\{([\w.-]+)\}")  # ${name} is an interpolation of Hydra
 
 _OPTION = re.compile(r"--?[A-Za-z]")
-_OPERATIONAL = ("run", "checkpoint", "comm", "data.workers", "data.prefetch", "data.cache_dir", "data.other_regions")
-_EXCEPTIONS = ("run.seed", "checkpoint.keep_best", "checkpoint.best_mode")
 
 
 def flatten(tables: Mapping[str, Any], prefix: str = "") -> Values:
@@ -87,8 +86,10 @@ def is_among(name: str, keys: Iterable[str]) -> bool:
 
 
 def changes_results(name: str) -> bool:
-    """False for settings that only say where a run is, and how it saves, reports and communicates."""
-    return name in _EXCEPTIONS or not is_among(name, _OPERATIONAL)
+    """False for settings that only say where a run is, and how it reads, saves, reports and communicates."""
+    if facts := facts_of(name):
+        return facts.effect is not Effect.NOTHING
+    return not is_among(name, ("run", "checkpoint", "comm"))  # a script's own value, or one of another release
 
 
 def branched_checkpoint(settings: Values) -> str:

@@ -7,14 +7,13 @@ from contextlib import suppress
 from operator import attrgetter
 
 from hpctrain.errors import HpctrainError, SettingsError
-from hpctrain.job.describe import written
+from hpctrain.job.describe import with_trait, written
+from hpctrain.job.sections.facts import Trait
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.run.start.loaded_job import LoadedJob
 
 MOST_ASKING = 64
 """Up to this number of ranks, each asks before it joins the others."""
-
-_FOR_JOINING = ("run.threads", "training.reproducible", "comm.tuning_file", "comm.device_path", "comm.thread_level")
 
 
 class DeferredBackup:
@@ -44,7 +43,7 @@ class DeferredBackup:
 
 
 def _check_joined(joined: LoadedJob, restored: LoadedJob) -> None:
-    values = {name: attrgetter(name)(restored.job) for name in _FOR_JOINING}
+    values = {name: attrgetter(name)(restored.job) for name in with_trait(Trait.JOINING)}
     if late := [f"{name}={written(value)}" for name, value in values.items() if value != attrgetter(name)(joined.job)]:
         raise SettingsError(
             f"the run in the backup has {' '.join(late)}, which more than {MOST_ASKING} ranks need before they "

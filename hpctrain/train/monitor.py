@@ -9,14 +9,14 @@ from typing import Any
 from hpctrain.base.formatting import listed
 from hpctrain.base.notes import warning
 from hpctrain.checkpoint.state import CheckpointState
+from hpctrain.job.describe import with_effect
+from hpctrain.job.sections.facts import Effect
 from hpctrain.job.settings import Schedule, Training
 from hpctrain.run.run import Run
 from hpctrain.run.saving.keep_best import BestCheckpoint
 from hpctrain.run.start.decision import StartKind
 from hpctrain.run_dir.status import read_status
 from hpctrain.train.patience import Plateaus
-
-_OF_LOSS = ("loss", "label_smoothing", "class_weights")  # settings of [training] that change what a loss measures
 
 
 class MetricMonitor:
@@ -132,7 +132,7 @@ class MetricChanges:
         self.of_loss: str = state.get("loss_changes", "")
 
         self._redefined: set[str] = set()
-        if not changed.isdisjoint(_OF_LOSS):
+        if any(f"training.{key}" in with_effect(Effect.LOSS) for key in changed):
             self._redefined.add("loss")
             self.comparable_after = step
             self.of_loss += f"@{step}"

@@ -6,7 +6,7 @@ from typing import Any
 
 from hpctrain.data.order import Indices
 from hpctrain.errors import DataError, SettingsError
-from hpctrain.job.privacy_rules import INCLUDED_SOURCES
+from hpctrain.job.sections.data import INCLUDED_SOURCES
 from hpctrain.job.settings import Job
 from hpctrain.services.private.private_run import budget_of
 from hpctrain.services.private.torch_private_start import start_dp_sgd

@@ -44,7 +44,7 @@ MAY_IMPORT = {
     # Features that never communicate
     "costs": {"layout", "job", "compress"},
     "nn": {"layout", "arrays", "torch_support"},
-    "optim": {"layout", "arrays", "torch_support"},
+    "optim": {"layout", "arrays", "torch_support", "job"},
     "compress": {"layout", "arrays"},
     "data": {"layout", "arrays"},
     "models": {"layout", "arrays", "nn", "torch_support", "assembly", "model_parallel"},

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+from math import inf
 from os.path import expanduser
 from typing import Annotated, Any, Literal
 
@@ -11,7 +12,23 @@ from pydantic import AfterValidator, Field, PlainSerializer
 from hpctrain.base.formatting import names_in
 from hpctrain.base.path_variables import with_variables
 from hpctrain.base.url import without_credentials
+from hpctrain.job.limits import ANY, WIDTH
+from hpctrain.job.sections.conditions import (
+    ARRAYS,
+    FIELDS,
+    NUMBERS,
+    TABLES,
+    TEXT_TASKS,
+    TOKENS,
+)
+from hpctrain.job.sections.facts import SAFE, Effect, SafeValues, Trait, declared_facts, setting
 from hpctrain.job.sections.section import FilePath, Section, Width, Words
+
+_STATISTICS = "statistics of the samples would be used and stored without noise"
+_JOINED = "one record would shift the samples of all later ones"
+_OF_RECORDS = ("npy", "csv", "parquet", "hdf5", "idx", "cifar", "images", "jsonl", "conll")
+INCLUDED_SOURCES = ("digits", "stdlib", "functions", "burgers")
+"""These data are public."""
 
 Delimiter = Annotated[
     str,
@@ -73,286 +90,634 @@ class Data(Section):
         "conll",
         "fields",
         "ocean",
-    ] = Field(
+    ] = setting(
         "digits",
         description="type of the data. Included are digits, stdlib (source code of Python's own library), "
         "functions (its syntax trees) and burgers (flows computed from a formula); all others are read from "
         "data.path; jsonl (JSON Lines) and conll (tagged words) need task.kind; fields (netCDF, Zarr) and the "
         "included ocean need task.kind=field_forecast",
+        effect=Effect.DATA,
+        privacy=SafeValues(
+            (*_OF_RECORDS, *INCLUDED_SOURCES),
+            f"{_JOINED}; use task.kind=causal_lm with data.packing=false, or a task with a sample for each record",
+            lambda job: job.data.source == "text" and job.task.kind in ("causal_lm", "masked_lm"),
+        ),
+        traits=Trait.TUNING | Trait.FIELDS | Trait.CHANGEABLE,
     )
-    path: DataPath = Field(
+    path: DataPath = setting(
         "",
         description="training data: a file, a folder if the source supports it, or a URL (s3://...); fields: "
         "also a pattern",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        traits=Trait.TUNING | Trait.FIELDS | Trait.PATH | Trait.SAME_SURVEY,
     )
-    test_path: DataPath = Field(
+    test_path: DataPath = setting(
         "",
         description="test data; empty: the test set in data.path, if there is one (test files of idx or cifar, "
         "an array x_test beside x_train); otherwise data.test_fraction of the training data is held out",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        traits=Trait.TUNING | Trait.FIELDS | Trait.PATH | Trait.SAME_SURVEY,
     )
-    test_fraction: float = Field(
+    test_fraction: float = setting(
         0.2,
         ge=0.0,
         lt=1.0,
         description="fraction of the samples held out for testing if there is no test_path; stdlib: fraction of "
         "the files",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        traits=Trait.TUNING | Trait.FIELDS,
     )
-    test_split: Literal["auto", "fraction"] = Field(
-        "auto", description="without test_path; fraction: hold out data.test_fraction even if data.path has a test set"
+    test_split: Literal["auto", "fraction"] = setting(
+        "auto",
+        description="without test_path; fraction: hold out data.test_fraction even if data.path has a test set",
+        effect=Effect.DATA,
+        privacy=SAFE,
     )
-    split: Literal["random", "stratified", "group", "time"] = Field(
+    split: Literal["random", "stratified", "group", "time"] = setting(
         "random",
         description="which samples are held out. stratified: the same share of each class; group: all or none of "
         "those with the same value of data.split_column; time: the latest by that column",
+        effect=Effect.DATA,
+        privacy=SafeValues(
+            ("random",),
+            "one record would shift the split of the others; omit it, or give public data as data.test_path",
+        ),
+        traits=Trait.TUNING | Trait.FIELDS,
     )
-    split_column: str = Field(
-        "", description="column, array or field with the group or the time; no input, unless it is named as one"
+    split_column: str = setting(
+        "",
+        description="column, array or field with the group or the time; no input, unless it is named as one",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"data.source": (*TABLES, *ARRAYS, "jsonl", "conll")},
+        traits=Trait.TUNING,
     )
-    time_format: str = Field("", description="of data.split_column, as for strptime, e.g. '%d/%m/%Y'; empty: detected")
-    digits_as_dates: bool = Field(
+    time_format: str = setting(
+        "",
+        description="of data.split_column, as for strptime, e.g. '%d/%m/%Y'; empty: detected",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"data.split": ("time",)},
+        traits=Trait.TUNING,
+    )
+    digits_as_dates: bool = setting(
         True,
         description="data.split=time: order a column such as 20229, 202211 or 31122024 as dates; false: as numbers",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"data.split": ("time",)},
+        traits=Trait.TUNING,
     )
-    split_seed: int = Field(
-        0, ge=0, description="seed for the choice of held-out samples, and for random and hash partitions"
+    split_seed: int = setting(
+        0,
+        ge=0,
+        description="seed for the choice of held-out samples, and for random and hash partitions",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        limit=ANY,
+        traits=Trait.TUNING,
     )
-    features: list[str] = Field(
+    features: list[str] = setting(
         [],
         description="columns or arrays to use as inputs; empty: all except data.target. fields: the states, forcings "
         "and constants that the model sees, always with data.target",
+        effect=Effect.INPUTS,
+        privacy=SAFE,
+        used_with={"data.source": (*TABLES, *ARRAYS, *FIELDS)},
+        max_entries=10**6,
+        traits=Trait.FIELDS,
     )
-    ignore: list[str] = Field([], description="columns or arrays that are no inputs, such as an id")
-    target: Annotated[str | list[str], Words("text, or for csv and fields a list of texts")] = Field(
+    ignore: list[str] = setting(
+        [],
+        description="columns or arrays that are no inputs, such as an id",
+        effect=Effect.INPUTS,
+        privacy=SAFE,
+        used_with={"data.source": (*TABLES, *ARRAYS)},
+        max_entries=10**6,
+    )
+    target: Annotated[str | list[str], Words("text, or for csv and fields a list of texts")] = setting(
         "",
         description="column or array to predict; empty: the one called 'label', 'y', 'labels' or 'target'; csv: the "
         "one called 'label', 'labels' or 'target', or else the last column. csv, fields: also a list of names",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"data.source": (*TABLES, *ARRAYS, "cifar", "jsonl", "conll", *FIELDS)},
+        max_entries=10**6,
+        traits=Trait.TUNING | Trait.FIELDS | Trait.CHANGEABLE,
     )
-    history: int = Field(1, ge=1, le=1000, description="fields: the times that the model sees for one step")
-    series: str = Field(
+    history: int = setting(
+        1,
+        ge=1,
+        le=1000,
+        description="fields: the times that the model sees for one step",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"task.kind": ("field_forecast",)},
+    )
+    series: str = setting(
         "auto",
         min_length=1,
         description="fields: what tells members and simulations apart: the name of a dimension, a single value or an "
         "attribute; file; or folder. auto: the usual names, or else files that have the same times",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"task.kind": ("field_forecast",)},
+        traits=Trait.CHANGEABLE,
     )
     dimensions: Annotated[
         list[str] | dict[str, str], Words('a table such as {timestep = "time"}, or a list such as ["time", "y", "x"]')
-    ] = Field(
+    ] = setting(
         [],
         description='fields: new names of dimensions, such as {timestep = "time"}; or, for axes without names, the '
         'names in their order, such as ["member", "time", "y", "x"]',
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"task.kind": ("field_forecast",)},
+        max_entries=100,
+        traits=Trait.CHANGEABLE,
     )
-    select: Choices = Field(
+    select: Choices = setting(
         {},
         description='fields: the part of data.path that is read, such as {time = "1991/2015", level = [500, 850], '
         'lat = "30/60/2"}. A text with a slash is a range with both ends, and may end with a stride',
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"task.kind": ("field_forecast",)},
+        max_entries=100,
     )
-    test_select: Choices = Field(
+    test_select: Choices = setting(
         {},
         description="fields: the times or the series that are held out in place of data.test_fraction, such as {time = "
         '"2011/2015"} or {member = [8, 9]}',
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"task.kind": ("field_forecast",)},
+        max_entries=100,
     )
-    anomalies: bool = Field(
-        False, description="fields: learn the departure from the climatology, for targets with a yearly or daily cycle"
+    anomalies: bool = setting(
+        False,
+        description="fields: learn the departure from the climatology, for targets with a yearly or daily cycle",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"task.kind": ("field_forecast",)},
     )
-    future_forcings: bool = Field(False, description="fields: a step also sees the forcings at the time it predicts")
+    future_forcings: bool = setting(
+        False,
+        description="fields: a step also sees the forcings at the time it predicts",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"task.kind": ("field_forecast",)},
+    )
     bounds: Annotated[
         Literal["none", "auto"] | dict[str, Annotated[list[_Real], AfterValidator(_two), AfterValidator(_ascending)]],
         Words('"none", "auto", or a table of finite limits such as {ice = [0, 1], rain = [0, 1e30]}'),
-    ] = Field(
+    ] = setting(
         "none",
         description="fields: limits of forecasts. auto: where the values of training pile up or end at 0, or else the "
         "valid range; a table such as {ice = [0, 1], rain = [0, 1e30]}: these, and auto for the other targets",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"task.kind": ("field_forecast",)},
+        max_entries=10_000,
     )
-    labelled: Literal["auto", True, False] = Field(
+    labelled: Literal["auto", True, False] = setting(
         "auto",
         description="for a model that reconstructs its inputs. auto: data.target, or a column that looks like labels, "
         "is left out; false: all columns are inputs; true: targets are found and checked as for other models",
+        effect=Effect.DATA,
+        privacy=SafeValues(
+            ("auto", False), "labels that are not learned would be stored; omit it", lambda job: not job.reconstructs
+        ),
     )
-    categories: list[str] = Field([], description="csv, parquet: columns of words to use as inputs, one-hot encoded")
-    header: Literal["auto", True, False] = Field(
-        "auto", description="csv: whether the first row contains column names; auto: detected, and printed"
+    categories: list[str] = setting(
+        [],
+        description="csv, parquet: columns of words to use as inputs, one-hot encoded",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"data.source": TABLES},
+        max_entries=10**6,
+        traits=Trait.SIZE,
     )
-    delimiter: Delimiter = Field("", description="csv: separator of values; empty: detected")
-    decimal: Literal["", ".", ","] = Field(
-        "", description="csv: the decimal mark; the other one may then separate thousands; empty: detected"
+    header: Literal["auto", True, False] = setting(
+        "auto",
+        description="csv: whether the first row contains column names; auto: detected, and printed",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"data.source": ("csv",)},
+        traits=Trait.CHANGEABLE,
     )
-    encoding: Annotated[str, AfterValidator(_encoding), Words('an encoding, such as "cp1252" or "shift_jis"')] = Field(
-        "", description="csv, and texts of task.kind: their encoding; empty: UTF-8, UTF-16 or Windows-1252, detected"
+    delimiter: Delimiter = setting(
+        "",
+        description="csv: separator of values; empty: detected",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"data.source": ("csv",)},
+        traits=Trait.CHANGEABLE,
     )
-    skip_lines: int = Field(
-        0, ge=0, le=10**9, description="csv: lines to skip at the beginning of a file; most titles are detected"
+    decimal: Literal["", ".", ","] = setting(
+        "",
+        description="csv: the decimal mark; the other one may then separate thousands; empty: detected",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        traits=Trait.CHANGEABLE,
     )
-    netcdf: Literal["all", "packing", "none"] = Field(
+    encoding: Annotated[str, AfterValidator(_encoding), Words('an encoding, such as "cp1252" or "shift_jis"')] = (
+        setting(
+            "",
+            description="csv, and texts of task.kind: their encoding; empty: UTF-8, UTF-16 or Windows-1252, detected",
+            effect=Effect.DATA,
+            privacy=SAFE,
+            traits=Trait.TUNING | Trait.CHANGEABLE,
+        )
+    )
+    skip_lines: int = setting(
+        0,
+        ge=0,
+        le=10**9,
+        description="csv: lines to skip at the beginning of a file; most titles are detected",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        traits=Trait.CHANGEABLE,
+    )
+    netcdf: Literal["all", "packing", "none"] = setting(
         "all",
         description="hdf5, fields: the conventions of netCDF that apply. all: also coordinates, dimensions, _Unsigned, "
         "valid ranges and default fill values; packing: only scale_factor, add_offset, _FillValue and missing_value; "
         "none: numbers as stored",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        traits=Trait.FIELDS | Trait.CHANGEABLE,
     )
-    legacy_netcdf: bool = Field(
+    legacy_netcdf: bool = setting(
         False,
         description="hdf5, fields: find missing values as runs did whose job.json lacks this setting; they keep true",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        traits=Trait.FIELDS,
     )
-    shape: list[Width] = Field([], description="shape of one sample, e.g. [1, 28, 28]; empty: as stored in the source")
-    channels: Literal["auto", "first", "last"] = Field(
+    shape: list[Width] = setting(
+        [],
+        description="shape of one sample, e.g. [1, 28, 28]; empty: as stored in the source",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        limit=WIDTH,
+        max_entries=31,  # arrays of NumPy 1 have at most 32 axes, and one is that of the samples
+    )
+    channels: Literal["auto", "first", "last"] = setting(
         "auto",
         description="npy, hdf5, idx, tables with data.shape: position of the channels of images; last: images "
         "are (height, width, channels), and the model gets (channels, height, width); auto: detected for a cnn, "
         "unet, rnn or lstm",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"data.source": (*ARRAYS, *TABLES, "idx")},
     )
-    scale: float = Field(1.0, gt=0.0, description="every input is first divided by this, e.g. 255 for bytes")
-    normalize: Literal["none", "standard"] = Field(
-        "standard", description="standard: subtract the mean and divide by the standard deviation of the training data"
+    scale: float = setting(
+        1.0,
+        gt=0.0,
+        description="every input is first divided by this, e.g. 255 for bytes",
+        effect=Effect.INPUTS,
+        privacy=SAFE,
+        used_with={"data.source": NUMBERS},
+        limit=inf,
     )
-    normalize_per: Literal["feature", "sample_shape"] = Field(
+    normalize: Literal["none", "standard"] = setting(
+        "standard",
+        description="standard: subtract the mean and divide by the standard deviation of the training data",
+        effect=Effect.INPUTS,
+        privacy=SafeValues(
+            ("none",),
+            f"{_STATISTICS}; set data.normalize=none, and data.scale to a number that is public",
+            lambda job: job.has_task or job.reads_text or job.data.source == "functions",
+        ),
+    )
+    normalize_per: Literal["feature", "sample_shape"] = setting(
         "sample_shape",
         description="one mean and deviation per feature (column of a table; channel of an image, which is the "
         "first of three axes), or one for each position of a sample",
+        effect=Effect.INPUTS,
+        privacy=SAFE,
+        used_with={"data.source": NUMBERS, "data.normalize": ("standard",)},
     )
-    normalize_targets: Literal["none", "standard"] = Field(
+    normalize_targets: Literal["none", "standard"] = setting(
         "none",
         description="standard: learn values relative to their mean, in units of their standard deviation; the "
         "loss is then the fraction of unexplained variance",
+        effect=Effect.DATA,
+        privacy=SafeValues(("none",), f"{_STATISTICS}; omit it"),
     )
-    missing: Literal["refuse", "drop", "impute"] = Field(
+    missing: Literal["refuse", "drop", "impute"] = setting(
         "refuse",
         description="missing and non-finite values: refuse the data, drop the sample, or replace them by the mean",
+        effect=Effect.DATA,
+        privacy=SafeValues(
+            ("refuse",),
+            "one record would change the imputed means, or the number and the split of the samples; remove or fill "
+            "incomplete records in the file, and set data.missing=refuse",
+        ),
+        traits=Trait.CHANGEABLE | Trait.SAME_PREDICTIONS,  # `PredictionFolder.check` compares it
     )
     missing_marks: Annotated[
         Literal["auto", "everywhere"] | list[str], Words('"auto", "everywhere", or a list such as ["NA", "-999"]')
-    ] = Field(
+    ] = setting(
         "auto",
         description="csv, parquet: the cells that are missing values, besides empty ones. auto: NA, None, null, ? and "
         "the like in columns of numbers, and if they are bare among quoted words; everywhere: these also among classes "
         "and categories; a list: its entries in all columns, and no others among classes and categories",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"data.source": TABLES},
+        max_entries=100,
+        traits=Trait.CHANGEABLE,
     )
-    unseen_categories: Literal["refuse", "ignore"] = Field(
+    unseen_categories: Literal["refuse", "ignore"] = setting(
         "refuse",
         description="evaluate, predict, load_model: a word in data.categories that did not occur in training; ignore: "
         "it is none of the known categories, so its one-hot columns are 0",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"data.source": TABLES},
+        traits=Trait.CHANGEABLE | Trait.SAME_PREDICTIONS,  # the samples before a refusal had none
     )
-    partition: Literal["auto", "batch", "range", "random", "hash", "feature"] = Field(
+    partition: Literal["auto", "batch", "range", "random", "hash", "feature"] = setting(
         "auto",
         description="which samples a rank reads. batch: one block of every batch; range, random, hash: a fixed "
         "part of the data, of which it computes the samples in each batch; auto: batch, but each rank holds an even "
         "sample of a large csv or parquet table; feature: as auto, but ranks that share the layers of an mlp read only "
         "some inputs of each sample",
+        effect=Effect.INPUTS,
+        privacy=SAFE,
+        traits=Trait.SAME_SURVEY,
     )
-    legacy_partition: bool = Field(
+    legacy_partition: bool = setting(
         False,
         description="csv, parquet: data.partition=auto means range, as up to version 0.6.0, whose runs resume with "
         "true. The ranks then see different classes if the rows are sorted",
+        effect=Effect.INPUTS,
+        privacy=SAFE,
+        used_with={"data.source": TABLES},
+        traits=Trait.SAME_SURVEY,
     )
-    shuffle: bool = Field(
-        True, description="use a new order of the samples in each epoch, the same at every world size"
+    shuffle: bool = setting(
+        True,
+        description="use a new order of the samples in each epoch, the same at every world size",
+        effect=Effect.INPUTS,
+        privacy=SafeValues((True,), "batches must be drawn at random; omit it"),
+        traits=Trait.ANY_TASK,
     )
-    drop_last: bool = Field(
-        False, description="leave out the last training batch of an epoch if it is not full; validation has all samples"
+    drop_last: bool = setting(
+        False,
+        description="leave out the last training batch of an epoch if it is not full; validation has all samples",
+        effect=Effect.INPUTS,
+        privacy=SafeValues((False,), "all batches are drawn alike, with random sizes; omit it"),
+        traits=Trait.ANY_TASK | Trait.SAME_SURVEY,
     )
-    order: Literal["auto", "sorted", "chunks"] = Field(
+    order: Literal["auto", "sorted", "chunks"] = setting(
         "auto",
         description="how more than 1,048,576 samples are shuffled and held out. auto: by keyed bijections, in constant "
         "memory; sorted: like fewer, with 30 bytes for each sample on every rank. chunks, for any number of samples "
         "in hdf5, parquet, npy or fields: held out as with auto, but shuffled so that an epoch reads each chunk or row "
         "group once. A continued run keeps its order",
+        effect=Effect.INPUTS,
+        privacy=SafeValues(("auto", "sorted"), "each sample must be drawn independently of its chunk; omit it"),
+        traits=Trait.ANY_TASK,
     )
-    shuffle_bytes: int = Field(
+    shuffle_bytes: int = setting(
         2**30,
         ge=1,
         description="data.order=chunks: the size of the chunks that batches are drawn from, on all ranks together, at "
         "4 bytes for a number. It decides the order, so a continued run may change it only between epochs",
+        effect=Effect.INPUTS,
+        privacy=SAFE,
+        used_with={"data.order": ("chunks",)},
+        limit=10**15,
+        traits=Trait.FIELDS,
     )
-    chunk_order: Literal["rounds", "lanes"] = Field(
+    chunk_order: Literal["rounds", "lanes"] = setting(
         "rounds",
         description="data.order=chunks: rounds mixes as many chunks as data.shuffle_bytes holds; lanes, which runs of "
         "0.3.0 keep, mixes 64 or one for each sample of a batch",
+        effect=Effect.INPUTS,
+        privacy=SAFE,
+        used_with={"data.order": ("chunks",)},
+        traits=Trait.FIELDS | Trait.SAME_SURVEY,
     )
-    changed: Literal["refuse", "accept"] = Field(
+    changed: Literal["refuse", "accept"] = setting(
         "refuse",
         description="what to do if a continued run (run.resume) finds other data than before, or if arrays have other "
         "coordinates or units than in training; accept: continue, if number and shape of the samples are the same",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        traits=Trait.ANY_TASK | Trait.ONE_START | Trait.SAME_SURVEY | Trait.CHANGEABLE | Trait.SAME_PREDICTIONS,
     )
-    other_regions: Literal["refuse", "accept"] = Field(
+    other_regions: Literal["refuse", "accept"] = setting(
         "refuse",
         description="hdf5, npy: arrays with other coordinates than in training, but the same shape and units; like "
         "data.changed, it holds for one start",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        used_with={"data.source": ARRAYS},
+        traits=Trait.ONE_START,
     )
-    prefetch: int = Field(2, ge=0, description="batches prepared in the background; 0: none")
-    workers: int = Field(
+    prefetch: int = setting(
+        2,
+        ge=0,
+        description="batches prepared in the background; 0: none",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        limit=ANY,
+        traits=Trait.ANY_TASK,
+    )
+    workers: int = setting(
         0,
         ge=0,
         le=1024,
         description="threads of each rank that read, decode and prepare samples; for tasks, processes; 0: none",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        traits=Trait.ANY_TASK,
     )
-    decoded_copy: Literal["auto", "memory", "disk", "none"] = Field(
+    decoded_copy: Literal["auto", "memory", "disk", "none"] = setting(
         "auto",
         description="where each node keeps the chunks and images that its ranks have decoded. disk: in $TMPDIR; "
         "auto: in memory if they take at most half of what is free, or else on a local disk. With auto and memory, "
         "it also keeps prepared samples of more than 256 MiB if they fit",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        used_with={"data.source": (*ARRAYS, *TABLES, "idx", "cifar", "images", "burgers", *FIELDS)},
+        traits=Trait.TUNING | Trait.FIELDS,
     )
-    retries: int = Field(
+    retries: int = setting(
         7,
         ge=0,
         le=10_000,
         description="data at a URL: retries of a request after transient errors, with waits that double from 0.25 s "
         "to 60 s; after the last one the job saves, and exits with code 75",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
     )
-    timeout_seconds: float = Field(
-        30.0, gt=0.0, le=86_400.0, description="http, https, webhdfs: silence of the server after which a request fails"
+    timeout_seconds: float = setting(
+        30.0,
+        gt=0.0,
+        le=86_400.0,
+        description="http, https, webhdfs: silence of the server after which a request fails",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
     )
-    grid: Annotated[list[Width], AfterValidator(_two), Words("two whole numbers, at least 1")] = Field(
-        [128, 128], description="burgers: rows and columns of a field"
+    grid: Annotated[list[Width], AfterValidator(_two), Words("two whole numbers, at least 1")] = setting(
+        [128, 128],
+        description="burgers: rows and columns of a field",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"data.source": ("burgers",)},
+        limit=10**6,
+        max_entries=2,
+        traits=Trait.SIZE,
     )
-    context: int = Field(64, ge=1, description="text: bytes in a sample; functions: maximum number of nodes of a tree")
-    text: str = Field(
+    context: int = setting(
+        64,
+        ge=1,
+        description="text: bytes in a sample; functions: maximum number of nodes of a tree",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"data.source": TOKENS},
+        limit=10**8,
+        traits=Trait.SIZE,
+    )
+    text: str = setting(
         "",
         description="task.kind: the field with the text, the chat or the prompt; empty: 'text', 'messages', 'prompt', "
         "or those of ShareGPT or Alpaca",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"task.kind": TEXT_TASKS, "data.source": (*TABLES, "jsonl", "conll")},
+        traits=Trait.CHANGEABLE | Trait.OTHER_OUTPUTS,
     )
-    max_tokens: int = Field(
-        0, ge=0, le=10**8, description="task.kind: tokens in a sample at most; 0: what the model takes, up to 1,024"
+    max_tokens: int = setting(
+        0,
+        ge=0,
+        le=10**8,
+        description="task.kind: tokens in a sample at most; 0: what the model takes, up to 1,024",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"task.kind": TEXT_TASKS},
+        traits=Trait.CHANGEABLE | Trait.OTHER_OUTPUTS,
     )
-    packing: Literal["auto", True, False, "apart"] = Field(
+    packing: Literal["auto", True, False, "apart"] = setting(
         "auto",
         description="causal_lm: join the texts, and cut them into samples of data.max_tokens; false: each record or "
         "line is a sample; apart: a sample has whole records, which do not see each other; auto: true for plain text",
+        effect=Effect.DATA,
+        privacy=SafeValues(
+            (False,),
+            f"{_JOINED}; set data.packing=false, which makes each record or line a sample",
+            lambda job: job.task.kind != "causal_lm" or (job.data.packing == "auto" and job.data.source != "text"),
+        ),
+        used_with={"task.kind": ("causal_lm",)},
+        traits=Trait.CHANGEABLE,
     )
     mix: Annotated[
         dict[DataPath, Annotated[float, Field(gt=0.0)]],
         Words('a table of paths and numbers above 0, e.g. {"chats.jsonl" = 3, "books" = 1}'),
-    ] = Field({}, description="task.kind: corpora in place of data.path, each with its weight among the samples")
-    legacy_records: bool = Field(
+    ] = setting(
+        {},
+        description="task.kind: corpora in place of data.path, each with its weight among the samples",
+        effect=Effect.DATA,
+        privacy=SafeValues(({},), "it repeats records, which would be less protected; give one corpus as data.path"),
+        used_with={"task.kind": ("causal_lm", "masked_lm", "seq2seq")},
+        limit=inf,
+        max_entries=10_000,
+        traits=Trait.SAME_SURVEY,
+    )
+    legacy_records: bool = setting(
         False,
         description="task.kind: read records and folders as runs did whose job.json lacks this setting; "
         "they resume with true",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"task.kind": ("causal_lm", "text_classification", "image_classification")},
     )
-    legacy_files: Annotated[bool | Literal["listing"], Words('true, false or "listing"')] = Field(
+    legacy_files: Annotated[bool | Literal["listing"], Words('true, false or "listing"')] = setting(
         False,
         description="images, csv: find and read files as runs did whose job.json lacks this setting; they resume with "
         "true. listing, not for tuning: only leave out folders with _ in front, and formats besides PNG, JPEG, BMP "
         "and WebP",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        traits=Trait.TUNING,
     )
-    legacy_reading: bool = Field(
-        False, description="images, csv, fields: read files as version 0.4.0 did; its runs resume with true"
+    legacy_reading: bool = setting(
+        False,
+        description="images, csv, fields: read files as version 0.4.0 did; its runs resume with true",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        traits=Trait.TUNING | Trait.FIELDS,
     )
-    chat_template: str = Field("", description="causal_lm: a Jinja template for chats; empty: that of the tokenizer")
-    cache_dir: FilePath = Field(
-        "", description="task.kind: a folder for tokenised texts that all nodes see; empty: hpctrain in HF_HOME"
+    chat_template: str = setting(
+        "",
+        description="causal_lm: a Jinja template for chats; empty: that of the tokenizer",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"task.kind": ("causal_lm",), "data.source": ("jsonl", *TABLES)},
     )
-    text_pair: str = Field("", description="text_classification: the field with the second text of a pair")
-    mask_fraction: float = Field(0.15, gt=0.0, le=1.0, description="masked_lm: the fraction of tokens to predict")
-    augment: Literal["crop_flip", "crop", "flip", "none"] = Field(
-        "crop_flip", description="image_classification: random changes of training images; flip: left and right"
+    cache_dir: FilePath = setting(
+        "",
+        description="task.kind: a folder for tokenised texts that all nodes see; empty: hpctrain in HF_HOME",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        used_with={"task.kind": TEXT_TASKS},
     )
-    shrink_to: int = Field(
+    text_pair: str = setting(
+        "",
+        description="text_classification: the field with the second text of a pair",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"task.kind": ("text_classification",)},
+    )
+    mask_fraction: float = setting(
+        0.15,
+        gt=0.0,
+        le=1.0,
+        description="masked_lm: the fraction of tokens to predict",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"task.kind": ("masked_lm",)},
+    )
+    augment: Literal["crop_flip", "crop", "flip", "none"] = setting(
+        "crop_flip",
+        description="image_classification: random changes of training images; flip: left and right",
+        effect=Effect.INPUTS,
+        privacy=SAFE,
+        used_with={"task.kind": ("image_classification",)},
+    )
+    shrink_to: int = setting(
         0,
         ge=0,
         le=2**14,
         description="image_classification: the shorter side in pixels to which larger training images are shrunk "
         "before data.augment, for speed and a smaller decoded copy; 0: none are",
+        effect=Effect.INPUTS,
+        privacy=SAFE,
+        used_with={"task.kind": ("image_classification",)},
     )
-    image_size: int = Field(
-        0, ge=0, le=2**14, description="image_classification: side of the model's input in pixels; 0: as pretrained"
+    image_size: int = setting(
+        0,
+        ge=0,
+        le=2**14,
+        description="image_classification: side of the model's input in pixels; 0: as pretrained",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"task.kind": ("image_classification",)},
     )
+
+    @classmethod
+    def keys_outside_survey(cls) -> set[str]:
+        """The settings that change nothing that a survey of the data finds; see `data/survey_record.py`."""
+        facts = {key: declared_facts(f"data.{key}", field) for key, field in cls.model_fields.items()}
+        return {key for key in facts if facts[key].effect is Effect.NOTHING or Trait.SAME_SURVEY in facts[key].traits}
 
     @property
     def target_name(self) -> str:

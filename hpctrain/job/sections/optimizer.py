@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from math import inf
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import Field
 
+from hpctrain.job.optimizers import OPTIMIZER_FACTS, OptimizerFacts, optimizers_with
+from hpctrain.job.sections.facts import SAFE, Effect, setting
 from hpctrain.job.sections.section import Section, Words
+
+if TYPE_CHECKING:
+    OptimizerName = str
+else:
+    OptimizerName = Literal[*OPTIMIZER_FACTS]
 
 Momentum = Annotated[
     Literal["auto"] | Annotated[float, Field(ge=0.0, lt=1.0)],
@@ -15,27 +23,78 @@ Momentum = Annotated[
 Decay = Annotated[Literal["auto"] | Annotated[float, Field(ge=0.0)], Words('"auto", or a number, at least 0')]
 
 
+def _users(key: str) -> str:
+    return ", ".join(optimizers_with(key))
+
+
+def _usual_decays() -> str:
+    usual = [f"{facts.weight_decay} for {name}" for name, facts in OPTIMIZER_FACTS.items() if facts.weight_decay]
+    return ", ".join([*usual, "0 for the others"])
+
+
 class Optimizer(Section):
     """The optimizer. Its defaults are those of torch.optim."""
 
-    name: Literal["sgd", "momentum", "nesterov", "adagrad", "rmsprop", "adam", "adamw", "muon"] = Field(
-        "adam", description="update rule; muon: for matrices, with adamw for all other weights"
+    name: OptimizerName = setting(
+        "adam",
+        description="update rule; muon: for matrices, with adamw for all other weights",
+        effect=Effect.TRAINING,
+        privacy=SAFE,
     )
-    lr: float = Field(1e-3, gt=0.0, description="learning rate")
+    lr: float = setting(1e-3, gt=0.0, description="learning rate", effect=Effect.TRAINING, privacy=SAFE, limit=inf)
     lr_factors: Annotated[
         dict[str, Annotated[float, Field(gt=0.0)]],
         Words('a table of patterns of names and numbers above 0, e.g. {"*.discriminator.*" = 0.5}'),
-    ] = Field(
-        {}, description="factors of lr for some weights, by patterns of their names; the first matching pattern counts"
+    ] = setting(
+        {},
+        description="factors of lr for some weights, by patterns of their names; the first matching pattern counts",
+        effect=Effect.TRAINING,
+        privacy=SAFE,
+        limit=inf,
+        max_entries=10_000,
     )
-    momentum: Momentum = Field(
-        "auto", description="momentum, nesterov, muon: fraction of the last step that is added; auto: 0.9. sgd has none"
-    )
-    beta1: float = Field(0.9, ge=0.0, lt=1.0, description="adam, adamw, muon: decay of the mean")
-    beta2: float = Field(0.999, ge=0.0, lt=1.0, description="adam, adamw, muon: decay of the mean square")
-    alpha: float = Field(0.99, ge=0.0, lt=1.0, description="rmsprop: decay of the mean square")
-    eps: float = Field(1e-8, gt=0.0, description="adagrad, rmsprop, adam, adamw, muon: added to the divisor")
-    weight_decay: Decay = Field(
+    momentum: Momentum = setting(
         "auto",
-        description="decay of all weights towards 0 (adamw, muon: decoupled); auto: 0.01 for adamw, 0 for the others",
+        description=f"{_users('momentum')}: fraction of the last step that is added; auto: 0.9. sgd has none",
+        effect=Effect.TRAINING,
+        privacy=SAFE,
     )
+    beta1: float = setting(
+        0.9, ge=0.0, lt=1.0, description=f"{_users('beta1')}: decay of the mean", effect=Effect.TRAINING, privacy=SAFE
+    )
+    beta2: float = setting(
+        0.999,
+        ge=0.0,
+        lt=1.0,
+        description=f"{_users('beta2')}: decay of the mean square",
+        effect=Effect.TRAINING,
+        privacy=SAFE,
+    )
+    alpha: float = setting(
+        0.99,
+        ge=0.0,
+        lt=1.0,
+        description=f"{_users('alpha')}: decay of the mean square",
+        effect=Effect.TRAINING,
+        privacy=SAFE,
+    )
+    eps: float = setting(
+        1e-8,
+        gt=0.0,
+        description=f"{_users('eps')}: added to the divisor",
+        effect=Effect.TRAINING,
+        privacy=SAFE,
+        limit=inf,
+    )
+    weight_decay: Decay = setting(
+        "auto",
+        description=f"decay of all weights towards 0 (adamw, muon: decoupled); auto: {_usual_decays()}",
+        effect=Effect.TRAINING,
+        privacy=SAFE,
+        limit=inf,
+    )
+
+    @property
+    def facts(self) -> OptimizerFacts:
+        """The row of `name` in the table of optimizers."""
+        return OPTIMIZER_FACTS[self.name]

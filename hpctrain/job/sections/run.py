@@ -6,6 +6,8 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
 
+from hpctrain.job.limits import ANY, RANKS_OF_A_NODE
+from hpctrain.job.sections.facts import SAFE, Effect, SafeValues, Trait, setting
 from hpctrain.job.sections.section import FilePath, Section, Words
 from hpctrain.security.access import Access
 
@@ -41,83 +43,202 @@ _StepRange = Annotated[
 class Run(Section):
     """Where and how the job runs."""
 
-    name: JobName = Field("run", description="name of the job, used in run.dir; default: the name of the job file")
-    dir: FilePath = Field("", description="run directory; empty: runs/<name>/<stamp>")
-    device: Literal["auto", "cpu", "cuda"] = Field(
-        "auto", description="device of a torch rank; auto: the GPU with the number of its local rank, if there is one"
+    name: JobName = setting(
+        "run",
+        description="name of the job, used in run.dir; default: the name of the job file",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        traits=Trait.RECORDED,
     )
-    resume: FilePath = Field(
+    dir: FilePath = setting(
+        "",
+        description="run directory; empty: runs/<name>/<stamp>",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        traits=Trait.ONE_START,
+    )
+    device: Literal["auto", "cpu", "cuda"] = setting(
+        "auto",
+        description="device of a torch rank; auto: the GPU with the number of its local rank, if there is one",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        traits=Trait.CHANGEABLE,
+    )
+    resume: FilePath = setting(
         "no",
         description='"no"; "auto": continue from the newest complete checkpoint in run.dir (without run.dir: '
         "in the newest run directory of this job), or start from the beginning if it never had one; or the path of a "
         "checkpoint, to branch or roll back. Settings that are not given are those of the continued run",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        traits=Trait.ONE_START,
     )
-    match_by_order: bool = Field(
-        False, description="a script never skips a run, so those that state the same are resumed by their order"
+    match_by_order: bool = setting(
+        False,
+        description="a script never skips a run, so those that state the same are resumed by their order",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
     )
-    compat: Literal["", "0.1", "0.2", "0.3", "0.4", "0.5", "0.6"] = Field(
+    compat: Literal["", "0.1", "0.2", "0.3", "0.4", "0.5", "0.6"] = setting(
         "",
         description="keep the meanings that a program had with that release; default: the environment "
         "variable HPCTRAIN_COMPAT",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        traits=Trait.RECORDED | Trait.CHANGEABLE,
     )
-    private: bool = Field(
-        False, description="only the owner can use the files of the run; always so with encryption or privacy"
+    private: bool = setting(
+        False,
+        description="only the owner can use the files of the run; always so with encryption or privacy",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
     )
-    group: str = Field("", description="as run.private, but this Unix group can also read and continue the run")
-    trust_dir: bool = Field(False, description="continue the run although strangers can write its directory")
-    seed: int = Field(
-        0, ge=0, lt=2**32, description="key of all random numbers: initial weights, order of samples, dropout"
+    group: str = setting(
+        "",
+        description="as run.private, but this Unix group can also read and continue the run",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
     )
-    local_ranks: int = Field(
+    trust_dir: bool = setting(
+        False,
+        description="continue the run although strangers can write its directory",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        traits=Trait.ONE_START,
+    )
+    seed: int = setting(
+        0,
+        ge=0,
+        lt=2**32,
+        description="key of all random numbers: initial weights, order of samples, dropout",
+        effect=Effect.TRAINING,
+        privacy=SAFE,
+        traits=Trait.RECORDED,
+    )
+    local_ranks: int = setting(
         0,
         ge=0,
         description="start this many ranks on this machine, without MPI; 0: use the ranks started by a launcher",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        limit=RANKS_OF_A_NODE,
+        traits=Trait.JOBS_ONLY,
     )
-    threads: int = Field(0, ge=0, description="threads per rank; 0: this rank's share of the node's cores")
-    kernels: Literal["auto", "torch"] = Field(
+    threads: int = setting(
+        0,
+        ge=0,
+        description="threads per rank; 0: this rank's share of the node's cores",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        limit=4096,
+        traits=Trait.JOINING | Trait.CHANGEABLE,
+    )
+    kernels: Literal["auto", "torch"] = setting(
         "auto",
         description="torch on CPUs; auto: oneDNN multiplies large float32 matrices on processors where it is faster, "
         'which changes only the rounding; torch: its own kernels. In a script the default is "torch"',
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        traits=Trait.RECORDED | Trait.CHANGEABLE,
     )
-    log_every: int = Field(10, ge=1, description="steps between lines in metrics.jsonl and in a batch log")
-    progress: Literal["auto", "bar", "lines", "none"] = Field(
-        "auto", description="auto: a progress bar on a terminal, otherwise plain lines"
+    log_every: int = setting(
+        10,
+        ge=1,
+        description="steps between lines in metrics.jsonl and in a batch log",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        limit=ANY,
     )
-    silence: list[str] = Field(
-        [], description="ids of notes and warnings that the terminal does not show; summary.json lists them all"
+    progress: Literal["auto", "bar", "lines", "none"] = setting(
+        "auto",
+        description="auto: a progress bar on a terminal, otherwise plain lines",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
     )
-    checks: bool = Field(
+    silence: list[str] = setting(
+        [],
+        description="ids of notes and warnings that the terminal does not show; summary.json lists them all",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        max_entries=1000,
+    )
+    checks: bool = setting(
         True,
         description="look for mistakes in your own code and data sets, compare a resume with its save, and use the "
         "canary; false: none of these",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        traits=Trait.RECORDED | Trait.CHANGEABLE,
     )
-    curves: bool = Field(True, description="draw curves.png and pipeline.png at the end; takes a second")
-    trace: bool = Field(False, description="write trace.json, a timeline of every rank, to open in a browser")
-    profile: _StepRange = Field("", description="write the trace of torch's profiler for these steps to profile/")
-    forecast: bool = Field(
+    curves: bool = setting(
+        True,
+        description="draw curves.png and pipeline.png at the end; takes a second",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+    )
+    trace: bool = setting(
+        False,
+        description="write trace.json, a timeline of every rank, to open in a browser",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+    )
+    profile: _StepRange = setting(
+        "",
+        description="write the trace of torch's profiler for these steps to profile/",
+        effect=Effect.NOTHING,
+        privacy=SafeValues(("",), "its trace would reveal the sizes of batches; omit it"),
+        traits=Trait.ONE_START,
+    )
+    forecast: bool = setting(
         False,
         description="time the model before training, for a forecast of a step in summary.json; a pipeline of a "
         "built-in model whose cut is auto does so anyway",
+        effect=Effect.NOTHING,
+        privacy=SafeValues(
+            (False,), "its report has the sizes of a task's first samples; omit it", lambda job: not job.has_task
+        ),
+        traits=Trait.JOBS_ONLY,
     )
-    count_flops: bool = Field(
+    count_flops: bool = setting(
         False,
         description="count the FLOPs of your own torch model in the second step, with torch's profiler, and split "
         "the steps of an unchanged script; a study does so, and the FLOPs of built-in models are always known",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        traits=Trait.ONE_START,
     )
-    stage: Literal["none", "node"] = Field(
+    stage: Literal["none", "node"] = setting(
         "none",
         description="node: rank 0 reads the installed packages, hpctrain and the data, and copies them to each "
         "node, whose ranks then read the copy; none: every rank reads the original files",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        traits=Trait.JOBS_ONLY,
     )
-    stage_dir: FilePath = Field(
-        "", description="stage: folder for the copies in the local storage of each node; empty: $TMPDIR, or else /tmp"
+    stage_dir: FilePath = setting(
+        "",
+        description="stage: folder for the copies in the local storage of each node; empty: $TMPDIR, or else /tmp",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        used_with={"run.stage": ("node",)},
+        traits=Trait.JOBS_ONLY,
     )
-    stage_keep: bool = Field(False, description="stage: keep the copies on the nodes at the end, for the next job")
-    metrics_to: list[Literal["tensorboard", "mlflow", "prometheus", "wandb"]] = Field(
+    stage_keep: bool = setting(
+        False,
+        description="stage: keep the copies on the nodes at the end, for the next job",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        used_with={"run.stage": ("node",)},
+        traits=Trait.JOBS_ONLY,
+    )
+    metrics_to: list[Literal["tensorboard", "mlflow", "prometheus", "wandb"]] = setting(
         [],
         description="other programs that get the metrics: TensorBoard (event files in the run directory); MLflow "
         "(server in MLFLOW_TRACKING_URI, or else the run directory); Prometheus (metrics.prom in the run "
         "directory); Weights & Biases (as its variables say, e.g. WANDB_MODE=offline)",
+        effect=Effect.NOTHING,
+        privacy=SAFE,
+        max_entries=1000,
     )
 
     @property

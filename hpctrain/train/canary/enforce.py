@@ -6,11 +6,10 @@ from collections.abc import Callable, Collection, Sequence
 
 from hpctrain.base.formatting import listed
 from hpctrain.checkpoint.state import CheckpointState
+from hpctrain.job.describe import facts_of
+from hpctrain.job.sections.facts import Trait
 from hpctrain.train.canary.canary import ENTRY, Canary
 from hpctrain.train.canary.verdicts import CanaryVerdict
-
-# With these settings a command itself asks for another model.
-_OF_MODEL = ("task.", "model.factory", "model.pretrained", "training.precision", "data.max_tokens", "data.text")
 
 
 def enforce_canary(
@@ -31,7 +30,7 @@ def enforce_canary(
     before = entry.get("arguments", {})
     repeated = {f"task.options.{name}" for name, value in probe.arguments.items() if before.get(name) == value}
     given = {setting.partition("=")[0].strip() for setting in settings} - repeated
-    is_accepted = is_accepted or any(name.startswith(_OF_MODEL) for name in given)
+    is_accepted = is_accepted or any(Trait.OTHER_OUTPUTS in facts.traits for facts in map(facts_of, given) if facts)
 
     lost = [] if is_accepted else probe.ranks.once(canary.verdicts(state).changed_attributes)
 

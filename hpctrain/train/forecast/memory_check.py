@@ -19,7 +19,8 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.available_memory import left_by_ulimit
 from hpctrain.data.decoded_copy import DecodedCopy
 from hpctrain.errors import HpctrainError, MemoryShortage, is_out_of_memory
-from hpctrain.job.describe import written
+from hpctrain.job.describe import with_trait, written
+from hpctrain.job.sections.facts import Trait
 from hpctrain.job.settings import Job, Optimizer, Parallel
 from hpctrain.job.unused import missing_kind
 from hpctrain.layout.mesh import Mesh
@@ -29,8 +30,8 @@ from hpctrain.train.forecast.size_forecast import LeastMemory, least_memory, mem
 from hpctrain.train.forecast.workload import SampleSizes
 from hpctrain.train.free_memory import Room, has_gpu
 
-_OF_MODEL = ("model.hidden", "model.channels", "model.kernel_size", "model.layers", "model.width", "model.experts")
-_OF_SAMPLES = ("data.context", "data.grid", "data.categories")
+_OF_MODEL = tuple(name for name in with_trait(Trait.SIZE) if name.startswith("model."))
+_OF_SAMPLES = tuple(name for name in with_trait(Trait.SIZE) if name.startswith("data."))
 _MOST_SHOWN = 60  # characters of the value of a setting
 _SMALL_SHARE = 1 / 16  # of the memory of a rank, that a factory may allocate before its weights are counted
 # Timing a larger model takes minutes, so it needs run.forecast=true.

@@ -65,7 +65,7 @@ def least_memory(
     holders = parallel.num_shards(holders, ranks_per_node)
     has_one_optimizer = stage > 0 or (facts.is_exact and not facts.shares_memory)  # on rank 0, or on servers
     trained, num_slots = model.trained / parts, len(build_optimizer(optimizer, []).slots)
-    if optimizer.name == "muon":  # matrices have only a momentum
+    if optimizer.facts.needs_matrices:  # matrices have only a momentum
         num_slots = 1
     return LeastMemory(
         weights=(trained + model.frozen / parts) * in_model / (holders if stage > 2 else sharing),

@@ -20,7 +20,8 @@ from torch.utils.data import default_collate
 import hpctrain
 from hpctrain.data.preparation_file import read_arrays
 from hpctrain.errors import DataError, ModelError, SettingsError
-from hpctrain.job.privacy_rules import INCLUDED_SOURCES, RESTRICTED
+from hpctrain.job.describe import setting_facts
+from hpctrain.job.sections.data import INCLUDED_SOURCES
 from hpctrain.privacy.torch_dp_sgd import DpSgd
 from hpctrain.run.start.load import load_continued
 from hpctrain.train import fit
@@ -169,7 +170,7 @@ def test_each_allowed_kind_of_job_is_measured(group):
     measured = {word for settings in JOBS for word in f"data.source={settings}".split()}
     without_files = {"", *INCLUDED_SOURCES, "transformer", "tree_lstm"}  # these models only read included data
     for name in ("data.source", "model.kind", "task.kind"):
-        assert {f"{name}={value}" for value in {*RESTRICTED[name].values} - without_files} <= measured
+        assert {f"{name}={value}" for value in {*setting_facts()[name].privacy.values} - without_files} <= measured
 
 
 @pytest.mark.parametrize("settings", [JOBS[0], *map(slow, JOBS[1:])])

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from hpctrain.job.limits import SETTINGS
+from hpctrain.job.describe import setting_facts
 
 JOB = "model.engine=numpy model.kind=mlp training.max_steps=2 run.threads=1 run.curves=false"
 GPT = "model.kind=transformer data.source=stdlib"
@@ -97,6 +97,7 @@ def test_plan_answers_up_to_the_limits(limited: Callable, settings: str, words: 
     assert len(done.stdout) < 100_000
 
 
+LIMITS = {name: facts.limit for name, facts in setting_facts().items() if facts.limit is not None}
 NEEDS = {
     "data.grid": "model.kind=unet data.source=burgers data.grid=[{0},{0}]",
     "data.shape": "data.shape=[{0}]",
@@ -125,11 +126,11 @@ NEEDS = {
 
 
 def at_its_limit(name: str) -> str:
-    return NEEDS.get(name, f"{name}={{0}}").format(1e308 if SETTINGS[name] == inf else SETTINGS[name])
+    return NEEDS.get(name, f"{name}={{0}}").format(1e308 if LIMITS[name] == inf else LIMITS[name])
 
 
 @slow
-@pytest.mark.parametrize("name", [name for name in SETTINGS if name not in ("training.max_steps", "run.local_ranks")])
+@pytest.mark.parametrize("name", [name for name in LIMITS if name not in ("training.max_steps", "run.local_ranks")])
 def test_a_setting_at_its_limit_trains_or_is_refused_by_name(limited: Callable, name: str) -> None:
     done = limited("train", at_its_limit(name))
     expected = {0: "", 1: "finite", 2: name.replace("data.context", "context")}  # a huge rate makes the loss infinite

@@ -20,7 +20,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.errors import InputError, SettingsError
 from hpctrain.job import limits
-from hpctrain.job.describe import settings
+from hpctrain.job.describe import setting_facts, settings
 from hpctrain.job.load import load_job, load_parallel
 from hpctrain.layout.mesh import Mesh
 from hpctrain.nn.linear import Linear
@@ -29,6 +29,8 @@ from hpctrain.parallel.plan import schedule_of
 
 ROOT = Path(__file__).parents[3]
 FIELDS = {f"{section}.{key}": field for section, key, field in settings()}
+LIMITS = {name: facts.limit for name, facts in setting_facts().items() if facts.limit is not None}
+LENGTHS = {name: facts.max_entries for name, facts in setting_facts().items() if facts.max_entries is not None}
 
 
 def has_open_number(kind: Any, constraints: Sequence[Any] = ()) -> bool:
@@ -46,10 +48,8 @@ def has_entries(kind: Any) -> bool:
 
 
 def test_every_number_and_every_list_of_a_job_has_a_limit() -> None:
-    assert {name for name, field in FIELDS.items() if has_open_number(field.annotation, field.metadata)} == {
-        *limits.SETTINGS
-    }
-    assert {name for name, field in FIELDS.items() if has_entries(field.annotation)} == {*limits.LENGTHS}
+    assert {name for name, field in FIELDS.items() if has_open_number(field.annotation, field.metadata)} == {*LIMITS}
+    assert {name for name, field in FIELDS.items() if has_entries(field.annotation)} == {*LENGTHS}
 
 
 def typed_options() -> Iterator[str]:
@@ -75,7 +75,7 @@ def table(heading: str) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize(
-    ("heading", "in_code"), [("Settings", limits.SETTINGS), ("Lengths", limits.LENGTHS), ("Options", limits.FLAGS)]
+    ("heading", "in_code"), [("Settings", LIMITS), ("Lengths", LENGTHS), ("Options", limits.FLAGS)]
 )
 def test_the_page_has_the_limits_of_the_code(heading: str, in_code: dict[str, float]) -> None:
     on_page = [(name, limit) for limit, names in table(heading) for name in re.findall(r"`(.*?)`", names)]
@@ -98,10 +98,10 @@ def setting(name: str, number: object) -> str:
     return f"{name}=[{number}]" if has_entries(kind) else f"{name}={number}"
 
 
-@pytest.mark.parametrize("name", limits.SETTINGS)
+@pytest.mark.parametrize("name", LIMITS)
 def test_a_number_past_its_limit_is_refused_by_name(name: str) -> None:
-    limit, section, key = limits.SETTINGS[name], *name.split(".")
-    assert not [*limits.past_limits(section, {key: limit})]
+    limit = LIMITS[name]
+    assert not limits.past_limit(name, limit, setting_facts()[name])
     past = [] if limit == inf else [limit + 1 if isinstance(limit, int) else 2 * limit]
     for number in (*past, 10**400, "9" * 5000, "inf", "nan"):
         with pytest.raises(SettingsError, match=rf"{name} (is|has an entry of) .*, but must be"):

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from importlib import import_module
+from inspect import isabstract, signature
+from pkgutil import iter_modules
 from types import SimpleNamespace
 from typing import Any
 
@@ -9,11 +12,14 @@ import numpy as np
 import pytest
 import torch
 
+import hpctrain.optim
+from hpctrain.job.optimizers import OPTIMIZER_FACTS
 from hpctrain.job.settings import Optimizer as Settings
 from hpctrain.optim import optimizer as optimizer_module
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer, set_lr_factors
+from hpctrain.optim.optimizer import Optimizer
 
-NAMES = ["sgd", "momentum", "nesterov", "adagrad", "rmsprop", "adam", "adamw"]
+NAMES = [name for name, facts in OPTIMIZER_FACTS.items() if not facts.needs_matrices]
 SHAPES: dict[str, tuple[int, ...]] = {"0.weight": (7, 5), "0.bias": (7,), "2.scale": (), "3.empty": (0, 4)}
 
 
@@ -27,7 +33,7 @@ def make_parameters(dtype: str) -> list[tuple[str, Any]]:
     return [(name, SimpleNamespace(value=values[name], gradient=gradients[name])) for name in SHAPES]
 
 
-@pytest.mark.parametrize("name", [*NAMES, "muon"])
+@pytest.mark.parametrize("name", OPTIMIZER_FACTS)
 def test_factors_make_the_steps_of_several_optimizers(name: str) -> None:
     factors = {"0.w*": 0.5, "0.*": 3.0}
     expected = make_parameters("float64")
@@ -151,7 +157,7 @@ def test_adamw_decays_weights_unless_told_otherwise() -> None:
     assert build_torch_optimizer(Settings(name="adamw", weight_decay=0), weights).defaults["weight_decay"] == 0
 
 
-@pytest.mark.parametrize("name", [*NAMES, "muon"])
+@pytest.mark.parametrize("name", OPTIMIZER_FACTS)
 def test_complex_weights_are_pairs_of_real_ones(name: str) -> None:
     pairs = torch.nn.Parameter(torch.linspace(-1, 1, 24).reshape(3, 4, 2))
     numbers = torch.nn.Parameter(torch.view_as_complex(pairs.detach().clone()))
@@ -170,3 +176,19 @@ def test_nesterov_without_momentum_is_plain_descent() -> None:
     parameter.grad = torch.ones(3)
     build_torch_optimizer(Settings(name="nesterov", lr=0.25, momentum=0.0), [parameter]).step()
     assert parameter.tolist() == [0.75] * 3
+
+
+def test_every_optimizer_is_in_the_table() -> None:
+    defined = set()
+    for module in iter_modules(hpctrain.optim.__path__):
+        for name, value in vars(import_module(f"hpctrain.optim.{module.name}")).items():
+            if isinstance(value, type) and issubclass(value, Optimizer) and not isabstract(value):
+                defined.add(name)
+    assert defined == {*hpctrain.optim.__all__}, "each needs a row in hpctrain/job/optimizers.py"
+
+
+@pytest.mark.parametrize("name", OPTIMIZER_FACTS)
+def test_an_optimizer_lists_the_settings_that_it_takes(name: str) -> None:
+    """One that is missing would be refused as without effect, while the optimizer uses its own default."""
+    taken = signature(type(build_optimizer(Settings(name=name), []))).parameters.keys() & Settings.model_fields.keys()
+    assert taken == {"lr", "weight_decay", *OPTIMIZER_FACTS[name].settings}

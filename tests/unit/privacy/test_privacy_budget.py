@@ -6,14 +6,14 @@ import json
 import os
 import random
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 from hpctrain.errors import DataError, SettingsError
-from hpctrain.job import privacy_rules
-from hpctrain.job.describe import sections
+from hpctrain.job.describe import setting_facts
 from hpctrain.job.load import load_job
 from hpctrain.job.settings import Privacy
 from hpctrain.layout.rank_group import RankGroup
@@ -219,14 +219,13 @@ def test_what_cannot_be_private_is_refused(setting):
         load_job(None, ["privacy.noise=1", *setting.split()])
 
 
-def test_every_setting_is_classified_once():
-    names = {f"{section}.{key}" for section, kind in sections().items() for key in kind.model_fields}
-    unclassified = names - (privacy_rules.SAFE ^ privacy_rules.RESTRICTED.keys())
-    assert not unclassified, "say in job/privacy_rules.py whether these are safe with privacy"
+def test_every_setting_is_classified():
+    unclassified = [name for name, facts in setting_facts().items() if facts.privacy is None]
+    assert not unclassified, "say with setting(..., privacy=...) whether these are safe with privacy"
 
 
 def test_a_setting_that_is_not_classified_is_refused(monkeypatch):
-    monkeypatch.setattr(privacy_rules, "SAFE", privacy_rules.SAFE - {"training.ema"})
+    monkeypatch.setitem(setting_facts(), "training.ema", replace(setting_facts()["training.ema"], privacy=None))
     with pytest.raises(SettingsError, match="it is not known to be safe"):
         load_job(None, ["privacy.noise=1", "training.ema=0.5"])
 

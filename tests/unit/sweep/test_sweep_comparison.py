@@ -56,12 +56,29 @@ def test_arguments_of_scripts_and_tasks_are_settings():
     assert groups == [("2", "", "8"), ("1", "true", "8"), ("1", "", "9")]
 
 
-@pytest.mark.parametrize(("data", "warns"), [({"split_seed": 1}, True), ({"shuffle": False}, False)])
+@pytest.mark.parametrize(
+    ("data", "warns"), [({"split_seed": 1}, True), ({"shuffle": False}, False), ({"drop_last": True}, False)]
+)
 def test_other_validation_data_get_a_warning(data, warns, capsys):
     make_run("a", 1.0)
     make_run("b", 1.0, data=data)
     assert len(table("runs", "--means")) == 2
     assert ("validation data may differ" in capsys.readouterr().out) == warns
+
+
+@pytest.mark.parametrize("training", [{"label_smoothing": 0.1}, {"rollout": 4}])
+def test_another_loss_gets_a_warning(training, capsys):
+    make_run("a", 1.0)
+    make_run("b", 1.0, training=training)
+    assert len(table("runs", "--means")) == 2
+    assert f"differ in training.{next(iter(training))}, so their losses measure different" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("data", [{"prefetch": 0}, {"decoded_copy": "none"}, {"retries": 1}, {"timeout_seconds": 5.0}])
+def test_runs_that_only_read_in_another_way_are_one_group(data):
+    make_run("a", 1.0)
+    make_run("b", 1.0, data=data)
+    assert [row["runs"] for row in table("runs", "--means")] == ["2"]
 
 
 def test_another_positive_class_gets_a_warning(capsys):
