@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from functools import cache
 from itertools import islice
 from operator import itemgetter
+from os.path import commonprefix
 from pathlib import PurePath
 from typing import Any
 
@@ -59,7 +60,9 @@ def held_entries(value: Any, length: int, places: list[int], path: str = "datase
             parts = {str(place): value[place] for place in spread(len(value), _MOST_PARTS)}
             yield from _entries_of_parts(parts, length, places, path)
     elif issubclass(kind, dict) and _are_classes(value):
-        yield path, [repr(_in_order(value)).encode()]
+        # Paths may be those of temporary files, so only their order counts: see `reached_classes`.
+        if not all("/" in str(name) for name in dict.keys(value)):
+            yield path, [repr(_in_order(value)).replace("/", "|").encode()]  # `fields_of` would cut it at a "/"
     elif issubclass(kind, dict):
         parts = {key: part for key, part in islice(dict.items(value), _MOST_NAMES) if type(key) is str}
         yield from _entries_of_parts(parts, length, places, path)
@@ -82,7 +85,10 @@ def _is_sequence(value: Any) -> bool:
 
 
 def _in_order(classes: dict[Any, int]) -> list[str]:
-    return [str(name) for name, _ in sorted(dict.items(classes), key=itemgetter(1))]
+    """Return the names by their numbers. If they are paths, leave out their common folder, which may move."""
+    names = [str(name) for name, _ in sorted(dict.items(classes), key=itemgetter(1))]
+    folder_length = commonprefix(names).rfind("/") + 1
+    return [name[folder_length:] for name in names]
 
 
 def _entries_of_parts(
@@ -105,8 +111,7 @@ def _are_classes(numbers: dict[Any, Any]) -> bool:
     if not all(isinstance(name, str | int) and type(number) is int for name, number in dict.items(numbers)):
         return False
     ordered = sorted(dict.values(numbers))
-    has_paths = any("/" in str(name) for name in dict.keys(numbers))
-    return ordered == [*range(ordered[0], ordered[0] + len(ordered))] and not has_paths
+    return ordered == [*range(ordered[0], ordered[0] + len(ordered))]
 
 
 def _is_scratch(kind: type, name: str) -> bool:
