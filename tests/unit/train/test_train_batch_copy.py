@@ -1,5 +1,6 @@
 from types import SimpleNamespace
 
+import pytest
 import torch
 
 from hpctrain.train.tasks.torch_batch_copy import copied
@@ -33,3 +34,25 @@ def test_a_batch_of_any_class_is_copied():
     batch = Grid()
     copied(batch).points += 1
     assert not batch.points.any()
+
+
+@pytest.mark.parametrize("is_in_other_object", [False, True])
+def test_descriptors_still_depend_on_their_positions(is_in_other_object):
+    positions, grid = torch.tensor([1.0, 2.0], requires_grad=True), Grid()
+    grid.points = positions.square()
+    batch = {"positions": positions, "forces": torch.ones(2), "grid": grid if is_in_other_object else grid.points}
+
+    other = copied(batch)
+    other["forces"] += 1
+    descriptors = other["grid"].points if is_in_other_object else other["grid"]
+
+    assert torch.autograd.grad(descriptors.sum(), other["positions"])[0].tolist() == [2, 4]
+    assert batch["forces"].tolist() == [1, 1]
+
+
+def test_features_of_an_encoder_allow_several_backward_passes():
+    batch = {"features": torch.nn.Linear(2, 2)(torch.ones(2)).tanh()}
+    for _ in range(2):
+        features = copied(batch)["features"]
+        features.sum().backward()
+        assert features.grad.tolist() == [1, 1]
