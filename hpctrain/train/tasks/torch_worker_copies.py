@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 
+from hpctrain.arrays.excerpts import excerpt
+from hpctrain.base.text import system_text
 from hpctrain.base.user_objects import CONTAINERS, content_of
 from hpctrain.run.loading.sample_checksum import checksum
 from hpctrain.train.tasks.torch_used_objects import used_by
 
 _MOST_BYTES = 2**25  # of an array that is compared whole
+_MOST_MAPPED_BYTES = 2**20  # of one in a mapped file
+_NUM_MAPPED_ELEMENTS = 128  # of a larger one; each costs a read of the file system
+_IN_MEMORY = " /dev/", " /memfd:"  # names of shared memory
 
 
 class WorkerCopies:
@@ -27,13 +35,36 @@ class WorkerCopies:
         """Return whether anything that they use has changed since the last call."""
         reached = [value for root in self._roots for value in used_by(root)]
         marks = []
+        mapped_files = cache(_mapped_files)
         for value in {id(value): value for value in reached}.values():
             if type(value) in CONTAINERS:
                 reached += content_of(value)
             elif type(value) is np.ndarray or (type(value) in (torch.Tensor, torch.nn.Parameter) and value.is_cpu):
                 with suppress(Exception):  # such as for a tensor without values
-                    stride = 1 + value.nbytes // _MOST_BYTES
-                    marks.append(checksum(value[::stride] if value.ndim else value))
+                    marks.append(checksum(_compared_part(value, mapped_files)))
         marks += map(id, reached)
         before, self._marks, self._reached = self._marks, marks, reached
         return bool(before) and before != marks
+
+
+def _compared_part(array: Any, mapped_files: Callable[[], list[range]]) -> Any:
+    """Return the whole array, or evenly spaced parts of a large one."""
+    if array.nbytes <= _MOST_MAPPED_BYTES:
+        return array
+    address = array.data_ptr() if torch.is_tensor(array) else array.ctypes.data
+    if any(address in addresses for addresses in mapped_files()):
+        return excerpt(array, _NUM_MAPPED_ELEMENTS)
+    longest_axis = int(np.argmax(array.shape))  # the first may be short, as in (variables, times, points)
+    stride = 1 + array.nbytes // _MOST_BYTES
+    return array[(slice(None),) * longest_axis + (slice(None, None, stride),)]
+
+
+def _mapped_files() -> list[range]:
+    """Return their addresses in this process. Only Linux tells them, and a tensor does not know that it is mapped."""
+    ranges = []
+    for line in system_text(Path("/proc/self/maps")).split("\n"):
+        addresses, _, description = line.partition(" ")
+        if " /" in description and not any(name in description for name in _IN_MEMORY):
+            start, stop = addresses.split("-")
+            ranges.append(range(int(start, 16), int(stop, 16)))
+    return ranges

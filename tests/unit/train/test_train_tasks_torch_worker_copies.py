@@ -1,7 +1,11 @@
+import sys
 from operator import attrgetter
 
+import numpy as np
 import pytest
+import torch
 
+from hpctrain.train.tasks import torch_worker_copies
 from hpctrain.train.tasks.torch_worker_copies import WorkerCopies
 
 
@@ -48,3 +52,34 @@ def test_an_attribute_that_is_not_used_does_not_count():
     copies.have_changed()
     configuration.num_steps += 1
     assert not copies.have_changed()
+
+
+@pytest.fixture
+def compared_bytes(monkeypatch):
+    sizes, checksum = [], torch_worker_copies.checksum
+    monkeypatch.setattr(torch_worker_copies, "checksum", lambda part: sizes.append(part.nbytes) or checksum(part))
+    return sizes
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists mapped files")
+@pytest.mark.parametrize("convert", [np.asarray, torch.from_numpy])
+@pytest.mark.parametrize("shape", [(2, 100, 100_000), (2**22,)])
+def test_few_elements_of_a_mapped_file_are_read(tmp_path, compared_bytes, convert, shape):
+    if str(tmp_path).startswith("/dev/"):
+        pytest.skip("the temporary folder is shared memory")
+    values = convert(np.lib.format.open_memmap(tmp_path / "values.npy", "w+", "float32", shape))
+    copies = WorkerCopies(values)
+    copies.have_changed()
+    values[0] = 1
+    assert copies.have_changed()
+    assert compared_bytes == [512, 512]
+
+
+def test_a_short_first_axis_does_not_make_the_compared_part_large(monkeypatch, compared_bytes):
+    monkeypatch.setattr(torch_worker_copies, "_MOST_BYTES", 2**20)
+    values = np.zeros((2, 100, 10_000), "float32")
+    copies = WorkerCopies(values)
+    copies.have_changed()
+    values[1, 37] = 1
+    assert copies.have_changed()
+    assert max(compared_bytes) <= 2**20
