@@ -159,7 +159,7 @@ class RestoredRun:
         if has_changed:
             self._refuse_other_validation_data()
         elif difference:
-            self.note(f"the first validation sample is that of training, but others may not be ({difference})")
+            self.note(f"validation samples may not be those of training ({difference}), but the first shows no change")
 
     def _refuse_other_validation_data(self) -> None:
         if not self._given.data and self.job.data.changed == "refuse":

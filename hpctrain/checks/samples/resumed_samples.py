@@ -13,6 +13,7 @@ from typing import Any
 from hpctrain.base.notes import named_note, warning
 from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.checks.samples.sample_digest import SampleDigest
+from hpctrain.checks.samples.unused_lists import without_unused_lists
 from hpctrain.run.run_state import RunState
 from hpctrain.run.service import Service
 from hpctrain.torch_support.loaded import from_torch
@@ -70,7 +71,7 @@ class ResumedSamples(Service):
                 from torch.utils.data import Subset
 
                 dataset = Subset(dataset, sorted(map(int, sampler.indices)))
-            take = partial(SampleDigest.of, dataset, with_content=with_content)
+            take = partial(_digest_of, dataset, with_content=with_content)
             digest, place = take(), len(present)
         except Exception as error:  # training may never ask for its length
             self._note_not_compared(f"looking at {type(dataset).__name__} has failed: {error}")
@@ -117,3 +118,8 @@ class ResumedSamples(Service):
         """See `Service`."""
         trainings = {number: [*map(list, digests)] for number, digests in self._trainings.items()}
         return {"sample_digests": {"format": FORMAT, "trainings": trainings}}
+
+
+def _digest_of(dataset: Any, *, with_content: bool) -> SampleDigest:
+    """Unlike ranks, a resume has no samples that could confirm a difference, so it leaves out what has no effect."""
+    return without_unused_lists(SampleDigest.of(dataset, with_content=with_content), dataset)

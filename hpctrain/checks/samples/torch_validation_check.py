@@ -23,6 +23,7 @@ from hpctrain.run.service import Service
 from hpctrain.torch_support.reachable import own_generators_kept
 
 FORMAT = 1
+_MOST_FURTHER_READS = 23  # a random flip often falls the same way a few times
 
 
 class ValidationCheck(Service):
@@ -51,11 +52,24 @@ class ValidationCheck(Service):
     def _differs_from(self, earlier: SampleDigest, reader: SampleReader) -> bool:
         if not self.digest.difference(earlier):
             return False
-        if self.digest.differs_in_indices(earlier) or not self._first_sample:
+        if self.digest.differs_in_indices(earlier):
             return True
+        if not self._first_sample:  # it has no numbers, or no evaluation has read it: nothing can confirm a difference
+            return False
         with suppress(Exception), generators_kept(), own_generators_kept(reader.dataset):  # an evaluation reports it
-            return bool(differing_fields(fields_of([reader.dataset[0]]), self._first_sample))
+            return self._first_sample_differs(reader.dataset)
         return True
+
+    def _first_sample_differs(self, dataset: Any) -> bool:
+        """Fields that change from one read to the next are random, and do not count."""
+        sample = fields_of([dataset[0]])
+        differing = differing_fields(sample, self._first_sample)
+        for _ in range(_MOST_FURTHER_READS):
+            if not differing:
+                break
+            again = fields_of([dataset[0]])
+            differing = [name for name in differing if again.get(name) == sample[name]]
+        return bool(differing)
 
     def _compare(self, sample: Fields) -> None:
         if self._has_read:

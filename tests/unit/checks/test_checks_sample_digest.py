@@ -1,6 +1,6 @@
 """A digest shows another order, split or numbering of samples. It shows no move, and reads no sample."""
 
-from collections import UserDict
+from collections import OrderedDict, UserDict
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,6 +11,7 @@ import torch
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
 from hpctrain.checks.samples.sample_digest import SampleDigest
+from hpctrain.checks.samples.unused_lists import without_unused_lists
 
 LENGTH = 40
 
@@ -50,6 +51,8 @@ BY_ORDER = {
     "shards": lambda order, root: Holding(shards=[f"{root}/{n}.h5" for n in order[:3]]),
     "a data set for each file": lambda order, root: ConcatDataset([Holding(path=f"{root}/{n}") for n in order]),
     "classes": lambda order, root: Holding(numbers={f"class {n}": place for place, n in enumerate(order[:5])}),
+    "a vocabulary with a slash": lambda order, root: Holding(numbers={"/abcd"[n]: i for i, n in enumerate(order[:5])}),
+    "numbered files": lambda order, root: Holding(numbers={f"{root}/{n}.h5": i for i, n in enumerate(order[:5])}),
     "classes by their ids": lambda order, root: Holding(numbers={10 * n: place for place, n in enumerate(order[:5])}),
     "vocabulary": lambda order, root: Holding(words=SimpleNamespace(stoi={str(n): i for i, n in enumerate(order)})),
     "ids of patients": lambda order, root: Holding(patients=order[:10]),
@@ -79,3 +82,34 @@ def test_what_belongs_to_one_process_does_not_count():
 
 def test_of_a_subset_only_its_own_rows_count():
     assert SampleDigest.of(Subset([1, 2, 3], [0, 1])) == SampleDigest.of(Subset([1, 2, 5, 6], [0, 1]))
+
+
+@pytest.mark.parametrize("kind", [dict, OrderedDict])
+def test_other_words_count_beside_a_slash_but_other_temporary_files_do_not(kind):
+    def difference(names, other_names):
+        one, other = (kind(zip(these, range(2), strict=True)) for these in (names, other_names))
+        return SampleDigest.of(Holding(numbers=one)).difference(SampleDigest.of(Holding(numbers=other)))
+
+    assert difference(["km/h", "wind"], ["km/h", "rain"]) == "other entries in dataset.numbers"
+    assert not difference(["/tmp/a1", "/tmp/a2"], ["/tmp/b1", "/tmp/b2"])
+
+
+class Molecules(Dataset):
+    def __init__(self, elements, species):
+        self.elements, self.species = elements, species
+        self.num_inputs = len(self.elements) + ("H" in self.elements)
+
+    def __len__(self):
+        return LENGTH
+
+    def __getitem__(self, index):
+        return self.species.index("H")
+
+
+def test_a_resume_leaves_out_a_list_that_is_only_counted():
+    def digest(elements, species):
+        dataset = Subset(Molecules([*elements], [*species]), range(5))
+        return without_unused_lists(SampleDigest.of(dataset), dataset)
+
+    assert not digest("HCO", "HCO").difference(digest("OCH", "HCO"))
+    assert digest("HCO", "HCO").difference(digest("HCO", "OCH")) == "other entries in dataset.species"
