@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from functools import cache
 from itertools import islice
 from operator import itemgetter
-from os.path import commonprefix
 from pathlib import PurePath
 from typing import Any
 
@@ -87,8 +86,12 @@ def _is_sequence(value: Any) -> bool:
 def _in_order(classes: dict[Any, int]) -> list[str]:
     """Return the names by their numbers. If they are paths, leave out their common folder, which may move."""
     names = [str(name) for name, _ in sorted(dict.items(classes), key=itemgetter(1))]
-    folder_length = commonprefix(names).rfind("/") + 1
-    return [name[folder_length:] for name in names]
+    folder = names[0]
+    while folder:
+        folder = folder.rpartition("/")[0]
+        if all(name.startswith(f"{folder}/") for name in names):
+            return [name.removeprefix(f"{folder}/") for name in names]
+    return names
 
 
 def _entries_of_parts(
