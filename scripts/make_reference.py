@@ -13,6 +13,7 @@ import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from importlib import import_module
+from math import inf
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -20,8 +21,9 @@ from unittest.mock import patch
 import hpctrain
 from hpctrain import nn, optim
 from hpctrain.__main__ import _COMMANDS, module_of
+from hpctrain.job import limits
 from hpctrain.job.composition_table import mesh_table, table
-from hpctrain.job.describe import expected, sections, written
+from hpctrain.job.describe import expected, sections, setting_facts, written
 from hpctrain.torch_support import internals, patches, torch_probes
 
 FOLDER = Path(__file__).parents[1] / "docs" / "reference"
@@ -322,7 +324,25 @@ def page(name: str) -> str:
     return "\n\n".join([title, "<!-- Written by scripts/make_reference.py: make docs -->", *blocks]) + "\n"
 
 
+def with_limits(limits_page: str) -> str:
+    """The page of limits, which is written by hand, with the tables that follow from the facts of the settings."""
+    columns = {
+        "at most": {name: facts.limit for name, facts in setting_facts().items() if facts.limit != limits.ANY},
+        "entries": {name: facts.max_entries for name, facts in setting_facts().items()},
+    }
+    for heading, by_name in columns.items():
+        rows = [f"| {heading} | settings |", "| --- | --- |"]
+        for limit in sorted({limit for limit in by_name.values() if limit is not None}):
+            names = ", ".join(f"`{name}`" for name in by_name if by_name[name] == limit)
+            rows.append(f"| {'no limit' if limit == inf else limits.written(limit)} | {names} |")
+        before, _, table_and_rest = limits_page.partition(rows[0])
+        limits_page = before + "\n".join(rows) + "\n\n" + table_and_rest.partition("\n\n")[2]
+    return limits_page
+
+
 if __name__ == "__main__":
     FOLDER.mkdir(exist_ok=True)
     for name in PAGES:
         (FOLDER / name).write_text(page(name), encoding="utf-8")
+    limits_file = FOLDER / "limits.md"
+    limits_file.write_text(with_limits(limits_file.read_text(encoding="utf-8")), encoding="utf-8")

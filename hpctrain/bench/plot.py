@@ -30,7 +30,7 @@ _COLORS = {
     "tree": "#8c6d46",
     "naive": "#999999",
 }
-"""After Okabe and Ito's palette, which colour-blind people can distinguish."""
+"""After Okabe and Ito's palette, which colour-blind people can distinguish. matplotlib chooses for other names."""
 _CHOSEN = "#ffd83d"
 _UNITS = {"s": 1e6, "ms": 1e3, "us": 1.0}
 _PANEL = (9.0, 5.8)  # inches
@@ -68,7 +68,7 @@ def _panel(axes: Axes, table: TuningTable) -> None:
     last = {name: [time for time in times if time is not None][-1] for name, times in table.seconds.items()}
     for name in sorted(last, key=last.__getitem__, reverse=True):  # the legend in the order in which lines end
         micros = [math.nan if time is None else time * 1e6 for time in table.seconds[name]]
-        axes.plot(table.sizes, micros, color=_COLORS[name], label=name, linewidth=1.6, marker="o", markersize=3)
+        axes.plot(table.sizes, micros, color=_COLORS.get(name), label=name, linewidth=1.6, marker="o", markersize=3)
     _highlight(axes, table)
     axes.set_xscale("log", base=2)
     axes.set_yscale("log")

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
+from hpctrain.layout.all_reduces import NAMES_BY_MESSAGES
 from hpctrain.layout.blocks import blocks
 from hpctrain.layout.partners import children, hypercube, parent, power_of_two, steps_to_reach, swing
 from hpctrain.layout.segments import SEGMENT_BYTES, num_segments
@@ -229,7 +230,7 @@ MODELS: Mapping[str, CollectiveCost] = {
     "broadcast_binomial": CollectiveCost(_binomial, lambda p, n: Path(steps_to_reach(p), steps_to_reach(p) * n)),
     "broadcast_chain": CollectiveCost(_chain, _chain_path),
 }
-"""By name: the algorithms of `all_reduce.ALGORITHMS` that use only messages, and the other collectives."""
+"""Closed forms by name: of all-reduces that use only messages, and of the other collectives."""
 
-ALL_REDUCES_BY_MESSAGES = ("naive", "ring", "recursive_doubling", "rabenseifner", "tree", "swing")
-"""The all-reduces in `MODELS`."""
+ALL_REDUCES_BY_MESSAGES = tuple(name for name in NAMES_BY_MESSAGES if name in MODELS)
+"""The all-reduces in `MODELS`. The measured times of an algorithm without a closed form are not extrapolated."""

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from hpctrain.layout.all_reduces import ALL_REDUCE_FACTS, NAMES_BY_MESSAGES
 from hpctrain.layout.partners import circulant, hypercube, parent, power_of_two, prefers_ring, steps_to_reach, swing
 
 
@@ -178,14 +179,9 @@ def hierarchical(
 
 
 BY_MESSAGES: Mapping[str, Callable[[int, float], Schedule]] = {
-    "ring": ring,
-    "naive": naive,
-    "recursive_doubling": recursive_doubling,
-    "rabenseifner": rabenseifner,
-    "tree": tree,
-    "swing": swing_all_reduce,
+    name: globals()[ALL_REDUCE_FACTS[name].schedule] for name in NAMES_BY_MESSAGES
 }
-"""All-reduces that do not depend on the placement of ranks, by the names of `collectives.all_reduce.ALGORITHMS`."""
+"""All-reduces that do not depend on the placement of ranks, by their names in `layout/all_reduces.py`."""
 
 
 def all_reduce(algorithm: str, size: int, num_bytes: float, ranks_per_node: int, num_buckets: float = 1.0) -> Schedule:

@@ -9,10 +9,11 @@ from math import inf
 import numpy as np
 
 from hpctrain.compress.build import build_compressor
-from hpctrain.costs.strategy import ALGORITHMS, Strategy
+from hpctrain.costs.strategy import Strategy
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Job, Parallel
 from hpctrain.job.strategies import STRATEGY_FACTS
+from hpctrain.layout.all_reduces import ALL_REDUCE_FACTS
 from hpctrain.layout.buckets import SMALLEST_BYTES
 
 # How `gradient_sync` in summary.json begins if gradients are sent between nodes during the backward pass.
@@ -134,8 +135,11 @@ def _why_not_known(job: Job) -> str:
 
 
 def _algorithm(job: Job) -> str:
-    """Algorithm of the all-reduce. "native" and "auto" are assumed to be as good as the best one for long arrays."""
-    return job.comm.algorithm if job.comm.algorithm in ALGORITHMS else "hierarchical"
+    """The algorithm whose schedule prices the all-reduce. "auto" is assumed to take the best one for long arrays."""
+    if job.comm.algorithm == "auto":
+        return "hierarchical"
+    facts = ALL_REDUCE_FACTS[job.comm.algorithm]
+    return job.comm.algorithm if facts.by_messages else facts.schedule
 
 
 def _sent_share(parallel: Parallel, dtype: str) -> tuple[float, bool]:

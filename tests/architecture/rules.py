@@ -30,7 +30,7 @@ MAY_IMPORT = {
     "base": set(),
     "security": set(),
     "layout": set(),
-    "job": set(),
+    "job": {"layout"},
     "arrays": {"layout"},
     "comm": {"layout", "arrays"},
     "torch_support": {"layout", "arrays"},

@@ -1,4 +1,4 @@
-"""All-reduce: combines the arrays of all ranks. The table of algorithms, and the choice between them.
+"""All-reduce: combines the arrays of all ranks. The algorithms of `layout/all_reduces.py`, and the choice of one.
 
 With every algorithm, all ranks get bitwise identical results.
 """
@@ -7,66 +7,51 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
+from pkgutil import resolve_name
 from typing import Any
 
 import numpy as np
 
 from hpctrain.collectives.agreement import all_reduce_fingerprint, fingerprint
-from hpctrain.collectives.all_reduce.between_nodes import in_few_steps
-from hpctrain.collectives.all_reduce.hierarchical_ring import hierarchical_ring
-from hpctrain.collectives.all_reduce.naive import naive
-from hpctrain.collectives.all_reduce.native import native, prepared_native
+from hpctrain.collectives.all_reduce.native import prepared_native
 from hpctrain.collectives.all_reduce.node_shared import (
-    node_shared,
     prepared_in_pieces,
     prepared_node_shared,
     short_between_nodes,
 )
-from hpctrain.collectives.all_reduce.rabenseifner import rabenseifner
-from hpctrain.collectives.all_reduce.recursive_doubling import recursive_doubling
-from hpctrain.collectives.all_reduce.ring import ring
 from hpctrain.collectives.all_reduce.rule import thresholds_by_rule
-from hpctrain.collectives.all_reduce.swing import swing
-from hpctrain.collectives.all_reduce.tree import tree
 from hpctrain.collectives.calls import AUTOMATIC
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.collectives.tuning.shape import Shape
 from hpctrain.collectives.tuning.thresholds import Thresholds
 from hpctrain.collectives.tuning.tuning import Tuning
-from hpctrain.comm.communicator import Buffer, Communicator, PreparedAllReduce
+from hpctrain.comm.communicator import Buffer, PreparedAllReduce
 from hpctrain.comm.operation import Op
 from hpctrain.errors import CommunicationError
+from hpctrain.layout.all_reduces import ALL_REDUCE_FACTS, AllReduceFacts
 
 AllReduce = Callable[[Nodes, Buffer, Op], None]
 
 
-def _by_messages(algorithm: Callable[[Communicator, Buffer, Op], None]) -> AllReduce:
-    """An algorithm that does not depend on the placement of ranks."""
-    return lambda nodes, buffer, op: algorithm(nodes.comm, buffer, op)
+def _algorithm(facts: AllReduceFacts) -> AllReduce:
+    function: Callable[..., None] = resolve_name(f"{__name__}.{facts.function}")
+    if facts.by_messages:
+        return lambda nodes, buffer, op: function(nodes.comm, buffer, op)
+    return function
 
 
-ALGORITHMS: Mapping[str, AllReduce] = {
-    "native": native,
-    "ring": _by_messages(ring),
-    "naive": _by_messages(naive),
-    "recursive_doubling": _by_messages(recursive_doubling),
-    "rabenseifner": _by_messages(rabenseifner),
-    "tree": _by_messages(tree),
-    "swing": _by_messages(swing),
-    "node_shared": node_shared,
-    "hierarchical": hierarchical_ring,
-    "few_steps": partial(hierarchical_ring, between=in_few_steps),
-}
+ALGORITHMS: Mapping[str, AllReduce] = {name: _algorithm(facts) for name, facts in ALL_REDUCE_FACTS.items()}
 
 
 def applicable(nodes: Nodes) -> tuple[str, ...]:
     """The names of the algorithms that these ranks can use."""
-    missing = {
-        "native": nodes.comm.native is None,
-        "node_shared": nodes.topology.num_nodes > 1,
-        "few_steps": nodes.topology.num_nodes == 1,  # where it is `hierarchical`
+    is_met = {
+        "": True,
+        "mpi": nodes.comm.native is not None,
+        "one_node": nodes.topology.num_nodes == 1,
+        "several_nodes": nodes.topology.num_nodes > 1,
     }
-    return tuple(name for name in ALGORITHMS if not missing.get(name))
+    return tuple(name for name, facts in ALL_REDUCE_FACTS.items() if is_met[facts.needs])
 
 
 def agreed_thresholds(nodes: Nodes, tuning: Tuning) -> tuple[Thresholds, ...]:
@@ -115,8 +100,7 @@ def prepare(name: str, nodes: Nodes, num_bytes: int, dtype: np.dtype[Any], op: O
 def choose(algorithm: str, num_bytes: int, nodes: Nodes, thresholds: Thresholds) -> str:
     """The name of the algorithm for this number of bytes: for `AUTOMATIC` that of the thresholds, else the given one.
 
-    Raises CommunicationError for an unknown name, for "native" where nothing native exists, and for "node_shared" on
-    several nodes.
+    Raises CommunicationError for an unknown name, and for an algorithm that these ranks cannot use.
     """
     if algorithm in AUTOMATIC:
         return thresholds.at(num_bytes)
@@ -124,11 +108,12 @@ def choose(algorithm: str, num_bytes: int, nodes: Nodes, thresholds: Thresholds)
         raise CommunicationError(
             f'unknown all-reduce algorithm "{algorithm}": use one of auto, {", ".join(ALGORITHMS)}'
         )
-    if algorithm == "native" and not nodes.comm.native:
-        raise CommunicationError(f'"native" needs MPI, but messages are sent by {nodes.comm.library}')
-    if algorithm == "node_shared" and nodes.topology.num_nodes > 1:
+    needs = ALL_REDUCE_FACTS[algorithm].needs
+    if needs == "mpi" and not nodes.comm.native:
+        raise CommunicationError(f'"{algorithm}" needs MPI, but messages are sent by {nodes.comm.library}')
+    if needs == "one_node" and nodes.topology.num_nodes > 1:
         raise CommunicationError(
-            f'"node_shared" needs all ranks on one node, but they are on {nodes.topology.num_nodes} nodes: use '
+            f'"{algorithm}" needs all ranks on one node, but they are on {nodes.topology.num_nodes} nodes: use '
             '"hierarchical"'
         )
     return algorithm

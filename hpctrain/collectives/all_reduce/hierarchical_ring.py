@@ -15,7 +15,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpctrain.collectives.all_gather import all_gather_steps
-from hpctrain.collectives.all_reduce.between_nodes import between_nodes
+from hpctrain.collectives.all_reduce.between_nodes import between_nodes, in_few_steps
 from hpctrain.collectives.all_reduce.hierarchical import (
     LONG_PIECE_BYTES,
     Between,
@@ -43,6 +43,11 @@ def hierarchical_ring(nodes: Nodes, buffer: Buffer, op: Op, between: Between = b
             hierarchical(nodes, long_piece, op, between)
         else:
             _row_by_row(nodes, long_piece, op)
+
+
+def few_steps(nodes: Nodes, buffer: Buffer, op: Op) -> None:
+    """`hierarchical_ring`, with `in_few_steps` between the nodes. All ranks."""
+    hierarchical_ring(nodes, buffer, op, between=in_few_steps)
 
 
 def _row_by_row(nodes: Nodes, private: np.ndarray, op: Op) -> None:

@@ -19,6 +19,7 @@ from hpctrain.collectives.tuning.shape import Shape
 from hpctrain.collectives.tuning.thresholds import Thresholds, best_thresholds
 from hpctrain.costs.collectives import ALL_REDUCES_BY_MESSAGES, predict, shared_path
 from hpctrain.costs.links import Link, Links
+from hpctrain.layout.all_reduces import NAMES_BY_MESSAGES
 
 
 @dataclass(frozen=True)
@@ -65,7 +66,7 @@ class TuningTable:
             for name, times in self.seconds.items()
         }
         # On one node, only algorithms in shared memory compare the arrays of the ranks; messages were not faster.
-        comparing = {name: its for name, its in seconds.items() if name not in ALL_REDUCES_BY_MESSAGES}
+        comparing = {name: its for name, its in seconds.items() if name not in NAMES_BY_MESSAGES}
         candidates = comparing if shape.num_nodes == 1 and comparing else seconds
         if not candidates or not all(map(any, zip(*candidates.values(), strict=True))):
             return self
@@ -83,13 +84,13 @@ def family(library: str) -> str:
 
 
 def expected_seconds(name: str, shape: Shape, num_bytes: float, links: Links) -> float | None:
-    """The predicted time of the all-reduce `name`; None if its link was not measured."""
+    """The predicted time of the all-reduce `name`; None if its link was not measured, or it has no closed form."""
     ranks = shape.ranks_per_node
     link = links.messages if shape.num_nodes == 1 else links.between
     if name in ALL_REDUCES_BY_MESSAGES or name == "native":
         names = ALL_REDUCES_BY_MESSAGES if name == "native" else (name,)
         return None if link is None else _cheapest(names, shape.num_nodes * ranks, num_bytes, link)
-    if links.shared is None:
+    if name in NAMES_BY_MESSAGES or links.shared is None:
         return None
     inside = shared_path(ranks, num_bytes).seconds(links.shared.alpha, links.shared.beta)
     if shape.num_nodes == 1:

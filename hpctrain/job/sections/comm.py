@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from math import inf
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from hpctrain.job.limits import ANY
 from hpctrain.job.sections.conditions import (
@@ -11,24 +11,18 @@ from hpctrain.job.sections.conditions import (
 )
 from hpctrain.job.sections.facts import SAFE, Effect, Trait, setting
 from hpctrain.job.sections.section import FilePath, Section
+from hpctrain.layout.all_reduces import ALL_REDUCE_FACTS
+
+if TYPE_CHECKING:
+    AlgorithmName = str
+else:
+    AlgorithmName = Literal["auto", *ALL_REDUCE_FACTS]
 
 
 class Comm(Section):
     """How ranks communicate."""
 
-    algorithm: Literal[
-        "auto",
-        "native",
-        "ring",
-        "naive",
-        "recursive_doubling",
-        "rabenseifner",
-        "tree",
-        "swing",
-        "node_shared",
-        "hierarchical",
-        "few_steps",
-    ] = setting(
+    algorithm: AlgorithmName = setting(
         "auto",
         description="all-reduce of the gradients, with parallel.gradient_sync=replicated; native: that of MPI; naive: "
         "the simple reference; auto: the fastest one measured for the number of bytes and ranks",

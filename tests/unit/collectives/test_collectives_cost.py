@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from math import ceil, log2
+from pkgutil import resolve_name
 
 import numpy as np
 import pytest
@@ -13,12 +14,6 @@ from support.threads_world import SIZES, run
 
 from hpctrain.collectives.all_gather import all_gather
 from hpctrain.collectives.all_reduce.between_nodes import between_nodes
-from hpctrain.collectives.all_reduce.naive import naive
-from hpctrain.collectives.all_reduce.rabenseifner import rabenseifner
-from hpctrain.collectives.all_reduce.recursive_doubling import recursive_doubling
-from hpctrain.collectives.all_reduce.ring import ring
-from hpctrain.collectives.all_reduce.swing import swing
-from hpctrain.collectives.all_reduce.tree import tree
 from hpctrain.collectives.all_to_all import all_to_all
 from hpctrain.collectives.broadcast.binomial import binomial
 from hpctrain.collectives.broadcast.chain import chain
@@ -26,11 +21,15 @@ from hpctrain.collectives.reduce_scatter import reduce_scatter
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.operation import Op
 from hpctrain.costs import collectives as costs
-from hpctrain.costs.collectives import MODELS, Cost, cost, predict
+from hpctrain.costs.collectives import ALL_REDUCES_BY_MESSAGES, MODELS, Cost, cost, predict
 from hpctrain.layout import segments
+from hpctrain.layout.all_reduces import ALL_REDUCE_FACTS
 from hpctrain.layout.blocks import blocks
 
-ALL_REDUCE = [naive, ring, recursive_doubling, rabenseifner, tree, swing]
+ALL_REDUCE = [
+    resolve_name(f"hpctrain.collectives.all_reduce.{ALL_REDUCE_FACTS[name].function}")
+    for name in ALL_REDUCES_BY_MESSAGES
+]
 
 
 def parts_of(comm: Communicator, buffer: np.ndarray) -> list[np.ndarray]:

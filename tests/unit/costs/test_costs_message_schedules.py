@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from math import lcm
+from pkgutil import resolve_name
 
 import numpy as np
 import pytest
@@ -11,12 +12,6 @@ from support.message_trace import MessageTrace, TracingCommunicator
 from support.threads_world import run
 
 from hpctrain.collectives.all_gather import all_gather
-from hpctrain.collectives.all_reduce.naive import naive
-from hpctrain.collectives.all_reduce.rabenseifner import rabenseifner
-from hpctrain.collectives.all_reduce.recursive_doubling import recursive_doubling
-from hpctrain.collectives.all_reduce.ring import ring
-from hpctrain.collectives.all_reduce.swing import swing
-from hpctrain.collectives.all_reduce.tree import tree
 from hpctrain.collectives.all_to_all import all_to_all
 from hpctrain.collectives.broadcast.binomial import binomial
 from hpctrain.collectives.by_size import all_gather_parts_steps
@@ -25,6 +20,7 @@ from hpctrain.comm.communicator import run as run_steps
 from hpctrain.comm.operation import Op
 from hpctrain.costs import message_schedules
 from hpctrain.costs.message_schedules import BY_MESSAGES, Schedule, all_reduce
+from hpctrain.layout.all_reduces import ALL_REDUCE_FACTS
 from hpctrain.layout.partners import power_of_two
 from hpctrain.layout.topology import Topology
 from hpctrain.sharding.partitions import NodeShards
@@ -32,12 +28,7 @@ from hpctrain.sharding.shard_exchange import gather_steps, reduce_steps
 
 SIZES = range(1, 18)
 RUNS = {
-    "ring": ring,
-    "naive": naive,
-    "recursive_doubling": recursive_doubling,
-    "rabenseifner": rabenseifner,
-    "tree": tree,
-    "swing": swing,
+    name: resolve_name(f"hpctrain.collectives.all_reduce.{ALL_REDUCE_FACTS[name].function}") for name in BY_MESSAGES
 }
 IN_LOCKSTEP = {"ring", "recursive_doubling", "rabenseifner", "swing"}
 """Algorithms in which ranks send in their steps and no earlier, where none is folded: leaves of a tree send at once."""
@@ -94,10 +85,6 @@ def test_shards_send_what_their_schedule_says(per_node: int, group_size: int) ->
     planned = messages(message_schedules.sharded(size, 4 * length, per_node, group_size, 1))
     assert between_ranks(planned) == between_ranks(sent)
     assert planned[-1][0] == steps
-
-
-def test_every_algorithm_by_messages_has_a_test() -> None:
-    assert set(RUNS) == set(BY_MESSAGES)
 
 
 @pytest.mark.parametrize("size", SIZES)
