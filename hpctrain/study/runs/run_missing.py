@@ -27,7 +27,7 @@ from hpctrain.study.runs.adopted_runs import NO_SAMPLES, notes_on_adopted, too_f
 from hpctrain.study.runs.finished import FinishedRun
 from hpctrain.study.runs.launch import command_of
 from hpctrain.study.runs.read import finished_run, read_run
-from hpctrain.study.runs.same_code import refuse_edited_code
+from hpctrain.study.runs.same_code import refuse_edited_code, warn_of_edited_code
 from hpctrain.study.runs.script_runs import NO_RUN, mode_in_words, with_measured_mode
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
 from hpctrain.study.runs.timings import runs_of
@@ -60,6 +60,8 @@ def run_missing(
     write_table(_as_measured(plan, rows.values()), out)
     _check_samples(rows.values())
     finished = [*filter(None, (finished_run(plan, planned, out) for planned in plan.runs))]
+    if not missing:
+        warn_of_edited_code(plan, out, finished)
     for number, planned in enumerate(missing, 1):
         if not mixes_code:
             refuse_edited_code(plan, out, finished)

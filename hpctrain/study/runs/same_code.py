@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from hpctrain.base.formatting import count, listed
+from hpctrain.base.printable import say
 from hpctrain.errors import InputError
 from hpctrain.launch.user_script import UserScript
 from hpctrain.run_dir.code_of_runs import edited_on_disk, recorded_code
@@ -18,14 +20,29 @@ _MOST_FILES = 8  # in a message
 
 def refuse_edited_code(plan: StudyPlan, out: Path, finished: Sequence[FinishedRun]) -> None:
     """Raise InputError if a further run would have code that no finished run had."""
-    records = [recorded_code(run.run_dir, run.summary) for run in finished]
-    program = UserScript.of(plan.script).file if plan.script else Path(plan.job)
-    if edited := edited_on_disk(records, program):
+    if edited := _edited_files(plan, finished):
         raise InputError(
             f"you have edited {listed(edited[:_MOST_FILES])} since {count(len(finished), 'run')} in {out} measured "
             "the program, and its times would be compared with those of another. Undo the edit, or use another "
             "directory with --out. If the edit cannot change the speed, add --mix-code"
         )
+
+
+def warn_of_edited_code(plan: StudyPlan, out: Path, finished: Sequence[FinishedRun]) -> None:
+    """For a study that is repeated although no run is missing: its user may expect the times of the edited code."""
+    if edited := _edited_files(plan, finished):
+        say(
+            f"hpctrain: warning: you have edited {listed(edited[:_MOST_FILES])} since the runs in {out}. Nothing is "
+            "measured again, so the report is that of the earlier code. To measure the present code, use another "
+            "directory with --out",
+            file=sys.stderr,
+        )
+
+
+def _edited_files(plan: StudyPlan, finished: Sequence[FinishedRun]) -> list[str]:
+    records = [recorded_code(run.run_dir, run.summary) for run in finished]
+    program = UserScript.of(plan.script).file if plan.script else Path(plan.job)
+    return edited_on_disk(records, program)
 
 
 def mixed_code(finished: Sequence[tuple[PlannedRun, FinishedRun]]) -> str:

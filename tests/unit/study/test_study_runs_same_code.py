@@ -53,6 +53,16 @@ def test_further_sizes_are_refused_after_an_edit_and_the_plan_stays():
     assert study(*STUDY, "--ranks", "1") == 0  # nothing is left to run
 
 
+@pytest.mark.parametrize("command", [(*STUDY, "--ranks", "1"), ("continue", "s")])
+def test_a_finished_study_that_is_repeated_names_an_edit(command, capsys):
+    study(*STUDY, "--ranks", "1")
+    assert study(*command) == 0
+    assert "edited" not in capsys.readouterr().err
+    Path("net.py").write_text("WIDTH = 4\n")
+    assert study(*command) == 0
+    assert "you have edited net.py since the runs in s. Nothing is measured again" in capsys.readouterr().err
+
+
 def test_the_report_names_a_mix_that_was_asked_for(reports, capsys):
     study(*STUDY, "--ranks", "1")
     Path("net.py").write_text("WIDTH = 4\n")
