@@ -22,7 +22,7 @@ class StudyRun:
         ranks, nodes: number of ranks, and of nodes.
         ranks_per_core: more than 1 if there were more ranks than cores.
         repeat: from 0.
-        batch_size: samples of the global batch.
+        batch_size: samples of a full global batch.
         steps: training steps done.
         status: from summary.json; "failed" also without a summary after the run; "missing": not run yet.
         error: one line, if it failed.
@@ -60,6 +60,7 @@ class StudyRun:
         num_epoch_ends, epoch_end_spread: of a script, how many were timed, and the seconds between the longest and
             the shortest, with their evaluations.
         trains_apart: whether the ranks of a script exchanged no gradients, so that each trained a model of its own.
+        samples_per_step: the mean in the steps of `step_seconds`; None if they were not counted.
         command: to run it again, as one line of shell.
         directory: its run directory, relative to the study's.
     """
@@ -122,6 +123,7 @@ class StudyRun:
     num_epoch_ends: int | None = None
     epoch_end_spread: float | None = None
     trains_apart: bool = False
+    samples_per_step: float | None = None
 
     @property
     def is_adopted(self) -> bool:
@@ -191,7 +193,10 @@ _MEANINGS = {
 
 
 class SizeForecast(NamedTuple):
-    """The step of so many ranks. `batch_size` is the global one, or 0 if it is not known."""
+    """The step of so many ranks.
+
+    `batch_size` is the global one, and `samples_per_step` the mean in the steps of `seconds`; 0 if they are not known.
+    """
 
     ranks: int
     nodes: int
@@ -199,6 +204,7 @@ class SizeForecast(NamedTuple):
     seconds: Range
     efficiency: Range
     method: Method
+    samples_per_step: float
 
 
 @dataclass(frozen=True)

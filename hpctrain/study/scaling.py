@@ -122,10 +122,20 @@ class ScalingPoint:
         return max(_values(self.runs, name), default=0)
 
     @property
+    def samples_per_step(self) -> float:
+        """The mean in the steps of `seconds`; the full batch if they were not counted."""
+        return _samples_per_step(self.runs)
+
+    @property
+    def filled(self) -> float:
+        """The share of the full batch that a mean step has."""
+        return self.samples_per_step / self.batch_size if self.batch_size else 1.0
+
+    @property
     def samples_per_second(self) -> Estimate:
-        """The batch divided by `seconds`. A run's own rate also counts its first steps, and would disagree."""
-        step, batch = self.seconds, self.batch_size
-        return Estimate(batch / step.value, batch / step.high, batch / step.low, step.num_runs)
+        """Samples divided by their `seconds`. A run's own rate also counts its first steps, and would disagree."""
+        step, samples = self.seconds, self.samples_per_step
+        return Estimate(samples / step.value, samples / step.high, samples / step.low, step.num_runs)
 
     @property
     def flops_per_second(self) -> float:
@@ -306,7 +316,7 @@ def completed(run: StudyRun) -> bool:
 
 def lost_seconds(first: ScalingPoint, world: ScalingPoint) -> dict[str, float]:
     """Seconds of a step, by `PARTS`, beyond those at the efficiency of `first`."""
-    times = growth((first.ranks, first.batch_size), (world.ranks, world.batch_size))
+    times = growth((first.ranks, first.samples_per_step), (world.ranks, world.samples_per_step))
     before, after = _with_slow_rank(first), _with_slow_rank(world)
     return {part: max(0.0, after[part] - before[part] / times) for part in PARTS}
 
@@ -379,9 +389,13 @@ def _efficiency(runs: Sequence[StudyRun], base: Sequence[StudyRun]) -> Estimate:
     """The efficiency of the completed runs of one world, relative to those of another."""
     if runs[0].ranks == base[0].ranks:
         return Estimate(1.0, 1.0, 1.0, len(runs))
-    times = growth((base[0].ranks, base[0].batch_size), (runs[0].ranks, runs[0].batch_size))
+    times = growth((base[0].ranks, _samples_per_step(base)), (runs[0].ranks, _samples_per_step(runs)))
     base_seconds, seconds = list(_values(base, "step_seconds")), list(_values(runs, "step_seconds"))
     return estimate(lambda first, own: first / (own * times), base_seconds, seconds)
+
+
+def _samples_per_step(runs: Sequence[StudyRun]) -> float:
+    return _median(runs, "samples_per_step") or runs[0].batch_size
 
 
 def _metrics(runs: Iterable[StudyRun]) -> list[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import resource
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -41,6 +41,7 @@ class StepStatistics:
         self._samples = 0
         self.tokens = 0  # of all ranks; if they do not step together, only rank 0 knows all
         self._newest: deque[list[float]] = deque(maxlen=KEPT_STEPS)  # seconds of each section
+        self._newest_samples: deque[int] = deque(maxlen=KEPT_STEPS)
         self._pauses: dict[str, dict[str, float]] = {}
         self.epoch_ends = EpochEnds(KEPT_STEPS)
 
@@ -55,6 +56,7 @@ class StepStatistics:
         self._all_seconds += of_step
         if not self.is_disturbed:
             self._newest.append([seconds.get(name, 0.0) for name in SECTIONS])
+            self._newest_samples.append(samples)
         for name, elapsed in seconds.items():
             self._section_seconds[name] += elapsed
         self._samples += samples
@@ -96,12 +98,23 @@ class StepStatistics:
             **({"real_tokens_per_second": tokens / seconds} if tokens else {}),
             "train_seconds": seconds,
             "step_seconds": {"median": float(np.median(steps)), "p90": float(np.quantile(steps, 0.9))},
+            "step_samples": self._step_samples(group),
             "breakdown_seconds": dict(zip(SECTIONS, sections.tolist(), strict=True)),
             "pauses": pauses,
             "peak_rss_bytes": [rss for rss, _, _ in per_rank],
             "peak_total_bytes": sum(rss - of_others for rss, _, of_others in per_rank),
             "bytes_sent": [sent for _, sent, _ in per_rank],
         }
+
+    def _step_samples(self, group: Group) -> dict[str, Any]:
+        """The samples of all ranks in the newest steps. "others" has negative indices into steps.npz. All ranks."""
+        samples = np.zeros(KEPT_STEPS, np.int64)  # the ranks of an unchanged script may have made different steps
+        first = KEPT_STEPS - len(self._newest_samples)
+        samples[first:] = self._newest_samples
+        newest = group.all_reduce(samples)[first:].tolist()
+        usual = Counter(newest).most_common(1)[0][0] if newest else 0
+        others = {str(row): number for row, number in enumerate(newest, -len(newest)) if number != usual}
+        return {"usual": usual, "others": others}
 
     def gather_steps(self, group: Group) -> dict[str, np.ndarray]:
         """Seconds of the newest steps by section, float32 (steps, ranks), on rank 0; nothing on others. All ranks.

@@ -12,6 +12,7 @@ from hpctrain.study.verdict import Verdict, verdict_of
 
 _IMPLAUSIBLE_EFFICIENCY = 1.25
 _LOADED = 0.1  # share of the cores; launchers and the kernel take a little
+_NOTABLY_SHORT = 0.95  # share of the full batch in a mean step
 _NOTABLE_END = 0.05  # share of the steps of an epoch
 
 
@@ -37,6 +38,7 @@ def caveats(found: Findings) -> Iterator[Caveat]:
             "the ranks divide the work of a step; they are too low if each rank adds samples of its own.",
             "The figures assume that a step does the same work at every size.",
         )
+    yield from _short_batches(found)
     if changing := [series.mode.value for series in found.lead if not series.keeps_batch]:
         text = f"The batches are not those of pure {changing[0]} scaling, so speed-ups compare samples per second."
         yield Caveat(text, text)
@@ -115,6 +117,31 @@ def serious_caveats(found: Findings) -> Iterator[Caveat]:
             "average their weights only rarely, raise --steps beyond that interval.",
             f"The ranks{of} exchanged no gradients in our runs, so these times are not those of a parallel training.",
         )
+
+
+def _short_batches(found: Findings) -> Iterator[Caveat]:
+    """Whether steps had fewer samples than their batch size, or may have had."""
+    worlds = [world for series in found.series for world in series.worlds if world.batch_size]
+    if found.study.is_imported or not worlds:
+        return
+    if any(run.samples_per_step is None for world in worlds for run in world.runs):
+        reason = "Some runs of an earlier release did not record the samples of each step"
+        advice = "repeat the study in a new directory"
+        if found.study.own_communication:
+            reason = "The samples of each step are counted only in jobs, tasks and run.loader"
+            advice = "measure with drop_last=True"
+        yield Caveat(
+            f"{reason}, so full batches are assumed. If steps had other numbers of samples, as with short last "
+            f"batches, the samples a second and the hours are wrong: {advice}."
+        )
+    emptiest = min(worlds, key=lambda world: world.filled)
+    if emptiest.filled < _NOTABLY_SHORT:
+        fact = (
+            f"With {formatting.count(emptiest.ranks, 'rank')}, the mean step had {emptiest.samples_per_step:,.0f} "
+            f"samples of a batch of {emptiest.batch_size:,}, because the data did not fill all batches."
+        )
+        counted = "All figures count the samples that were computed."
+        yield Caveat(f"{fact} {counted} For the times of full batches, measure with more data.", f"{fact} {counted}")
 
 
 def _epoch_ends(found: Findings) -> Iterator[Caveat]:

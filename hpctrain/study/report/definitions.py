@@ -36,7 +36,8 @@ DEFINITIONS = {
 OF_OWN_RUNS = {  # these do not apply to imported timings
     "Step": (
         "The median over runs of the mean step of the slowest rank, without the first quarter of the steps and without "
-        "evaluations. Samples a second are the global batch divided by this time; results.csv counts all steps."
+        "evaluations. Samples a second are the samples of these steps divided by their time, so a short last batch "
+        "counts with its own size; results.csv counts all steps."
     ),
     "Where the time goes": (
         "Seconds of a step, mean over ranks: computing (forward and backward), the optimizer's update, preparing "

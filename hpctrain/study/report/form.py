@@ -82,6 +82,7 @@ def _numbers(series: Series, world: ScalingPoint) -> dict[str, object]:
         "runs": world.completed,
         "variant": series.variant,
         "global_batch": world.batch_size or None,
+        "samples_per_step": world.samples_per_step or None,
     }
 
 
@@ -147,7 +148,7 @@ def _job(world: ScalingPoint) -> dict[str, str]:
         "model FLOP/s": if_known(world.flops_per_second, formatting.flops),
         "energy per sample": if_known(joules, formatting.energy),
         "energy, measured run": if_known(world.energy("joules"), formatting.energy),
-        "energy, full run": if_known(joules * world.batch_size * world.training_steps, formatting.energy),
+        "energy, full run": if_known(joules * world.samples_per_step * world.training_steps, formatting.energy),
         "source of energy": world.energy_source or UNKNOWN,
     }
 

@@ -80,7 +80,8 @@ def _result(series: Series) -> str:
     before, after = (formatting.seconds(each.seconds.value) for each in (first, world))
     if verdict in (Verdict.ONE_SIZE, Verdict.CROWDED, Verdict.APART):
         rate = formatting.number(first.samples_per_second.value)
-        step = f"A step of {formatting.count(first.batch_size, 'sample')}" if first.batch_size else "A step"
+        samples = round(first.samples_per_step)
+        step = f"A step of {formatting.count(samples, 'sample')}" if samples else "A step"
         took = f"{step} takes {before}" + f" on {base}" * (verdict is not Verdict.ONE_SIZE)
         took += f", and the job processes {rate} samples per second" * bool(first.batch_size)
         return f"{took}. We have not yet measured how it scales{' to more cores' * (verdict is Verdict.CROWDED)}."

@@ -103,7 +103,7 @@ def forecast(predicted: VariantForecast) -> Table:
             f"{point.nodes:,}",
             formatting.interval(*point.seconds, formatting.seconds),
             formatting.interval(*point.efficiency, formatting.percent),
-            if_known(point.batch_size / point.seconds.value, formatting.number),
+            if_known(point.samples_per_step / point.seconds.value, formatting.number),
             point.method.value,
         )
         for point in found.points

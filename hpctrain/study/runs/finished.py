@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
-from math import inf, prod
+from math import ceil, inf, prod
 from typing import Any
 from zipfile import BadZipFile
 
@@ -28,6 +28,7 @@ from hpctrain.run_dir.run_log import RunLog, RunStart
 from hpctrain.strategies.sync_schedule import SyncSchedule
 from hpctrain.study.measurement import Measurement
 from hpctrain.study.mesh_model import TimedRun
+from hpctrain.study.runs.step_samples import samples_of_steps, steps_per_epoch
 
 _MOST_SAMPLES = 200  # maximum number of samples of a run: more make a fit slower, but hardly better
 _UNUSUAL = 1.5  # times the longest timed step: such a profiled step has an evaluation or a save
@@ -96,6 +97,33 @@ class FinishedRun:
             return {}
 
     @cached_property
+    def _samples(self) -> np.ndarray | None:
+        """The samples of all ranks in each step of `seconds`; None if they were not counted."""
+        if self.trainer or not self.seconds:
+            return None
+        return samples_of_steps(self.summary, len(self.seconds["compute"]))
+
+    @property
+    def _has_unequal_steps(self) -> bool:
+        return self._samples is not None and bool(self._samples.min() < self._samples.max())
+
+    @property
+    def batch_size(self) -> int:
+        """The samples of a full step; 0 if they are not known. For a batch sampler, those of a mean step."""
+        stated = int(self.summary["batch_size"])
+        if self._samples is None:
+            return stated
+        if not stated:
+            return round(self._samples.mean())
+        return max(stated, int(self._samples.max()))  # a loop may use several batches in a step
+
+    def samples_per_step(self) -> float | None:
+        """The mean samples of the steps that `step_seconds` has timed; None if they were not counted."""
+        if self._samples is None:
+            return None
+        return float(self._of_steady_steps(self._samples).mean()) or None
+
+    @cached_property
     def allocation(self) -> Allocation:
         """The placement of its ranks; nodes with the same kernel are one machine."""
         ranks, nodes = self.summary["world_size"], self.environment["nodes"]
@@ -127,9 +155,22 @@ class FinishedRun:
 
     @property
     def batch_per_rank(self) -> float:
-        """Samples in a step of the busiest rank, or of the busiest ranks that share a model."""
+        """Samples in a step of `measurement` of the busiest rank, or of the busiest ranks that share a model."""
+        if self._samples is None:
+            return self.share_of_rank(self.batch_size)
+        return self.share_of_rank(self._samples[self._fitted_rows].mean())
+
+    def share_of_rank(self, samples: float) -> int:
+        """Of a step with so many samples, those of the busiest rank, or of the busiest ranks that share a model."""
         replicas = int(self.summary["world_size"]) // prod(degree for _, degree in self.mesh)
-        return -(-int(self.summary["batch_size"]) // replicas)
+        return ceil(samples / replicas)
+
+    @property
+    def _fitted_rows(self) -> np.ndarray | slice:
+        """The cost model is fitted to the median step of one batch size, so short batches are left out."""
+        if self._samples is None or self._window != 1:  # an interval between two averages has all its steps
+            return slice(None)
+        return np.flatnonzero(self._samples >= self._samples.mean())
 
     @property
     def mesh(self) -> tuple[tuple[str, int], ...]:
@@ -173,7 +214,7 @@ class FinishedRun:
         if not self.seconds:
             raise DataError(f"{self.run_dir.steps} is missing: the run was made by an older hpctrain")
         num_kept = len(self.seconds["compute"])
-        rows = {name: _means(seconds, self._window) for name, seconds in self.seconds.items()}
+        rows = {name: _means(seconds[self._fitted_rows], self._window) for name, seconds in self.seconds.items()}
         length = len(rows["compute"])
         kept = np.linspace(0, length - 1, min(length, _MOST_SAMPLES)).astype(int)
         rows = {name: seconds[kept] for name, seconds in rows.items()}
@@ -237,16 +278,55 @@ class FinishedRun:
     @cached_property
     def _steady(self) -> Mapping[str, np.ndarray]:
         """`seconds` without the first quarter, in which batches come from buffers that the warm-up has filled."""
-        length = len(self.seconds["compute"]) if self.seconds else 0
+        return {name: self._of_steady_steps(seconds) for name, seconds in self.seconds.items()}
+
+    @cached_property
+    def _steady_rows(self) -> np.ndarray:
+        """Negative indices into `seconds`, without the first quarter."""
+        length = len(self.seconds["compute"])
         kept = length - length // 4
-        window = self._window or length  # only its last step communicates
-        kept = kept // (window or 1) * window or length
-        rows = np.arange(-kept, 0)
-        # The first step of an epoch is timed with the end of the last: a short run has too many or too few of them.
-        ordinary = np.setdiff1d(rows, self.epoch_ends.get("rows", ()))
-        if len(ordinary) and window == 1:
-            rows = ordinary
-        return {name: seconds[rows] for name, seconds in self.seconds.items()}
+        period = self._window or length  # only the last step of a window communicates
+        kept = kept // period * period or length
+        if self._window == 1 and self._has_unequal_steps:
+            # Whole epochs have as many short batches as a long run.
+            period = steps_per_epoch(self.summary) or 1
+            kept = kept // period * period or min(period, length)
+        return np.arange(-kept, 0)
+
+    @cached_property
+    def _inner_rows(self) -> np.ndarray:
+        """Those of `_steady_rows` that are neither the first nor the last step of an epoch."""
+        first_rows = np.array(self.epoch_ends.get("rows", ()), int)
+        last_rows = first_rows - 1
+        if (epoch_length := steps_per_epoch(self.summary)) and self.summary["steps"] % epoch_length == 0:
+            last_rows = np.append(last_rows, -1)
+        return np.setdiff1d(self._steady_rows, [*first_rows, *last_rows])
+
+    def _of_steady_steps(self, values: np.ndarray) -> np.ndarray:
+        """Of the seconds or the samples of all saved steps, those whose mean is the step of a long run."""
+        rows = self._steady_rows
+        # The first step of an epoch is timed with the end of the last, and may have waited for new workers.
+        is_first = np.isin(rows, self.epoch_ends.get("rows", ()))
+        steady: np.ndarray = values[rows].astype(float)
+        if self._window != 1 or is_first.all():
+            return steady
+        if not self._has_unequal_steps:
+            return steady[~is_first]
+        # Leaving it out would give the short last batch too much weight, so the mean inner step takes its place.
+        if len(self._inner_rows):
+            steady[is_first] = values[self._inner_rows].mean(axis=0)
+        return steady
+
+    def first_step_seconds(self) -> float | None:
+        """The time that `step_seconds` counts for the first step of an epoch, whose batch is full."""
+        if self._window != 1 or not self._has_unequal_steps:
+            return self.step_seconds()
+        rows = self._inner_rows
+        if not len(rows):
+            rows = np.intersect1d(self._steady_rows, self.epoch_ends.get("rows", ()))
+        if not len(rows):
+            return self.step_seconds()
+        return float(sum(self.seconds.values(), np.zeros(1))[rows].mean(axis=0).max())
 
     @property
     def has_parts(self) -> bool:

@@ -9,6 +9,7 @@ cost model   for what a trend cannot tell: a network after runs on one node, ano
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from functools import cached_property
 
 from hpctrain.base.formatting import count, percent
@@ -62,12 +63,21 @@ class Forecaster:
                 first = _size(worlds[0]) if worlds else MeasuredSize(ranks, nodes, batch_size, seconds)
             ideal = first.seconds.value / growth((first.ranks, first.batch_size), (ranks, batch_size))
             efficiency = Range(ideal / seconds.value, ideal / seconds.high, ideal / seconds.low)
-            points.append(SizeForecast(ranks, nodes, batch_size, seconds, efficiency, method))
+            filled = self._filled(mode, ranks, method)
+            mean_step = Range(*(filled * each for each in seconds))
+            points.append(SizeForecast(ranks, nodes, batch_size, mean_step, efficiency, method, filled * batch_size))
         last, reason = pays_up_to(((point.ranks, point.seconds, point.efficiency) for point in points), mode)
         largest = (worlds or [self._largest])[-1].ranks
         return SeriesForecast(
             mode, tuple(points), first.ranks, largest, last, reason, tuple(dict.fromkeys(notes)), self._link
         )
+
+    def _filled(self, mode: Scaling, ranks: int, method: Method) -> float:
+        """The share of the batch in a mean step. In strong scaling, all sizes have the same short batches."""
+        worlds = self._worlds.get(mode, ())
+        if method is Method.MEASURED:
+            return next(world.filled for world in worlds if world.ranks == ranks)
+        return worlds[-1].filled if worlds and mode is Scaling.STRONG else 1.0
 
     def _default_sizes(self, mode: Scaling) -> list[int]:
         measured = [world.ranks for world in self._worlds.get(mode, ()) if self._has_asked_nodes(world)]
@@ -99,12 +109,12 @@ class Forecaster:
     def _step(
         self, mode: Scaling, trend: Trend | None, ranks: int, nodes: int, notes: list[str]
     ) -> tuple[int, Range, Method]:
-        """The samples and the seconds of a step, and by which method."""
+        """The samples and the seconds of a step with a full batch, and by which method."""
         for world in self._worlds.get(mode, ()):
             if (world.ranks, world.nodes) == (ranks, nodes):
                 if self._asked.link and nodes > 1:
                     notes.append("Measured sizes keep their times: --link applies only to the others.")
-                return world.batch_size, Range(*world.seconds[:3]), Method.MEASURED
+                return world.batch_size, _size(world).seconds, Method.MEASURED
         if ranks % self._ranks_per_replica:
             raise InputError(f"{count(ranks, 'rank')} cannot hold replicas of {self._ranks_per_replica} ranks each")
         if not self._has_samples(mode, ranks):
@@ -168,23 +178,24 @@ class Forecaster:
             if planned.directory == anchor.runs[0].directory
         )
         link = link_of(self._link) if self._link and nodes > 1 else None
-        batch = self._constant_batch(mode)
+        batch, filled = self._constant_batch(mode), self._filled(mode, ranks, Method.COST_MODEL)
         (point,) = forecast(
             fitted,
             run.strategy(nodes > 1),
             mode,
             model_bytes=run.model_bytes,
-            batch=batch,
+            batch=round(filled * batch),
             ranks_per_node=self._ranks_per_node,
             sizes=[ranks],
             link=link,
             mesh=run.mesh,
         ).points
+        mean_case = replace(run.case, batch_per_rank=run.share_of_rank(anchor.samples_per_step))
         try:
-            scale = anchor.seconds.value / fitted.model.step(run.case).seconds
+            scale = anchor.seconds.value / fitted.model.step(mean_case).seconds
         except InputError:  # its communication was hidden, so only the named link has a figure for it
-            scale = anchor.seconds.value / fitted.model.on_link(Link(0.0, 0.0)).step(run.case).seconds
-        value, low, high = (scale * seconds for seconds in point.seconds)
+            scale = anchor.seconds.value / fitted.model.on_link(Link(0.0, 0.0)).step(mean_case).seconds
+        value, low, high = (scale * seconds / filled for seconds in point.seconds)
         if trend and ranks > anchor.ranks:  # a loss that the model lacks, such as in reading, may go on growing
             by_trend = trend.seconds(ranks)
             high = max(high, value * by_trend.high / by_trend.value)
@@ -212,7 +223,9 @@ class Forecaster:
 
 
 def _size(world: ScalingPoint) -> MeasuredSize:
-    return MeasuredSize(world.ranks, world.nodes, world.batch_size, Range(*world.seconds[:3]))
+    """With the time in which it computes the samples of a full batch."""
+    seconds = Range(*world.seconds.times(1 / world.filled)[:3])
+    return MeasuredSize(world.ranks, world.nodes, world.batch_size, seconds)
 
 
 def _on_fit(fitted: Fit) -> list[str]:

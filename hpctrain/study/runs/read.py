@@ -106,7 +106,8 @@ def _row(plan: StudyPlan, planned: PlannedRun, finished: FinishedRun) -> dict[st
     return {
         "nodes": nodes,
         "ranks_per_core": finished.allocation.ranks_per_core,
-        "batch_size": summary["batch_size"],
+        "batch_size": finished.batch_size,
+        "samples_per_step": finished.samples_per_step(),
         "steps": summary["steps"],
         "startup_seconds": summary["startup_seconds"],
         "train_seconds": summary["train_seconds"],
@@ -162,7 +163,7 @@ def _pauses(finished: FinishedRun, steps_per_epoch: float | None) -> dict[str, A
         seconds = ends["seconds"]
         if not (finished.trainer or finished.job.checkpoint.every_steps or finished.job.checkpoint.every_minutes):
             seconds += ends["save_seconds"]  # by run.save() or checkpoint.keep_best
-        columns["epoch_end_seconds"] = max(0.0, seconds / ends["count"] - step)
+        columns["epoch_end_seconds"] = max(0.0, seconds / ends["count"] - (finished.first_step_seconds() or step))
         if finished.is_own_loop:  # a job's settings tell how often its work comes
             columns |= {"num_epoch_ends": ends["count"], "epoch_end_spread": ends.get("spread_seconds")}
     if (evaluations := summary.get("pauses", {}).get("evaluations")) and step:

@@ -96,7 +96,7 @@ def _cause(series: Series, world: ScalingPoint, run: FinishedRun, weak: Series |
     is_contention = _is_contention(series, world, weak)
     if is_contention:
         return "contention", f"{lost} slower computing, as when ranks share memory bandwidth or cores: it takes {work}."
-    samples = count(-(-world.batch_size // world.ranks), "sample")
+    samples = count(-(-round(world.samples_per_step) // world.ranks), "sample")
     finding = f"{lost} work that does not shrink with a batch of {samples} on a rank: {work}."
     if is_contention is None:
         finding += " If a larger batch does not help, the ranks slow each other: weak scaling would show that."

@@ -30,11 +30,18 @@ _SPARE_STEPS = 10  # after the end of an epoch, because a profiler slows the las
 
 @dataclass(frozen=True)
 class _RequestedJob:
-    """`nearest` is the measured size that gives it set-up, memory and files."""
+    """A planned job.
+
+    Attributes:
+        batch: the samples of a full step.
+        samples: the mean in the steps of `seconds`.
+        nearest: the measured size that gives it set-up, memory and files.
+    """
 
     nodes: int
     ranks: int
     batch: int
+    samples: float
     seconds: Estimate
     nearest: ScalingPoint
     method: Method
@@ -95,7 +102,7 @@ class _ComputeRequest:
         return by_mode[Scaling.WEAK]
 
     def request(self) -> RequestedHours:
-        jobs = {name: self._job(nodes) for name, nodes in self._nodes.items()}
+        jobs = {name: self._with_asked_data(self._job(nodes)) for name, nodes in self._nodes.items()}
         factor = 1 + self._asked.margin / 100
         lines = [*self._arithmetic(jobs, factor)]
         paragraph = self._paragraph([*jobs.values()], factor) + self._omissions([*jobs.values()])
@@ -114,7 +121,10 @@ class _ComputeRequest:
         yield f"Compute time for {self._subject}"
         for (name, job), runs in zip(jobs.items(), self._asked.runs * len(jobs), strict=False):
             size = f"{formatting.count(job.nodes, 'node')}, {formatting.count(job.ranks, 'rank')}"
-            size += f", {formatting.count(job.batch, 'sample')} a step" * bool(job.batch)
+            if job.batch:
+                size += f", {formatting.count(job.batch, 'sample')} a step"
+            if round(job.samples) != job.batch:
+                size += f", {job.samples:,.0f} on average"
             yield f"\n{name.capitalize()} job: {size} ({'FORECAST' if job.is_forecast else 'measured'})"
             yield from (f"  {what:<12}{text}" for what, text in self._rows(name, job, runs))
         if self._reserve:
@@ -206,7 +216,9 @@ class _ComputeRequest:
         if point.method is Method.MEASURED:
             self._notes += forecast.notes
             seconds = _around(mean, nearest.seconds)
-            return _RequestedJob(nodes, ranks, nearest.batch_size, seconds, nearest, point.method)
+            return _RequestedJob(
+                nodes, ranks, nearest.batch_size, nearest.samples_per_step, seconds, nearest, point.method
+            )
         self._notes += [
             f"FORECAST marks what comes from the {point.method.value}. {point.method.meaning} Set-up, memory, power, "
             "ends of epochs and files are based on the next smaller measured size.",
@@ -221,30 +233,45 @@ class _ComputeRequest:
                 f"On {formatting.count(nodes, 'node')} a step may take over twice its forecast, so a reserve for that "
                 f"exceeds the planned hours: measure {formatting.count(advised, 'node')} before you apply."
             )
-        if point.batch_size > (most := nearest.steps_per_epoch * nearest.batch_size) > 0:
+        if point.batch_size > (most := nearest.steps_per_epoch * nearest.samples_per_step) > 0:
             self._notes.append(
                 f"A step of {point.batch_size:,} samples needs more data: the training set of the study has at most "
                 f"{most:,.0f}."
             )
         seconds = _around(point.seconds.value * mean / nearest.seconds.value, Estimate(*point.seconds, 0))
-        return _RequestedJob(nodes, ranks, point.batch_size, seconds, nearest, point.method)
+        return _RequestedJob(nodes, ranks, point.batch_size, point.samples_per_step, seconds, nearest, point.method)
+
+    def _with_asked_data(self, job: _RequestedJob) -> _RequestedJob:
+        """Epochs of another size or data set have other short batches. Their samples cost the same as the timed ones.
+
+        That does not hold for a batch above the size of the data, whose step is charged in full.
+        """
+        asked, world = self._asked, job.nearest
+        has_other_epochs = asked.samples_per_epoch or (asked.epochs and job.batch != world.batch_size)
+        if not has_other_epochs or not world.median("samples_per_step"):
+            return job
+        data_size = asked.samples_per_epoch or _data_size(world)
+        if data_size < job.batch or self._steps_per_epoch(job) != _steps_for(data_size, job.batch):
+            return job
+        samples = data_size / self._steps_per_epoch(job)
+        return replace(job, samples=samples, seconds=job.seconds.times(samples / job.samples))
 
     def _steps_per_epoch(self, job: _RequestedJob) -> int:
         """0 if they are not known."""
         if self._asked.samples_per_epoch:
-            return _steps_for(self._asked.samples_per_epoch, job)
+            return _steps_for(self._asked.samples_per_epoch, job.batch)
         world, first = job.nearest, self._series.worlds[0]
         steps = round(world.steps_per_epoch)
         # Without a DistributedSampler, more ranks do not shorten an epoch.
-        is_fixed = first.batch_size != world.batch_size and round(first.steps_per_epoch) == steps
+        is_fixed = _data_size(first) != _data_size(world) and round(first.steps_per_epoch) == steps
         if is_fixed or job.batch == world.batch_size:
             return steps
-        return _steps_for(steps * world.batch_size, job)
+        return _steps_for(_data_size(world), job.batch)
 
     def _steps(self, job: _RequestedJob) -> int:
         asked = self._asked
         if asked.samples:
-            return _steps_for(asked.samples, job)
+            return _steps_for(asked.samples, job.samples)
         if asked.epochs:
             if not self._steps_per_epoch(job):
                 raise InputError("--epochs: the study does not know how long an epoch is: add --samples-per-epoch N")
@@ -332,7 +359,8 @@ class _ComputeRequest:
         base = next((world for world in self._series.worlds if world.ranks == world.nodes * self._per_node), None)
         if base is None or base.ranks >= job.ranks:
             return ""
-        share = base.seconds.value / job.seconds.value / growth((base.ranks, base.batch_size), (job.ranks, job.batch))
+        times = growth((base.ranks, base.samples_per_step), (job.ranks, job.samples))
+        share = base.seconds.value / job.seconds.value / times
         if share < LEAST_EFFICIENCY:
             self._notes.append(f"On {job.nodes:,} nodes more than half of the time is lost: consider a smaller job.")
         return f", efficiency {formatting.percent(share)} relative to {formatting.count(base.nodes, 'node')}"
@@ -365,10 +393,15 @@ class _ComputeRequest:
         return {unit: number for unit, number in units.items() if number}
 
 
-def _steps_for(samples: int, job: _RequestedJob) -> int:
-    if not job.batch:
+def _data_size(world: ScalingPoint) -> int:
+    """The samples of an epoch in the study; a little more if no short last batch was timed."""
+    return round(round(world.steps_per_epoch) * world.samples_per_step)
+
+
+def _steps_for(samples: int, samples_per_step: float) -> int:
+    if not samples_per_step:
         raise InputError("the study does not know the samples of a step: give the length of a run with --steps")
-    return ceil(samples / job.batch)
+    return ceil(samples / samples_per_step)
 
 
 def _around(value: float, interval: Estimate) -> Estimate:

@@ -9,7 +9,7 @@ from statistics import median
 
 from hpctrain.base.formatting import count
 from hpctrain.errors import DataError, InputError
-from hpctrain.study.forecast import growth
+from hpctrain.study.forecast import Range, growth
 from hpctrain.study.results import Method, SeriesForecast
 from hpctrain.study.runs.collect import forecast_all
 from hpctrain.study.runs.forecaster import Forecaster
@@ -53,7 +53,12 @@ def grade_text(plan: StudyPlan, out: Path, fitted: Sequence[int]) -> str:
             except InputError as problem:
                 lines.append(f"{'?':>12}  {_ms(actual):>12}  {'':>7}  {'':<25}  {case}: {problem}")
                 continue
-            ideal = largest.seconds.value / growth((largest.ranks, largest.batch_size), (world.ranks, world.batch_size))
+            if point.samples_per_step and world.samples_per_step:  # compare steps with equally full batches
+                times = world.filled * point.batch_size / point.samples_per_step
+                point = point._replace(seconds=Range(*(times * seconds for seconds in point.seconds)))
+            ideal = largest.seconds.value / growth(
+                (largest.ranks, largest.samples_per_step), (world.ranks, world.samples_per_step)
+            )
             errors.append(point.seconds.value / actual - 1)
             ideal_errors.append(ideal / actual - 1)
             num_inside += point.seconds.low <= actual <= point.seconds.high
@@ -94,6 +99,7 @@ def forecast_json(forecasts: Forecasts) -> str:
             "coverage": COVERAGE[forecast.mode] if point.method is Method.TREND else None,
             "nodes": point.nodes,
             "global_batch": point.batch_size or None,
+            "samples_per_step": point.samples_per_step or None,
             "efficiency": point.efficiency.value,
             "method": point.method.value,
             "mode": forecast.mode.value,
