@@ -68,6 +68,7 @@ class CheckpointState(TypedDict, total=False):
     early_stopping: Entry
     plateau: Entry
     lr_factor: float
+    replicas_of_rate: int  # the factor of schedule.scale_lr=linear
 
     # Jobs: the model
     pretrained: Entry

@@ -23,6 +23,7 @@ from hpctrain.train.forecast.memory_check import check_threads
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_data import JobData
 from hpctrain.train.job_task import JobTask
+from hpctrain.train.rate_factor import note_on_rate, replicas_of_rate
 from hpctrain.train.resume import position_keys
 from hpctrain.train.scores.score import Scorer
 from hpctrain.train.small_products import keep_torch_if_small
@@ -85,6 +86,9 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         **part.state,
         **({"chosen": {"num_nodes": group.num_nodes, **job.parallel.model_dump(mode="json")}} if is_auto else {}),
     }
+    if job.schedule.scale_lr == "linear":
+        state["replicas_of_rate"] = num_replicas = replicas_of_rate(job, run, plan)
+        notes += note_on_rate(num_replicas, plan)
     if lanes := part.train_loader.lanes:
         state |= {"lanes": lanes.checksum, "chunk_order": job.data.chunk_order}
         notes += data.train.chunks.notes(plan.num_replicas)

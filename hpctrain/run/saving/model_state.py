@@ -33,6 +33,7 @@ from hpctrain.run.saving.save_layout import SaveLayout
 from hpctrain.run.saving.state_tree import Arrays
 from hpctrain.run.saving.tracked_format import digest_of
 
+_LOSS_SCALE = "rank-0000/strategy/precision/loss_scale"
 # What ranks have told each other about a model holds for as long as it is distributed in this way.
 _RANK_LAYOUTS: WeakKeyDictionary[Synchronizer, dict[str, Any]] = WeakKeyDictionary()
 _SAVE_LAYOUTS: WeakKeyDictionary[Synchronizer, SaveLayout] = WeakKeyDictionary()
@@ -159,29 +160,29 @@ class ModelState:
         common = ArraysBelow(checkpoint, self.prefix)
         of_base = checkpoint.base.arrays if checkpoint.base else {}
         if isinstance(checkpoint, NodeSnapshot):
-            checkpoint.fetch(self._saved_by_others(common.arrays.keys() - of_base), synchronizer.plan.world.comm)
+            of_others = [*self._saved_by_others(common.arrays.keys() - of_base), *self._loss_scale_in(common)]
+            checkpoint.fetch(of_others, synchronizer.plan.world.comm)
         if not any(name.startswith("rank-") for name in common.arrays):
             self._load_arrays(checkpoint, common)
             return ()
         if any(layout.get(key, "") != now[key] for key in ("world_size", "strategy", "cut")):
-            self._load_arrays(checkpoint, common)
-            return _lost(
-                f"continues from the model alone: the state of single ranks ({layout.get('world_size')} ranks, "
-                f"{layout.get('strategy')}) does not fit {now['world_size']} ranks with {now['strategy']}"
+            self._load_common(checkpoint, common)
+            return _note_on_dropped(
+                common,
+                f"the state of single ranks ({layout.get('world_size')} ranks, {layout.get('strategy')}) does not fit "
+                f"{now['world_size']} ranks with {now['strategy']}"
                 + (", each with its part of the model" if now["cut"] else ""),
             )
         by_rank = "node_sums" in now and not layout.get("nodes")
         if not by_rank and any(layout.get(key, []) != now.get(key, []) for key in ("nodes", "node_sums")):
-            self._load_arrays(checkpoint, common)
+            self._load_common(checkpoint, common)
             return (
                 "continues with compression errors of zero: those of the checkpoint belong to other ranks or nodes",
             )
         by_buckets = any("/strategy/" in name and "/strategy/precision/" not in name for name in common.arrays)
         if by_buckets and layout.get("channels_last") != now.get("channels_last"):
-            self._load_arrays(checkpoint, common)
-            return _lost(
-                "continues from the model alone: the state of single ranks is of weights in another memory format"
-            )
+            self._load_common(checkpoint, common)
+            return _note_on_dropped(common, "the state of single ranks is of weights in another memory format")
         plan, own = synchronizer.plan, ArraysBelow(checkpoint, f"{self.prefix}{self._own_kind}/", of_base)
         kept = [name for name in own.arrays if name.startswith("strategy/")]
         self._load_arrays(checkpoint, own if plan.weight_sync.has_replicas else common, [*map(own.stored_name, kept)])
@@ -193,6 +194,17 @@ class ModelState:
             )
         return ()
 
+    def _loss_scale_in(self, common: ArraysBelow) -> list[str]:
+        """The stored name of rank 0's loss scale, if the checkpoint has one."""
+        return [common.stored_name(_LOSS_SCALE)] if _LOSS_SCALE in common.arrays else []
+
+    def _load_common(self, checkpoint: Checkpoint, common: ArraysBelow) -> None:
+        """Load what fits any ranks. Each rank has stored the loss scale, but it does not depend on their number."""
+        names = self._loss_scale_in(common)
+        self._load_arrays(checkpoint, common, names)
+        if names:
+            self.synchronizer.plan.precision.load_state({"loss_scale": common.read(_LOSS_SCALE)})
+
     def _load_arrays(self, checkpoint: Checkpoint, source: ArraysBelow, later: Collection[str] = ()) -> None:
         """`later`: further arrays of the checkpoint that this rank will read whole."""
 
@@ -202,6 +214,19 @@ class ModelState:
             checkpoint.prefetch([*stored, *((name, None) for name in later)])
 
         self.synchronizer.state.load_full_state(source, prefetch)
+
+
+def _note_on_dropped(common: ArraysBelow, reason: str) -> tuple[str, ...]:
+    """Say what a run keeps if the state of single ranks does not fit it; nothing if that was only the loss scale."""
+    of_ranks = {name.partition("/")[2] for name in common.arrays if name.startswith("rank-")}
+    dropped = [name for name in of_ranks if not name.startswith("strategy/precision/")]
+    if not dropped:
+        return ()
+    if any(name.startswith("model/") for name in dropped):  # each rank had its own weights
+        return _lost(f"continues from the model alone, with the optimizer's state of rank 0 on all ranks: {reason}")
+    if all(name.startswith("strategy/gradient_sync/") for name in dropped):
+        return _lost(f"continues with the weights and the optimizer's state, but compression errors of zero: {reason}")
+    return _lost(f"continues from the model alone: {reason}")
 
 
 def _lost(text: str) -> tuple[str]:

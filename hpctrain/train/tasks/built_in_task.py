@@ -50,6 +50,7 @@ from hpctrain.train.job_data import JobData
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.micro_batches import num_accumulated
 from hpctrain.train.node_samples import NodeSamples
+from hpctrain.train.rate_factor import replicas_of_rate
 from hpctrain.train.weights_origin import preparation_of, read_origin
 
 if TYPE_CHECKING:  # most jobs do not need these imports
@@ -214,13 +215,14 @@ class BuiltInTask:
             reads_in_turn=lambda: is_host_busy and data.is_in_memory,
         )
         model_state = ModelState(synchronizer)
+        num_replicas = replicas_of_rate(job, self._run, plan)
         return TaskOnRank(
             synchronizer=synchronizer,
             engine=engine,
             data=data,
             train_loader=_train_loader(partial(loader, drop_last=job.data.drop_last), train, plan),
             test_loader=partial(_test_loader, loader, test, plan),
-            learning_rate=partial(learning_rate, job.schedule, job.optimizer.lr, num_replicas=plan.num_replicas),
+            learning_rate=partial(learning_rate, job.schedule, job.optimizer.lr, num_replicas=num_replicas),
             model_name=job.model.factory or job.model.kind,
             numbers=f"{job.training.dtype}, {job.model.engine}",
             model_state=model_state,

@@ -33,6 +33,7 @@ from hpctrain.train.engines.torch_channels_last import choose_memory_format, set
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.node_storage import NodeStorage
+from hpctrain.train.rate_factor import replicas_of_rate
 from hpctrain.train.task import Callback, Task, has_state, overrides
 from hpctrain.train.task_kind import kind_of
 from hpctrain.train.tasks.find_task import check_methods, create_task, saved_of_kind
@@ -224,7 +225,7 @@ class UserTask:
         if passes:
             train_loader = partial(SamplerLoader, passes=passes, costs=costs, **loader.keywords)
         of_settings: Callable[[int, int], float]
-        of_settings = partial(learning_rate, job.schedule, model.base_lr, num_replicas=plan.num_replicas)
+        of_settings = partial(learning_rate, job.schedule, model.base_lr, num_replicas=replicas_of_rate(job, run, plan))
         if not is_trial:
             of_settings = kind.adapted_rate(of_settings, run)
             for note in kind.model_notes:

@@ -230,4 +230,4 @@ def test_what_each_rank_alone_keeps_comes_back_where_the_cut_is_the_same(tmp_pat
     for mesh, num_notes in ((first, 0), (elsewhere, 1), (turned, 1)):
         for notes in run(mesh.size, lambda comm, mesh=mesh: notes_of(comm, mesh)):
             assert len(notes) == num_notes
-            assert all("from the model alone" in note for note in notes)
+            assert all("the optimizer's state, but compression errors of zero" in note for note in notes)
