@@ -29,11 +29,16 @@ import numpy as np
 
 from hpctrain.arrays.library import namespace_of, package_of
 from hpctrain.arrays.portable import astype, empty, reinterpret
+from hpctrain.base.notes import warn_caller, warning
 from hpctrain.compress.compressor import Collectives, Compressor, Numbers, Payload, Steps
 from hpctrain.layout.blocks import block_start, blocks, cyclic_blocks
 from hpctrain.layout.partners import circulant, prefers_ring
 
 _LARGEST = float(np.finfo(np.float16).max)
+_CLIPS = (
+    "parallel.compression=fp16 has clipped numbers at 65,504, the largest of float16. The rest is sent in later steps, "
+    "which changes the training: use parallel.compression=bf16, or scale the loss down"
+)
 _MOST_PEERS = 32  # up to this size each rank sends to all others, so that a number is only rounded twice
 _PIECE = 2**16  # numbers that are converted at a time: the temporary arrays of a conversion stay in a core's cache
 
@@ -120,8 +125,11 @@ class Half(Compressor):
 class Fp16(Half):
     """IEEE half precision.
 
-    Finite numbers beyond 65504 become 65504: the rest stays in the residual, and is sent later.
+    Finite numbers beyond 65504 become 65504: the rest stays in the residual, and is sent later. On the host, the first
+    such number gets a warning.
     """
+
+    _has_warned = False
 
     def words(self, values: Any) -> Any:
         """The host only mends the numbers that overflow; it cannot ask a device whether there are any."""
@@ -135,6 +143,9 @@ class Fp16(Half):
         if infinite.any():
             overflown = infinite & np.isfinite(values)
             halves[overflown] = np.copysign(_LARGEST, halves[overflown])
+            if overflown.any() and not self._has_warned:
+                self._has_warned = True
+                warn_caller(warning("compression-clips", _CLIPS))
         return halves.view(np.uint16)
 
     def numbers(self, words: Any) -> Any:

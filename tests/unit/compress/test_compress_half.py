@@ -41,7 +41,17 @@ def test_fp16_rounds_as_torch(values: np.ndarray) -> None:
 def test_fp16_keeps_what_is_finite_finite_and_the_rest_as_it_is() -> None:
     values = np.array([1e5, -1e5, 65519.9, 65520, np.inf, -np.inf, np.nan, 1e-9], np.float32)
     expected = [65504, -65504, 65504, 65504, np.inf, -np.inf, np.nan, 0]
-    np.testing.assert_array_equal(decoded(Fp16(), values), np.array(expected, np.float32))
+    with pytest.warns(UserWarning, match="clipped numbers at 65,504"):
+        np.testing.assert_array_equal(decoded(Fp16(), values), np.array(expected, np.float32))
+
+
+def test_fp16_warns_once_and_only_of_numbers_that_it_clips(recwarn: pytest.WarningsRecorder) -> None:
+    compressor = Fp16()
+    compressor.words(np.array([65504, np.inf, np.nan], np.float32))
+    assert not recwarn
+    for _ in range(2):
+        compressor.words(np.array([1e5], np.float32))
+    assert len(recwarn) == 1
 
 
 @given(arrays(np.float64, 20, elements=st.floats(-6e4, 6e4)))
