@@ -287,6 +287,7 @@ class Study:
         remedies: of the series that lose efficiency.
         is_imported: whether it has only the step times of another program.
         request: the last that was made.
+        assumes_full_batches: whether some run has not counted the samples of each step.
         mixed_code: a sentence if the runs are not of one program.
     """
 
@@ -306,6 +307,7 @@ class Study:
     is_imported: bool = False
     request: RequestedHours | None = None
     mixed_code: str = ""
+    assumes_full_batches: bool = False
 
     @property
     def has_parts(self) -> bool:

@@ -87,7 +87,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         **({"chosen": {"num_nodes": group.num_nodes, **job.parallel.model_dump(mode="json")}} if is_auto else {}),
     }
     if job.schedule.scale_lr == "linear":
-        state["replicas_of_rate"] = num_replicas = replicas_of_rate(job, run, plan)
+        state["replicas_of_rate"] = num_replicas = replicas_of_rate(job.schedule, job.parallel, run, plan)
         notes += note_on_rate(num_replicas, plan)
     if lanes := part.train_loader.lanes:
         state |= {"lanes": lanes.checksum, "chunk_order": job.data.chunk_order}

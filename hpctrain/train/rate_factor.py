@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from hpctrain.base.formatting import count
 from hpctrain.errors import MeshError, SettingsError
-from hpctrain.job.settings import Job
+from hpctrain.job.settings import Parallel, Schedule
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.run import Run
 
 
-def replicas_of_rate(job: Job, run: Run, plan: Plan) -> int:
+def replicas_of_rate(schedule: Schedule, parallel: Parallel, run: Run, plan: Plan) -> int:
     """The number of replicas with which the run began to scale its learning rate."""
-    if run.checkpoint is None or job.schedule.scale_lr == "none":
+    if run.checkpoint is None or schedule.scale_lr == "none":
         return plan.num_replicas
     state = run.checkpoint.state
     if "replicas_of_rate" in state:
@@ -21,7 +21,8 @@ def replicas_of_rate(job: Job, run: Run, plan: Plan) -> int:
     record = run.loaded.record
     if record is not None and record.settings.get("schedule.scale_lr") != "linear":
         return plan.num_replicas
-    parallel = job.parallel if record is None else record.job().parallel
+    if record is not None:
+        parallel = record.job().parallel
     world_size = state.get("world_size", plan.world.size)
     try:
         axes = Plan.fit(parallel, world_size).axes

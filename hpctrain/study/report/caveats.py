@@ -38,7 +38,6 @@ def caveats(found: Findings) -> Iterator[Caveat]:
             "the ranks divide the work of a step; they are too low if each rank adds samples of its own.",
             "The figures assume that a step does the same work at every size.",
         )
-    yield from _short_batches(found)
     if changing := [series.mode.value for series in found.lead if not series.keeps_batch]:
         text = f"The batches are not those of pure {changing[0]} scaling, so speed-ups compare samples per second."
         yield Caveat(text, text)
@@ -61,6 +60,7 @@ def caveats(found: Findings) -> Iterator[Caveat]:
     for text in _other_cores(found):
         yield Caveat(text, "The number of cores per rank was not the same at all sizes, which affects the speed-up.")
     yield from _epoch_ends(found)
+    yield from _short_batches(found)
     if crowded := [world for world in worlds if world.is_crowded]:
         least = formatting.count(min(world.ranks for world in crowded), "rank")
         most = max(world.ranks_per_core for world in crowded)
@@ -122,11 +122,11 @@ def serious_caveats(found: Findings) -> Iterator[Caveat]:
 def _short_batches(found: Findings) -> Iterator[Caveat]:
     """Whether steps had fewer samples than their batch size, or may have had."""
     worlds = [world for series in found.series for world in series.worlds if world.batch_size]
-    if found.study.is_imported or not worlds:
+    if not worlds:
         return
-    if any(run.samples_per_step is None for world in worlds for run in world.runs):
-        reason = "Some runs of an earlier release did not record the samples of each step"
-        advice = "repeat the study in a new directory"
+    if found.study.assumes_full_batches:
+        reason = "Some runs have not recorded the samples of each step"
+        advice = "repeat the study in a new directory, with all batches from a job, a task or run.loader"
         if found.study.own_communication:
             reason = "The samples of each step are counted only in jobs, tasks and run.loader"
             advice = "measure with drop_last=True"

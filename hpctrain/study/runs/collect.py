@@ -64,6 +64,7 @@ def collect(plan: StudyPlan, out: Path, asked: ForecastOptions | None = None, da
         remedies=tuple(remedies(plan, out, runs, measured)),
         is_imported=bool(plan.timings),
         mixed_code=mixed_code(measured.finished),
+        assumes_full_batches=any(run.samples_per_step() is None for run in finished.values()),
     )
 
 

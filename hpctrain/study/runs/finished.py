@@ -114,7 +114,7 @@ class FinishedRun:
         if self._samples is None:
             return stated
         if not stated:
-            return round(self._samples.mean())
+            return round(float(self._samples.mean()))
         return max(stated, int(self._samples.max()))  # a loop may use several batches in a step
 
     def samples_per_step(self) -> float | None:

@@ -215,7 +215,7 @@ class BuiltInTask:
             reads_in_turn=lambda: is_host_busy and data.is_in_memory,
         )
         model_state = ModelState(synchronizer)
-        num_replicas = replicas_of_rate(job, self._run, plan)
+        num_replicas = replicas_of_rate(job.schedule, job.parallel, self._run, plan)
         return TaskOnRank(
             synchronizer=synchronizer,
             engine=engine,

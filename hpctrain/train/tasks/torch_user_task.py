@@ -224,8 +224,9 @@ class UserTask:
         )
         if passes:
             train_loader = partial(SamplerLoader, passes=passes, costs=costs, **loader.keywords)
+        num_replicas = replicas_of_rate(job.schedule, job.parallel, run, plan)
         of_settings: Callable[[int, int], float]
-        of_settings = partial(learning_rate, job.schedule, model.base_lr, num_replicas=replicas_of_rate(job, run, plan))
+        of_settings = partial(learning_rate, job.schedule, model.base_lr, num_replicas=num_replicas)
         if not is_trial:
             of_settings = kind.adapted_rate(of_settings, run)
             for note in kind.model_notes:

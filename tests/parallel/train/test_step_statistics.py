@@ -23,3 +23,11 @@ def test_rank_0_gets_the_steps_of_all_ranks(group: Group) -> None:
         np.testing.assert_allclose(steps["compute"], [last - 0.01, last], rtol=1e-6)
         assert steps["other"].shape == (2, group.size)
         assert not steps["data"].any()
+
+
+def test_the_samples_of_a_step_are_those_of_all_ranks(group: Group) -> None:
+    """Only rank 0 has a sample of the short batch."""
+    step_statistics = StepStatistics()
+    for samples in (4, 4, int(group.rank == 0), 4):
+        step_statistics.add({"compute": 1.0}, samples)
+    assert step_statistics.totals(group)["step_samples"] == {"usual": 4 * group.size, "others": {"-2": 1}}

@@ -16,6 +16,7 @@ from hpctrain.job.run_settings import script_settings
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.study.report import write
 from hpctrain.study.report.answer import answer, key_numbers
+from hpctrain.study.report.caveats import caveats
 from hpctrain.study.report.findings import Findings
 from hpctrain.study.report.proposal import paragraph
 from hpctrain.study.report.tables import of_mode
@@ -87,6 +88,10 @@ def test_the_samples_decide_on_the_mode(options, batches, mode, efficiency):
     (series,) = study(options, batches).series
     assert (series.mode.value, series.at(2).completed) == (mode, 1)
     assert series.at(2).efficiency.value == pytest.approx(efficiency)
+
+
+def test_the_page_says_that_full_batches_are_assumed():
+    assert any("run.loader, so full batches are assumed" in caveat.warning for caveat in caveats(study()))
 
 
 ALONE = [(0, 4, 0)]
