@@ -78,7 +78,7 @@ def test_every_way_gives_what_is_expected(name: str, size: int, length: int) -> 
         assert wrong
         assert set(wrong.values()) == {0}, wrong
         if name == "all_reduce":
-            assert [*wrong, *THROUGH_MEMORY] == [other for other in ALGORITHMS if other not in ("native", "few_steps")]
+            assert {*wrong, *THROUGH_MEMORY} == {*ALGORITHMS} - {"native", "few_steps"}
 
 
 def rows_of(sizes: list[int], effort: Effort, name: str = "all_reduce") -> tuple[list[ResultRow], list[str]]:

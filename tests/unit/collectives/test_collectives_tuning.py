@@ -25,6 +25,7 @@ from hpctrain.costs.collectives import ALL_REDUCES_BY_MESSAGES, predict
 from hpctrain.costs.links import Link, Links
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Comm
+from hpctrain.layout.all_reduces import NAMES_BY_MESSAGES
 from hpctrain.layout.topology import Topology
 
 LINKS = Links(Link(1e-6, 1e-10), Link(2e-6, 5e-11), Link(1e-5, 1e-9))
@@ -273,10 +274,11 @@ def test_without_a_link_there_is_no_expectation() -> None:
     assert expected_seconds("hierarchical", Shape(2, 2, False), 8.0, Links(shared=LINKS.shared)) is None
 
 
-def test_every_algorithm_is_in_the_model() -> None:
+def test_every_algorithm_is_in_the_model_unless_it_has_no_closed_form() -> None:
     for name in ALGORITHMS:
         shape = Shape(1 if name == "node_shared" else 2, 2, False)
-        assert (expected_seconds(name, shape, 1000.0, LINKS) or 0) > 0
+        has_model = name in ALL_REDUCES_BY_MESSAGES or name not in NAMES_BY_MESSAGES
+        assert ((expected_seconds(name, shape, 1000.0, LINKS) or 0) > 0) == has_model
 
 
 def test_times_are_scaled_as_the_model_says() -> None:

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpctrain.costs import simulate as simulating
-from hpctrain.costs.collectives import predict, shared_path
+from hpctrain.costs.collectives import ALL_REDUCES_BY_MESSAGES, predict, shared_path
 from hpctrain.costs.fabric import Crossbar, Dragonfly, Fabric, FatTree, Torus
 from hpctrain.costs.links import Link, Links
 from hpctrain.costs.message_schedules import BY_MESSAGES, Step, all_reduce, binomial, ring_pass
@@ -32,7 +32,7 @@ def messages(*pairs: tuple[int, int], num_bytes: float = 1e6) -> list[Step]:
 
 @pytest.mark.parametrize("num_bytes", [0.0, 8.0, 1e7])
 @pytest.mark.parametrize("size", SIZES)
-@pytest.mark.parametrize("name", BY_MESSAGES)
+@pytest.mark.parametrize("name", ALL_REDUCES_BY_MESSAGES)
 def test_all_reduces_take_what_the_closed_form_says(name: str, size: int, num_bytes: float) -> None:
     found = simulate(all_reduce(name, size, num_bytes, 1), crossbar(size))
     assert found.seconds == pytest.approx(predict(name, size, num_bytes, ALPHA, BETA), rel=1e-9)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from hpctrain.costs.collectives import MODELS, Path
+from hpctrain.costs.collectives import ALL_REDUCES_BY_MESSAGES, MODELS, Path
 from hpctrain.costs.fabric import Crossbar
 from hpctrain.costs.links import Link, Links
 from hpctrain.costs.message_schedules import BY_MESSAGES, all_reduce, naive, pairwise
@@ -18,7 +18,7 @@ SECONDS = [1e-6, 1e-11, 5e-7, 2e-12, 2e-6, 4e-11, 4e-11]
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 8, 13, 16, 64])
-@pytest.mark.parametrize("name", BY_MESSAGES)
+@pytest.mark.parametrize("name", ALL_REDUCES_BY_MESSAGES)
 def test_with_one_rank_a_node_or_one_node_it_is_the_closed_form(name: str, size: int) -> None:
     path = MODELS[name].slowest(size, 1e6)
     apart = traffic_of(all_reduce(name, size, 1e6, 1), Allocation(size, 1))

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from pydantic import Field, TypeAdapter
@@ -16,6 +18,7 @@ from hpctrain.job.sections.facts import Effect, SafeValues, Trait, declared_fact
 from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.job.unused import REPLACES, USED_WITH, notes_on_unused
 
+PACKAGE = Path(__file__).parents[3] / "hpctrain"
 FIELDS = {f"{section}.{key}": field for section, key, field in settings()}
 
 
@@ -26,6 +29,16 @@ def test_every_setting_says_what_it_changes() -> None:
 def test_a_field_without_facts_is_an_error() -> None:
     with pytest.raises(TypeError, match=r"data\.new does not say what it changes"):
         declared_facts("data.new", Field(0, description="a plain field"))
+
+
+def test_every_setting_is_read() -> None:
+    """By its name alone, so a setting that has the name of another attribute always passes."""
+    code = "\n".join(file.read_text() for file in PACKAGE.rglob("*.py"))
+    attributes = {*re.findall(r"\.(\w+)", code)}
+    unread = [f"{section}.{key}" for section, key, _ in settings() if key not in attributes]
+    assert not [
+        name for name in unread if "optimizer.name" not in USED_WITH.get(name, {})
+    ]  # `optim/build.py` has those
 
 
 def test_facts_name_settings_and_values_that_exist() -> None:

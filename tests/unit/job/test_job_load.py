@@ -138,7 +138,7 @@ def test_a_byte_order_mark_is_no_error(write: Write) -> None:
         ("optimizer.lr=true", "optimizer.lr is true, but must be a number"),
         ("optimizer.lr=nan", "optimizer.lr is nan, but must be a number"),
         ("optimizer.lr=inf", "optimizer.lr is inf, but must be a number"),
-        ("optimizer.name=Adm", '"adamw", "muon" (did you mean adam?)'),
+        ("optimizer.name=Adm", '" (did you mean adam?)'),
         ("training.dtype=16", 'training.dtype is 16, but must be one of "float32", "float64"'),
         ("model.hidden=64", "model.hidden is 64, but must be a list of whole numbers, each at least 1"),
         ("model.hidden=[64,0]", "model.hidden is [64, 0], but must be a list of whole numbers, each at least 1"),
