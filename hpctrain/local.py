@@ -77,8 +77,12 @@ def _check_mpi(words: Sequence[str], size: int) -> None:
         script = UserScript.of(words)
     except InputError:  # such as python -c
         return
-    if script.uses_mpi and not script.imports_hpctrain:
+    if script.imports_hpctrain:
+        return
+    if script.always_uses_mpi:
         raise InputError(lone_mpi_text(script.target, size))
+    if script.uses_mpi:
+        say(f"hpctrain: warning: {lone_mpi_text(f'some code of {script.target}', size)}", file=sys.stderr)
 
 
 def _imports_of_job(arguments: Sequence[str], size: int) -> list[str]:

@@ -77,7 +77,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Submit a job; return the exit code."""
     own, user_script = split_script(sys.argv[1:] if arguments is None else arguments)
     given = _parser().parse_intermixed_args(with_our_flags(own))
-    check_total_gpus(own, given.gpus_per_node, given.nodes + given.spare_nodes)
+    check_total_gpus(own, given.gpus_per_node, given.nodes)
     site = _site(given)
     if given.doctor:
         user_script = as_doctor_job(given, site, user_script)

@@ -13,7 +13,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import chdir
+from contextlib import chdir, nullcontext
 from functools import partial, wraps
 from pathlib import Path
 from types import ModuleType
@@ -22,6 +22,7 @@ from typing import Any
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.cli_config import adapt_cli
 from hpctrain.adopt.first_failure import DeathNotice, end_after_failure
+from hpctrain.adopt.mpi_calls import mpi_kept_open
 from hpctrain.adopt.optimizer_steps import OptimizerSteps
 from hpctrain.adopt.plain_loop import PlainLoop
 from hpctrain.adopt.rendezvous import gloo_network, torchrun_variables
@@ -64,7 +65,8 @@ class Adoption:
         notice = DeathNotice(self._world)
         error = None
         try:
-            run_program(script.words)
+            with mpi_kept_open(self._world.comm) if script.uses_mpi else nullcontext():
+                run_program(script.words)
         except BaseException as ending:
             if self._is_left_alone:
                 raise

@@ -25,7 +25,7 @@ from hpctrain.adopt.own_resume import OwnResume
 from hpctrain.adopt.own_saves import OwnSaves
 from hpctrain.adopt.plain_stop import PlainStop, end_script
 from hpctrain.adopt.save_files import LOG
-from hpctrain.adopt.stop_handlers import handled_signals, has_heard_stop, order_of_supervisor
+from hpctrain.adopt.stop_handlers import handled_signals, has_heard_stop, order_of_supervisor, script_listens
 from hpctrain.adopt.trainer_gate import LIBRARIES
 from hpctrain.base.formatting import count
 from hpctrain.base.fresh_files import afresh
@@ -76,6 +76,7 @@ class PlainLoop:
         self._looked_at = self._look_seconds = self._searched_at = 0.0
         self._stop: PlainStop | None = None
         self._told_handler: object = None
+        self._node_pids: list[int] = []  # of the ranks of this node
         self._lock = threading.Lock()
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="hpctrain plain loop", daemon=True)
@@ -85,6 +86,7 @@ class PlainLoop:
     def begin(self) -> UserScript:
         """Return the script with the matches of its placeholders. Raises InputError. All ranks."""
         script = self._script
+        self._node_pids = self._world.group.node_comm.gather_objects(os.getpid())
         if self._patterns:
             matches = self._matches = self._world.ranks.once(self._choose)
             for match in matches.values():
@@ -246,7 +248,7 @@ class PlainLoop:
         run = self._run
         if run and (run.trainer or not (run.stop_request.signal or self._stop)):
             return None
-        listens = run.stop_request.script_listens if run else handled_signals()
+        listens = run.stop_request.script_listens if run else script_listens()
         if listens and self._stop is None:  # a handler that is installed after the request has missed it
             return None
         orders = [*filter(None, [run.stop_request.order if run else None, order_of_supervisor()])]
@@ -255,7 +257,7 @@ class PlainLoop:
         is_new = self._stop is None
         if self._stop is None:
             self._look(0.0)
-            self._stop = PlainStop(orders[-1], self._saves, self._settings.own_save_seconds)
+            self._stop = PlainStop(orders[-1], self._saves, self._settings.own_save_seconds, self._node_pids)
         for order in orders:
             self._stop.hurry(order)
         if self._stop.waits and not self._saves.series:

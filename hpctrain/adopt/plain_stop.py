@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import signal
 import time
+from collections.abc import Sequence
 from math import inf
 from typing import NoReturn
 
@@ -31,8 +32,11 @@ class PlainStop:
         waits: whether the script may go on until its next save.
     """
 
-    def __init__(self, order: StopOrder, saves: OwnSaves, most_seconds: float | str) -> None:
-        """`most_seconds`: the setting checkpoint.own_save_seconds."""
+    def __init__(
+        self, order: StopOrder, saves: OwnSaves, most_seconds: float | str, node_pids: Sequence[int] = ()
+    ) -> None:
+        """`most_seconds`: the setting checkpoint.own_save_seconds. `node_pids`: the ranks whose files it can see."""
+        self._node_pids = node_pids
         self.signal_name = order.signal
         self._saves = saves
         self._asked_at = time.monotonic()
@@ -78,7 +82,7 @@ class PlainStop:
             return False
         if time.monotonic() > self._deadline + _SECONDS_IF_UNKNOWN:
             return True
-        return not (self._saves.is_saving(has_steps=False) or files_in_writing(workers()))
+        return not (self._saves.is_saving(has_steps=False) or files_in_writing([*workers(), *self._node_pids]))
 
 
 def end_script(world: World, *, is_supervised: bool, is_running: bool) -> NoReturn:

@@ -170,12 +170,17 @@ def free_windows_in_finalize() -> None:
         MPI.COMM_SELF.Set_attr(_finalize_key(), True)
 
 
-def arrange_last_meeting(of: MPI.Intracomm | None) -> None:
-    """Let `prepare_finalize` wait for all ranks of the launch, if `of` has them or is None. All ranks of `of`."""
+def arrange_last_meeting(of: MPI.Intracomm | None, *, can_wait: bool) -> bool:
+    """Let `prepare_finalize` wait for all ranks of the launch, if `of` has them or is None. All ranks of `of`.
+
+    Returns whether it will. It does not unless each rank `can_wait`.
+    """
     comm = MPI.COMM_WORLD if of is None else of
     if not _LAST_MEETING and MPI.Comm.Compare(comm, MPI.COMM_WORLD) != MPI.UNEQUAL:
         _meet(comm)
-        _LAST_MEETING.append(comm.Dup())
+        if comm.allreduce(can_wait, MPI.LAND):
+            _LAST_MEETING.append(comm.Dup())
+    return bool(_LAST_MEETING)
 
 
 @cache

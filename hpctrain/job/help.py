@@ -41,7 +41,8 @@ def train_help(width: int | None = None, topic: str | None = "all") -> str:
     `topic`: a section, a setting in it, or "all". For anything else, sections have only the names of their settings.
     """
     width = max(width or min(shutil.get_terminal_size().columns, 120), _INDENT + 20)
-    if (name := (topic or "").partition(".")[0]) in sections():
+    name, _, key = (topic or "").partition(".")
+    if name in sections() and key != "toml":
         return _section(name, width)
     describe = _section if topic == "all" else _names
     return "\n".join([_USAGE, fill(_SETTINGS, width) + "\n", *(describe(name, width) for name in sections())])

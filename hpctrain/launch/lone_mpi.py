@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import linecache
 import os
 import sys
 import time
@@ -30,17 +31,22 @@ def lone_mpi_text(user: str, size: int) -> str:
     )
 
 
-def check_import(mpi: ModuleType) -> None:
-    """mpi4py.MPI is loaded. In a local rank, this ends the process if the user's own code has imported it.
+def names_mpi_world(source: str) -> bool:
+    """Whether this code takes the communicator of all ranks, or mpi4py's pool of them."""
+    return any(name in source for name in ("COMM_WORLD", "MPIPoolExecutor", "MPICommExecutor"))
 
-    The import by an installed library gets a warning, because many import MPI without using it.
+
+def check_import(mpi: ModuleType) -> None:
+    """mpi4py.MPI is loaded. In a local rank, this ends the process if the user's own code takes its COMM_WORLD.
+
+    Any other import gets a warning, because much code imports MPI without communicating.
     """
     launcher = detect_launcher()
     if launcher.name != LOCAL or not launcher.size or launcher.size == 1:
         return
     importer = _holder(mpi) or _importer()
     name = importer.get("__name__", "hpctrain")
-    if _is_users_code(importer):
+    if _is_users_code(importer) and names_mpi_world("".join(linecache.getlines(importer["__file__"]))):
         text = lone_mpi_text(importer["__file__"], launcher.size)
         if launcher.rank:
             time.sleep(_SECONDS_FOR_RANK_0)

@@ -13,14 +13,14 @@ import ctypes
 import math
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache
 
-from hpctrain.base.native_timer import call_later, exit_later, print_later
+from hpctrain.base.native_timer import Start, call_timer, exit_timer, print_timer
 from hpctrain.launch.exit_code import ExitCode
 
-_FEWEST_SECONDS = 15  # a script's interpreter ends in this time too, which takes seconds after an import of torch
+_FEWEST_SECONDS = 15  # other ranks may still be ending their interpreters, which takes seconds after an import of torch
 _MOST_SECONDS = 86400
 
 
@@ -58,24 +58,31 @@ class MpiEnd:
         for stream in (sys.stdout, sys.stderr):
             with suppress(OSError, ValueError, AttributeError):  # it is broken, closed or None
                 stream.flush()
-        if mpi.prepare_finalize() and self.seconds > 0:
-            self._start_timer(code if self.code is None else self.code)
+        if not mpi.prepare_finalize() or self.seconds <= 0:
+            return
+        if self.code is not None:  # the interpreter of a job is not finalized
+            for start in self._timers(self.code):
+                start()
+        else:  # Python releases the variables of `sys` last, after the destructors of the script's objects
+            vars(sys)["hpctrain_timers"] = [*map(_CallOnRelease, self._timers(code))]
 
-    def _start_timer(self, code: int | None) -> None:
+    def _timers(self, code: int | None) -> Iterator[Start]:
         seconds = math.ceil(min(max(self.seconds, _FEWEST_SECONDS), _MOST_SECONDS))
         outcome = f"exit code {code}"
         if code is None:
             code, outcome = 1, "exit code 1, because the script's own code is not known"
         if self._prints:
-            print_later(seconds, f"hpctrain: all ranks are done, but MPI_Finalize hangs for {seconds} s: {outcome}")
+            yield print_timer(
+                seconds, f"hpctrain: all ranks are done, but MPI_Finalize hangs for {seconds} s: {outcome}"
+            )
         # Open MPI's mpirun takes it for a failure if a rank ends without this call, which MPI_Finalize makes last.
         with suppress(OSError, AttributeError):
-            call_later(seconds, ctypes.CDLL("libpmix.so.2", os.RTLD_NOLOAD).PMIx_Finalize, 0)
-        exit_later(seconds + 2, code)
+            yield call_timer(seconds, ctypes.CDLL("libpmix.so.2", os.RTLD_NOLOAD).PMIx_Finalize, 0)
+        yield exit_timer(seconds + 2, code)
 
 
 class _CallOnRelease:
-    def __init__(self, function: Callable[[], None]) -> None:
+    def __init__(self, function: Callable[[], object]) -> None:
         self._function = function
 
     def __del__(self) -> None:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
+from itertools import chain
 from pathlib import Path
 
 from hpctrain.errors import EnvironmentProblem, InputError, SettingsError
@@ -24,6 +25,7 @@ from hpctrain.job.source import JobSource
 from hpctrain.launch.command import find_mpirun
 from hpctrain.launch.environment import given_settings
 from hpctrain.launch.interpreter import Interpreter
+from hpctrain.launch.lone_mpi import names_mpi_world
 from hpctrain.launch.newest_placeholder import check_placeholders
 
 _PYTHON = re.compile(r"python(3(\.\d+)?)?")
@@ -35,7 +37,7 @@ ADOPT = ("-m", "hpctrain.adopt")
 COUNT_STEPS, WITHOUT_RUN = "--count-steps", "--without-run"  # the options of that module
 _OF_LOOPS = {"init", "distribute", "compat"}
 _OF_FIRST_INIT = {"tuning", "device_path", "thread_level", "comm"}  # arguments that only the first call can take
-_MPI_PACKAGES = {"mpi4py", "horovod", "petsc4py"}
+_MPI_PACKAGES = {"horovod", "petsc4py"}
 BACKEND_MODULE = "hpctrain.compat.torch_distributed"
 _MOST_FILES = 200  # the ranks notice an import that is missed here
 
@@ -107,10 +109,24 @@ class UserScript:
 
     @property
     def uses_mpi(self) -> bool:
-        """Whether it or a module of its own is seen to use MPI without hpctrain."""
+        """Whether it or a module of its own may communicate by MPI, without hpctrain."""
         backends = (node for call in self._calls("init_process_group") for node in ast.walk(call))
         has_mpi_backend = any(isinstance(node, ast.Constant) and node.value == "mpi" for node in backends)
-        return has_mpi_backend or any(names[0] in _MPI_PACKAGES for names in self._imported)
+        return has_mpi_backend or self._has_mpi_world(self._imported)
+
+    @property
+    def always_uses_mpi(self) -> bool:
+        """The same, by an import that stands in no function, condition or `try`."""
+        statements = (node for syntax in self._sources.values() for node in syntax.body)
+        imports = (_imports(node) for node in statements if isinstance(node, ast.Import | ast.ImportFrom))
+        return self._has_mpi_world([names for level, names in chain.from_iterable(imports) if not level])
+
+    def _has_mpi_world(self, imported: list[list[str]]) -> bool:
+        """mpi4py may also be imported for its clock, or for the name of the host."""
+        packages = {names[0] for names in imported}
+        if "mpi4py" in packages and any(map(names_mpi_world, map(ast.dump, self._sources.values()))):
+            return True
+        return not packages.isdisjoint(_MPI_PACKAGES)
 
     @property
     def _lacks_run(self) -> bool:
@@ -256,9 +272,11 @@ class UserScript:
 
 def mpirun_for(script: UserScript | None, interpreter: Interpreter) -> str | None:
     """The launcher that takes the place of local ranks for a script that uses MPI itself, if MPI is installed."""
-    if script and interpreter.is_this_one and find_spec("mpi4py") and script.uses_mpi:
-        return find_mpirun()
-    return None
+    if not (script and interpreter.is_this_one and find_spec("mpi4py")):
+        return None
+    # A rank that imports hpctrain notices a later import of mpi4py itself.
+    needs_mpi = script.always_uses_mpi if script.imports_hpctrain else script.uses_mpi
+    return find_mpirun() if needs_mpi else None
 
 
 def split_script(arguments: Sequence[str], *, fills_others: bool = False) -> tuple[list[str], UserScript | None]:
@@ -354,7 +372,7 @@ def _own_sources(script: Path, root: Path) -> dict[Path, ast.Module]:
     return sources
 
 
-def _imports(syntax: ast.Module) -> Iterator[tuple[int, list[str]]]:
+def _imports(syntax: ast.AST) -> Iterator[tuple[int, list[str]]]:
     """The parts of each imported name, after the number of its leading dots."""
     for node in ast.walk(syntax):
         if isinstance(node, ast.Import):

@@ -222,7 +222,7 @@ def distribute_with(
         check_optimizer_parts(model, one_or_more(optimizer), group, mesh)
 
     # Often no rank has whole gradients. GradScaler needs them in float32, which only the ranks that update them have.
-    has_shards = parallel.shard in ("gradients", "parameters")
+    has_shards = is_torch(model) and parallel.shard in ("gradients", "parameters")
     if placed or has_shards or mesh.axes["pipeline"] > 1 or training.precision == "fp16_mixed":
         read_gradients = False
 

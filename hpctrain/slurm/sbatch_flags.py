@@ -25,6 +25,7 @@ _SHORT_NAMES = {"-q": "--qos", "-C": "--constraint", "-w": "--nodelist", "-x": "
 _PASSED_ON = {
     *_SHORT_NAMES.values(),
     *("--mem", "--mem-per-cpu", "--mem-per-gpu", "--reservation", "--comment", "--mail-type", "--time-min", "--tmp"),
+    *("--hint", "--licenses", "--switches", "--core-spec"),
 }
 _WITHOUT_VALUE = {"--exclusive", "--no-requeue", "--hold", "--nice"}  # a value, if any, follows "="
 _GPUS = "--gpus-per-node N, for the GPUs of each node"
@@ -36,6 +37,9 @@ _OURS = {
     ("-o", "--output", "-e", "--error"): "the setting run.dir=FOLDER, in which the log lies",
     ("-D", "--chdir"): "cd, because the job runs in the directory in which you submit it",
     ("--wrap",): "-- SCRIPT.py ARGUMENTS at the end",
+    ("-W", "--wait"): "--follow",
+    ("--test-only",): "--dry-run",
+    ("--export",): "export NAME=VALUE before this command, or the setup lines of a site",
     ("--signal",): "--warn-seconds N",
 }
 _FLAG = re.compile(r"(--[\w-]+)(?:=(.*))?|(-[A-Za-z])(\S.*)?", re.DOTALL)
@@ -48,7 +52,9 @@ def with_our_flags(words: Sequence[str]) -> list[str]:
     for word in rest:
         name, value = _split(word)
         name = _SHORT_NAMES.get(name, name)
-        if name in _SAME_MEANING:
+        if " " in word and translated and _split(translated[-1])[1] is None and translated[-1].startswith("--"):
+            translated.append(word)  # the value of one of our flags, as in --option "--comment=my run"
+        elif name in _SAME_MEANING:
             translated.append(f"{_SAME_MEANING[name]}={_value(word, value, rest)}")
         elif name in _PASSED_ON:
             translated.append(f"--option={name}={_value(word, value, rest)}")

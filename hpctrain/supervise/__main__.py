@@ -21,7 +21,7 @@ from hpctrain.job.command_line import parse
 from hpctrain.job.load import validate
 from hpctrain.job.settings import Data
 from hpctrain.job.source import JobSource
-from hpctrain.launch.command import OVERSUBSCRIBE, find_mpirun, launch_command
+from hpctrain.launch.command import ALLOW_ROOT, OVERSUBSCRIBE, find_mpirun, launch_command
 from hpctrain.launch.environment import LOCAL, SETTINGS, detect_launcher, slurm_job_id, slurm_nodes, submitted_job_text
 from hpctrain.launch.interpreter import Interpreter
 from hpctrain.launch.user_script import UserScript, mpirun_for, split_script
@@ -105,9 +105,9 @@ def _supervisor(arguments: Sequence[str]) -> Supervisor:
     launcher = asked or [_default_launcher(len(nodes), given, interpreter)]
     variables = {}
     if not asked and launcher == [LOCAL] and given.ranks > 1 and (mpirun := mpirun_for(script, interpreter)):
-        # Like local ranks, these may use all cores, and be more than the cores.
+        # Like local ranks, these may use all cores, be more than the cores, and be those of root.
         launcher = launch_command([mpirun], has_threads=True)
-        variables = dict(word.split("=") for word in OVERSUBSCRIBE.split()[1:])
+        variables = dict(word.split("=") for word in (*OVERSUBSCRIBE.split()[1:], *ALLOW_ROOT))
     nodes = [] if launcher[0] == LOCAL else nodes
     _check(given, nodes)
     request = parse(script.settings(given.job) if script else given.job)

@@ -71,13 +71,13 @@ def _parser() -> Parser:
     return parser
 
 
-def _launcher(asked: list[str], interpreter: Interpreter, script: UserScript | None) -> list[str]:
+def _launcher(asked: list[str], interpreter: Interpreter) -> list[str]:
     outer = environment.detect_launcher()
     if outer.launched and (outer.name, outer.size) != ("srun", 1):
         raise InputError(f"a sweep starts the ranks itself: run it once, without {outer.name}")
     nodes = environment.slurm_nodes()
     if not asked and nodes in ([], [environment.slurm_node()]):
-        return [mpirun_for(script, interpreter) or environment.LOCAL]
+        return [environment.LOCAL]
     if not asked:
         mpirun = find_mpirun() if interpreter.is_this_one else None
         return [mpirun or "srun"]
@@ -107,7 +107,7 @@ def _check_job(job: Job, slot: RunSlot, interpreter: Interpreter) -> None:
 
 def _sweep(given: argparse.Namespace, script: UserScript | None) -> int:
     interpreter, asked = interpreter_and_launcher(given)
-    launcher = _launcher(asked, interpreter, script)
+    launcher = _launcher(asked, interpreter)
     has_container = bool(interpreter.enter) or starts_container(launcher)
     grid = Grid(given, script, lambda path: has_container and _is_absent(path), environment.submitted_job_text())
     if not grid.out:
@@ -115,6 +115,8 @@ def _sweep(given: argparse.Namespace, script: UserScript | None) -> int:
     folder = Path(grid.out).expanduser()
     nodes = [] if launcher[0] == environment.LOCAL else environment.slurm_nodes()
     slots = slots_of(given.ranks, grid.ranks_per_run, nodes)
+    if not (asked or nodes) and mpirun_for(script, interpreter):
+        launcher = []  # each supervisor chooses, by its number of ranks
     runs = SweepRecord(folder).add(grid.points)
     grid.check(lambda job: _check_job(job, slots[0], interpreter), has_this_python=interpreter.is_this_one)
     for warning in grid.warnings():

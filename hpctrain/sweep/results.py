@@ -100,7 +100,8 @@ def results_of(record: SweepRecord, run: SweepRun) -> list[RunResult]:
             result = read_result(run_dir, run, is_trained_since=is_trained_since)
         except InputError as error:
             result = RunResult(run_dir, "unreadable", str(error), swept=dict(run.swept))
-            if run.status != "completed" and not run_dir.job.exists():
+            has_opened_none = bool(run.script) and run.state == ""
+            if (run.status != "completed" or has_opened_none) and not run_dir.job.exists():
                 result.status, result.error = run.status, run.error
         if run_dir != first:
             result.swept["run of script"] = run_dir.path.name

@@ -28,7 +28,7 @@ class RunSlot:
     num_parts: int
 
     def supervisor(self, launcher: Sequence[str], interpreter: Interpreter, gpus: StepGpus) -> list[str]:
-        """The command that supervises a run in this slot, up to its job."""
+        """The command that supervises a run in this slot, up to its job. Without a `launcher`, it has its default."""
         # The binding precedes `enter`. But after srun --environment or the like, this Python may be out of reach.
         python = interpreter.command if starts_container(launcher) and not interpreter.enter else [sys.executable]
         bind = [*python, "-m", "hpctrain.sweep.bind", str(self.part), str(self.num_parts)]
@@ -38,6 +38,8 @@ class RunSlot:
             command.append(f"--enter={shlex.join(interpreter.enter)}")
         if interpreter.python:
             command.append(f"--python={shlex.join(interpreter.python)}")
+        if not launcher:
+            return [*bind, *command]
         words = [word for word in launch_command(launcher, has_threads=True) if not word.startswith("--cpus-per-task=")]
         if not self.nodes:
             return [*OVERSUBSCRIBE.split(), *bind, *command, f"--launcher={shlex.join(words)}"]

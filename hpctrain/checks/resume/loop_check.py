@@ -49,6 +49,8 @@ class LoopCheck(LoopService):
     @harmless
     def on_loop(self, *, is_baseline: bool = True, has_rounds: bool = True) -> None:
         """See `LoopService`."""
+        if not self._has_stepped:
+            self._replaced.add_places(self._run.tracked.objects, self._named_values(self._stack.frames()))
         is_pending = self._loop.arrival.is_pending
         self._look(is_pending=is_pending, is_baseline=is_baseline, has_rounds=has_rounds)
         if self.check.saved and not is_pending:

@@ -6,6 +6,7 @@ leads to the tracked one, or shares its memory, is no replacement: a compiled mo
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -28,7 +29,7 @@ class _Binding:
 
     Attributes:
         get: returns it; None once the container has dropped such an array.
-        digests: of such an array, when it was tracked.
+        digests: of such an array, or of an object with several names, when it was tracked.
     """
 
     name: str
@@ -45,11 +46,22 @@ class ReplacedObjects:
     def on_track(self, named: Mapping[str, Any], variables: Mapping[str, Any]) -> None:
         """Note by which expressions the script knows these objects, and the arrays in them."""
         self._bindings = {place: its for place, its in self._bindings.items() if its.name not in named}
+        self.add_places(named, variables)
+
+    def add_places(self, named: Mapping[str, Any], variables: Mapping[str, Any]) -> None:
+        """Note further expressions: the script may have passed the objects to a function, or returned them."""
         wholes = {id(thing): name for name, thing in named.items()}
         items = {id(item): name for name, thing in named.items() for _, item in _items(thing) if is_array(item)}
-        for place, value in _places(variables):
-            if id(value) in wholes:
-                self._bindings[place] = _Binding(wholes[id(value)], partial(named.get, wholes[id(value)]))
+        places = [*_places(variables)]
+        num_names = Counter(id(value) for _, value in places)
+        containers = {place for place, value in places if id(value) in wholes}  # a new item in them is saved
+        for place, value in places:
+            if place in self._bindings or (id(value) in items and place.rpartition("[")[0] in containers):
+                continue
+            if name := wholes.get(id(value)):
+                # Of several names, one may be free for other uses: then the object goes on changing under another.
+                digests = _digests(value) if num_names[id(value)] > 1 and place.rpartition(":")[2] != name else None
+                self._bindings[place] = _Binding(name, partial(named.get, name), digests)
             elif id(value) in items:
                 self._bindings[place] = _Binding(items[id(value)], ref(value), _digests(value))
 
@@ -110,6 +122,8 @@ def _is_saved(value: Any, old: Any, held: list[Any]) -> bool:
     reached = reached_from([value], most=MOST_NEAR)
     if id(value) in ids or any(thing is old for thing in reached):
         return True
+    if hasattr(value, "step") and hasattr(value, "state_dict") and not hasattr(value, "forward"):
+        return False  # an optimizer or a scheduler: the weights that it leads to are not its state
     memory, addresses = MemoryRanges(held), {*map(_address, filter(is_array, held))} - {0}
     arrays = [*filter(is_array, reached)]
     return bool(arrays) and all(id(x) in ids or memory.covers(x) or _address(x) in addresses for x in arrays)

@@ -199,7 +199,7 @@ def loop(folder, num_epochs, *settings):
     """Returns the header."""
     model = network()
     with hpctrain.Run("loop", *QUIET, "run.resume=auto", *settings, dir=folder) as run:
-        _, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters(), 0.1))
+        _, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters(), 0.1), group=run.world)
         run.track(model=model, optimizer=optimizer)
         loader = run.loader(torch.ones(8, 128, 256), batch_size=8)
         for _ in run.epochs(num_epochs):

@@ -82,7 +82,7 @@ def write_files():
     for name, factor in {"train": 1.0, "val": 0.15, "other": 0.6}.items():
         np.savetxt(f"{name}.csv", np.c_[INPUTS, factor * TARGETS], delimiter=",", header="a,b,y", comments="")
     Path("job.toml").write_text(JOB)
-    Path("folds.py").write_text("import hpctrain\n")
+    Path("folds.py").write_text("from hpctrain import Run\n")
 
 
 class Commands:

@@ -111,10 +111,10 @@ def test_a_cell(launch, request, repository, project, name, way):
 @pytest.mark.parametrize(
     ("command", "script"),
     [
-        ("supervise --ranks 2 --launcher local --", "from mpi4py import MPI"),
-        ("local -n 2", "from mpi4py import MPI"),
-        pytest.param("supervise --ranks 2 --", "__import__('mpi4py.MPI')", marks=pytest.mark.slow),
-        pytest.param("local -n 2", "from mpi4py import MPI\nimport hpctrain", marks=pytest.mark.slow),
+        ("supervise --ranks 2 --launcher local --", "from mpi4py.MPI import COMM_WORLD"),
+        ("local -n 2", "from mpi4py.MPI import COMM_WORLD"),
+        pytest.param("supervise --ranks 2 --", "__import__('mpi4py.MPI').MPI.COMM_WORLD", marks=pytest.mark.slow),
+        pytest.param("local -n 2", "from mpi4py.MPI import COMM_WORLD\nimport hpctrain", marks=pytest.mark.slow),
     ],
 )
 def test_mpi4py_is_refused_in_local_ranks(launch, tmp_path, command, script):
@@ -132,7 +132,9 @@ def test_a_script_without_a_run_is_restarted_and_stopped(start, tmp_path, handle
 import pathlib, signal, sys, time
 import hpctrain
 
-def save(*_):
+def save(number, _):
+    signal.signal(number, signal.SIG_IGN)
+    time.sleep(3)  # hpctrain looks at the handlers meanwhile
     pathlib.Path(f"saved-{{world.rank}}").touch()
     sys.exit(0)
 
@@ -141,6 +143,7 @@ world = hpctrain.init()
 if world.rank == 0 and not pathlib.Path("failed").exists():
     pathlib.Path("failed").touch()
     raise ValueError("once")
+time.sleep(2)
 world.barrier()
 pathlib.Path(f"training-{{world.rank}}").touch()
 while True:
@@ -159,3 +162,18 @@ def test_the_loop_of_readme_needs_no_seed(launch, project):
     loop = loop.replace("optimizer.step()", "seen[batch] += 1")
     (project / "unseeded.py").write_text(f"{loop}assert (world.all_reduce(seen) == 6).all()")
     assert launch("python", "unseeded.py", ranks=2, cwd=project, timeout=SECONDS).returncode == 0
+
+
+def test_a_script_may_start_and_end_mpi_itself(launch, tmp_path):
+    (tmp_path / "own.py").write_text("""
+import mpi4py
+mpi4py.rc.initialize = False
+from mpi4py import MPI
+MPI.Init()
+rank, size = MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size
+if rank == 0:
+    MPI.Finalize()
+    print("ranks:", size)
+""")
+    done = launch("hpctrain", "supervise", "--ranks", "2", "--", "own.py", cwd=tmp_path, timeout=SECONDS)
+    assert (done.returncode, done.stdout.count("ranks: 2")) == (0, 1)

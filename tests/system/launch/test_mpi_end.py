@@ -27,6 +27,13 @@ def back_up():
 import hpctrain
 hpctrain.init(stall_seconds=4)
 hang_in_finalize()
+
+class Archive:
+    def __del__(self, sleep=time.sleep, write=__import__("os").write):
+        sleep(7)
+        write(1, b"archived\\n")
+
+archive = Archive()
 """
 JOB = """
 import atexit, runpy
@@ -72,9 +79,10 @@ LINE = "all ranks are done, but MPI_Finalize hangs"
 
 
 @pytest.mark.slow
-def test_a_script_ends_after_its_slowest_exit_handler(launch):
+def test_a_script_ends_after_its_slowest_exit_handler_and_its_destructors(launch):
     done = launch("python", "-c", HANG + SLOW_HANDLER, ranks=2)
-    assert (done.returncode, done.stdout, done.stderr.count(LINE)) == (0, "backed up\n", 1), done.stderr
+    assert (done.returncode, done.stderr.count(LINE)) == (0, 1), done.stderr
+    assert done.stdout.splitlines() == ["backed up", "archived", "archived"]
 
 
 @pytest.mark.slow

@@ -127,6 +127,7 @@ def test_only_baselines_that_do_less_work_are_bounds():
         "the short series",
         "imports",
         "plain save",
+        "the built-in model",
     }
 
 

@@ -1,5 +1,7 @@
 """A tracked object that the script has replaced is named. A wrapper, a view or a reused name is not."""
 
+import copy
+
 import numpy as np
 import pytest
 import torch
@@ -14,6 +16,9 @@ w, b = np.zeros(3), np.zeros(1)
 params, state, net = [w, b], {"w": np.zeros(3), "n": 0}, Net()
 net.params = params
 model, t = torch.nn.Sequential(torch.nn.Linear(2, 2)), torch.zeros(3, requires_grad=True)
+previous, evaluated = b, model
+opt = torch.optim.SGD(model.parameters())
+steps = torch.optim.lr_scheduler.StepLR(opt, 1)
 """
 
 # What is tracked, what a step does, and the line that the warning advises.
@@ -25,11 +30,14 @@ CASES = {
     "dict": ("state", "state = {**state, 'w': state['w'] - 1}", "`state.update(...)`"),
     "tensor": ("t", "t = (t - 1).detach().requires_grad_()", "`t.data[...] = ...`"),
     "model": ("model", "model = torch.nn.Sequential(torch.nn.Linear(2, 2))", "`run.track(model=model)`"),
+    "scheduler": ("steps", "steps = torch.optim.lr_scheduler.StepLR(opt, 2)", "`run.track(steps=steps)`"),
     "in place": ("params", "params[:] = [p - 1 for p in params]", ""),
     "items": ("state", "state['w'] = state['w'] - 1", ""),
     "put back": ("params", "w = w - 1; params[0] = w", ""),
     "loop variable": ("params", "for w in params: w -= 1", ""),
     "name used again": ("params", "params[0] -= 1; w = np.ones(3)", ""),
+    "second name": ("b", "previous = b.copy(); b -= 1", ""),
+    "second name of a model": ("model", "model[0].bias.data += 1; evaluated = copy.deepcopy(model)", ""),
     "other use": ("params", "params = 'done'", ""),
     "view": ("w", "w = w[::1]", ""),
     "detached": ("t", "t = t.detach()", ""),
@@ -42,7 +50,7 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_only_replacements_are_named_once(case):
     name, step, advice = CASES[case]
-    variables = {"np": np, "torch": torch, "__name__": "__main__"}
+    variables = {"np": np, "copy": copy, "torch": torch, "__name__": "__main__"}
     exec(SET_UP, variables)
     tracked, replaced = {name: variables[name]}, ReplacedObjects()
     replaced.on_track(tracked, variables)
@@ -57,3 +65,11 @@ def test_an_object_that_is_tracked_again_is_not_replaced():
         variables["w"] = variables["w"] - 1
         replaced.on_track({**variables}, variables)
     assert not replaced.findings({**variables}, variables)
+
+
+def test_an_argument_of_the_function_that_trains_is_named_too():
+    replaced, tracked = ReplacedObjects(), {"w": np.zeros(3)}
+    replaced.on_track(tracked, tracked)
+    replaced.add_places(tracked, {**tracked, "train:weights": tracked["w"]})
+    (sentence,) = replaced.findings(tracked, {**tracked, "train:weights": tracked["w"] - 1})
+    assert "`weights[...] = ...`" in sentence

@@ -121,16 +121,20 @@ def test_what_runs_a_script_in_a_rank(source: str, supervised: str, studied: str
 
 
 @pytest.mark.parametrize(
-    ("source", "uses_mpi"),
+    ("source", "uses_mpi", "always"),
     [
-        ("def main():\n    from mpi4py import MPI", True),
-        ("import horovod.torch as hvd", True),
-        ("dist.init_process_group(backend='mpi')", True),
-        ("dist.init_process_group('gloo')  # not mpi4py", False),
-        ("import hpctrain.compat.horovod as hvd", False),  # it joins local ranks too
+        ("def main():\n    from mpi4py import MPI\n    MPI.COMM_WORLD", True, False),
+        ("from mpi4py.MPI import COMM_WORLD", True, True),
+        ("from mpi4py import MPI\nMPI.Wtime()", False, False),
+        ("if flag:\n    import horovod.torch", True, False),
+        ("import horovod.torch as hvd", True, True),
+        ("dist.init_process_group(backend='mpi')", True, False),
+        ("dist.init_process_group('gloo')  # not mpi4py", False, False),
+        ("import hpctrain.compat.horovod as hvd", False, False),  # it joins local ranks too
     ],
 )
-def test_mpi_is_seen_in_the_modules_of_a_script(source: str, uses_mpi: bool) -> None:
+def test_mpi_is_seen_in_the_modules_of_a_script(source: str, uses_mpi: bool, always: bool) -> None:
     Path("rain.py").write_text("import loop")
     Path("loop.py").write_text(source)
     assert UserScript("rain.py").uses_mpi == uses_mpi
+    assert UserScript("rain.py").always_uses_mpi == always

@@ -4,6 +4,7 @@ import pytest
 
 from hpctrain import submit
 from hpctrain.errors import InputError
+from hpctrain.slurm.sbatch_flags import with_our_flags
 from hpctrain.study.runs.arguments import parse
 
 
@@ -55,3 +56,8 @@ def test_others_get_our_flag(dry_run, flags, advice):
 def test_a_study_refuses_gpus_of_several_nodes():
     with pytest.raises(InputError, match="--gpus-per-node 2"):
         parse(["--ranks", "2", "--submit", "--nodes", "2", "--gpus", "4"])
+
+
+def test_the_value_of_our_own_flag_is_not_translated():
+    words = ["--option", "--comment=my run"]
+    assert with_our_flags(words) == words

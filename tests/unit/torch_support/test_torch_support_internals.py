@@ -69,9 +69,8 @@ def test_this_torch_has_every_name():
     assert {name for name in internals.NAMES if not internals.has(name)} <= NOT_IN_EVERY_VERSION
 
 
-@pytest.mark.skipif(not torch.distributed.is_nccl_available(), reason="needs a torch with NCCL, but no GPU")
-def test_this_torch_has_a_process_group_for_nccl():
-    assert nccl_group_class().__name__.startswith("ProcessGroupNCCL")
+def test_a_torch_with_nccl_has_a_process_group_for_it():
+    assert (internals.has("nccl_group") or internals.has("nccl2_group")) == torch.distributed.is_nccl_available()
 
 
 def test_the_newer_class_of_nccl_replaces_a_missing_one(monkeypatch, request):
