@@ -1,4 +1,7 @@
-"""All-reduce of Python objects along a tree: a rank holds two values at a time, whatever the number of ranks."""
+"""All-reduce of Python objects along a tree, and their shift along a ring.
+
+A rank holds two values at a time, whatever the number of ranks.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +36,23 @@ def reduce_objects(comm: Communicator, value: T, merge: Callable[[T, T], T], fan
     for child in range(2 * comm.rank + 1, min(2 * comm.rank + 3, comm.size)):
         _send(comm, pickled, child)
     return pickle.loads(pickled.data) if comm.rank else value
+
+
+def shift_objects(comm: Communicator, value: T, distance: int) -> T:
+    """Send a value `distance` ranks ahead in a ring, and return the one from as far behind. For set-up. All ranks.
+
+    No other messages may be under way on `comm`.
+    """
+    if not distance % comm.size:
+        return value
+    pickled = np.frombuffer(pickle.dumps(value, pickle.HIGHEST_PROTOCOL), np.uint8)
+    length, dest = np.array([len(pickled)], np.int64), (comm.rank + distance) % comm.size
+    sends = [comm.isend(length, dest), comm.isend(pickled, dest)]  # blocking sends would wait for each other
+    received = _receive(comm, (comm.rank - distance) % comm.size)
+    for send in sends:
+        send.wait()
+    shifted: T = pickle.loads(received.data)
+    return shifted
 
 
 def _send(comm: Communicator, pickled: np.ndarray, dest: int) -> None:

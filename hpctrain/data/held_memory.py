@@ -68,7 +68,7 @@ def check_memory(
     if first.random_access:
         way_out = f"with data.partition=batch instead of {settings.partition}, they are read when needed"
     elif not is_divided:
-        way_out = f"with data.partition=range and without training.reproducible ranks divide them; or {way_out}"
+        way_out = f"with data.partition=auto and without training.reproducible ranks divide them; or {way_out}"
     if first.units:
         way_out = f'with data.order="chunks", row groups are read when needed; or {way_out}'
     raise MemoryShortage(f"{first.name} (data.path) does not fit into memory: it has {table}, {has}: {way_out}")

@@ -19,7 +19,7 @@ from hpctrain.data.clean import TARGET, CleaningReport
 from hpctrain.data.masks import find_mask
 from hpctrain.data.rows import RowRange, Rows, RowsExcept
 from hpctrain.data.scan import ScannedShare, ScanPlan, scan
-from hpctrain.data.share import LoadRows, Partition, Share, read_rows
+from hpctrain.data.share import LoadRows, Share, read_rows
 from hpctrain.data.sources.marks import Replaced, notes_on_replaced, usual_marks_at
 from hpctrain.data.sources.names import not_among
 from hpctrain.data.sources.source import Source
@@ -32,6 +32,8 @@ from hpctrain.layout.rank_group import ALONE, RankGroup
 if TYPE_CHECKING:
     from hpctrain.job.settings import Data
 
+MOST_WHOLE_ROWS, MOST_WHOLE_VALUES = 2**18, 2**23
+"""Up to this size, each node keeps a whole table. It decides how a run rounds, so it does not depend on free memory."""
 _MOST_LOST_CLASSES = 100  # that a note names
 
 
@@ -77,6 +79,7 @@ def look_through(
     found: list[Survey] = []
     mask = trained.mask if trained else None
     workers = WorkerThreads(settings.workers)
+    is_small = _fit_on_each_node(sources)
 
     def survey_last() -> Survey:
         scanned[-1], of_all_ranks = _survey(settings, shares[-1], plan, ranks, replica)
@@ -85,7 +88,8 @@ def look_through(
     for number, source in enumerate(sources):
         if source.marks:
             source.marks.replaced.clear()  # the search for categories has read some cells
-        share = replace(replica.each(partial(_share, settings, source, ranks)), of_classes=of_classes, workers=workers)
+        share = replica.each(partial(_share, settings, source, ranks, is_small=is_small))
+        share = replace(share, of_classes=of_classes, workers=workers)
         share = replica.each(partial(ranks.each, partial(share.with_loaded, load)))
         if not (number or trained) and settings.missing != "refuse" and _may_have_target_mask(source):
             mask = findings.get("mask", partial(replica.each, partial(find_mask, share, share.read_targets, ranks)))
@@ -196,14 +200,28 @@ def _count_replaced(share: Share, are_words: bool, ranks: RankGroup) -> Replaced
     return ranks.merged(marks.replaced.copy, add)
 
 
-def _share(settings: Data, source: Source, ranks: RankGroup) -> Share:
-    """This rank's share of a source."""
+def _fit_on_each_node(sources: list[Source]) -> bool:
+    """Whether tables are so small that each node may keep them whole."""
+    num_values = sum(len(source) * math.prod(source.input_shape) for source in sources)
+    return sum(map(len, sources)) <= MOST_WHOLE_ROWS and num_values <= MOST_WHOLE_VALUES
+
+
+def _share(settings: Data, source: Source, ranks: RankGroup, *, is_small: bool) -> Share:
+    """This rank's share of a source. Unless the user asks for ranges, the order of a table does not decide it."""
     if settings.order == "chunks" and is_read_in_chunks(source):
         return Share.in_chunks(source, ranks.rank, ranks.size, SampleChunks.of(source, settings))
-    automatic: Partition = "batch" if source.random_access else "range"
-    asked = settings.partition
-    partition: Partition = automatic if asked == "auto" or asked == "feature" else asked
-    return Share.of(source, partition, ranks.rank, ranks.size, settings.split_seed, settings.order)
+    share_by = partial(
+        Share.of, source, rank=ranks.rank, size=ranks.size, seed=settings.split_seed, order=settings.order
+    )
+    if settings.partition != "auto" and settings.partition != "feature":
+        return share_by(settings.partition)
+    if source.random_access:
+        return share_by("batch")
+    if settings.legacy_partition or ranks.size == 1:
+        return share_by("range")
+    if is_small:
+        return share_by("batch")
+    return replace(share_by("range"), dealt_among=ranks)
 
 
 def _may_have_target_mask(source: Source) -> bool:

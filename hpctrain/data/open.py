@@ -43,7 +43,7 @@ from hpctrain.data.target_notes import notes_on_targets
 from hpctrain.data.targets import Targets
 from hpctrain.data.transform import Transform
 from hpctrain.errors import DataError, HpctrainError, StoreUnavailableError
-from hpctrain.layout.rank_group import ALONE, Gather, RankGroup, ReduceObjects
+from hpctrain.layout.rank_group import ALONE, Gather, RankGroup, ReduceObjects, ShiftObjects
 from hpctrain.layout.slabs import DomainPart
 
 if TYPE_CHECKING:
@@ -105,12 +105,12 @@ class OpenedData:
         return [reader for reader in dict.fromkeys(readers) if isinstance(reader, PreparedSamples)]
 
     def keep_in_this_process(self) -> None:
-        """Keep shards and small data without the other ranks of the node. Raises DataError."""
+        """Keep shards and small data without sharing memory on the node. All ranks. Raises DataError."""
         for samples in self.prepared:
             if samples.is_held or samples.is_small:
                 samples.keep_in(np.zeros(samples.num_bytes, np.uint8))
             if samples.fills_at_start:
-                samples.fill(RowRange(0, len(samples.ids)))
+                samples.fill_at_start()
         self.free_stored_samples()
 
     @property
@@ -153,6 +153,7 @@ def open_data(
     for_images: bool = False,
     free_bytes: float = math.inf,
     reduce: ReduceObjects | None = None,
+    shift: ShiftObjects | None = None,
     world: RankGroup | None = None,
     replica: RankGroup = ALONE,
     saved: SavedPreparation | None = None,
@@ -164,8 +165,8 @@ def open_data(
     """Open, clean and measure the data, and prepare reading. All `size` ranks must call.
 
     `dtype` is that of inputs and of regression targets. `gather` returns every rank's value, in rank order, on every
-    rank; it is used to agree, and an error on one rank is raised on all. `reduce`: see `RankGroup`. `world`: all
-    ranks that call, if there are several such groups; only the first of them lists and indexes files. `replica`:
+    rank; it is used to agree, and an error on one rank is raised on all. `reduce`, `shift`: see `RankGroup`. `world`:
+    all ranks that call, if there are several such groups; only the first of them lists and indexes files. `replica`:
     the ranks of these groups that have the same `rank`, and divide its survey. `saved`: the preparation of the weights
     that the job starts from. What the `SurveyRecord` in use has of these data is not read again.
     `storage`, `load`: for decoded data and for tables, with which the caller also provides the memory for
@@ -177,7 +178,7 @@ def open_data(
 
     Raises MemoryShortage, before samples are read, if a rank cannot hold its part of them in `free_bytes`.
     """
-    ranks, dtype = RankGroup(rank, size, gather, reduce), np.dtype(dtype)
+    ranks, dtype = RankGroup(rank, size, gather, reduce, shift), np.dtype(dtype)
     of_classes = predicts == "classes"
     sources, findings = open_sources(settings, world or ranks, for_images, predicts, saved)
     copy = copy_for(settings, sources, storage, free_bytes)

@@ -29,15 +29,28 @@ def by_random(length: int, ranks: int, rank: int, seed: int, order: SampleOrder 
 def by_hash(length: int, ranks: int, rank: int, seed: int, order: SampleOrder = "auto") -> Indices:
     """Parts given by a hash: a sample stays on its rank when samples are appended, except across `MOST_SORTED`.
 
-    Up to there each id is hashed, and sizes vary randomly. Above, a hash deals each `ranks` consecutive ids to all
-    ranks, so that a rank finds its own without a look at the others.
+    Up to there each id is hashed, and sizes vary randomly. Above, the parts are those of `by_deal`.
     """
     block(length, ranks, rank)  # checks the arguments
     if is_sorted(length, order):
         return np.flatnonzero(hashed(np.arange(length), seed, ranks) == rank)
+    return by_deal(length, ranks, rank, seed)
+
+
+def by_deal(length: int, ranks: int, rank: int, seed: int) -> Indices:
+    """Each `ranks` consecutive ids are dealt to all ranks, so that a rank finds its own without a look at the others.
+
+    A hash says at which rank each deal begins. Otherwise the parts could coincide with a period of the data.
+    """
+    block(length, ranks, rank)  # checks the arguments
     deals = np.arange(-(-length // ranks))
     ids = deals * ranks + (hashed(deals, seed, ranks) + rank) % ranks
     return np.asarray(ids[ids < length])
+
+
+def ranks_in_deal(ids: Indices, ranks: int, seed: int) -> Indices:
+    """The rank to which `by_deal` gives each of these ids."""
+    return np.asarray((ids - hashed(ids // ranks, seed, ranks)) % ranks)
 
 
 def by_units(lengths: Sequence[int], ranks: int, rank: int) -> RowRange:

@@ -19,7 +19,9 @@ import numpy as np
 
 from hpctrain.base.fence import Fence
 from hpctrain.data.dataset import Allocate, Dataset, OnDemandReader
+from hpctrain.data.deal import deal_samples, dealt_ids
 from hpctrain.data.order import Indices
+from hpctrain.data.partition import by_range
 from hpctrain.data.rows import RowRange, Rows, chunks_of, positions_in
 from hpctrain.data.sources.catalog import note_progress
 from hpctrain.data.stored_inputs import ByteTransform
@@ -38,6 +40,7 @@ class PreparedSamples:
     Attributes:
         reader: prepares the samples; None once all are kept, which frees their files and their stored form.
         ids: of the samples that this rank reads.
+        is_dealt: whether it gets them from other ranks; see `deal.py`.
         num_bytes: of memory that `keep_in` needs.
         num_values: of all inputs in their source.
         is_tiny: whether they are not worth sharing; the same whatever their form is on this rank.
@@ -58,7 +61,12 @@ class PreparedSamples:
         share, source = reader.share, reader.share.source
         self.reader: OnDemandReader | None = reader
         self.name, self.is_held, self._workers = source.name, share.is_held, share.workers
-        self.ids: Rows = positions_in(reader.rows, share.rows) if share.is_held else RowRange(0, len(reader.rows))
+        self.is_dealt = share.dealt_among is not None
+        self.ids: Rows = RowRange(0, len(reader.rows))
+        if share.dealt_among:
+            self.ids = dealt_ids(len(reader.rows), share.dealt_among)
+        elif share.is_held:
+            self.ids = positions_in(reader.rows, share.rows)
         self._inputs, self._targets = reader.read(np.empty(0, np.int64))
         self._is_kept: np.ndarray | None = None
         self._num_read = 0
@@ -106,6 +114,25 @@ class PreparedSamples:
             start += -(-arrays[-1].nbytes // 16) * 16
         self._inputs, self._targets = arrays
         self._is_kept = memory[start : start + len(self.ids)].view(bool)
+
+    def fill_at_start(self, num_sharers: int = 1, position: int = 0) -> None:
+        """Prepare all samples, together with the ranks that share the memory. All ranks."""
+        reader, is_kept = self.reader, self._is_kept
+        assert reader is not None
+        assert is_kept is not None
+        share = reader.share
+        if share.dealt_among is None:
+            self.fill(by_range(len(self.ids), num_sharers, position))
+            return
+        # Ranks that share the memory are in different deals, and each writes the same bytes.
+        local_ids = positions_in(reader.rows, share.rows)
+        pieces = deal_samples(self._as_kept(reader).read, local_ids, share.chunk_length, share.dealt_among)
+        for ids, inputs, targets in pieces:
+            places = self.ids.searchsorted(ids)
+            self._inputs[places], self._targets[places] = inputs, targets
+            note_progress()
+        Fence()()
+        is_kept[:] = True
 
     def fill(self, places: Rows) -> None:
         """Prepare those samples at these places of `ids` that no rank has prepared."""

@@ -16,6 +16,7 @@ from hpctrain.data.partition import by_hash, by_random, by_range, by_units, unit
 from hpctrain.data.rows import RowRange, Rows, RowsAt, chunks_of, positions_in
 from hpctrain.data.sources.source import Source
 from hpctrain.data.targets import as_labels
+from hpctrain.layout.rank_group import RankGroup
 
 Partition = Literal["batch", "range", "random", "hash"]
 LoadRows = Callable[["Share", Rows], tuple[np.ndarray, np.ndarray]]
@@ -34,12 +35,13 @@ class Share:
     Attributes:
         source: the source that is divided.
         rows: those that only this rank checks.
-        is_held: whether only this rank computes on them in training; else any rank can read any row.
+        is_held: whether each sample is held and computed by only one rank; else any rank can read any row.
         loaded: rows, inputs and targets in the node's memory, until they are prepared; None: they are in the source.
         of_classes: integer targets are labels even if they are stored as real numbers.
         whole_chunks: those of the source, with `data.order="chunks"`.
         target_mask: the flat points that a sample's target may lack.
         workers: those of `data.workers`.
+        dealt_among: the ranks that exchange their samples before they hold them, see `deal.py`. None: they do not.
     """
 
     source: Source
@@ -50,6 +52,7 @@ class Share:
     whole_chunks: SampleChunks | None = None
     target_mask: np.ndarray | None = None
     workers: WorkerThreads = NO_WORKERS
+    dealt_among: RankGroup | None = None
 
     @classmethod
     def of(

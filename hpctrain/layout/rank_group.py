@@ -29,6 +29,13 @@ class ReduceObjects(Protocol):
         """With one process: `value`."""
 
 
+class ShiftObjects(Protocol):
+    """`shift_objects` of a communicator."""
+
+    def __call__(self, value: T, distance: int, /) -> T:
+        """See `RankGroup.shifted`."""
+
+
 @dataclass(frozen=True)
 class _Raised:
     """Travels in place of a result, which may itself be an error."""
@@ -44,6 +51,7 @@ class RankGroup:
     size: int
     gather: Gather
     reduce: ReduceObjects | None = None  # without it, every rank gathers all values to merge them
+    shift: ShiftObjects | None = None  # without it, every rank gathers all values to take one
 
     def each(self, work: Callable[[], T]) -> T:
         """Run a function on every rank and return this rank's result. All ranks must call.
@@ -73,6 +81,12 @@ class RankGroup:
         if self.reduce:
             return self.reduce(self.each(work), merge, fan_in)
         return functools.reduce(merge, self.collect(work))
+
+    def shifted(self, value: T, distance: int) -> T:
+        """Send a value `distance` ranks ahead in a ring, and return the one from as far behind. All ranks must call."""
+        if self.shift:
+            return self.shift(value, distance)
+        return self.gather(value)[(self.rank - distance) % self.size]
 
     def once(self, work: Callable[[], T]) -> T:
         """Run a function on rank 0, and return its result or raise its error on every rank. All ranks must call."""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from hpctrain.base.formatting import size
 from hpctrain.collectives.group import Group
-from hpctrain.comm.object_tree import reduce_objects
+from hpctrain.comm.object_tree import reduce_objects, shift_objects
 from hpctrain.comm.solo import Solo
 from hpctrain.data.open import OpenedData, open_data
 from hpctrain.data.saved_preparation import SavedPreparation
@@ -66,7 +66,9 @@ class JobData:
         same_replica = world.comm.split(number, place) if num_replicas < world.size else Solo()
         everyone = world.comm.split(0)  # for messages of its own
         readers, everybody, replica = (
-            RankGroup(comm.rank, comm.size, comm.gather_objects, partial(reduce_objects, comm))
+            RankGroup(
+                comm.rank, comm.size, comm.gather_objects, partial(reduce_objects, comm), partial(shift_objects, comm)
+            )
             for comm in (replicas, everyone, same_replica)
         )
         room = Room.here(world.local_size)
@@ -128,7 +130,9 @@ class JobData:
             is_for_gpu=lambda: self.predicts != "inputs" and not self.draws and self.has_gpu(),  # see `_as_learned`
         )
         if not self.training.reproducible:
-            return open_as(settings, rank=ranks.rank, size=ranks.size, gather=ranks.gather, reduce=ranks.reduce)
+            return open_as(
+                settings, rank=ranks.rank, size=ranks.size, gather=ranks.gather, reduce=ranks.reduce, shift=ranks.shift
+            )
         everything = settings.model_copy(update={"partition": "batch"})
         data = ranks.each(lambda: open_as(everything, rank=0, size=1, gather=lambda value: [value]))
         for rank, summary in enumerate(ranks.gather(data.summary)):

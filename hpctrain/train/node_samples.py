@@ -26,7 +26,6 @@ from hpctrain.comm.shared_memory import whole_pages
 from hpctrain.data.chunks import merged
 from hpctrain.data.decoded_copy import NOTED_BYTES, NoRoom
 from hpctrain.data.open import OpenedData
-from hpctrain.data.partition import by_range
 from hpctrain.data.prepared_samples import TINY_BYTES, PreparedSamples
 from hpctrain.data.rows import Rows
 from hpctrain.data.share import Share, read_rows
@@ -69,7 +68,8 @@ class NodeSamples:
         source, node = share.source, self.world.node_comm
         no_inputs, no_targets = source.read(rows[:0])
         row_bytes = no_inputs.itemsize * prod(source.input_shape)
-        if len(source) * row_bytes <= TINY_BYTES or self._is_private(is_held=share.is_held):
+        is_tiny_shard = share.is_held and len(source) * row_bytes <= TINY_BYTES
+        if is_tiny_shard or self._is_private(is_held=share.is_held):
             return read_rows(share, rows)
         try:
             part = self._reserve(_key_of(rows), len(rows) * row_bytes)
@@ -175,8 +175,8 @@ class NodeSamples:
             if num_bytes > room.rank_bytes and not share.is_held:  # `check_memory` has seen to shards
                 raise MemoryShortage(
                     f"{share.source.name} (data.path) does not fit into memory: it takes {size(num_bytes)}, and "
-                    f"{room}. They cannot share one copy: {reason}. With data.partition=range and without "
-                    "training.reproducible, ranks divide the samples"
+                    f"{room}. They cannot share one copy: {reason}. With data.partition=auto and without "
+                    "training.reproducible, ranks divide the samples of a large table"
                 )
 
         self.world.rank_group.each(check)
@@ -191,7 +191,7 @@ class NodeSamples:
 def _fill_together(wanted: list[PreparedSamples], part: _SharedPart) -> None:
     for samples in wanted:
         if samples.fills_at_start:
-            samples.fill(by_range(len(samples.ids), len(part.local_ranks), part.position))
+            samples.fill_at_start(len(part.local_ranks), part.position)
 
 
 def _key_of(rows: Rows) -> Hashable:

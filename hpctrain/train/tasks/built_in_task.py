@@ -238,6 +238,8 @@ class BuiltInTask:
         """All ranks; only rank 0 gets them."""
         if data.train.held is None or plan.num_replicas == 1:
             return []
+        if not shuffle and all(samples.is_dealt for samples in data.prepared):  # the ranks take turns
+            return []
         replica = plan.part_of_batch(plan.axes["data"])[0]
         shard = len(data.train.held), sum(samples.num_bytes for samples in data.prepared)
         shards = dict(self._run.world.comm.gather_objects((replica, shard), root=0)).values()

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from support.trainers import trainer_of
 
-from hpctrain.data import prepared_samples
+from hpctrain.data import look_through, prepared_samples
 from hpctrain.data.dataset import OnDemandReader
 from hpctrain.data.prefetch import ahead
 from hpctrain.data.sources.csv_file import Csv
@@ -67,6 +67,30 @@ def test_ranks_that_need_the_same_rows_of_a_table_parse_and_prepare_each_once(no
     assert_same(data, expected)
     assert np.sum(nodes.node_comm.gather_objects([len(parsed), len(prepared)]), axis=0).tolist() == [200, 198]
     assert data.train.reader.reader is None
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_large_table_is_parsed_once_and_dealt_to_the_replicas(group, folder, monkeypatch):
+    """On 4 ranks, two of them share the memory of each replica."""
+    expected = table(folder).open_alone()
+    monkeypatch.setattr(look_through, "MOST_WHOLE_ROWS", 0)
+    tensor = 2 if group.size == 4 else 1
+    parsed = record_rows(monkeypatch, Csv, "read")
+    data = open_on(group, table(folder), tensor=tensor)
+    assert sum(group.comm.gather_objects(len(parsed))) == 200
+    for samples, others in (data.train, expected.train), (data.test, expected.test):
+        np.testing.assert_equal(samples.read(samples.held), others.read(samples.held))
+        all_held = np.concatenate(group.comm.gather_objects(samples.held))
+        assert np.bincount(all_held).tolist() == [tensor] * len(others)
+        assert np.diff(samples.held).max() < 2 * group.size
+    assert data.train.reader.reader is None
+
+
+def test_a_tiny_table_is_parsed_once_by_a_node(nodes, folder, monkeypatch):
+    monkeypatch.setattr(node_samples, "TINY_BYTES", 2**20)
+    parsed = record_rows(monkeypatch, Csv, "read")
+    open_on(nodes, table(folder))
+    assert sum(nodes.node_comm.gather_objects(len(parsed))) == 200
 
 
 def test_labels_that_are_missing_in_the_rows_of_one_rank(group, world, folder):
@@ -158,6 +182,9 @@ def test_the_copy_leaves_the_job_room_to_double(train, group, monkeypatch):
 def test_unequal_parts_of_a_table_get_a_note_if_it_fits(train, group, folder, monkeypatch):
     settings = "data.source=csv", f"data.path={folder}/a.csv", "data.missing=drop", "training.max_steps=1"
     advice = "data.partition=batch gives equal parts"
+    assert advice not in train("small", *settings)[2]
+    monkeypatch.setattr(look_through, "MOST_WHOLE_ROWS", 0)
+    assert advice not in train("in turn", *settings, "data.shuffle=false")[2]
     assert (advice in train("shards", *settings)[2]) == (group.rank == 0)
     assert advice not in train("equal", *settings, "data.partition=batch")[2]
     monkeypatch.setattr("hpctrain.train.tasks.built_in_task.free_memory", lambda: X.nbytes)

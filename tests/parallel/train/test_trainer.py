@@ -200,8 +200,11 @@ def test_shares_by_speed_change_no_loss_and_no_weight(
         trainer.plan.close()
 
 
-def test_no_shares_by_speed_of_samples_that_ranks_hold(world: World, repository: Path, tmp_path: Path) -> None:
-    """Of a table each rank holds some rows, unless told otherwise."""
+def test_no_shares_by_speed_of_samples_that_ranks_hold(
+    world: World, repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Of a large table each rank holds some rows, unless told otherwise."""
+    monkeypatch.setattr("hpctrain.data.look_through.MOST_WHOLE_ROWS", 0)
     (tmp_path / "table.csv").write_text("a,target\n" + "".join(f"{number},{number % 2}\n" for number in range(48)))
     settings = ["data.source=csv", f"data.path={tmp_path}/table.csv", "model.kind=mlp", "parallel.balance=measured"]
     with pytest.raises(SettingsError, match=r"use data\.partition=batch"):

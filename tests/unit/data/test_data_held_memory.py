@@ -39,7 +39,7 @@ def test_ranks_divide_a_table_unless_each_reads_all(table: str) -> None:
     check_memory(Data(), sources, dtype, 4, 350)
     with pytest.raises(MemoryShortage, match=r"\(data\.path\) does not fit .* each of 2 ranks"):
         check_memory(Data(), sources, dtype, 2, 350)
-    with pytest.raises(MemoryShortage, match=r"data\.partition=range"):
+    with pytest.raises(MemoryShortage, match=r"data\.partition=auto"):
         check_memory(Data(partition="batch"), sources, dtype, 4, 350)
 
 

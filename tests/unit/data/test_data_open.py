@@ -264,7 +264,7 @@ def test_a_training_sample_is_traced_to_its_line(open_ranks: Open, tmp_path: Pat
         rows = "".join(f"{file},{line},{line % 2}\n" for line in range(3, 23))
         (tmp_path / f"{file}.csv").write_text(f"a,b,y\n0,,1\n{rows}")
     settings = {"source": "csv", "path": str(tmp_path), "missing": "drop", "normalize": "none", "split": split}
-    for data in open_ranks(2, **settings):
+    for data in open_ranks(2, **settings, partition="range"):
         places = [f"{tmp_path}/{file:.0f}.csv, line {line:.0f}" for file, line in data.train.read(data.train.held)[0]]
         assert [*map(data.where, data.train.held)] == places
 

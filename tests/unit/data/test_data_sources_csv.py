@@ -167,7 +167,7 @@ def test_the_index_finds_the_records_that_the_csv_module_writes(
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 9])
-@pytest.mark.parametrize("partition", ["auto", "batch", "random", "hash"])
+@pytest.mark.parametrize("partition", ["range", "batch", "random", "hash"])
 def test_classes_are_those_of_all_ranks(
     open_ranks: Open, everything: Open, write: Open, size: int, partition: str
 ) -> None:

@@ -89,7 +89,7 @@ def test_any_world_reads_the_same(open_ranks: Open, everything: Open, folder: Pa
 
 def test_a_single_row_group_is_still_shared_out(open_ranks: Open, tmp_path: Path) -> None:
     pq.write_table(pa.table(columns(0, 40)), tmp_path / "one.parquet")
-    opened = open_ranks(4, source="parquet", path=str(tmp_path / "one.parquet"), test_fraction=0.0)
+    opened = open_ranks(4, source="parquet", path=str(tmp_path / "one.parquet"), test_fraction=0.0, partition="range")
     assert [len(data.train.held) for data in opened] == [10, 10, 10, 10]
 
 
