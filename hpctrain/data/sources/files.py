@@ -64,11 +64,17 @@ class FileList:
 
     @staticmethod
     def entries_of(root: Place, files: Iterable[Place]) -> PackedList:
-        """Relative paths; at a URL also the sizes that the listing gave, which saves a request for each."""
-        return PackedList(
-            ("/".join(parts_below(root, file)), file.sizes.get(file.path) if isinstance(file, RemotePath) else None)
-            for file in files
-        )
+        """Relative paths; at a URL also the sizes and ETags that the listing gave, which saves a request for each."""
+
+        def entry_of(file: Place) -> tuple[str | int | None, ...]:
+            name = "/".join(parts_below(root, file))
+            if not isinstance(file, RemotePath):
+                return name, None
+            if file.path in file.etags:
+                return name, file.sizes.get(file.path), file.etags[file.path]
+            return name, file.sizes.get(file.path)
+
+        return PackedList(map(entry_of, files))
 
     def __len__(self) -> int:
         return len(self.entries)
@@ -77,11 +83,13 @@ class FileList:
         return self._file(*self.entries[number])
 
     def __iter__(self) -> Iterator[Place]:
-        return (self._file(name, size) for name, size in self.entries)
+        return (self._file(*entry) for entry in self.entries)
 
-    def _file(self, name: str, size: int | None) -> Place:
+    def _file(self, name: str, size: int | None, etag: str | None = None) -> Place:
         file = self.root / name if name else self.root
-        return replace(file, sizes={file.path: size}) if isinstance(file, RemotePath) and size is not None else file
+        if not isinstance(file, RemotePath) or size is None:
+            return file
+        return replace(file, sizes={file.path: size}, etags=file.etags if etag is None else {file.path: etag})
 
 
 @dataclass(frozen=True)

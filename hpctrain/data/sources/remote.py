@@ -17,6 +17,7 @@ import numpy as np
 from hpctrain.base.url import without_credentials
 from hpctrain.data.sources.file_system import NO_RANGES, StoreClient
 from hpctrain.data.sources.retries import Retries
+from hpctrain.data.sources.s3_ranges import REPLACED, fetch_ranges, is_s3
 from hpctrain.data.sources.transient import CutShortError, as_transient
 
 T = TypeVar("T")
@@ -39,12 +40,14 @@ class RemotePath:
         path: as the file system names it.
         shown: its URL without credentials.
         sizes: of the files of this system by path, as far as they are known.
+        etags: the same for objects in S3, as they were first seen. A read fails if the object has another one.
     """
 
     store: Any = field(compare=False, repr=False)
     path: str = field(repr=False)
     shown: str
     sizes: dict[str, int] = field(default_factory=dict, compare=False, repr=False)
+    etags: dict[str, str] = field(default_factory=dict, compare=False, repr=False)
 
     @classmethod
     def at(cls, url: str) -> RemotePath:
@@ -114,6 +117,12 @@ class RemotePath:
             raise OSError("its server does not report its size")
         return self.sizes[self.path]
 
+    def etag(self) -> str:
+        """The ETag that an object in S3 had when it was first seen; empty for other stores."""
+        if self.path not in self.etags and is_s3(self.system):
+            self._note(self.path, self.request(lambda: self.system.info(self.path)))
+        return self.etags.get(self.path, "")
+
     def details(self) -> dict[str, Any]:
         """What the store says about a file: its size, and perhaps a time or a checksum."""
         return {**self.request(lambda: self.system.info(self.path)), "size": self.num_bytes()}
@@ -144,6 +153,10 @@ class RemotePath:
 
     def read(self) -> np.ndarray:
         """The whole file, (n,) uint8."""
+        if self.etag():
+            length = self.num_bytes()
+            bounds = [(start, min(start + _MOST_BYTES, length)) for start in range(0, length, _MOST_BYTES)]
+            return np.frombuffer(b"".join(self._ranges(bounds)), np.uint8)
         if self.system.async_impl:  # one request
             return np.frombuffer(self.request(self._whole), np.uint8)
         content = np.empty(self.num_bytes(), np.uint8)
@@ -187,7 +200,8 @@ class RemotePath:
             raise OSError(f"it has {self.num_bytes():,} bytes, but {stop:,} are needed")
         if self.system.async_impl:
             contents: dict[tuple[int, int], bytes] = {}
-            self.request(lambda: self._fetch_missing(bounds, contents), lambda: len(contents))
+            etag = self.etag()
+            self.request(lambda: self._fetch_missing(bounds, etag, contents), lambda: len(contents))
             yield from (contents[bound] for bound in bounds)
         else:
             with self.open() as file:
@@ -195,12 +209,15 @@ class RemotePath:
                     file.seek(start)
                     yield file.read(stop - start)
 
-    def _fetch_missing(self, bounds: list[tuple[int, int]], contents: dict[tuple[int, int], bytes]) -> None:
+    def _fetch_missing(self, bounds: list[tuple[int, int]], etag: str, contents: dict[tuple[int, int], bytes]) -> None:
         """Add the ranges that `contents` lacks, with parallel requests; raises the gravest of their errors."""
         missing = [bound for bound in bounds if bound not in contents]
-        starts, stops = [start for start, _ in missing], [stop for _, stop in missing]
+        if etag:
+            answers = fetch_ranges(self.system, self.path, etag, missing)
+        else:
+            starts, stops = [start for start, _ in missing], [stop for _, stop in missing]
+            answers = self.system.cat_ranges([self.path] * len(missing), starts, stops)  # returns its exceptions
         errors: list[BaseException] = []
-        answers = self.system.cat_ranges([self.path] * len(missing), starts, stops)  # returns its exceptions
         for (start, stop), answer in zip(missing, answers, strict=True):
             if isinstance(answer, BaseException):
                 errors.append(answer)
@@ -237,6 +254,8 @@ class RemotePath:
     def _note(self, path: str, details: dict[str, Any]) -> None:
         if details.get("size") is not None and details["type"] == "file" and not details.get("islink"):
             self.sizes[path] = int(details["size"])
+            if is_s3(self.system):
+                self.etags.setdefault(path, details.get("ETag") or "")
 
     def _kind(self) -> str | None:
         """ "file" or "directory"; None if there is nothing."""
@@ -255,6 +274,7 @@ class _RemoteFile(io.RawIOBase):
         self._file: Any = None  # opened by the first read, and again after an error, which may have spoilt its cache
         self._place, self._ahead_bytes = place, ahead_bytes
         self._num_bytes, self._position = place.num_bytes(), 0
+        self._etag = place.etag()
 
     def readable(self) -> bool:
         """True."""
@@ -297,6 +317,9 @@ class _RemoteFile(io.RawIOBase):
                 # The default cache of HTTP joins answers without a look at their lengths.
                 cache = {"cache_type": "readahead"} if system.async_impl else {}
                 self._file = system.open(self._place.path, "rb", block_size=self._ahead_bytes, **cache)
+                # s3fs sends the ETag that it finds now with each read, but that may be of a new object already.
+                if self._etag and self._file.details.get("ETag", "").strip('"') != self._etag.strip('"'):
+                    raise OSError(REPLACED)
             self._file.seek(self._position)
             content: bytes = self._file.read(num_bytes)
             if len(content) != num_bytes:

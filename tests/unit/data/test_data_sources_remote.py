@@ -16,8 +16,10 @@ from typing import Any
 import numpy as np
 import pytest
 from remote_servers import serve
+from support.s3 import moto_s3
 
 from hpctrain.data.share import Share, read_rows
+from hpctrain.data.sources.files import FileList
 from hpctrain.data.sources.kinds import open_source
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.data.sources.retries import Retries
@@ -396,3 +398,61 @@ def test_errors_of_s3_are_told_apart(files: Path, monkeypatch: pytest.MonkeyPatc
         server.fault = error(403, "AccessDenied")
         with pytest.raises(DataError, match="cannot be read"):
             open_source("csv", SourceOptions("s3://pair/x.npy"))
+
+
+@pytest.fixture
+def bucket() -> Iterator[Any]:
+    """The file system of a store on loopback."""
+    s3fs = pytest.importorskip("s3fs")
+    pytest.importorskip("moto")
+    with moto_s3():
+        yield s3fs.S3FileSystem()
+
+
+def test_an_object_that_is_replaced_in_s3_is_not_read_on(bucket: Any) -> None:
+    """The new object has the same size. A listed file is first read after the replacement."""
+    old, new = bytes(range(200)), bytes(200)
+    bucket.pipe("bucket/folder/a", old)
+    folder = RemotePath.at("s3://bucket/folder")
+    listed = FileList(RemotePath.at("s3://bucket/folder"), FileList.entries_of(folder, folder.files()))
+    place = RemotePath.at("s3://bucket/folder/a")
+    reads: list[Callable[[Any], bytes]] = [
+        lambda file: file.read_rows(np.array([0]), 200).tobytes(),
+        lambda file: file.read().tobytes(),
+        lambda file: file.open().read(),
+    ]
+    assert [read(place) for read in reads] == [old] * 3
+    opened = place.open(ahead_bytes=1)
+    assert opened.raw.read(1) == old[:1]
+
+    bucket.pipe("bucket/folder/a", new)
+    for read, file in itertools.product(reads, (place, listed[0])):
+        with pytest.raises(OSError, match="it has been replaced since the run opened it"):
+            read(file)
+    with pytest.raises(OSError, match="it has been replaced"):
+        opened.raw.read(199)
+    assert RemotePath.at("s3://bucket/folder/a").read().tobytes() == new
+
+    bucket.pipe("bucket/folder/a", old)
+    assert [read(place) for read in reads] == [old] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["npz", "hdf5", "parquet"])
+def test_a_source_names_its_replaced_object(bucket: Any, tmp_path: Path, kind: str) -> None:
+    def upload(value: float) -> None:
+        inputs, labels = np.random.default_rng(0).normal(value, size=20_000), np.arange(20_000) % 2
+        if kind == "npz":
+            np.savez(tmp_path / "t.npz", x=inputs, y=labels)
+        elif kind == "parquet":
+            pq.write_table(pa.table({"x": inputs, "y": labels}), tmp_path / "t.parquet")
+        else:
+            with h5py.File(tmp_path / "t.hdf5", "w") as file:
+                file["x"], file["y"] = inputs, labels
+        bucket.put(str(tmp_path / f"t.{kind}"), f"bucket/t.{kind}")
+
+    upload(0)
+    source = open_source(SOURCES.get(kind, kind), SourceOptions(f"s3://bucket/t.{kind}"))
+    upload(1)
+    with pytest.raises(DataError, match=rf"s3://bucket/t\.{kind}.* has been replaced"):
+        source.read(np.arange(10_000, 10_010))
