@@ -13,11 +13,14 @@ from dataclasses import replace
 from math import prod
 from operator import attrgetter
 
+import numpy as np
+
 from hpctrain.base.formatting import count, listed, size
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.collectives.group import Group
 from hpctrain.comm.available_memory import left_by_ulimit
 from hpctrain.data.decoded_copy import DecodedCopy
+from hpctrain.data.order import num_batches
 from hpctrain.errors import HpctrainError, MemoryShortage, is_out_of_memory
 from hpctrain.job.describe import with_trait, written
 from hpctrain.job.sections.facts import Trait
@@ -73,12 +76,14 @@ def size_check(
     room: Room,
     copy: DecodedCopy | None = None,
     note: Callable[[str], None] = lambda text: None,
+    test: SampleSizes | None = None,
 ) -> SizeCheck:
     """The check of a job's model, which raises MemoryShortage. It depends only on its arguments, not on the rank.
 
-    A decoded `copy` of the data is given up, with a `note`, if the model may need its memory.
+    A decoded `copy` of the data is given up, with a `note`, if the model may need its memory. `test`: the validation
+    samples, which may stay in memory beside a buffer of chunks.
     """
-    buffer = _least_buffer_bytes(job, train, mesh)
+    buffer = _least_buffer_bytes(job, train, test, mesh, room)
 
     def check(model: ModelSize) -> None:
         nonlocal room
@@ -92,13 +97,29 @@ def size_check(
     return SizeCheck(check, _SMALL_SHARE * room.rank_bytes)
 
 
-def _least_buffer_bytes(job: Job, train: SampleSizes, mesh: Mesh) -> float:
-    """A rank's part of a round of chunks. Ranks that share layers by `parallel.tensor` each hold the same samples."""
-    if not (train.chunks and train.chunks.in_rounds):
+def _least_buffer_bytes(job: Job, train: SampleSizes, test: SampleSizes | None, mesh: Mesh, room: Room) -> float:
+    """A rank's part of a round of chunks, and of the validation samples that it keeps beside them."""
+    chunks = train.chunks
+    if not (chunks and chunks.in_rounds):
         return 0
+    num_samples = len(train) / chunks.num_rounds
+    if room.rank_bytes == room.process_bytes and not job.has_task:
+        # Each place of a `ChunkBuffer` has the size of the largest chunk, and ulimit -v counts unused pages too.
+        num_samples = (len(chunks.bounds) - 1) / chunks.num_rounds * int(np.diff(chunks.bounds).max())
+    if test is not None and test.chunks and test.chunks.is_small and _trains_after_evaluation(job, train, mesh):
+        num_samples += len(test)
+    # Ranks that share layers by `parallel.tensor` each hold the same samples.
     copies = 1 if job.data.partition == "feature" else mesh.axes["tensor"]
     widening = 2 if job.training.dtype == "float64" and not job.has_task else 1  # fields are kept as float32
-    return len(train) / train.chunks.num_rounds * train.chunks.sample_bytes * widening * copies / mesh.size
+    return num_samples * chunks.sample_bytes * widening * copies / mesh.size
+
+
+def _trains_after_evaluation(job: Job, train: SampleSizes, mesh: Mesh) -> bool:
+    training = job.training
+    batch_size = training.batch_per_rank * mesh.axes["data"] * mesh.axes["experts"] or training.batch_size
+    steps_per_epoch = num_batches(len(train), batch_size, job.data.drop_last)
+    steps_between = training.evaluate_every_steps or training.evaluate_every * steps_per_epoch
+    return training.evaluate_at_start or 0 < steps_between < (training.max_steps or training.epochs * steps_per_epoch)
 
 
 def why_too_large(job: Job, train: SampleSizes, mesh: Mesh, room: Room, model: ModelSize, buffer: float = 0) -> str:
@@ -193,8 +214,11 @@ def explained(error: BaseException, job: Job, rank: int | None = None) -> BaseEx
     who = f"the GPU of {who}" if is_gpu else who
     detail = f" ({text})" if (text := str(error).strip().partition("\n")[0]) else ""
     samples = f", the samples ({values})" if not job.has_task and (values := _values(job, *_OF_SAMPLES)) else ""
+    first_advice = "Make"
+    if job.data.order == "chunks" and not is_gpu:
+        first_advice = f"Lower data.shuffle_bytes={job.data.shuffle_bytes}, the size of the buffer of chunks. Or make"
     shortage = MemoryShortage(
-        f"{who} is out of memory{detail}. Make the model ({_model_settings(job)}){samples} or the batch "
+        f"{who} is out of memory{detail}. {first_advice} the model ({_model_settings(job)}){samples} or the batch "
         f"({_values(job, _batch_setting(job))}) smaller, use more micro-batches "
         f"({_micro_batch_setting(job, job.parallel.pipeline)}), or {_DIVIDE.replace(' it ', ' the model ')}"
         f"{_gpu_advice(job) if is_gpu else Room.limit_in_words()}"

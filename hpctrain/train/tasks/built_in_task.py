@@ -135,7 +135,7 @@ class BuiltInTask:
         # This rank's part of the model, and its optimizer.
         builder = engine_builder(job, data, group)
         room = agreed_room(job.parallel, group, run.checkpoint)
-        fits = size_check(job, data.train, mesh, room, data.decoded_copy, run.note)
+        fits = size_check(job, data.train, mesh, room, data.decoded_copy, run.note, data.test)
         model = ranks.each(lambda: create_model(job, data, fits, sharded=job.parallel.shard == "parameters"))
         run.flops.per_sample = model.flops_per_sample if isinstance(model, LayerBlocks) else None
         workload = BuiltInWorkload(job, data, group)

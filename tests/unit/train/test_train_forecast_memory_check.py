@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 
+from hpctrain.data.open import open_data
 from hpctrain.errors import DataError, MemoryShortage
 from hpctrain.job.load import load_job
 from hpctrain.models.build import built_in_size
@@ -129,6 +130,31 @@ def test_the_buffer_of_chunks_counts_beside_the_model(tmp_path: Any) -> None:
         check("training.dtype=float64")
     check("data.shuffle_bytes=200000", weights=10_000)
     check(ranks=2, weights=10_000)
+
+
+def test_kept_validation_samples_and_unused_addresses_count_with_the_buffer(tmp_path: Any) -> None:
+    """A sample takes 400 bytes. Of 1,000, the split leaves 800 in chunks of up to 10."""
+    with h5py.File(tmp_path / "a.h5", "w") as file:
+        file.create_dataset("x", data=np.zeros((1000, 99), np.float32), chunks=(10, 99))
+        file["label"] = np.arange(1000) % 2
+
+    def check(room: Room, *settings: str) -> None:
+        job = load_job(None, [*MLP, "data.source=hdf5", f"data.path={tmp_path}/a.h5", "data.order=chunks", *settings])
+        data = open_data(job.data, dtype="float32", rank=0, size=1, gather=lambda value: [value])
+        size_check(job, data.train, Plan.fit(job.parallel, 1), room, test=data.test).check(ModelSize([BlockSize(1)]))
+
+    with pytest.raises(MemoryShortage, match=r"data\.shuffle_bytes.* 400 kB for it"):
+        check(Room(390_000, 1, inf))
+    check(Room(390_000, 1, inf), "training.epochs=1")  # the buffer is freed before the only evaluation
+    with pytest.raises(MemoryShortage, match="480 kB for it"):
+        check(Room(inf, 1, 390_000))
+
+
+def test_a_failed_allocation_names_the_buffer_of_chunks() -> None:
+    job = load_job(None, MLP)
+    assert "shuffle_bytes" not in str(explained(MemoryError(), job))
+    job = job.model_copy(update={"data": job.data.model_copy(update={"order": "chunks"})})
+    assert "Lower data.shuffle_bytes=1073741824" in str(explained(MemoryError(), job))
 
 
 def test_only_a_failed_allocation_is_explained() -> None:
