@@ -16,6 +16,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.run.timing.epoch_ends import EpochEnds
 from hpctrain.run.timing.step_timer import SECTIONS
+from hpctrain.run.usage.cpu_times import children_of
 
 KEPT_STEPS = 1000
 """Maximum number of steps kept for each rank."""
@@ -88,7 +89,8 @@ class StepStatistics:
         group.all_reduce(steps, Op.MAX)
         sections = np.array([self._section_seconds[name] for name in SECTIONS]) / max(self._num_steps, 1)
         group.all_reduce(sections, Op.MEAN)
-        per_rank = group.comm.gather_objects((peak_rss_bytes(), group.traffic.bytes_sent, _bytes_of_others()))
+        per_rank = group.comm.gather_objects((peak_rss_bytes(), group.traffic.bytes_sent, _peak_share_bytes()))
+        peaks = [rss for rss, _, _ in per_rank]
         own_pauses = {**self._pauses, "epoch_ends": self.epoch_ends.summary()}
         pauses = group.comm.gather_objects(None if group.rank else own_pauses)[0]
         samples = int(group.all_reduce(np.array([self._samples], np.int64))[0])
@@ -101,8 +103,9 @@ class StepStatistics:
             "step_samples": self._step_samples(group),
             "breakdown_seconds": dict(zip(SECTIONS, sections.tolist(), strict=True)),
             "pauses": pauses,
-            "peak_rss_bytes": [rss for rss, _, _ in per_rank],
-            "peak_total_bytes": sum(rss - of_others for rss, _, of_others in per_rank),
+            "peak_rss_bytes": peaks,
+            # The shares lack those of processes outside the job, which may use the same libraries and files.
+            "peak_total_bytes": max(sum(share for _, _, share in per_rank), *peaks),
             "bytes_sent": [sent for _, sent, _ in per_rank],
         }
 
@@ -138,7 +141,20 @@ def peak_rss_bytes() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
-def _bytes_of_others() -> int:
-    """Of the shared pages that count for this process now, the shares of other processes; 0 if that is unknown."""
-    sizes = dict(re.findall(r"^(Rss|Pss):\s+(\d+) kB", system_text(Path("/proc/self/smaps_rollup")), re.MULTILINE))
-    return 1024 * (int(sizes.get("Rss", 0)) - int(sizes.get("Pss", 0)))
+def _peak_share_bytes() -> int:
+    """The peak memory of this rank and its workers. A page that several processes share now is divided among them."""
+    resident, share = _resident_and_share_bytes("self")
+    return peak_rss_bytes() - resident + share + _share_of_descendants_bytes("self")
+
+
+def _share_of_descendants_bytes(process: str) -> int:
+    """A forked worker of a loader has a share of nearly all pages of its rank."""
+    children = children_of(process)
+    return sum(_resident_and_share_bytes(child)[1] + _share_of_descendants_bytes(child) for child in children)
+
+
+def _resident_and_share_bytes(process: str) -> tuple[int, int]:
+    """Rss and Pss of Linux; zeros if they are unknown."""
+    rollup = system_text(Path("/proc", process, "smaps_rollup"))
+    sizes = dict(re.findall(r"^(Rss|Pss):\s+(\d+) kB", rollup, re.MULTILINE))
+    return 1024 * int(sizes.get("Rss", 0)), 1024 * int(sizes.get("Pss", 0))

@@ -24,16 +24,23 @@ def own_seconds(process: str = "self") -> float:
     """With its descendants, such as the workers of a loader, alive or not; NaN if that is not known."""
     try:
         fields = (PROC / process / "stat").read_bytes().rpartition(b")")[2].split()
-        lists = [*(PROC / process).glob("task/*/children")]
     except OSError:
         return nan
+    return sum(map(int, fields[11:15])) / _TICKS + sum(map(own_seconds, children_of(process)))
+
+
+def children_of(process: str) -> list[str]:
+    """The ids of the living children of a process, which is named as in /proc."""
+    try:
+        lists = [*(PROC / process).glob("task/*/children")]
+    except OSError:  # it has ended
+        return []
     if not lists:  # a kernel without these files
         from multiprocessing import active_children
 
-        children = [str(child.pid) for child in active_children()] if process == "self" else []
-    else:
-        children = []
-        for file in lists:
-            with suppress(OSError):  # its thread has ended
-                children += file.read_text().split()
-    return sum(map(int, fields[11:15])) / _TICKS + sum(map(own_seconds, children))
+        return [str(child.pid) for child in active_children()] if process == "self" else []
+    children = []
+    for file in lists:
+        with suppress(OSError):  # its thread has ended
+            children += file.read_text().split()
+    return children

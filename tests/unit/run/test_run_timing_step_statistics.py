@@ -1,3 +1,5 @@
+import subprocess
+import sys
 from collections.abc import Sequence
 
 import numpy as np
@@ -63,3 +65,22 @@ def test_the_newest_steps_are_kept_without_the_first_ones(num_steps: int, kept: 
     assert steps["compute"].tolist() == [[step] for step in kept]
     assert steps["data"].tolist() == [[2 * step] for step in kept]
     assert not steps["optimizer"].any()
+
+
+def test_forked_workers_do_not_lower_the_memory_of_a_rank() -> None:
+    """In a process of its own, since three workers share its 100 MB."""
+    program = """
+import os, numpy
+from hpctrain.run.timing.step_statistics import _peak_share_bytes
+data = numpy.ones(100_000_000, numpy.uint8)
+alone = _peak_share_bytes()
+wait, release = os.pipe()
+for _ in range(3):
+    if not os.fork():
+        os.close(release)
+        os.read(wait, 1)
+        os._exit(0)
+print(_peak_share_bytes() - alone)
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=True)
+    assert abs(int(done.stdout)) < 30_000_000
