@@ -34,6 +34,8 @@ def open_sources(
 ) -> tuple[list[Source], RecordedFindings]:
     """The source of all samples, or those of the training and test samples; and what the run has recorded of them."""
     options = source_options(settings, predicts)
+    if (settings.test_features or settings.test_target) and not settings.test_path:
+        raise DataError("data.test_features and data.test_target name arrays in data.test_path: set it, or omit them")
     if saved and (saved.is_resumed or len(saved.arrays["features"])) and not saved.has_new_weights:
         options = replace(options, marks=trained_marks(settings, saved.arrays))
     if saved:
@@ -45,7 +47,7 @@ def open_sources(
     categories = sources[0].words or options.categories
     if path := settings.test_path or _own_test_path(settings, sources[0], ranks):
         features, target = sources[0].columns or (options.features, options.target)
-        target = target or options.target
+        features, target = tuple(settings.test_features) or features, settings.test_target or target or options.target
         test_options = replace(options, path=path, role="test", features=features, target=target, categories=categories)
         test_options = replace(test_options, number_format=sources[0].number_format, marks=Marks(options.marks.setting))
         test_options = replace(test_options, trained_columns=tuple(sources[0].names), trained_target=target)

@@ -302,8 +302,16 @@ def choose_arrays(
         are_points = options.targets != "read" and x in stems and y in stems and num_axes(stems[x]) == 1
         if are_points or y in coordinates:
             stems.pop(y, None)
-    target = choose_target(asked, here, stems.get(usual_target(stems), ""))
-    return choose_columns(asked, here, target, () if asked.features else no_features(target, [*here.places]))
+    try:
+        target = choose_target(asked, here, stems.get(usual_target(stems), ""))
+        return choose_columns(asked, here, target, () if asked.features else no_features(target, [*here.places]))
+    except DataError as error:
+        if role == "train" or options.trained_shape:  # the new data of `evaluate` and `predict` are no data.test_path
+            raise
+        raise DataError(
+            f"{error}. If the arrays of data.test_path have other names than those of training, name them with "
+            "data.test_target and data.test_features"
+        ) from None
 
 
 def array_source(

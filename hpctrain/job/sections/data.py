@@ -120,6 +120,22 @@ class Data(Section):
         privacy=SAFE,
         traits=Trait.TUNING | Trait.FIELDS | Trait.PATH | Trait.SAME_SURVEY,
     )
+    test_features: list[str] = setting(
+        [],
+        description="hdf5, npy: the arrays with the inputs in data.test_path, if their names differ from those of "
+        "training; in the same order",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"data.source": ARRAYS},
+        max_entries=10**6,
+    )
+    test_target: str = setting(
+        "",
+        description="hdf5, npy: the array to predict in data.test_path, if its name differs from that of training",
+        effect=Effect.DATA,
+        privacy=SAFE,
+        used_with={"data.source": ARRAYS},
+    )
     test_fraction: float = setting(
         0.2,
         ge=0.0,

@@ -54,6 +54,29 @@ def test_training_and_test_data_are_the_same_in_any_world(
         np.testing.assert_array_equal(shared[2], serial[2])
 
 
+@pytest.mark.parametrize("source", ["npy", "hdf5"])
+def test_a_test_file_may_have_other_names(open_ranks: Open, everything: Open, tmp_path: Path, source: str) -> None:
+    def write(name: str, **arrays: np.ndarray) -> str:
+        if source == "npy":
+            np.savez(tmp_path / f"{name}.npz", **arrays)
+            return str(tmp_path / f"{name}.npz")
+        with pytest.importorskip("h5py").File(tmp_path / f"{name}.h5", "w") as file:
+            file.update(arrays)
+        return str(tmp_path / f"{name}.h5")
+
+    first, second, labels = np.arange(6.0), -np.arange(6.0), np.arange(6) % 2
+    settings = {"source": source, "normalize": "none", "features": ["u", "v"], "target": "kind"}
+    settings["path"] = write("train", u=first, v=second, kind=labels)
+    test_path = write("test", a=second, b=first, answers=1 - labels)
+    with pytest.raises(DataError, match=r'no \w+ "kind".* data\.test_target and data\.test_features'):
+        open_ranks(2, **settings, test_path=test_path)
+    names = {"test_features": ["b", "a"], "test_target": "answers"}
+    _, inputs, targets = everything(open_ranks(2, **settings, **names, test_path=test_path), "test")
+    np.testing.assert_equal((inputs, targets), (np.c_[first, second], 1 - labels))
+    with pytest.raises(DataError, match=r"name arrays in data\.test_path"):
+        open_ranks(1, **settings, **names)
+
+
 def test_the_split_has_its_own_seed(open_one: Open, everything: Open) -> None:
     targets = [everything([open_one(source="digits", split_seed=seed)], "test")[2] for seed in (0, 0, 1)]
     np.testing.assert_array_equal(targets[0], targets[1])
