@@ -25,7 +25,7 @@ from hpctrain.torch_support.tracing.torch_snapshot import Stamp
 _LARGE_BYTES = 2**20  # of a buffer that may be a table or a mask
 _NUMBERS = bool, int, float
 _TORCH_ATTRIBUTES = {*vars(torch.nn.Module())}  # mostly tables of hooks
-_Values = dict[tuple[torch.nn.Module, str], Any]  # by the layer and the name of an attribute or a buffer
+_Values = dict[tuple[torch.nn.Module, str], Any]  # by the layer and the name of an attribute, a buffer or a parameter
 
 
 @dataclass(eq=False)
@@ -36,7 +36,7 @@ class RecomputedForward:
     layers: Sequence[torch.nn.Module]
     checkpoint: Callable[..., Any]
     use: BlockUse
-    _is_constant: dict[tuple[torch.nn.Module, str], bool] = field(default_factory=dict)  # by large buffer
+    _is_constant: dict[tuple[Any, ...], bool] = field(default_factory=dict)  # by large buffer or frozen parameter
     _seen_modes: set[str] = field(default_factory=set)
     _has_assigned_numbers: bool = False
 
@@ -75,7 +75,10 @@ class RecomputedForward:
 
 
 class _FirstCall:
-    """The state before a call: its arguments, the generators, and the modes, numbers and buffers of the layers."""
+    """The state before a call: its arguments, the generators, and the modes, numbers and buffers of the layers.
+
+    Frozen parameters count as buffers, because a block may update them itself, as a vector quantizer does its codebook.
+    """
 
     def __init__(
         self, layers: Sequence[torch.nn.Module], arguments: list[Any], is_constant: dict[Any, bool], *, may_set_up: bool
@@ -108,6 +111,13 @@ class _FirstCall:
                 is_dense = type(buffer) is torch.Tensor and buffer.layout == torch.strided and not buffer.is_meta
                 if buffer is not None and is_dense and not self._is_constant.get((layer, name)):
                     values[layer, name] = buffer.clone()
+            for name, weight in layer._parameters.items():
+                if type(weight) is not torch.nn.Parameter or weight.requires_grad:
+                    continue
+                is_dense = weight.layout == torch.strided and not weight.is_meta
+                is_quantized = weight.itemsize == 1 and weight.is_floating_point()  # torch cannot compare float4
+                if is_dense and not is_quantized and not self._is_constant.get((layer, name, layer.training)):
+                    values[layer, name] = weight.detach().clone()
         return values, generators
 
     def has_assigned_numbers(self) -> bool:
@@ -118,10 +128,11 @@ class _FirstCall:
     def end(self, *, is_new_mode: bool) -> None:
         """Find out what the call has changed."""
         self._arguments.release_changed()
+        self._forget_unchanged_weights(self._before)
 
         # Keep no copies of a large buffer that its first call in training has left alone. Comparing waits for a GPU.
         for (layer, name), before in [*self._before.items()]:
-            is_large = type(before) is torch.Tensor and before.nbytes > _LARGE_BYTES
+            is_large = name in layer._buffers and before.nbytes > _LARGE_BYTES
             if is_large and (layer, name) not in self._is_constant and (layer.training or is_new_mode):
                 if not torch.equal(before, layer.get_buffer(name)):
                     self._is_constant[layer, name] = False
@@ -135,11 +146,30 @@ class _FirstCall:
             stamps, num_hooks, marks = self._watched
             if num_hooks != self._num_hooks() or not all(stamp.is_of(stamp.tensor) for stamp in stamps):
                 self._before, _ = self._read_layers()
+                self._forget_unchanged_weights(self._before)
             elif is_new_mode or marks != self._marks() or self._has_changed_host_buffer():
                 self._after, _ = self._read_layers()
+                self._forget_unchanged_weights(self._after)
                 for device in {stamp.values.device for stamp in stamps}:
                     changes = [stamp.differs() for stamp in stamps if stamp.values.device == device]
                     self._weight_changes.append(LateRead(torch.stack(changes)))
+
+    def _forget_unchanged_weights(self, values: _Values) -> None:
+        """Most frozen parameters never change, and their copies would take as much memory as the model.
+
+        Comparing waits for a GPU, so a large one is compared once in each mode, and a small one only on the host.
+        """
+        for (layer, name), before in [*values.items()]:
+            weight, key = layer._parameters.get(name), (layer, name, layer.training)
+            is_large = weight is not None and before.nbytes > _LARGE_BYTES
+            if weight is None or key in self._is_constant or not (is_large or weight.is_cpu):
+                continue
+            if not torch.equal(before, weight):
+                self._is_constant[key] = False
+                continue
+            del values[layer, name]
+            if is_large:
+                self._is_constant[key] = True
 
     def _has_changed_host_buffer(self) -> bool:
         """A flag of several elements may be written through `.data` too. On a GPU, looking would cost a wait."""
@@ -160,8 +190,9 @@ class _FirstCall:
         return numbers + [(id(tensor), tensor._version) for tensor in tensors]
 
     def _weights(self) -> list[torch.Tensor]:
-        """Reading sharded ones would communicate."""
-        weights = (weight for layer in self._layers for weight in layer._parameters.values())
+        """Those that a recomputation does not get copies of. Reading sharded ones would communicate."""
+        named = ((layer, name, weight) for layer in self._layers for name, weight in layer._parameters.items())
+        weights = (weight for layer, name, weight in named if (layer, name) not in self._before)
         return [weight for weight in weights if type(weight) is torch.nn.Parameter]
 
     def _num_hooks(self) -> int:
@@ -182,16 +213,32 @@ class _FirstCall:
                     "training.checkpoint_activations=true: an input of a block was changed in place, so the block "
                     "cannot be computed again: write x = x + y instead of x += y, and omit inplace=True"
                 )
-            copies = {key: value if type(value) in _NUMBERS else value.clone() for key, value in values.items()}
+            copies = {(layer, name): _copy_for(layer, name, value) for (layer, name), value in values.items()}
             undo.callback(_swap, _swap(copies))
             return self._arguments.again()
+
+
+def _copy_for(layer: torch.nn.Module, name: str, value: Any) -> Any:
+    """Return what a recomputation may change in place of that attribute."""
+    if type(value) in _NUMBERS:
+        return value
+    weight = layer._parameters.get(name)
+    if weight is None:
+        return value.clone()
+    copy = torch.nn.Parameter(value.clone(), requires_grad=False)
+    vars(copy).update(vars(weight))
+    return copy
 
 
 def _swap(values: _Values) -> _Values:
     """Assign them, and return the previous ones. `setattr` is slow, and would run the hooks for new buffers."""
     previous = {}
     for (layer, name), value in values.items():
-        holder = layer._buffers if name in layer._buffers else vars(layer)
+        holder: dict[str, Any] = vars(layer)
+        if name in layer._buffers:
+            holder = layer._buffers
+        elif name in layer._parameters:
+            holder = layer._parameters
         previous[layer, name] = holder.get(name)
         holder[name] = value
     return previous

@@ -149,3 +149,56 @@ def test_a_flag_of_several_elements_may_be_cleared_through_data():
         return [weight.tolist() for weight in blocks.parameters()]
 
     assert weights(recomputes=True) == weights(recomputes=False)
+
+
+def move_through_data(codebook, step):
+    codebook.weight.data.add_(step)
+
+
+def move_without_gradients(codebook, step):
+    with torch.no_grad():
+        codebook.weight.add_(step)
+
+
+def move_by_assignment(codebook, step):
+    codebook.weight = nn.Parameter(codebook.weight + step, requires_grad=False)
+
+
+class Quantizer(nn.Module):
+    def __init__(self, move, num_codes, first_move):
+        super().__init__()
+        self.linear, self.codebook = nn.Linear(4, 4), nn.Embedding(num_codes, 4).requires_grad_(False)
+        self.move, self.first_move, self.num_calls = move, first_move, 0
+
+    def forward(self, x):
+        codes = self.codebook(torch.arange(2))
+        if self.num_calls >= self.first_move:
+            self.move(self.codebook, x.detach().mean(0))
+        self.num_calls += 1
+        return (self.linear(x) * codes).tanh()
+
+
+@pytest.mark.parametrize(("num_codes", "first_move"), [(2, 0), (2, 2), (2**17, 0)])
+@pytest.mark.parametrize("move", [move_through_data, move_without_gradients, move_by_assignment])
+def test_a_frozen_codebook_moves_once_in_each_call(move, num_codes, first_move):
+    def results(recomputes):
+        torch.manual_seed(0)
+        blocks = nn.ModuleList(Quantizer(move, num_codes, first_move) for _ in range(2))
+        if recomputes:
+            recompute_activations(blocks)
+        for _ in range(4):
+            blocks[1](blocks[0](torch.randn(2, 4))).sum().backward()
+        return [(block.codebook.weight[:2].tolist(), block.linear.weight.grad.tolist()) for block in blocks]
+
+    assert results(recomputes=True) == results(recomputes=False)
+
+
+@pytest.mark.parametrize("trains", [False, True])
+@pytest.mark.parametrize("num_codes", [2, 2**17])
+def test_frozen_weights_that_stay_are_recomputed_without_a_copy(num_codes, trains):
+    seen = set()
+    block = Quantizer(lambda codebook, _: seen.add(codebook.weight), num_codes, 0).train(trains)
+    recompute_activations(nn.ModuleList([block]))
+    for _ in range(2):
+        block(torch.randn(2, 4)).sum().backward()
+    assert seen == {block.codebook.weight}
