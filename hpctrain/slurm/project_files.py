@@ -21,6 +21,9 @@ _SUFFIXES = (".py", ".env", *SETTINGS_SUFFIXES, *_COMPILED_OR_SHELL)
 _DATA = re.compile(r"\.(pth?|ckpt|safetensors|bin|np[yz]|h5|hdf5|nc|parquet|arrow|tar|mds)$|^zarr.json$")
 _WRITTEN_BY_SHELL = re.compile(r"""(?:>|\btee |\s-o |\b(?:cp|mv|ln|sed -i) [^;&|]* )\s*["']?(?:\S*/)?([\w.-]+)""")
 _SEARCH_PATH = re.compile(r"PYTHONPATH|sys\.path|addsitedir|config_(path|dir)|^cd ")
+_CHOSEN = re.compile(
+    r"(?i)(?<![a-z])(best|used|resolved)(?![a-z])"
+)  # the outputs of one job that are inputs of the next
 _SKIPPED_NAMES = {"__pycache__", "site-packages", "dist-packages", "node_modules"}
 _SKIPPED_CONTENTS = (
     {"pyvenv.cfg"},
@@ -50,6 +53,7 @@ class ProjectFiles:
         self.programs = [_absolute(file) for file in (script, batch.job) if file]
         words = [*settings, *batch.sweep, *(batch.script.arguments if batch.script else ())]
         self.named = [path for path in _paths_in(words, Path()) if path.is_file()]
+        self._named_inputs = {*_inputs_in(words)}
         self.unsearched: list[Path] = []
         self._data_folders: set[Path] = set()
         folders = [Path.cwd(), *_import_folders(script, setup)]
@@ -70,9 +74,8 @@ class ProjectFiles:
         return path.parent in self._data_folders or bool(OUTPUT.search(relative))
 
     def may_collect_results(self, path: Path) -> bool:
-        """Whether several jobs may add to this file. One that is named like settings is an input, wherever it is."""
-        is_settings = path in self.named and CONFIGURATION.search(path.name)
-        return path.suffix == ".json" and self.may_be_written(path) and not is_settings
+        """Whether several jobs may add to this file. One that the arguments name as an input may be anywhere."""
+        return path.suffix == ".json" and self.may_be_written(path) and path not in self._named_inputs
 
     def may_be_written(self, path: Path) -> bool:
         """Whether a change of this file may be the job's own work. Most JSON is written by programs."""
@@ -117,6 +120,24 @@ class ProjectFiles:
             elif any(map(_DATA.search, names)):
                 self._data_folders.add(folder)
         return [entry for entry in entries if entry.name not in _SKIPPED_NAMES]
+
+
+def _inputs_in(words: Sequence[str]) -> Iterator[Path]:
+    """The files that arguments name, except for those like `--log a.json` and `results.json`."""
+    for before, word in zip(["", *words], words, strict=False):
+        key, has_key, _ = word.partition("=")
+        option = ""
+        if has_key:
+            option = key
+        elif before.startswith("-") and "=" not in before:
+            option = before
+        for path in _paths_in([word], Path()):
+            if CONFIGURATION.search(path.name):
+                yield path
+            elif OUTPUT.search(option) or option == "-o":
+                continue
+            elif CONFIGURATION.search(option) or _CHOSEN.search(path.name) or not OUTPUT.search(os.path.relpath(path)):
+                yield path
 
 
 def _import_folders(script: Path | None, setup: Sequence[str]) -> Iterator[Path]:

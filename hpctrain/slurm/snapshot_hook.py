@@ -47,12 +47,14 @@ class FrozenFiles:
         """`other_modules`: the files of those that were there at the submission, but are not frozen."""
         self._files, self._other_modules = files, set(other_modules)
         self._start_time = time.time()
+        self._job_start_time = min(self._start_time, float(os.environ.get("SLURM_JOB_START_TIME") or "inf"))
         self._files_below: dict[str, list[str]] = {}  # for each frozen file, and each folder above it
         for file in files:
             path = file
             while os.path.basename(path):
                 self._files_below.setdefault(path, []).append(file)
                 path = os.path.dirname(path)
+        self._code_folders = {os.path.dirname(file) for file in files if file.endswith(".py")}
         self._names = {"", ".", "..", *map(os.path.basename, self._files_below)}
 
     def _key(self, path: Any) -> str:
@@ -173,7 +175,31 @@ class FrozenFiles:
                 with suppress(OSError):
                     os.mkdir(f"{_HERE}/removed-{name}")  # succeeds for one rank
                     sys.stderr.write(f"hpctrain: warning: {key}/{name} was removed, so glob and copytree miss it\n")
-        return original(path)
+        added = self._added_modules(path)
+        return _Entries(original(path), added) if added else original(path)
+
+    def _list_without_added(self, original: Callable[..., list[Any]], path: Any = ".") -> list[Any]:
+        names, added = self._list(original, path), self._added_modules(path)
+        return [name for name in names if os.fsdecode(name) not in added]
+
+    def _added_modules(self, folder: Any) -> set[str]:
+        """Those that came while the job waited. Listings omit them, because a package may import all that it lists."""
+        key = self._key("." if folder is None else folder)
+        if key not in self._code_folders or not _access(key, os.R_OK):
+            return set()
+        submission_time = _stat(f"{_HERE}/{INDEX}").st_mtime
+        added = set()
+        for name in _listdir(key):
+            file = f"{key}/{name}" if name.endswith(".py") else f"{key}/{name}/__init__.py"
+            if f"{key}/{name}" in self._files_below or not _access(file, os.F_OK):
+                continue
+            is_later = submission_time <= _stat(file).st_ctime < self._job_start_time  # `setup` may generate code
+            real = os.path.realpath(file)
+            if is_later and real not in self._other_modules and not self._is_marked("made", real):
+                added.add(name)
+                if self._mark("omitted", file):
+                    sys.stderr.write(f"hpctrain: note: {file} was added after the submission, so listings omit it\n")
+        return added
 
     def _list(self, original: Callable[..., list[Any]], path: Any = ".") -> list[Any]:
         """With the files that were removed since, as by a switch to another branch."""
@@ -230,13 +256,35 @@ class FrozenFiles:
         _Replacement(os.listxattr, self._ask_about).install(os, posix)  # for shutil.copy2
         _Replacement(os.getxattr, self._ask_about).install(os, posix)
         _Replacement(os.scandir, self._scan).install(os, posix)
-        _Replacement(os.listdir, self._list).install(os, posix)
+        _Replacement(posix.listdir, self._list).install(posix)  # for imports, which may name an added module
+        _Replacement(_listdir, self._list_without_added).install(os)
+        os.listdir.__module__ = "os"  # for pickle
         for function in (os.rename, os.replace, os.remove, os.unlink, os.rmdir):
             _Replacement(function, self._change).install(os, posix)
 
 
 def _checksum(path: str) -> str:
     return f"{zlib.crc32(os.fsencode(path)):08x}"
+
+
+class _Entries:
+    """The result of `os.scandir` without some names."""
+
+    def __init__(self, entries: Any, omitted: set[str]) -> None:
+        self._entries, self._omitted = entries, omitted
+        self.close = entries.close
+
+    def __iter__(self) -> _Entries:
+        return self
+
+    def __next__(self) -> Any:
+        return next(entry for entry in self._entries if os.fsdecode(entry.name) not in self._omitted)
+
+    def __enter__(self) -> _Entries:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
 
 class _Replacement:

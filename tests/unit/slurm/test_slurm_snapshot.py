@@ -178,6 +178,39 @@ def test_named_settings_are_frozen_also_among_outputs():
     assert "outputs/best_config.json" in copies()
 
 
+@pytest.mark.parametrize(
+    ("arguments", "file", "is_frozen"),
+    [
+        ("--config {}", "experiments/best.json", True),
+        ("--config={}", "results/trial.json", True),
+        ("{}", "runs/best.json", True),
+        ("split={}", "data/split.json", True),
+        ("--best {}", "experiments/best.json", False),
+        ("--table {}", "results/all.json", False),
+    ],
+)
+def test_named_json_is_frozen_unless_it_may_collect_results(arguments, file, is_frozen):
+    write(file, "data/samples.npy", text="0")
+    submit("--snapshot", arguments=tuple(arguments.format(file).split()))
+    assert (file in copies()) == is_frozen
+
+
+def test_listings_omit_the_modules_that_were_added_while_the_job_waited(capfd):
+    write("nets/__init__.py", "nets/unet.py")
+    submit("--snapshot")
+    edit("nets/wide.py", "nets/deep/__init__.py", "nets/notes.txt")
+    program = """import glob, os, pathlib, pickle, pkgutil, nets.wide
+open("nets/made.py", "w").close()
+os.system("touch nets/generated.py")
+print(*(module.name for module in pkgutil.iter_modules(["nets"])))
+print(sorted(glob.glob("nets/*")) == sorted(map(str, pathlib.Path("nets").iterdir())))
+print("notes.txt" in os.listdir("nets"))
+print(len([*pathlib.Path("nets").rglob("*.py")]), nets.wide.VALUE, pickle.loads(pickle.dumps(os.listdir)) is os.listdir)
+"""
+    assert rank("-c", program) == ["generated", "made", "unet", "True", "True", "4", "new", "True"]
+    assert capfd.readouterr().err.count("was added after the submission") == 2
+
+
 def test_a_module_that_the_job_makes_may_displace_a_frozen_one():
     write("params.py", "made/tool.py")
     submit("--snapshot")
