@@ -206,8 +206,18 @@ UNCOMPILED_STEPS = _of_jobs(
     tuple(f"torch.optim:{name}.step" for name in ("SGD", "Adagrad", "RMSprop", "Adam")),  # AdamW has the step of Adam
     "The first step would import the compiler.",
 )
+IMPORTED_BY_COMPILER = {  # the modules of these packages that `import torch` leaves out
+    "torch._functorch": "config deprecated make_functional",
+    "torch.distributed": "_composable _composable_state _functional_collectives _functional_collectives_impl "
+    "_local_tensor _shard _state_dict_utils _symmetric_memory fsdp nn tensor",
+    "torch.distributed.algorithms": "_checkpoint _comm_hooks",
+    "torch.fx.experimental": "_dynamism _size_hinting dynamic_spec recording symbolic_shapes",
+    "torch.fx.passes": "graph_transform_observer",
+    "torch.nn.utils": "_expanded_weights",
+    "torch.utils": "_device _functools _pallas _sympy _triton",
+}
 UNLOADED_MODULES = _of_jobs(
-    ("torch.distributed:__getattr__", "torch.fx.experimental:__getattr__"),
+    tuple(f"{package}:__getattr__" for package in IMPORTED_BY_COMPILER),
     "The compiler would have imported modules such as `torch.distributed.tensor`, which a task may use.",
 )
 BACKEND = _of_backend(

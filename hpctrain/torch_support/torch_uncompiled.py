@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable
 from functools import partial, wraps
 from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
 
 import torch
@@ -21,7 +22,6 @@ from hpctrain.base.import_hooks import after_import
 from hpctrain.torch_support import patches
 
 COMPILER = "torch._dynamo"
-_IMPORTED_BY_COMPILER = {"torch.distributed": ("tensor", "fsdp", "nn"), "torch.fx.experimental": ("symbolic_shapes",)}
 
 
 def leave_compiler_unloaded() -> None:
@@ -34,14 +34,17 @@ def leave_compiler_unloaded() -> None:
         return
     for patch, wrap in ((patches.UNCOMPILED_METHODS, _plain_method), (patches.UNCOMPILED_STEPS, _plain_step)):
         patches.replace(patch, *[wrap] * len(patch.targets))
-    patches.replace(patches.UNLOADED_MODULES, *(partial(_importing, package) for package in _IMPORTED_BY_COMPILER))
+    patches.replace(
+        patches.UNLOADED_MODULES, *(partial(_importing, package) for package in patches.IMPORTED_BY_COMPILER)
+    )
 
 
 def _importing(package: str, original: Callable[[str], Any] | None) -> Callable[[str], Any]:
     """The `__getattr__` of a package. In plain torch, these modules are there once an optimizer has been created."""
 
     def missing_attribute(name: str) -> Any:
-        if name in _IMPORTED_BY_COMPILER[package]:
+        is_listed = name in patches.IMPORTED_BY_COMPILER[package].split()
+        if is_listed and find_spec(f"{package}.{name}"):  # another version of torch may lack it
             return import_module(f"{package}.{name}")
         if original:
             return original(name)

@@ -123,3 +123,21 @@ def test_a_compiler_that_is_loaded_later_makes_the_same_graphs(module) -> None:
     at_first, later = map(json.loads, done.stdout.splitlines())
     assert later == at_first
     assert len(later[0]) > 1
+
+
+USES_MODULES = """
+import sys, torch
+from hpctrain.torch_support.torch_uncompiled import leave_compiler_unloaded
+
+leave_compiler_unloaded()
+torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=0.1).step()
+assert "torch._functorch.config" not in sys.modules
+torch._functorch.config.donated_buffer = False
+assert callable(torch.utils._triton.has_triton) and callable(torch.nn.utils._expanded_weights.ExpandedWeight)
+assert "torch._dynamo" not in sys.modules and not hasattr(torch._functorch, "no_such_name")
+"""
+
+
+def test_modules_that_the_compiler_would_have_imported_are_there() -> None:
+    done = subprocess.run([sys.executable, "-c", USES_MODULES], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
