@@ -84,7 +84,7 @@ class DividedLoopState(TorchLoopState):
             own = [copied(optimizer.state.get(parameter), "cpu") for optimizer in self._optimizers] if is_here else None
             found = next(filter(None, self._plan.axes["pipeline"].comm.gather_objects(own)))
             for optimizer, values in zip(self._optimizers, found, strict=True):
-                if values and not is_here:
+                if values is not None and not is_here:
                     add_state(optimizer, {parameter: values})
         self._stage.join()
         unregister_cut(self._model)

@@ -96,7 +96,9 @@ class LoopOptimizer:
                     SplitTensor.mark(value, _cut=cut, _label=self._label(parameter, kind))
                     self._marked.append(value)
         if state and self._others and self._others.isdisjoint(state):
-            like = next(values for key, values in state.items() if torch.is_tensor(key))
+            like = next((values for key, values in state.items() if torch.is_tensor(key)), None)
+            if not isinstance(like, Mapping):  # such as only a count of the steps
+                return
             for parameter in self._parameters():
                 if parameter in self._others and parameter.requires_grad:
                     state[parameter] = self._of_other_stage(parameter, like)
@@ -168,11 +170,15 @@ class LoopOptimizer:
         state = {key: saved["state"][key] for key in saved["state"].keys() - keys}
         for number, key in zip(range(len(keys)) if is_whole else numbers, keys, strict=True):
             parameter = parameters[number]
-            if parameter not in self._others and key in saved["state"]:
-                values = visible(saved["state"][key])
-                state[number] = {kind: self._own_value(parameter, kind, x, parts) for kind, x in values.items()}
-                if self._is_local or not is_whole:
-                    of_stage += filter(torch.is_tensor, state[number].values())
+            if parameter in self._others or key not in saved["state"]:
+                continue
+            if not isinstance(saved["state"][key], Mapping):
+                state[number] = saved["state"][key]
+                continue
+            values = visible(saved["state"][key])
+            state[number] = {kind: self._own_value(parameter, kind, x, parts) for kind, x in values.items()}
+            if self._is_local or not is_whole:
+                of_stage += filter(torch.is_tensor, state[number].values())
         all_numbers = iter(range(len(parameters)))
         whole_groups = [
             {name: value for name, value in options.items() if is_whole or name != "param_names"}

@@ -115,3 +115,51 @@ class SharpnessAware(Rule):
         self.first_step()
         closure()
         self.second_step()
+
+
+class CountsInState(Rule):
+    """Its state has one Python number for all parameters."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters)
+        self.state["count"] = 0
+
+    @torch.no_grad()
+    def step(self):
+        self.state["count"] += 1
+        for p, group in self.trained():
+            p -= group["lr"] * p.grad / self.state["count"]
+
+
+class CountsWithoutDicts(Rule):
+    """The state of each parameter is a Python number."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters)
+        self.state.update(dict.fromkeys(self.param_groups[0]["params"], 0))
+
+    def update(self, p, state, rate):
+        self.state[p] = (state or 0) + 1
+        p -= rate * p.grad / self.state[p]
+
+
+class Projects(Rule):
+    """As SGDP does, it removes the part along each row, but only from a gradient that is nearly orthogonal to all."""
+
+    def update(self, p, state, rate):
+        update = p.grad
+        if p.dim() == 2 and torch.cosine_similarity(p.grad, p).abs().max() < 0.1 / p.shape[1] ** 0.5:
+            update = p.grad - p * (p * p.grad).sum(1, keepdim=True) / p.square().sum(1, keepdim=True)
+        p -= rate * update
+
+
+def with_enclosed_model(model, habit):
+    """Return an optimizer whose `step` first calls `habit(model)`."""
+
+    class Enclosing(torch.optim.SGD):
+        def step(self):
+            with torch.no_grad():
+                habit(model)
+            super().step()
+
+    return Enclosing(model.parameters(), lr=0.1)

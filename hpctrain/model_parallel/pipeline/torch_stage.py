@@ -352,5 +352,5 @@ def keep_own(optimizers: Sequence[torch.optim.Optimizer], stage: torch.nn.Module
     for optimizer in optimizers:
         for group in optimizer.param_groups:
             group["params"] = [parameter for parameter in group["params"] if parameter in own]
-        for parameter in [its for its in optimizer.state if its not in own]:
+        for parameter in [key for key in optimizer.state if torch.is_tensor(key) and key not in own]:
             del optimizer.state[parameter]

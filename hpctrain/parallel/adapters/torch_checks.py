@@ -13,6 +13,7 @@ from hpctrain.errors import EnvironmentProblem, ModelError
 from hpctrain.parallel.plan import Plan
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.tracing.torch_deferred_init import random_numbers
+from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 
 def check_torch_version(warn: Callable[[str], None]) -> None:
@@ -85,7 +86,7 @@ def check_optimizer(optimizer: Any) -> None:
         raise ModelError(f"the optimizer {kind} needs sparse gradients, but averaged gradients are dense: use Adam")
     if type(optimizer) is torch.optim.Adagrad:  # see `repeat_initial_state`
         return
-    if any(torch.is_tensor(its) and its.is_meta for state in optimizer.state.values() for its in state.values()):
+    if any(tensor.is_meta for tensor in tensors_in([*optimizer.state.values()])):
         raise ModelError(
             f"the optimizer {kind} initialises its state immediately, but weights are not allocated yet after "
             "deferred_init: use another optimizer, such as Adam, or create the model without deferred_init"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict
+from collections.abc import Mapping
 from typing import Any, NoReturn
 
 from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
@@ -37,5 +38,5 @@ class HiddenState(dict[str, Any]):
 
 
 def visible(values: Any) -> Any:
-    """An entry of `optimizer.state`; empty if it is hidden."""
-    return {} if isinstance(values, HiddenState) else values
+    """An entry of `optimizer.state`; empty if it is hidden, or is no dict, as after `state[parameter] = 0`."""
+    return values if isinstance(values, Mapping) and not isinstance(values, HiddenState) else {}

@@ -161,7 +161,10 @@ class PieceStep:
         # Hashing a tensor is a call of Python.
         by_id = {id(parameter): values for parameter, values in self._optimizer.state.items()}
         states = [by_id.get(id(place.parameter), {}) for place in self._places]
-        if sum(map(dict.__len__, states)) != len(self._shown):
+        try:
+            if sum(map(dict.__len__, states)) != len(self._shown):
+                return True
+        except TypeError:  # as after `state[parameter] = 0`
             return True
         replaced = [hidden for parameter, hidden in self._hidden.items() if by_id.get(id(parameter)) is not hidden]
         changed = [kind for (index, kind), value in self._shown.items() if states[index].get(kind) is not value]

@@ -154,7 +154,7 @@ def refuse_state(optimizer: torch.optim.Optimizer) -> list[RemovableHandle]:
 def shown_by(optimizer: torch.optim.Optimizer, places: Sequence[ParameterPlace]) -> Iterator[StateSlice]:
     """The tensors in its state."""
     for index, place in enumerate(places):
-        for kind, value in optimizer.state.get(place.parameter, {}).items():
+        for kind, value in visible(optimizer.state.get(place.parameter, {})).items():
             if isinstance(value, torch.Tensor):
                 yield (index, kind), tuple(value.shape), 0, value
 

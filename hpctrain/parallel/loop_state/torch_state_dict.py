@@ -19,7 +19,7 @@ from torch.nn.modules.utils import consume_prefix_in_state_dict_if_present
 
 from hpctrain.arrays.library import on_host
 from hpctrain.errors import ModelError
-from hpctrain.parallel.adapters.torch_hidden_state import WholeOptimizerState
+from hpctrain.parallel.adapters.torch_hidden_state import WholeOptimizerState, visible
 from hpctrain.parallel.adapters.torch_parameters import NUMBERS, persistent_tensors
 from hpctrain.parallel.loop_state.torch_whole_model import (
     OptimizerState,
@@ -139,7 +139,7 @@ class TorchStateDict:
         arrays = {f'"{self._tensors[tensor]}"': values for tensor, values in self._weights.items()}
         for number, (state, _, _) in enumerate(self._loaded.values()):
             for parameter in filter(self._tensors.__contains__, state):
-                for kind, value in state[parameter].items():
+                for kind, value in visible(state[parameter]).items():
                     arrays[f'{kind} of "{self._tensors[parameter]}" in optimizer {number}'] = value
         return {name: checksum(on_host(x)) for name, x in arrays.items() if is_array(x)}
 

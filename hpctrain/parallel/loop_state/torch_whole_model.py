@@ -120,13 +120,15 @@ class WholeModel:
         ):
             segments = [*self._state.divided(self.optimizers.index(optimizer))]
             segments += synchronizer.plan.weight_sync.optimizer_state()
-            others: dict[tuple[str, Any], Any] = {}  # by parameter and kind; by "" and key if of no parameter
+            others: dict[tuple[str, Any], Any] = {}  # by parameter and kind, None for no dict; or by "" and key
             others |= self._state.divided_python_state(self.optimizers.index(optimizer))
             own = {tensor: name for name, tensor in self._state.named_tensors()}
             for key, values in optimizer.state.items() if self._is_first else ():
                 if not torch.is_tensor(key):
                     others["", key] = copied(values, "cpu")
                 name = own.get(key, "")
+                if name and not isinstance(values, Mapping):
+                    others[name, None] = copied(values, "cpu")
                 for kind, value in visible(values).items() if name else ():
                     if is_array(value) and isinstance(kind, str) and "/" not in kind:
                         segments.append(Segment(f"optimizer/{name}/{kind}", tuple(value.shape), 0, value))
@@ -136,7 +138,12 @@ class WholeModel:
         found = {tuple(name.removeprefix("optimizer/").rsplit("/", 1)): value for name, value in gathered.items()}
         state: OptimizerState = defaultdict(dict)
         for (name, kind), value in (found | self._merged(others)).items():
-            (state[self._tensors[name]] if name else state)[kind] = value
+            if not name:
+                state[kind] = value
+            elif kind is None:
+                state[self._tensors[name]] = value
+            else:
+                state[self._tensors[name]][kind] = value
         in_order = {p: state.pop(p) for p in options_of(optimizer) if p in state}
         return in_order | state
 
@@ -157,7 +164,9 @@ class WholeModel:
                 state = {key: values for key, values in states[optimizer].items() if not torch.is_tensor(key)}
                 for parameter in filter(own.__contains__, states[optimizer]):
                     values = states[optimizer][parameter]
-                    state[parameter] = {kind: self._part(own[parameter], value) for kind, value in values.items()}
+                    if isinstance(values, Mapping):
+                        values = {kind: self._part(own[parameter], value) for kind, value in values.items()}
+                    state[parameter] = values
                 has_servers = synchronizer.plan.weight_sync.has_optimizer_state
                 if has_servers:  # they forget theirs, and take over the optimizer's in the next step
                     synchronizer.plan.weight_sync.load_optimizer_state(GivenState({}))
@@ -184,6 +193,9 @@ def add_state(optimizer: torch.optim.Optimizer, state: OptimizerState, *, copy: 
     for key, values in state.items():
         if key not in options:
             optimizer.state[key] = deepcopy(values)
+            continue
+        if not isinstance(values, Mapping):
+            optimizer.state[key] = copied(values, key.device)
             continue
         counts_on_device = options[key].get("fused") or options[key].get("capturable")
         for kind, value in values.items():

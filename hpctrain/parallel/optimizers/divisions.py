@@ -38,6 +38,23 @@ def check_shards(model: Any, optimizers: Any, shard: str) -> None:
             f"parallel.shard={shard}: {obstacle}: use shard=none, or an optimizer such as AdamW or Lion. To treat "
             "some parameters differently, put them into a group of their own"
         )
+    if shard in ("gradients", "parameters"):
+        check_model_use(model, optimizers, are_sharded=True)
+
+
+def check_model_use(model: Any, optimizers: Any, *, are_sharded: bool) -> None:
+    """Raise SettingsError for a `step` that works on the model: with sharded gradients, or else in mixed precision."""
+    for optimizer in one_or_more(optimizers):
+        if not is_torch(model) or is_standard(optimizer):
+            continue
+        from hpctrain.parallel.optimizers.torch_trial import needs_whole_model
+
+        if needs_whole_model(optimizer, are_sharded=are_sharded):
+            setting = "parallel.shard=gradients or parameters" if are_sharded else "mixed precision"
+            raise SettingsError(
+                f"step() of the optimizer {type(optimizer).__qualname__} takes parameters from the model, but with "
+                f"{setting} it updates other tensors: take them from self.param_groups. To clip, set clip_norm"
+            )
 
 
 def check_central(model: Any, optimizers: Any) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from copy import deepcopy
 from typing import Any, NamedTuple
 
@@ -12,12 +13,19 @@ from torch.optim import Optimizer
 
 from hpctrain.parallel.adapters.torch_parameters import options_of
 from hpctrain.parallel.optimizers.modes import has_modes
+from hpctrain.parallel.optimizers.torch_outside_parameters import (
+    OutsideParameters,
+    OutsideView,
+    reaches_any,
+    unrelated_copy,
+)
 
 Selection = Callable[[int, torch.Tensor], torch.Tensor | None]
 """Returns what a rank has of a tensor that is shaped like the parameter with this number; None for nothing."""
 
 # One for each step. Clipping acts only on large gradients, and rules such as RAdam's begin after some steps.
 _GRADIENT_SCALES = (1e-6, 1e-3, 1, 1, 1, 1, 1, 1, 1, 1, 1e3, 1e6)
+_NUM_ORTHOGONAL = 3  # of the first steps, in which most optimizers have hardly moved the weights
 _LEAST_RATE = 0.01  # a warm-up begins at 0, where all optimizers do the same
 _SIDE = 4
 _LONG_SIDE = 160  # of the largest parameter: some optimizers factor or quantize only large matrices
@@ -33,9 +41,16 @@ class MiniatureSteps(NamedTuple):
 class Miniature:
     """Each parameter has a stand-in with as many dimensions. The optimizer itself is only read."""
 
-    def __init__(self, optimizer: Optimizer, dtype: torch.dtype, *, keeps_state: bool) -> None:
-        """`keeps_state`: whether copies begin with a corner of its present state, or with none."""
+    def __init__(
+        self, optimizer: Optimizer, dtype: torch.dtype, *, keeps_state: bool, view: OutsideView = unrelated_copy
+    ) -> None:
+        """Make up the weights and the gradients.
+
+        `keeps_state`: whether copies begin with a corner of its present state, or with none. `view`: what a step finds
+        if it reads the model, and not its `param_groups`.
+        """
         self._optimizer = optimizer
+        self._view = view
         self._keeps_state = keeps_state
         self._parameters = [*options_of(optimizer)]
         # All copies draw from one copy of each generator, so that a repetition shows random updates.
@@ -50,7 +65,9 @@ class Miniature:
                 shape[:2] = [min(side, _LONG_SIDE) for side in parameter.shape[:2]]
             values = torch.randn(len(_GRADIENT_SCALES) + 2, *shape, dtype=dtype, device="cpu", generator=generator)
             self._weights.append(values[0] / 10)
-            self._gradients.append(values[1] + values[2:])  # estimates of a rate grow along a common direction
+            gradients = values[1] + values[2:]  # estimates of a rate grow along a common direction
+            gradients[:_NUM_ORTHOGONAL] = _nearly_orthogonal(gradients[:_NUM_ORTHOGONAL], values[0])
+            self._gradients.append(gradients)
 
     def run(self, select: Selection, *, as_pieces: bool = False) -> MiniatureSteps:
         """Make the steps of one rank. `as_pieces`: its tensors are not the parameters that the optimizer knows."""
@@ -69,9 +86,11 @@ class Miniature:
             group["params"] = [updated[stand_in] for stand_in in group["params"] if stand_in in updated]
         if self._keeps_state:
             for number, weights in held.items():
-                if state := self._state_of(number, select):
-                    twin.state[weights] = state
-        return MiniatureSteps(twin, self._steps(twin, held, select, reuses_gradients=as_pieces))
+                if self._parameters[number] in self._optimizer.state:
+                    twin.state[weights] = self._state_of(number, select)
+        outside = OutsideParameters(self._parameters, stand_ins, self._view)
+        with outside if reaches_any([twin], self._parameters) else nullcontext():
+            return MiniatureSteps(twin, self._steps(twin, held, select, reuses_gradients=as_pieces))
 
     def _steps(
         self, twin: Any, held: dict[int, torch.Tensor], select: Selection, *, reuses_gradients: bool
@@ -103,6 +122,8 @@ class Miniature:
         memo: dict[int, Any] = dict(zip(map(id, self._parameters), stand_ins, strict=True))
         common_state = {key: value for key, value in optimizer.state.items() if not torch.is_tensor(key)}
         memo |= {id(optimizer): twin, id(optimizer.state): defaultdict(dict, deepcopy(common_state))}
+        if self._view is not unrelated_copy:  # the view also holds for a model that is its attribute
+            memo |= {id(value): value for value in vars(optimizer).values() if isinstance(value, torch.nn.Module)}
         attributes = {name: value for name, value in vars(optimizer).items() if name not in left_out}
         vars(twin).update(blank | deepcopy(attributes, memo | self._generators))
         for group in twin.param_groups:
@@ -112,17 +133,32 @@ class Miniature:
                 group["capturable"] = False
         return twin
 
-    def _state_of(self, number: int, select: Selection) -> dict[str, Any]:
+    def _state_of(self, number: int, select: Selection) -> Any:
         parameter = self._parameters[number]
         like = self._weights[number]
+        present = self._optimizer.state[parameter]
+        if not isinstance(present, Mapping):
+            return deepcopy(present)
         state = {}
-        for kind, value in self._optimizer.state.get(parameter, {}).items():
+        for kind, value in present.items():
             if torch.is_tensor(value) and value.shape == parameter.shape and kind != "step":
                 corner = value.detach()[tuple(map(slice, like.shape))]
                 state[kind] = select(number, corner.to(like, copy=True))
             else:
                 state[kind] = deepcopy(value)
         return state
+
+
+def _nearly_orthogonal(gradients: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
+    """Return gradients with little left of their part along each row of a matrix, as before a normalisation.
+
+    Only such gradients make SGDP and AdamP project their update, which needs whole rows.
+    """
+    if weights.dim() < 2:
+        return gradients
+    rows = weights.flatten(1)
+    along = (gradients.flatten(2) * rows).sum(2, keepdim=True) / rows.square().sum(1, keepdim=True)
+    return gradients - 0.999 * (along * rows).view_as(gradients)
 
 
 def _stand_in(parameter: torch.Tensor, values: torch.Tensor) -> torch.Tensor:

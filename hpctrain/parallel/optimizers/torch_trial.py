@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stdout
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, redirect_stdout, suppress
 from io import StringIO
 from itertools import product
 from typing import NamedTuple
@@ -17,6 +17,12 @@ from hpctrain.optim.options import OptionsChecksum
 from hpctrain.parallel.adapters.torch_parameters import NUMBERS, options_of
 from hpctrain.parallel.optimizers.torch_custom_optimizer import with_inner
 from hpctrain.parallel.optimizers.torch_miniature import Miniature, MiniatureSteps, Selection
+from hpctrain.parallel.optimizers.torch_outside_parameters import (
+    apart_from_master,
+    reaches_any,
+    same_as_in_groups,
+    without_gradient,
+)
 
 _TOLERANCE = 1e-5  # of the distance that weights have moved; an optimizer may compute in float32
 
@@ -71,6 +77,8 @@ def try_division(optimizer: Optimizer, division: str) -> TrialFailure | None:
         return TrialFailure("it wraps another optimizer")
     if division == "shard" and _keeps_ids(optimizer):
         return TrialFailure("it knows parameters by their id()")
+    if division in ("pipeline", "tensor") and (failure := _try_with_model(optimizer, division)):
+        return failure
     # State from the constructor may be needed, while that of earlier steps may not fit the stand-ins.
     for dtype, keeps_state in product((torch.float64, torch.float32), (True, False)):
         with _without_side_effects():
@@ -82,6 +90,44 @@ def try_division(optimizer: Optimizer, division: str) -> TrialFailure | None:
                 continue
             return _try_parts(optimizer, miniature, whole, division)
     return TrialFailure(reason, is_certain=False)
+
+
+def needs_whole_model(optimizer: Optimizer, *, are_sharded: bool) -> bool:
+    """Return whether its `step` gives other weights if the tensors in `param_groups` are not those of the model.
+
+    `are_sharded`: the model has no gradients. Otherwise it has the 16-bit weights and gradients of mixed precision.
+    """
+    if not _reads_model(optimizer):
+        return False
+    view = without_gradient if are_sharded else apart_from_master
+    with _without_side_effects(), suppress(Exception):  # such a trial shows nothing
+        expected, repeated, found = (
+            Miniature(optimizer, torch.float64, keeps_state=True, view=one).run(_everything)
+            for one in (same_as_in_groups, same_as_in_groups, view)
+        )
+        is_random = not _has_same_weights(expected, repeated, _everything)
+        return not is_random and not _has_same_weights(expected, found, _everything)
+    return False
+
+
+def _reads_model(optimizer: Optimizer) -> bool:
+    """Whether its code can find its parameters elsewhere than in `param_groups`: in globals, closures or attributes."""
+    attributes = [value for value in vars(optimizer).values() if callable(value)]  # a model is callable too
+    scheduled_step = vars(optimizer).get("step")  # it leads back to the optimizer
+    roots = [type(optimizer), *(value for value in attributes if value is not scheduled_step)]
+    return reaches_any(roots, [*options_of(optimizer)])
+
+
+def _try_with_model(optimizer: Optimizer, division: str) -> TrialFailure | None:
+    """Return a certain failure of a trial in which the model, too, has only the parts of a rank."""
+    if not _reads_model(optimizer):
+        return None
+    with _without_side_effects(), suppress(Exception):  # such as for masks with the real shapes of the weights
+        miniature = Miniature(optimizer, torch.float64, keeps_state=True, view=same_as_in_groups)
+        failure = _try_parts(optimizer, miniature, miniature.run(_everything), division)
+        if failure and failure.is_certain:
+            return failure
+    return None
 
 
 @contextmanager
@@ -133,6 +179,9 @@ def _indivisible_state(optimizer: Optimizer, twin: Optimizer) -> Iterator[str]:
     for key, state in twin.state.items():
         if not torch.is_tensor(key):
             yield str(key)
+            continue
+        if not isinstance(state, Mapping):
+            yield "state[parameter]"
             continue
         for kind, value in state.items():
             if not torch.is_tensor(value):

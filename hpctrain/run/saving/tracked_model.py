@@ -83,6 +83,7 @@ class TrackedModel:
             states = [(key, state) for optimizer in optimizers for key, state in optimizer.state.items()]
         return not any(map(has_extra_state, self.module.modules())) and all(
             torch.is_tensor(key)
+            and isinstance(state, Mapping)
             and all(
                 torch.is_tensor(value) and (value.is_floating_point() or kind == "step")
                 for kind, value in visible(state).items()

@@ -163,3 +163,19 @@ def test_master_weights(kind, mesh, group):
 def test_refusals(kind, mesh, message, group):
     with pytest.raises(InputError, match=message):
         hpctrain.distribute(*create(kind), group=group, **MESHES[mesh])
+
+
+@pytest.mark.parametrize("mesh", ["replicas", "pipeline"])
+@pytest.mark.parametrize("kind", [custom.CountsInState, custom.CountsWithoutDicts])
+def test_python_numbers_in_place_of_dicts(kind, mesh, group, on_ranks, folder):
+    check_with_resumes(kind, plain_step, mesh, group, on_ranks, folder)
+
+
+@pytest.mark.parametrize(
+    "options", [MESHES["pipeline"], MESHES["tensor"], {"shard": "gradients"}, {"precision": "bf16_mixed"}]
+)
+def test_clipping_an_enclosed_model_is_refused(options, group):
+    model, _ = create(torch.optim.SGD, torch.float32 if "precision" in options else torch.float64)
+    optimizer = custom.with_enclosed_model(model, lambda model: nn.utils.clip_grad_norm_(model.parameters(), 0.1))
+    with pytest.raises(InputError, match="Enclosing"):
+        hpctrain.distribute(model, optimizer, group=group, **options)

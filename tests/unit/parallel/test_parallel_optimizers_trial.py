@@ -9,7 +9,7 @@ import pytest
 import torch
 from support import custom_optimizers as custom
 
-from hpctrain.parallel.optimizers.torch_trial import try_division
+from hpctrain.parallel.optimizers.torch_trial import needs_whole_model, try_division
 
 DIVISIONS = ["pipeline", "tensor", "shard"]
 
@@ -25,6 +25,9 @@ DIVISIONS = ["pipeline", "tensor", "shard"]
         (partial(custom.TrustRatio, lr=0), ["pipeline"]),
         (torch.optim.Adafactor, ["pipeline"]),
         (custom.ClipsLarge, []),
+        (custom.Projects, ["pipeline"]),
+        (custom.CountsInState, ["pipeline"]),
+        (custom.CountsWithoutDicts, ["pipeline"]),
     ],
 )
 def test_allowed_divisions(kind, allowed):
@@ -51,3 +54,53 @@ def test_the_optimizer_is_only_read():
     assert try_division(optimizer, "shard") is None
     torch.testing.assert_close([model.state_dict(), optimizer.state_dict()], before, rtol=0, atol=0)
     assert not calls
+
+
+def clip(model):
+    torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+
+
+def look_at_norm(model):
+    torch.nn.utils.get_total_norm([p.grad for p in model.parameters() if p.grad is not None])
+
+
+def add_to_gradients(model):
+    for p in model.parameters():
+        if p.grad is not None:
+            p.grad.add_(p, alpha=0.1)
+
+
+def shrink(model):
+    for p in model.parameters():
+        p.mul_(0.9)
+
+
+def prune(model):
+    model.weight.mul_(torch.eye(6, 5))
+    model.bias.mul_(torch.arange(6) > 2)
+
+
+@pytest.mark.parametrize(
+    ("habit", "allowed"),
+    [
+        (clip, []),
+        (look_at_norm, ["pipeline", "tensor", "sharded gradients", "16 bits"]),
+        (add_to_gradients, ["pipeline", "tensor"]),
+        (shrink, ["pipeline", "tensor", "sharded gradients"]),
+    ],
+)
+def test_a_step_that_works_on_an_enclosed_model(habit, allowed):
+    optimizer = custom.with_enclosed_model(torch.nn.Linear(5, 6), habit)
+    found = [division for division in ("pipeline", "tensor") if try_division(optimizer, division) is None]
+    for name, are_sharded in {"sharded gradients": True, "16 bits": False}.items():
+        if not needs_whole_model(optimizer, are_sharded=are_sharded):
+            found.append(name)
+    assert found == allowed
+
+
+@pytest.mark.parametrize("habit", [shrink, prune])
+def test_an_enclosed_model_is_not_changed(habit):
+    model = torch.nn.Linear(5, 6)
+    before = deepcopy(model.state_dict())
+    assert [try_division(custom.with_enclosed_model(model, habit), division) for division in DIVISIONS] == [None] * 3
+    torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)

@@ -1,0 +1,63 @@
+"""For trials of a `step` that finds the model's parameters outside of `param_groups`, as in a global variable."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch.overrides import TorchFunctionMode
+
+from hpctrain.torch_support.reachable import reached_from
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor
+
+OutsideView = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
+"""Gets a parameter of the model and its small stand-in. Returns what such a `step` finds in place of the parameter."""
+
+
+def reaches_any(roots: Sequence[Any], parameters: Sequence[torch.Tensor]) -> bool:
+    """Return whether the code of these objects can find one of the parameters."""
+    return not {*map(id, parameters)}.isdisjoint(map(id, reached_from(roots)))
+
+
+def unrelated_copy(parameter: torch.Tensor, stand_in: torch.Tensor) -> torch.Tensor:
+    """The step finds weights of the real shape, and what it writes into them is lost."""
+    return parameter.detach().clone().requires_grad_(parameter.requires_grad)
+
+
+def same_as_in_groups(parameter: torch.Tensor, stand_in: torch.Tensor) -> torch.Tensor:
+    """The step finds what it updates, as in one process, in a stage, and with tensor parallelism."""
+    return stand_in
+
+
+def without_gradient(parameter: torch.Tensor, stand_in: torch.Tensor) -> torch.Tensor:
+    """The step finds no gradient, as with sharded gradients."""
+    return stand_in.detach().requires_grad_()
+
+
+def apart_from_master(parameter: torch.Tensor, stand_in: torch.Tensor) -> torch.Tensor:
+    """The step finds weights and a gradient that the update does not use, as in mixed precision."""
+    weights = stand_in.detach().clone().requires_grad_()
+    if stand_in.grad is not None:
+        weights.grad = stand_in.grad.clone()
+    return weights
+
+
+class OutsideParameters(TorchFunctionMode):
+    """Context in which torch's functions get a `view` in place of each parameter. So a trial changes no real one."""
+
+    def __init__(self, parameters: Sequence[torch.Tensor], stand_ins: Sequence[torch.Tensor], view: OutsideView):
+        super().__init__()
+        self._stand_ins = dict(zip(map(id, parameters), stand_ins, strict=True))
+        self._view = view
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        args, kwargs = each_tensor((args, kwargs or {}), self._replaced)
+        return func(*args, **kwargs)
+
+    def _replaced(self, tensor: torch.Tensor) -> torch.Tensor:
+        if id(tensor) in self._stand_ins:
+            return self._view(tensor, self._stand_ins[id(tensor)])
+        return tensor
