@@ -43,9 +43,9 @@ runpy.run_module("hpctrain.train", run_name="__main__", alter_sys=True)
 STOPPED = """
 import os, signal
 import hpctrain
-hpctrain.init(stall_seconds=4)
+hpctrain.init()
 hang_in_finalize()
-with hpctrain.Run("stopped", "run.curves=false", dir="run") as run:
+with hpctrain.Run("stopped", "run.curves=false", "comm.stall_seconds=4", dir="run") as run:
     os.kill(os.getpid(), signal.SIGUSR1)
     for _ in run.steps(10**6):
         run.step()
@@ -54,14 +54,16 @@ LEFT_OPEN = """
 import sys
 import numpy as np
 from mpi4py import MPI
-report = lambda *_: print("window is open:", bool(window._window._window), flush=True)
+report = lambda *_: print("window is open:", bool(window), flush=True)
 MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=report), True)
 
 import hpctrain
 from hpctrain.errors import CommunicationError
 world = hpctrain.init(stall_seconds=0)
 group = world.split(0)
-window = group.comm.window(64)
+group.comm.window(64)
+window = sys.modules["hpctrain.comm.mpi"]._OPEN_WINDOWS[0]._window
+assert window
 receive = group.comm.irecv(np.zeros(1), 1 - world.rank)
 group.close()
 try:
@@ -107,5 +109,5 @@ def test_no_window_or_receive_is_left_open(launch, finalizes):
 
 
 def test_an_exit_under_mpi4pys_runner_still_ends_all_ranks(launch):
-    script = "import sys, hpctrain\nworld = hpctrain.init()\nsys.exit(3) if world.rank else world.barrier()"
+    script = "import sys, hpctrain\nworld = hpctrain.init(stall_seconds=0)\nsys.exit(3) if world.rank else world.barrier()"
     assert launch("python", "-m", "mpi4py", "-c", script, ranks=2).returncode == 3

@@ -106,7 +106,7 @@ def test_ranks_that_mpi_has_not_connected_are_refused(launch: Callable, tmp_path
     script = str(tmp_path / "alone.py")
     torchrun = {"TORCHELASTIC_RUN_ID": "1", "RANK": "0", "WORLD_SIZE": "2"}
     assert "they are separate copies of the job" in launch("python", script, env=torchrun).stderr
-    assert "starts ranks without MPI" in launch("python", "-m", "hpctrain.local", "-n", "2", script).stderr
+    assert "local ranks are started without it" in launch("python", "-m", "hpctrain.local", "-n", "2", script).stderr
 
 
 LEFT_OVER = """

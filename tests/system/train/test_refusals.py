@@ -60,7 +60,7 @@ def test_alone_too(launch: Callable, tmp_path: Path) -> None:
 
 def test_help_needs_nothing_and_names_every_setting(launch: Callable) -> None:
     block = "import sys; sys.modules.update(dict.fromkeys(['numpy', 'mpi4py', 'torch'])); "
-    script = block + "from hpctrain.train.__main__ import main; sys.exit(main(['--help']))"
+    script = block + "from hpctrain.train.__main__ import main; sys.exit(main(['--help', 'all']))"
     done = launch("python", "-c", script)
     assert done.returncode == 0
     for word in ("batch_size", "strategy", "resume", "all_reduce", "exit"):
