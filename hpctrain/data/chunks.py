@@ -112,8 +112,11 @@ class SampleChunks:
         """Whether all samples take at most a quarter of the buffer."""
         return 4 * int(self.bounds[-1]) <= self.capacity
 
-    def notes(self, num_readers: int) -> list[str]:
-        """Notes if too few chunks are in use at a time to mix well, or to give each of the readers its own."""
+    def notes(self, num_readers: int, needs_alike_ranks: str = "") -> list[str]:
+        """Notes if too few chunks are in use at a time to mix well, or to give each of the readers its own.
+
+        `needs_alike_ranks`: what in the job learns less if the readers see different classes.
+        """
         notes: list[str] = []
         num_chunks = len(self.bounds) - 1
         if self.crowding and self.crowding > _NOTED_CROWDING:
@@ -132,6 +135,13 @@ class SampleChunks:
         mixes_few = self.crowding is None and self.most_kept < min(_NOTED_IN_BUFFER, num_chunks)
         if mixes_few:
             problems.append("sorted data would be mixed poorly")
+        of_reader = -(-min(self.most_kept, num_chunks) // num_readers)
+        if needs_alike_ranks and num_readers > 1 and of_reader < _NOTED_IN_BUFFER:
+            mixes_few = True
+            problems.append(
+                f"each rank computes only {count(of_reader, 'chunk')} at a time, with which {needs_alike_ranks} learns "
+                "much less if the data are sorted"
+            )
         if reads > _NOTED_READS:
             problems.append(f"an epoch reads the files up to {reads:,} times")
         if not problems:

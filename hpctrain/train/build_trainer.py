@@ -23,6 +23,7 @@ from hpctrain.train.forecast.memory_check import check_threads
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_data import JobData
 from hpctrain.train.job_task import JobTask
+from hpctrain.train.own_chunks import what_needs_alike_ranks
 from hpctrain.train.rate_factor import note_on_rate, replicas_of_rate
 from hpctrain.train.resume import position_keys
 from hpctrain.train.scores.score import Scorer
@@ -91,7 +92,8 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         notes += note_on_rate(num_replicas, plan)
     if lanes := part.train_loader.lanes:
         state |= {"lanes": lanes.checksum, "chunk_order": job.data.chunk_order}
-        notes += data.train.chunks.notes(plan.num_replicas)
+        model = getattr(part.engine, "module", None)
+        notes += data.train.chunks.notes(plan.num_replicas, what_needs_alike_ranks(job.parallel, model))
     scorer = Scorer(part, job, run.note)
     canary = None
     if job.has_canary:

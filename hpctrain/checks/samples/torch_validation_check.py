@@ -16,6 +16,7 @@ from hpctrain.base.notes import warning
 from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.checks.samples.resumed_samples import OTHER_SAMPLES
 from hpctrain.checks.samples.sample_digest import Fields, SampleDigest, differing_fields, fields_of
+from hpctrain.checks.samples.unused_lists import without_unused_lists
 from hpctrain.run.loading.local_reader import ReadWatcher
 from hpctrain.run.loading.torch_reader import SampleReader
 from hpctrain.run.run_state import RunState
@@ -54,11 +55,14 @@ class ValidationCheck(Service):
             return False
         if self.digest.differs_in_indices(earlier):
             return True
-        if not self._first_sample:  # it has no numbers, or no evaluation has read it: nothing can confirm a difference
-            return False
-        with suppress(Exception), generators_kept(), own_generators_kept(reader.dataset):  # an evaluation reports it
-            return self._first_sample_differs(reader.dataset)
-        return True
+        dataset = reader.dataset
+        with suppress(Exception), generators_kept(), own_generators_kept(dataset):  # an evaluation reports it
+            if self._first_sample:
+                return self._first_sample_differs(dataset)
+            if not fields_of([dataset[0]]):  # it has no numbers that could confirm a difference
+                return False
+        # No evaluation had read it, so what the data set holds must decide.
+        return bool(without_unused_lists(self.digest, dataset).difference(without_unused_lists(earlier, dataset)))
 
     def _first_sample_differs(self, dataset: Any) -> bool:
         """Fields that change from one read to the next are random, and do not count."""

@@ -109,5 +109,5 @@ def test_no_window_or_receive_is_left_open(launch, finalizes):
 
 
 def test_an_exit_under_mpi4pys_runner_still_ends_all_ranks(launch):
-    script = "import sys, hpctrain\nworld = hpctrain.init(stall_seconds=0)\nsys.exit(3) if world.rank else world.barrier()"
+    script = "import hpctrain\nworld = hpctrain.init(stall_seconds=0)\nexit(3) if world.rank else world.barrier()"
     assert launch("python", "-m", "mpi4py", "-c", script, ranks=2).returncode == 3

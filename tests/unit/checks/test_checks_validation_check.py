@@ -47,5 +47,6 @@ def test_a_difference_needs_the_first_sample(make, expected):
     assert has_changed(make) == expected
 
 
-def test_a_checkpoint_before_the_first_evaluation_confirms_nothing():
-    assert not has_changed(len, is_evaluated=False)
+def test_a_checkpoint_before_the_first_evaluation_goes_by_what_the_data_set_holds():
+    assert has_changed(len, is_evaluated=False)
+    assert not has_changed(lambda elements: SimpleNamespace(nodes=torch.ones(2)), is_evaluated=False)

@@ -236,6 +236,8 @@ def test_a_small_buffer_is_noted(tmp_path, open_one):
     settings = {**FILES["one group"](tmp_path), "missing": "drop", "order": "chunks"}
     chunks = open_one(**settings).train.chunks
     assert not chunks.notes(4)
+    assert not chunks.notes(1, "BatchNorm")
+    assert "with which BatchNorm learns much less" in chunks.notes(4, "BatchNorm")[0]
     assert "up to 5 times" in chunks.notes(5)[0]
     (note,) = open_one(**settings, shuffle_bytes=6000).train.chunks.notes(1)
     assert "holds only 8 chunks" in note
