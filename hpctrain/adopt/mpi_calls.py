@@ -27,7 +27,10 @@ def mpi_kept_open(comm: Communicator) -> Iterator[None]:
             has_waited = True
             comm.barrier()
 
-    calls = {"Init": lambda: None, "Init_thread": lambda required=None: mpi.Query_thread(), "Finalize": finalize}
+    def init_thread(required: int = 0) -> int:
+        return int(mpi.Query_thread())
+
+    calls = {"Init": lambda: None, "Init_thread": init_thread, "Finalize": finalize}
     originals = {name: getattr(mpi, name) for name in calls}
     vars(mpi).update(calls)
     try:

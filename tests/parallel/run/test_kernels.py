@@ -131,7 +131,7 @@ def test_private_gradients_are_those_of_torch_s_kernels(folder, calls):
             *QUIET,
         )
         with hpctrain.Run("private", *settings, dir=folder / value) as run:
-            _, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters(), 1.0))
+            _, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters(), 1.0), group=run.world)
             run.track(model=model, optimizer=optimizer)
             for _ in run.epochs(1):
                 for x in run.loader(data, batch_size=4):
