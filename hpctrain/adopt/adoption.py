@@ -65,7 +65,7 @@ class Adoption:
         notice = DeathNotice(self._world)
         error = None
         try:
-            with mpi_kept_open(self._world.comm) if script.uses_mpi else nullcontext():
+            with mpi_kept_open(self.open_run) if script.uses_mpi else nullcontext():
                 run_program(script.words)
         except BaseException as ending:
             if self._is_left_alone:

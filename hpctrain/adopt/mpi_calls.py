@@ -3,44 +3,35 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-
-from hpctrain.comm.communicator import Communicator
 
 
 @contextmanager
-def mpi_kept_open(comm: Communicator) -> Iterator[None]:
-    """Inside, mpi4py's `Init` and `Init_thread` do nothing, and its `Finalize` waits for the other ranks. All ranks.
+def mpi_kept_open(open_run: Callable[[], object]) -> Iterator[None]:
+    """Inside, mpi4py's `Init` and `Init_thread` do nothing, and its `Finalize` only opens the run.
 
-    Scripts rely on that wait. A rank that leaves the call to mpi4py takes part in it when the block ends normally.
+    Scripts rely on `Finalize` to wait for the other ranks. Opening the run does, and every rank gets there once: at its
+    first step, at `Finalize` or at its end. A barrier would hang if only some ranks train, or only some call it.
     """
     library = sys.modules.get("hpctrain.comm.mpi")
     if library is None or not library.MPI.Is_initialized():
         yield
         return
-    mpi, has_waited = library.MPI, False
-
-    def finalize() -> None:
-        nonlocal has_waited
-        if not has_waited:
-            has_waited = True
-            comm.barrier()
+    mpi, is_running = library.MPI, True
 
     def init_thread(required: int = 0) -> int:
         return int(mpi.Query_thread())
+
+    def finalize() -> None:
+        if is_running:  # an exit handler may have kept this function
+            open_run()
 
     calls = {"Init": lambda: None, "Init_thread": init_thread, "Finalize": finalize}
     originals = {name: getattr(mpi, name) for name in calls}
     vars(mpi).update(calls)
     try:
         yield
-    except SystemExit as ending:
-        if not ending.code:
-            finalize()
-        raise
-    else:
-        finalize()
     finally:
-        has_waited = True  # an exit handler may have kept the function
+        is_running = False
         vars(mpi).update(originals)

@@ -21,9 +21,8 @@ _SUFFIXES = (".py", ".env", *SETTINGS_SUFFIXES, *_COMPILED_OR_SHELL)
 _DATA = re.compile(r"\.(pth?|ckpt|safetensors|bin|np[yz]|h5|hdf5|nc|parquet|arrow|tar|mds)$|^zarr.json$")
 _WRITTEN_BY_SHELL = re.compile(r"""(?:>|\btee |\s-o |\b(?:cp|mv|ln|sed -i) [^;&|]* )\s*["']?(?:\S*/)?([\w.-]+)""")
 _SEARCH_PATH = re.compile(r"PYTHONPATH|sys\.path|addsitedir|config_(path|dir)|^cd ")
-_CHOSEN = re.compile(
-    r"(?i)(?<![a-z])(best|used|resolved)(?![a-z])"
-)  # the outputs of one job that are inputs of the next
+# Outputs of one job that are inputs of the next.
+_CHOSEN = re.compile(r"(?i)(?<![a-z])(best|used|resolved)(?![a-z])")
 _SKIPPED_NAMES = {"__pycache__", "site-packages", "dist-packages", "node_modules"}
 _SKIPPED_CONTENTS = (
     {"pyvenv.cfg"},
@@ -73,9 +72,13 @@ class ProjectFiles:
             return False
         return path.parent in self._data_folders or bool(OUTPUT.search(relative))
 
-    def may_collect_results(self, path: Path) -> bool:
-        """Whether several jobs may add to this file. One that the arguments name as an input may be anywhere."""
-        return path.suffix == ".json" and self.may_be_written(path) and path not in self._named_inputs
+    def may_collect_results(self, path: Path, *, follows_other_job: bool) -> bool:
+        """Whether other jobs may write this file. One that the arguments name as an input may be anywhere.
+
+        But the job that this one waits for may write its inputs, unless they are named like settings.
+        """
+        is_input = path in self._named_inputs and (not follows_other_job or bool(CONFIGURATION.search(path.name)))
+        return path.suffix == ".json" and self.may_be_written(path) and not is_input
 
     def may_be_written(self, path: Path) -> bool:
         """Whether a change of this file may be the job's own work. Most JSON is written by programs."""

@@ -35,6 +35,7 @@ class CodeSnapshot:
         for path in project.files:
             is_named, is_code = path in project.named, path.suffix == ".py"
             may_be_output = project.looks_like_output(path) or (follows_other_job and path.suffix == ".json")
+            may_collect_results = project.may_collect_results(path, follows_other_job=follows_other_job)
             if path in project.programs:
                 self.frozen.append(path)
             elif not os.access(path, os.R_OK):
@@ -47,7 +48,7 @@ class CodeSnapshot:
                 self._left_out["may be secret"].append(path)
             elif path.suffix not in (*SETTINGS_SUFFIXES, ".txt", ".xml"):
                 self._left_out["neither Python nor settings"].append(path)
-            elif (may_be_output and not is_named) or project.may_collect_results(path):
+            elif (may_be_output and not is_named) or may_collect_results:
                 self._left_out["may be outputs or data"].append(path)
             elif path.stat().st_size > min(MAX_FILE_BYTES, _MAX_SETTINGS_BYTES - settings_bytes):
                 self._left_out["too large"].append(path)

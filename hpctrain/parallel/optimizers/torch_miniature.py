@@ -16,6 +16,7 @@ from hpctrain.parallel.optimizers.modes import has_modes
 from hpctrain.parallel.optimizers.torch_outside_parameters import (
     OutsideParameters,
     OutsideView,
+    modules_reached_from,
     reaches_any,
     unrelated_copy,
 )
@@ -88,8 +89,9 @@ class Miniature:
             for number, weights in held.items():
                 if self._parameters[number] in self._optimizer.state:
                     twin.state[weights] = self._state_of(number, select)
-        outside = OutsideParameters(self._parameters, stand_ins, self._view)
-        with outside if reaches_any([twin], self._parameters) else nullcontext():
+        is_safe = self._view is unrelated_copy and not reaches_any([twin], self._parameters)
+        modules = [] if is_safe else modules_reached_from(twin)
+        with nullcontext() if is_safe else OutsideParameters(self._parameters, stand_ins, self._view, modules):
             return MiniatureSteps(twin, self._steps(twin, held, select, reuses_gradients=as_pieces))
 
     def _steps(

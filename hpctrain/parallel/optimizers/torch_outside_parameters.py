@@ -20,6 +20,12 @@ def reaches_any(roots: Sequence[Any], parameters: Sequence[torch.Tensor]) -> boo
     return not {*map(id, parameters)}.isdisjoint(map(id, reached_from(roots)))
 
 
+def modules_reached_from(root: Any) -> list[torch.nn.Module]:
+    """Return those that the code of this object can find, with their layers."""
+    found = [value for value in reached_from([root]) if issubclass(type(value), torch.nn.Module)]
+    return [*{id(layer): layer for module in found for layer in module.modules()}.values()]
+
+
 def unrelated_copy(parameter: torch.Tensor, stand_in: torch.Tensor) -> torch.Tensor:
     """The step finds weights of the real shape, and what it writes into them is lost."""
     return parameter.detach().clone().requires_grad_(parameter.requires_grad)
@@ -44,12 +50,31 @@ def apart_from_master(parameter: torch.Tensor, stand_in: torch.Tensor) -> torch.
 
 
 class OutsideParameters(TorchFunctionMode):
-    """Context in which torch's functions get a `view` in place of each parameter. So a trial changes no real one."""
+    """Context in which torch's functions get a `view` in place of each parameter, so that a trial changes no model.
 
-    def __init__(self, parameters: Sequence[torch.Tensor], stand_ins: Sequence[torch.Tensor], view: OutsideView):
+    They get copies of the other tensors of `modules`, whose attributes are set back at the end.
+    """
+
+    def __init__(
+        self,
+        parameters: Sequence[torch.Tensor],
+        stand_ins: Sequence[torch.Tensor],
+        view: OutsideView,
+        modules: Sequence[torch.nn.Module],
+    ) -> None:
         super().__init__()
         self._stand_ins = dict(zip(map(id, parameters), stand_ins, strict=True))
         self._view = view
+        tables = [table for module in modules for table in (vars(module), module._buffers, module._parameters)]
+        self._tables: list[tuple[dict[str, Any], dict[str, Any]]] = [(table, dict(table)) for table in tables]
+        self._other_tensors = {id(value) for table in tables for value in table.values() if torch.is_tensor(value)}
+        self._copies: dict[int, torch.Tensor] = {}
+
+    def __exit__(self, *error: Any) -> None:
+        super().__exit__(*error)  # type: ignore[no-untyped-call]
+        for table, before in self._tables:
+            table.clear()
+            table.update(before)
 
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
@@ -60,4 +85,6 @@ class OutsideParameters(TorchFunctionMode):
     def _replaced(self, tensor: torch.Tensor) -> torch.Tensor:
         if id(tensor) in self._stand_ins:
             return self._view(tensor, self._stand_ins[id(tensor)])
-        return tensor
+        if id(tensor) in self._other_tensors and id(tensor) not in self._copies:
+            self._copies[id(tensor)] = tensor.detach().clone().requires_grad_(tensor.requires_grad)
+        return self._copies.get(id(tensor), tensor)

@@ -179,3 +179,28 @@ def test_clipping_an_enclosed_model_is_refused(options, group):
     optimizer = custom.with_enclosed_model(model, lambda model: nn.utils.clip_grad_norm_(model.parameters(), 0.1))
     with pytest.raises(InputError, match="Enclosing"):
         hpctrain.distribute(model, optimizer, group=group, **options)
+
+
+@pytest.mark.parametrize("how", [{"shard": "gradients"}, {"precision": "bf16_mixed"}], ids=str)
+@pytest.mark.parametrize("is_attribute", [True, False])
+def test_the_trial_of_an_optimizer_leaves_its_model_alone(group, how, is_attribute):
+    model, average = torch.nn.Linear(8, 8), torch.nn.Linear(8, 8).requires_grad_(False)
+    model.temperature = 1.0
+    model.register_buffer("count", torch.tensor(0))
+    before = average.weight.clone()
+
+    class Annealing(torch.optim.SGD):
+        def step(self, closure=None):
+            own, other = (self.model, self.average) if is_attribute else (model, average)
+            own.temperature *= 0.5
+            own.count += 1
+            other.weight.mul_(0.5)
+            return super().step(closure)
+
+    optimizer = Annealing(model.parameters(), 0.1)
+    if is_attribute:
+        optimizer.model, optimizer.average = model, average
+    hpctrain.distribute(model, optimizer, group=group, **how)
+    hpctrain.close(model)
+    assert (model.temperature, int(model.count)) == (1.0, 0)
+    assert torch.equal(average.weight, before)

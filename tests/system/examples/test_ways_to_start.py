@@ -173,6 +173,8 @@ MPI.Init()
 rank, size = MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size
 if rank == 0:
     MPI.Finalize()
+    import torch
+    torch.optim.SGD([torch.zeros(1)]).step()  # alone
     print("ranks:", size)
 """)
     done = launch("hpctrain", "supervise", "--ranks", "2", "--", "own.py", cwd=tmp_path, timeout=SECONDS)

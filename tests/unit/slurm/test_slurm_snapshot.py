@@ -195,6 +195,12 @@ def test_named_json_is_frozen_unless_it_may_collect_results(arguments, file, is_
     assert (file in copies()) == is_frozen
 
 
+def test_an_input_that_an_earlier_job_may_write_is_not_frozen():
+    write("results/best.json", text="0")
+    submit("--snapshot", "--dependency=afterok:1", arguments=("--from-search", "results/best.json"))
+    assert "results/best.json" not in copies()
+
+
 def test_listings_omit_the_modules_that_were_added_while_the_job_waited(capfd):
     write("nets/__init__.py", "nets/unet.py")
     submit("--snapshot")
