@@ -88,7 +88,8 @@ def agree(
     All ranks that step together; only if these are all, they may pass `flags`.
     """
     metrics, numbers = np.concatenate([sums.array(), [gradient]]), np.concatenate([votes.array(), flags])
-    mode.agree(metrics, numbers)
+    # With an asynchronous strategy, only a single rank passes flags. They must not count as votes to meet.
+    mode.agree(metrics, numbers if mode.together else numbers[: Votes.LENGTH])
     of_votes, of_flags = numbers[: Votes.LENGTH], numbers[Votes.LENGTH :].tolist()
     return AgreedVotes(sums.with_totals(metrics[:-1]), Votes.of(of_votes), float(metrics[-1]), of_flags)
 

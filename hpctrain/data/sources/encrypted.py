@@ -57,6 +57,11 @@ class EncryptedPath(RemotePath):
                 file.seek(start)
                 yield file.read(stop - start)
 
+    @property
+    def _is_in_s3(self) -> bool:
+        """Only the stored file may be. Decryption notices if that is replaced."""
+        return False
+
     def _below(self) -> list[str]:
         names: list[str] = self.store.names
         first, end = (bisect_left(names, self.path + next_character) for next_character in "/0")

@@ -119,7 +119,7 @@ class RemotePath:
 
     def etag(self) -> str:
         """The ETag that an object in S3 had when it was first seen; empty for other stores."""
-        if self.path not in self.etags and is_s3(self.system):
+        if self.path not in self.etags and self._is_in_s3:
             self._note(self.path, self.request(lambda: self.system.info(self.path)))
         return self.etags.get(self.path, "")
 
@@ -254,8 +254,12 @@ class RemotePath:
     def _note(self, path: str, details: dict[str, Any]) -> None:
         if details.get("size") is not None and details["type"] == "file" and not details.get("islink"):
             self.sizes[path] = int(details["size"])
-            if is_s3(self.system):
+            if self._is_in_s3:
                 self.etags.setdefault(path, details.get("ETag") or "")
+
+    @property
+    def _is_in_s3(self) -> bool:
+        return is_s3(self.system)
 
     def _kind(self) -> str | None:
         """ "file" or "directory"; None if there is nothing."""

@@ -314,19 +314,27 @@ class FinishedRun:
             return steady[~is_first]
         # Leaving it out would give the short last batch too much weight, so the mean inner step takes its place.
         if len(self._inner_rows):
-            steady[is_first] = values[self._inner_rows].mean(axis=0)
+            steady[is_first] = self._size_of_first_step * values[self._inner_rows].mean(axis=0)
         return steady
 
+    @cached_property
+    def _size_of_first_step(self) -> float:
+        """The samples of an epoch's first step over those of an inner one. Only a batch sampler makes them differ."""
+        first_rows = np.intersect1d(self._steady_rows, self.epoch_ends.get("rows", ()))
+        if self._samples is None or not (len(first_rows) and self._samples[self._inner_rows].any()):
+            return 1.0
+        return float(self._samples[first_rows].mean() / self._samples[self._inner_rows].mean())
+
     def first_step_seconds(self) -> float | None:
-        """The time that `step_seconds` counts for the first step of an epoch, whose batch is full."""
+        """The time that `step_seconds` counts for the first step of an epoch."""
         if self._window != 1 or not self._has_unequal_steps:
             return self.step_seconds()
-        rows = self._inner_rows
+        rows, size = self._inner_rows, self._size_of_first_step
         if not len(rows):
             rows = np.intersect1d(self._steady_rows, self.epoch_ends.get("rows", ()))
         if not len(rows):
             return self.step_seconds()
-        return float(sum(self.seconds.values(), np.zeros(1))[rows].mean(axis=0).max())
+        return size * float(sum(self.seconds.values(), np.zeros(1))[rows].mean(axis=0).max())
 
     @property
     def has_parts(self) -> bool:

@@ -60,6 +60,10 @@ def test_a_named_directory_takes_other_arguments_only_to_train_on_with_the_same_
     assert "sesame" not in Path("r/identity.json").read_text()
 
 
+def test_a_task_with_hogwild_completes_on_one_rank(commands):
+    assert fit(commands, Line(), 3, "parallel.strategy=hogwild").code == 0
+
+
 def test_a_restart_has_the_job_file_of_its_first_launch(commands):
     Path("line.toml").write_text("optimizer.lr = 0.01\nrun.dir = 'r'")
     commands.while_down = lambda: Path("line.toml").write_text("optimizer.lr = 0.5\nrun.dir = 'r'")

@@ -39,7 +39,7 @@ def study(tmp_path, monkeypatch):
     monkeypatch.setattr(signal, "signal", lambda number, handler: None)
     monkeypatch.chdir(tmp_path)
 
-    def run(batch_size, mode="weak", steps=41, step_seconds=0.0, restart_seconds=0.0, is_old=False):
+    def run(batch_size, mode="weak", steps=41, step_seconds=0.0, restart_seconds=0.0, is_old=False, sizes=()):
         def start(command, log):
             words = shlex.split(command)
             ranks, settings = (
@@ -48,10 +48,10 @@ def study(tmp_path, monkeypatch):
             )
             summary, folder = write_run(settings, ranks), Path(load_job(None, settings).run.dir)
             batch, statistics = summary["batch_size"], StepStatistics()
-            per_epoch = ceil(DATA_SIZE / batch)
+            per_epoch = len(sizes) or ceil(DATA_SIZE / batch)
             for step in range(steps):
                 epoch, place = divmod(step, per_epoch)
-                samples = min(batch, DATA_SIZE - place * batch)
+                samples = sizes[place] if sizes else min(batch, DATA_SIZE - place * batch)
                 seconds = {"compute": step_seconds + samples * SAMPLE_SECONDS / ranks}
                 seconds["data"] = 0.0 if place else restart_seconds
                 clock.now += sum(seconds.values())
@@ -102,6 +102,12 @@ def test_an_epoch_is_charged_its_steps_and_one_restart_wherever_the_study_stops(
     study(batch_size, "strong", steps, step_seconds=0.5, restart_seconds=2.0)
     epoch_seconds = DATA_SIZE * SAMPLE_SECONDS / 2 + 0.5 * ceil(DATA_SIZE / batch_size) + 2.0
     assert requested_hours("--ranks-per-node 2 --epochs 36000") == pytest.approx(10 * epoch_seconds, rel=0.01)
+
+
+def test_the_first_batch_of_a_sampler_counts_with_its_own_size(study):
+    study(200, "strong", 42, sizes=(200, 80, 20))
+    assert column("samples_per_step") == pytest.approx([100, 100])
+    assert requested_hours("--ranks-per-node 2 --samples 3.6e8") == pytest.approx(50, rel=0.01)
 
 
 def test_the_restart_of_the_loader_is_no_part_of_the_rate(study):
