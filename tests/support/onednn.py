@@ -18,6 +18,7 @@ def onednn_calls(monkeypatch):
 
 @contextmanager
 def recorded_calls(monkeypatch):
+    patches.revert(patches.MATRIX_PRODUCTS)  # a job of an earlier test may have left its kernels on
     calls, linear = [], internals.onednn_linear
 
     def recorded(x, weight, *others):

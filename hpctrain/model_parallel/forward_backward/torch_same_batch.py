@@ -61,7 +61,7 @@ class SameBatchCheck:
         if any(plan.world.comm.gather_objects(differs and is_certain)):
             raise ModelError(_OF_STAGES)
         if differs:  # they may be dummies of torch.empty()
-            warn_caller(warning("stages-other-batches", _OF_STAGES), stacklevel=6)
+            warn_caller(warning("stages-other-batches", _OF_STAGES), stacklevel=7)
         elif all(first[part] is not None and first[part] == last[part] for part in ("inputs", "targets")):
             self._without_dummies.add(torch.is_grad_enabled())
 
