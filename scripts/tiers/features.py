@@ -288,7 +288,7 @@ NOT_IN_CI = {
     "commands/test_report.py": "needs Chromium",
     "compat/test_horovod_suite.py": "needs a clone of Horovod, or Horovod itself",
     "compat/test_tensorflow.py": "needs TensorFlow",
-    "launch/test_mpis.py": "needs Intel MPI, and has 18 launches on two hosts; CI has Open MPI and MPICH on one",
+    "launch/test_mpis.py": "needs Intel MPI, and has 15 tests on two hosts; CI has Open MPI and MPICH on one",
     "launch/test_over_2_gib.py": "needs about 18 GB of memory",
     "parallel/test_habit_survey.py": "tests the tool that surveys the habits, whose cells CI runs as parallel tests",
     "parallel/test_model_larger_than_a_rank.py": "its tests launch up to 7 ranks for minutes",

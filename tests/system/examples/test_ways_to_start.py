@@ -96,7 +96,7 @@ def test_a_cell(launch, request, repository, project, name, way):
         return
     assert done.returncode == 0
     if way == "study":
-        (row,) = csv.DictReader((project / "scaling" / "results.csv").read_text().splitlines())
+        row, *_ = csv.DictReader((project / "scaling" / "results.csv").read_text().splitlines())  # a job has two modes
         assert (row["status"], row["ranks"], row["steps"]) == ("completed", "2", "6")
         assert row["communication"] != "0.0"  # it is measured, or left empty
     elif way == "rehearse":
