@@ -83,7 +83,9 @@ class OptimizerSteps:
         if run.settings.max_steps or run.settings.run.count_flops:  # as in every study
             self._count_samples(run)
         if run.is_observed:
-            run.trained = {"model": _parts_of_rank(_weights(optimizer))}
+            from hpctrain.torch_support.torch_rank_parts import parts_of_rank
+
+            run.trained = {"model": parts_of_rank(optimizer)}
         self._epochs.end_step()
         run.set_epoch(self._epochs.epoch, self._num_steps / (self._epochs.steps_per_epoch or inf))
         rate = optimizer.param_groups[0].get("lr") if optimizer.param_groups else None
@@ -101,14 +103,6 @@ class OptimizerSteps:
             from hpctrain.adopt import torch_sample_count
 
             self._sample_count = torch_sample_count.SampleCount()
-
-
-def _parts_of_rank(weights: list[Any]) -> list[Any]:
-    """Reading a whole DTensor would communicate, and a stage has no values for the weights of others."""
-    from hpctrain.model_parallel.pipeline.torch_other_stages import OfOtherStage
-
-    own = (array for array in weights if not isinstance(array, OfOtherStage))
-    return [(array.to_local() if hasattr(array, "to_local") else array).detach() for array in own]
 
 
 def _weights(optimizer: Any) -> list[Any]:

@@ -54,10 +54,12 @@ class TensorPart(torch.Tensor):
     Attributes:
         precedence: of several marks, or of the arguments of a function, the kind with the highest is asked.
         is_split: whether its memory has a part of the values, and the ranks of the tensor axis have the others.
+        is_of_other_stage: whether only another stage of a pipeline has its values.
     """
 
     precedence: ClassVar[int] = 0
     is_split: ClassVar[bool] = False
+    is_of_other_stage: ClassVar[bool] = False
     _marks: ClassVar[tuple[type[TensorPart], ...]] = ()
     _own_class: ClassVar[type[torch.Tensor]] = torch.Tensor
 

@@ -74,6 +74,7 @@ class OfOtherStage(TensorPart):
     """
 
     precedence = 100
+    is_of_other_stage = True
     weights_name: str
     real_device: torch.device
     stage: ref[OwnStage] | None = None

@@ -19,10 +19,8 @@ def _before_update(optimizer: Any) -> None:
     if FIRST_WEIGHTS:
         return
     from hpctrain.services.recording.state_probe import StateProbe
+    from hpctrain.torch_support.torch_rank_parts import parts_of_rank
 
-    weights = [array for group in optimizer.param_groups for array in group["params"]]
-    # Reading a whole DTensor would communicate.
-    parts = [array.to_local() if hasattr(array, "to_local") else array for array in weights]
     probe = StateProbe()
-    probe.add_tree("model", [part.detach() for part in parts])
+    probe.add_tree("model", parts_of_rank(optimizer))
     FIRST_WEIGHTS.append(probe.arrays)
