@@ -119,6 +119,7 @@ def test_reproducible_jobs_have_the_same_bits_on_fewer_ranks_and_after_a_resume(
     torch.testing.assert_close(weights_of(folder / "one"), weights_of(folder / "all"), rtol=0, atol=0)
 
 
+@pytest.mark.outside_core
 def test_private_gradients_are_those_of_torch_s_kernels(folder, calls):
     def gradients(value):
         torch.manual_seed(0)
