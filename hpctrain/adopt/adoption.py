@@ -13,7 +13,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import chdir, nullcontext
+from contextlib import chdir
 from functools import partial, wraps
 from pathlib import Path
 from types import ModuleType
@@ -65,7 +65,7 @@ class Adoption:
         notice = DeathNotice(self._world)
         error = None
         try:
-            with mpi_kept_open(self.open_run) if script.uses_mpi else nullcontext():
+            with mpi_kept_open(self.open_run):
                 run_program(script.words)
         except BaseException as ending:
             if self._is_left_alone:

@@ -9,9 +9,8 @@ from typing import Any
 from hpctrain.base.patterns import matches_a_file
 from hpctrain.base.url import is_url
 from hpctrain.job.problem import Problem
+from hpctrain.job.sections.conditions import FIELDS
 from hpctrain.job.settings import Job
-
-_SOURCES = ("fields", "ocean")
 
 
 def defaults_of_fields(value_of: Callable[[str], Any]) -> dict[str, Any]:
@@ -28,7 +27,7 @@ def defaults_of_fields(value_of: Callable[[str], Any]) -> dict[str, Any]:
 
 def check_without_fields(job: Job) -> Iterator[Problem]:
     """For other jobs: the values that only this kind takes."""
-    if job.data.source in _SOURCES:
+    if job.data.source in FIELDS:
         text = f'data.source "{job.data.source}" holds series of fields: set task.kind to "field_forecast"'
         yield Problem(("data.source", "task.kind"), text)
     if isinstance(job.data.target, list) and (job.data.source != "csv" or job.has_task):
@@ -41,7 +40,7 @@ def check_fields(job: Job) -> Iterator[Problem]:
     data, model = job.data, job.model
     if job.task.factory:
         yield Problem(("task.kind", "task.factory"), "task.kind and task.factory both name a task: omit one of them")
-    if data.source not in _SOURCES:
+    if data.source not in FIELDS:
         text = f'data.source is "{data.source}", but task.kind "field_forecast" recognises netCDF and Zarr: omit it'
         yield Problem(("data.source", "task.kind"), text)
     elif data.source == "fields" and not data.path:

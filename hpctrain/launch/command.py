@@ -20,7 +20,7 @@ LAUNCHERS = {
 MAPPING_POLICY = "PRTE_MCA_rmaps_default_mapping_policy"
 OVERSUBSCRIBE = f"env {MAPPING_POLICY}=:oversubscribe OMPI_MCA_rmaps_base_oversubscribe=1"
 ALLOW_ROOT = "OMPI_ALLOW_RUN_AS_ROOT=1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1"
-ROOT_REFUSED = "mpirun refuses to run as root: set OMPI_ALLOW_RUN_AS_ROOT=1 and OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1"
+ROOT_REFUSED = f"mpirun refuses to run as root: set {' and '.join(ALLOW_ROOT)}"
 
 _BINDING = re.compile("--?(bind-to|map-by)")
 _MOST_EVALUATIONS = 2

@@ -32,10 +32,9 @@ from hpctrain.study.runs.adopted_runs import OPENING
 from hpctrain.study.runs.arguments import ExistingStudy, ImportedStudy, NewStudy, parse_existing
 from hpctrain.study.runs.collect import collect
 from hpctrain.study.runs.continuation import as_it_is_here, continued
-from hpctrain.study.runs.finished import FinishedRun
 from hpctrain.study.runs.launch import command_of, find_launcher, launch, settings_of_launch
 from hpctrain.study.runs.options import ForecastOptions, StudyOptions
-from hpctrain.study.runs.read import finished_run
+from hpctrain.study.runs.read import finished_runs
 from hpctrain.study.runs.report_arguments import keep_arguments, last_arguments
 from hpctrain.study.runs.request import compute_request
 from hpctrain.study.runs.run_missing import Launch, read_all, run_missing, write_table
@@ -114,7 +113,7 @@ def submit_new(new: NewStudy) -> int:
     with _alone(asked.out, _access_of(asked)):  # released before jobs are submitted: the first may need it at once
         keep_plan(as_asked, asked.out)
     if not jobs:
-        warn_of_edited_code(plan, asked.out, _finished_runs(plan, asked.out))
+        warn_of_edited_code(plan, asked.out, finished_runs(plan, asked.out))
         _report(plan, asked.out, plan.forecast)
         return 0
     _check_writers(job.run, asked.out)  # as each job will, after its wait in the queue
@@ -135,13 +134,9 @@ def _check_writers(run: Run, out: Path, option: str = "run.trust_dir=true") -> N
 
 def _check_code(plan: StudyPlan, out: Path, mixes_code: bool) -> None:
     """Before the stored plan gets further runs, and before a wait in the queue."""
-    finished = _finished_runs(plan, out)
+    finished = finished_runs(plan, out)
     if len(finished) < len(plan.runs) and not mixes_code:
         refuse_edited_code(plan, out, finished)
-
-
-def _finished_runs(plan: StudyPlan, out: Path) -> list[FinishedRun]:
-    return [*filter(None, (finished_run(plan, planned, out) for planned in plan.runs))]
 
 
 def _check_script(asked: StudyOptions, *, has_this_python: bool) -> None:

@@ -29,6 +29,11 @@ def read_run(plan: StudyPlan, planned: PlannedRun, out: Path) -> StudyRun:
     return _read(plan, planned, out)[0]
 
 
+def finished_runs(plan: StudyPlan, out: Path) -> list[FinishedRun]:
+    """Those of the planned runs that have finished."""
+    return [*filter(None, (finished_run(plan, planned, out) for planned in plan.runs))]
+
+
 def finished_run(plan: StudyPlan, planned: PlannedRun, out: Path) -> FinishedRun | None:
     """The run if it completed, placed as it was asked, and its directory is whole; else None."""
     run, finished = _read(plan, planned, out)

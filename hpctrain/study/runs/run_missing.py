@@ -26,7 +26,7 @@ from hpctrain.study.results import StudyRun
 from hpctrain.study.runs.adopted_runs import NO_SAMPLES, notes_on_adopted, too_few_steps
 from hpctrain.study.runs.finished import FinishedRun
 from hpctrain.study.runs.launch import command_of
-from hpctrain.study.runs.read import finished_run, read_run
+from hpctrain.study.runs.read import finished_run, finished_runs, read_run
 from hpctrain.study.runs.same_code import refuse_edited_code, warn_of_edited_code
 from hpctrain.study.runs.script_runs import NO_RUN, mode_in_words, with_measured_mode
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
@@ -59,7 +59,7 @@ def run_missing(
         say(f"{len(asked) - len(missing)} of {len(asked)} runs are there")
     write_table(_as_measured(plan, rows.values()), out)
     _check_samples(rows.values())
-    finished = [*filter(None, (finished_run(plan, planned, out) for planned in plan.runs))]
+    finished = finished_runs(plan, out)
     if not missing:
         warn_of_edited_code(plan, out, finished)
     for number, planned in enumerate(missing, 1):
