@@ -6,8 +6,9 @@
     defaults.json    see there too
     programs.json    only of 0.1.0: the results of tests/releases/old_programs.py
     tuning.json      a tuning file
-    project/         data; run-NAME/ and loop/, stopped after 4 steps; study/, which lacks its run on two ranks
-    continued/       the weights that the release itself reaches after 8 steps, and in that run of the study
+    runs.zip         an archive, so that searches in tests/ do not find its hundreds of files:
+      project/       data; run-NAME/ and loop/, stopped after 4 steps; study/, which lacks its run on two ranks
+      continued/     the weights that the release itself reaches after 8 steps, and in that run of the study
 
 Needs the development environment, with its MPI. Paths and the host name are replaced, and logs are left out.
 """
@@ -22,6 +23,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import zipfile
 from pathlib import Path
 
 import h5py
@@ -206,8 +208,20 @@ def make(commit: str, work: Path) -> None:
     python("-m", "hpctrain.bench", *bench, "--out", str(work / "out" / "tuning.json"), ranks=2)
     paths = {str(project): "/old/project", sys.prefix: "/old/venv", str(REPOSITORY): "/old/checkout", str(work): "/old"}
     remove_traces(work / "out", paths)
+    pack([project, continued], work / "out" / "runs.zip")
     shutil.rmtree(REPOSITORY / "tests/releases" / commit, ignore_errors=True)
     shutil.copytree(work / "out", REPOSITORY / "tests/releases" / commit)
+
+
+def pack(folders: list[Path], path: Path) -> None:
+    """Move folders that lie beside `path` into that archive. It has no times, so equal files give an equal archive."""
+    with zipfile.ZipFile(path, "w") as archive:
+        for folder in folders:
+            for file in sorted(filter(Path.is_file, folder.rglob("*"))):
+                member = zipfile.ZipInfo(file.relative_to(path.parent).as_posix())
+                archive.writestr(member, file.read_bytes(), zipfile.ZIP_DEFLATED)
+    for folder in folders:
+        shutil.rmtree(folder)
 
 
 def remove_traces(folder: Path, paths: dict[str, str]) -> None:

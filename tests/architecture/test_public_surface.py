@@ -11,7 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support.releases import IN_ORDER, RELEASES
+from support.releases import IN_ORDER, RELEASES, stored_runs
 
 from hpctrain.checkpoint.__main__ import main as checkpoint_command
 from hpctrain.collectives.group import Group
@@ -76,5 +76,5 @@ def test_old_arguments_of_the_cost_model() -> None:
 
 
 def test_checkpoints_are_verified_without_a_command(capsys: pytest.CaptureFixture[str]) -> None:
-    assert checkpoint_command([str(RELEASES / IN_ORDER[0] / "project" / "run-table")]) == 0
+    assert checkpoint_command([str(stored_runs(IN_ORDER[0]) / "project" / "run-table")]) == 0
     assert "whole" in capsys.readouterr().out

@@ -17,6 +17,7 @@ from hpctrain.job.source import JobSource
 from hpctrain.run_dir.moved_paths import with_present_paths
 from support.fuzz.mutate import VALUES, change_tree, similar
 from support.fuzz.target import TESTS, Target, put
+from support.releases import stored_runs
 
 _SETTINGS = [*settings()]
 CONTINUED = 7
@@ -58,7 +59,7 @@ def records(folder: Path):
     content = record_content(Job(), Job())
     content["origin"]["working_directory"] = "."
     yield CONTINUED, json.dumps(content).encode()
-    yield 0, (TESTS / "releases/3835b1a/project/run-compressed/job.json").read_bytes()
+    yield 0, (stored_runs("3835b1a") / "project/run-compressed/job.json").read_bytes()
 
 
 def read_job_record(options: int, content: bytes, folder: Path) -> None:

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import json
 import shutil
+import zipfile
 from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
-from support.releases import IN_ORDER, RELEASES
+from support.releases import IN_ORDER, RELEASES, archive_of, stored_runs
 
 import hpctrain
 from hpctrain.checkpoint.folder import Folder
@@ -22,22 +23,32 @@ from hpctrain.collectives.all_reduce import ALGORITHMS
 from hpctrain.collectives.tuning import file as tuning_file
 
 FIRST, SECOND, THIRD = IN_ORDER[:3]
-RUNS = [(run.parents[1].name, run.name.removeprefix("run-")) for run in sorted(RELEASES.glob("*/project/run-*"))]
+
+
+def run_names(release: str) -> list[str]:
+    """Without unpacking, because each process that collects these tests asks."""
+    with zipfile.ZipFile(archive_of(release)) as archive:
+        folders = {Path(name).parts[1] for name in archive.namelist() if name.startswith("project/run-")}
+    return sorted(folder.removeprefix("run-") for folder in folders)
+
+
+RUNS = [(release, name) for release in sorted(IN_ORDER) for name in run_names(release)]
 
 
 def copied(release: str, tmp_path: Path) -> Path:
-    return Path(shutil.copytree(RELEASES / release / "project", tmp_path / "moved", copy_function=shutil.copy))
+    return Path(shutil.copytree(stored_runs(release) / "project", tmp_path / "moved"))
 
 
 def assert_same_weights(run: Path, release: str, name: str) -> None:
     checkpoint = Checkpoint(Folder(run / "checkpoints"), "step-00000008")
-    expected = load_file(RELEASES / release / "continued" / f"{name}.safetensors")
+    expected = load_file(stored_runs(release) / "continued" / f"{name}.safetensors")
     assert sorted(checkpoint.names("model")) == sorted(expected)
     for weight, values in expected.items():
         np.testing.assert_allclose(checkpoint.read(f"model/{weight}"), values, rtol=1e-9, atol=1e-12, err_msg=weight)
 
 
 def test_all_releases_have_runs() -> None:
+    assert {release for release, _ in RUNS} == {archive.parent.name for archive in RELEASES.glob("*/runs.zip")}
     assert {release for release, _ in RUNS} == set(IN_ORDER)
 
 

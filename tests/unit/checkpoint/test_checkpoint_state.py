@@ -3,16 +3,17 @@
 import copy
 import json
 import re
-from pathlib import Path
+
+from support.releases import IN_ORDER, stored_runs
 
 from hpctrain.checkpoint.state import CheckpointState, upgraded
 
-RELEASES = Path(__file__).parents[2] / "releases"
 JOB = {"step": 4, "samples": 100, "order": "chunks", "chunk_order": "mixed", "split": "time", "split_column": "day"}
 
 
 def released_states():
-    contents = (path.read_bytes() for path in sorted(RELEASES.rglob("step-*/state.json")))
+    paths = [path for release in IN_ORDER for path in sorted(stored_runs(release).rglob("step-*/state.json"))]
+    contents = (path.read_bytes() for path in paths)
     return [json.loads(content) for content in contents if content.startswith(b"{")]  # others are encrypted
 
 

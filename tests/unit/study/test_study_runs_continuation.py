@@ -9,20 +9,19 @@ from contextlib import chdir
 from pathlib import Path
 
 import pytest
-from support.releases import RELEASES
+from support.releases import stored_runs
 
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Job
 from hpctrain.study.runs.continuation import as_it_is_here, continued
 from hpctrain.study.runs.study_plan import read_plan
 
-FIRST_RELEASE = RELEASES / "3835b1a" / "project"
-
 
 @pytest.fixture
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
-    return Path(shutil.copytree(FIRST_RELEASE, tmp_path / "moved", ignore=shutil.ignore_patterns("run-*")))
+    stored = stored_runs("3835b1a") / "project"
+    return Path(shutil.copytree(stored, tmp_path / "moved", ignore=shutil.ignore_patterns("run-*")))
 
 
 def missing_job(out: Path) -> Job:

@@ -7,7 +7,7 @@ import statistics
 from pathlib import Path
 
 import pytest
-from support.releases import RELEASES
+from support.releases import IN_ORDER, stored_runs
 
 from hpctrain.compare import main
 
@@ -89,7 +89,7 @@ def test_another_positive_class_gets_a_warning(capsys):
 
 
 def test_runs_of_releases_are_read():
-    summaries = sorted(RELEASES.glob("*/project/*/summary.json"))
+    summaries = [path for release in IN_ORDER for path in sorted(stored_runs(release).glob("project/*/summary.json"))]
     rows = table(*(str(path.parent) for path in summaries))
     assert len(rows) == len(summaries) > 5
     for row, path in zip(rows, summaries, strict=True):
