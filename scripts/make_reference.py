@@ -2,78 +2,35 @@
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import inspect
 import io
 import json
 import os
 import re
+import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import cached_property
 from importlib import import_module
 from math import inf
 from pathlib import Path
-from typing import Any
 from unittest.mock import patch
 
-import hpctrain
-from hpctrain import nn, optim
 from hpctrain.__main__ import _COMMANDS, module_of
 from hpctrain.job import limits
 from hpctrain.job.composition_table import mesh_table, table
 from hpctrain.job.describe import expected, sections, setting_facts, written
 from hpctrain.torch_support import internals, patches, torch_probes
 
+sys.path.insert(0, str(Path(__file__).parents[1]))  # Python has added only this folder
+
+from scripts.api_page import api
+from scripts.markdown_text import text
+
 FOLDER = Path(__file__).parents[1] / "docs" / "reference"
 WIDTH = 100
 # The words about a setting's values that its default already shows.
 TYPE_OF_DEFAULT = re.compile(r"^(true or false|text|a table, e\.g\. \{width = 64\})$|^a (whole )?number, ")
-
-TOPICS = {
-    "Runs": ["Run", "stream_part"],
-    "Tasks and jobs": ["Task", "Callback", "FieldWindows", "fit", "load_job", "Job", "load_model"],
-    "Distributing a model": [
-        *("distribute", "consensus", "close", "gradient_norm", "uneven", "state_dict", "load_state_dict"),
-        *("deferred_init", "load_weights", "forward_backward", "predict", "replica", "Plan"),
-    ],
-    "Divided layers": [
-        *("column", "row", "split", "divided", "replicated", "classes", "cross_entropy", "check_placements"),
-    ],
-    "Private data": ["open_encrypted", "verify_signature"],
-    "Ranks and collectives": ["init", "Group", "Op"],
-}
-OPERATIONS = ("all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broadcast", "send", "recv", "barrier")
-# Their other methods are for the package itself.
-METHODS = {
-    "Run": [
-        *("loader", "track", "epochs", "steps", "mean", "sum", "gather", "step", "log", "save", "stop", "note", "warn"),
-        "is_catching_up",
-        *("name", "dir", "seed", "device"),
-    ],
-    "Group": [
-        *(name + form for form in ("", "_async") for name in OPERATIONS),
-        *("split", "create_group", "shared_array", "device", "own_gpu", "close"),
-    ],
-    "Module": [
-        *("forward", "backward", "forward_pass", "backward_input", "backward_weight"),
-        *("named_parameters", "modules", "train", "eval"),
-    ],
-    "Op": [],
-    "Job": [],
-    "Plan": [],
-}
-
-
-def text(words: str) -> str:
-    """Markdown that shows these words, of which those in backticks are code."""
-    pieces = re.split(r"(`[^`]*`)", " ".join(words.split()))
-    escaped = "".join(
-        piece if piece.startswith("`") else re.sub(r"([*|\[]|__)", r"\\\1", piece).replace("<", "&lt;")
-        for piece in pieces
-    )
-    return re.sub(r"\bdocs/([\w/]+)\.md\b", r"[\1](../\1.md)", escaped)
 
 
 def _merged_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -102,85 +59,6 @@ def settings() -> Iterator[str]:
                 meaning += f" ({allowed})"
             rows.append(f"| `{name}.{key}` | `{default}` | {text(meaning)} |")
         yield from (f"## {name}", text(inspect.getdoc(section) or ""), "\n".join(rows))
-
-
-def api() -> Iterator[str]:
-    yield "# Python API"
-    yield 'The names of `import hpctrain`. "All ranks" means that every rank must make the call.'
-    public = {name: getattr(hpctrain, name) for name in hpctrain.__all__ if name != "__version__"}
-    errors = [name for name, value in public.items() if isinstance(value, type) and issubclass(value, BaseException)]
-    if unlisted := public.keys() - {*errors, *(name for names in TOPICS.values() for name in names)}:
-        raise SystemExit(f"add {', '.join(sorted(unlisted))} to TOPICS in {__file__}")
-    for topic, names in TOPICS.items():
-        yield f"## {topic}"
-        for name in names:
-            yield from _entry("###", name, public[name])
-            if isinstance(public[name], type):
-                for key in METHODS.get(name, [key for key in vars(public[name]) if not key.startswith("_")]):
-                    member = getattr(public[name], key)
-                    if inspect.isroutine(member) or isinstance(member, property | cached_property):
-                        yield from _entry("####", f"{name}.{key}", member)
-    yield from _of_arrays()
-    rows = ["| class | base | exit code | meaning |", "| --- | --- | --- | --- |"]
-    for name in errors:
-        error = public[name]
-        meaning = text(error.__doc__.partition("\n\n")[0])
-        rows.append(f"| `{name}` | `{error.__base__.__name__}` | {error.exit_code} | {meaning} |")
-    yield from ("## Errors", "\n".join(rows))
-
-
-def _of_arrays() -> Iterator[str]:
-    """The names of `hpctrain.nn` and `hpctrain.optim`."""
-    for package, heading in ((nn, "Layers for NumPy and CuPy"), (optim, "Optimizers for NumPy and CuPy")):
-        prefix = package.__name__.removeprefix("hpctrain.")
-        yield from (
-            f"## {heading}",
-            f"The names of `from hpctrain import {prefix}`. See [NumPy and CuPy](../numpy.md).",
-        )
-        for name in package.__all__:
-            value = getattr(package, name)
-            yield f"### {prefix}.{name}"
-            function = value.__init__ if isinstance(value, type) else inspect.unwrap(value)
-            if name not in ("Module", "Parameter"):
-                yield f"```python\n{_signature(f'{prefix}.{name}', function)}\n```"
-            yield from _docstring(value)
-            for key in METHODS.get(name, ()):
-                yield from _entry("####", f"{name}.{key}", getattr(value, key))
-
-
-def _entry(level: str, name: str, value: Any) -> Iterator[str]:
-    yield f"{level} {name}"
-    function = value.__init__ if name == "Run" else value
-    if inspect.isfunction(function) or inspect.ismethod(function):
-        yield f"```python\n{_signature(name, function)}\n```"
-    yield from _docstring(value)
-    if function is not value:
-        yield from _docstring(function)
-
-
-def _signature(name: str, function: Callable[..., object]) -> str:
-    """From the source, which is the same in every version of Python."""
-    definition: Any = ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
-    for argument in ast.walk(definition.args):
-        if isinstance(argument, ast.arg):
-            argument.annotation = None
-    arguments = re.sub(r"^(self|cls)(, /)?(, )?", "", ast.unparse(definition.args))
-    return textwrap.fill(f"{name}({arguments})", 80, subsequent_indent="    ", break_on_hyphens=False)
-
-
-def _docstring(value: object) -> Iterator[str]:
-    for block in filter(None, re.split(r"\n\n+", inspect.getdoc(value) or "")):
-        head, _, rest = block.partition("\n")
-        if block.startswith("    "):
-            yield f"```text\n{textwrap.dedent(block)}\n```"
-        elif head in ("Args:", "Attributes:"):
-            items = (item.partition(": ") for item in re.split(r"\n(?=\S)", textwrap.dedent(rest)))
-            yield "Arguments:" if head == "Args:" else head
-            yield "\n".join(f"- `{names}`: {text(meaning)}" for names, _, meaning in items)
-        elif block.startswith("- "):
-            yield "\n".join(map(text, re.split(r"\n(?=- )", block)))
-        else:
-            yield text(block)
 
 
 def commands() -> Iterator[str]:

@@ -20,6 +20,23 @@ class Task:
 
     Define `model`, `datasets` and `loss`; all else is optional. Every rank makes a task, and calls these methods with
     its own samples. A task with `state_dict()` and `load_state_dict()` is part of each checkpoint.
+
+    Example:
+        class Classifier(hpctrain.Task):
+            def model(self):
+                return torch.nn.Linear(4, 2)
+
+            def datasets(self):
+                return torch.utils.data.random_split(
+                    dataset, [48, 16], torch.Generator().manual_seed(0)
+                )
+
+            def loss(self, outputs, batch):
+                return torch.nn.functional.cross_entropy(
+                    outputs, batch[1], reduction="none"
+                )
+
+        hpctrain.fit(Classifier(), "training.epochs=2")
     """
 
     def __new__(cls, /, *arguments: Any, **options: Any) -> Self:
