@@ -33,9 +33,8 @@ def study() -> bytes:
         page.write_text(text.replace(f"{Path.cwd()}/", ""), encoding="utf-8")
         hidden = [
             "header p:last-of-type",  # it has the date
-            # The whole report is many screens long: keep its answer, and its first and last chart.
-            "#paragraph, blockquote, #form, #strong ~ *, #strong .scroll, footer",
-            "#strong figure:not(:first-child, :last-child)",
+            # The whole report is many screens long: keep what comes before the paragraph for a proposal.
+            "#paragraph, #paragraph ~ *, footer",
         ]
         return _screenshot(browser, page, ", ".join(hidden))
 

@@ -30,7 +30,7 @@ class Drawing:
     """A figure of the report.
 
     Attributes:
-        section: of the page: "form", "strong", "weak", "comparison" or "forecast".
+        section: of the page: "summary", "form", "strong", "weak", "comparison" or "forecast".
         name: of its files, without suffix.
         caption: description, as sentences.
         figure: the matplotlib figure.
@@ -94,7 +94,8 @@ def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
         charts.ideal(axes, ranks, [size / series.base.ranks for size in ranks])
     charts.powers_of_two(axes)
     axes.set_ylabel(f"times {base_of(group)}", color=QUIET, fontsize=9)
-    yield drawn("speedup", "Speed-up; dashed: ideal. Repeated runs have intervals.", figure, axes)
+    speedup = drawn("speedup", "Speed-up; dashed: ideal. Repeated runs have intervals.", figure, axes)
+    yield replace(speedup, section="summary")
 
     figure, axes = against_ranks("Efficiency", Series.efficiency)
     axes.set_ylabel(f"relative to {base_of(group)}", color=QUIET, fontsize=9)
@@ -147,7 +148,7 @@ def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
     }
     figure = charts.shares(f"Where a step's time goes, {scaling}", bars)
     caption = "Shares of a step, mean over ranks; above each bar the time of the step."
-    yield Drawing(mode.value, f"breakdown-{mode.value}", caption, figure)
+    yield Drawing("summary", f"breakdown-{mode.value}", caption, figure)
 
 
 def _comparison(found: Findings, mode: Scaling) -> Iterator[Drawing]:

@@ -141,6 +141,13 @@ def test_both_pages_say_the_same(written: Callable) -> None:
             assert cell.strip("*-").replace("&", "&amp;").replace("'", "&#39;") in shown
 
 
+def test_the_speedup_is_drawn_before_any_heading_or_table(written: Callable) -> None:
+    out = written(with_target_and_forecast)
+    html, text = ((out / name).read_text(encoding="utf-8") for name in ("report.html", "report.md"))
+    assert html.index('<figure id="speedup-weak">') < min(html.index("<h2"), html.index("<table"))
+    assert text.index("(figures/speedup-weak.svg)") < min(text.index("\n## "), text.index("\n| "))
+
+
 def test_texts_of_runs_are_text(written: Callable) -> None:
     out = written(with_failures)
     assert "&lt;b&gt;rank 1 &amp; all&lt;/b&gt; | died" in (out / "report.html").read_text(encoding="utf-8")
