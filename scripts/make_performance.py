@@ -216,7 +216,7 @@ def with_latency() -> str:
         Pair(result, "step, {of} without MPI", ["ddp"], Kind.TOOL, steps, ours="hpctrain_no_mpi"),
         Pair(
             result,
-            "validation and save",
+            "validation and checkpoint",
             latency.PEERS,
             Kind.TOOL,
             {"measured": ["validation and save"], "of": ["replicas"]},
@@ -230,9 +230,13 @@ def machine() -> str:
     return f"Figures are of {usual_place()}, unless their table says otherwise."
 
 
-def readme_machine() -> str:
-    """That of the chart of tools."""
-    return f"Measured {measured_on(OF_TOOLS[0]).partition(', ')[2]}."
+def readme_all_reduce() -> str:
+    """The rows of the manual for 2 ranks, with a column for each size; and the machine of README's figures."""
+    sizes, *times = zip(*(line[:3] for line in SHOWN_ALL_REDUCE.lines()), strict=True)
+    ours, peers = ([re.sub(r".*: | \(.*", "", text) for text in cells] for cells in times)
+    lines = [["all-reduce on 2 ranks", *sizes], ["hpctrain", *ours], ["fastest of 3 MPIs and Gloo", *peers]]
+    machines = dict.fromkeys(measured_on(result).partition(", ")[2] for result in (*OF_TOOLS, ALL_REDUCE.result))
+    return f"{markdown(lines)}\n\nThe chart and the table were measured {', and '.join(machines)}."
 
 
 def usual_place() -> str:
@@ -304,6 +308,7 @@ TUNING = Pair("finetune/result", "distilgpt2", TRL, Kind.TOOL)
 SHARDED = Pair("sharded_parameters/result", "sharded {model}", ["fully_shard"], Kind.TOOL, {"clock": ["wall"]})
 HOST = Pair("host_overhead/result", "{mesh}", ["ddp", "fully_shard", "dtensor", "torch_1f1b"], Kind.TOOL)
 ALL_REDUCE = Pair("all_reduce/result", "{size}", all_reduce.PEERS, Kind.TOOL, ours="hpctrain auto", unit="us")
+SHOWN_ALL_REDUCE = replace(ALL_REDUCE, only={"size": ["4 B", "64 KiB", "1 MiB", "16 MiB"]})
 RING = Pair(
     "hosts_all_reduce/result",
     "ring, {size}, {link}",
@@ -322,7 +327,7 @@ PAUSE = Pair("saving/result-pause", "pause", ["async_save", "async_save_cached"]
 
 TABLES: Mapping[str, Callable[[], str]] = {
     "machine": machine,
-    "readme_machine": readme_machine,
+    "readme_all_reduce": readme_all_reduce,
     "tally": lambda: tally(filled((ROOT / "docs/performance.md").read_text(encoding="utf-8"))),
     "readme_reproduced": readme_reproduced,
     "reproduced": lambda: markdown(reproduced.table(KEPT / "reproduce")),
@@ -401,7 +406,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "collectives": partial(
         compare,
-        replace(ALL_REDUCE, only={"size": ["4 B", "64 KiB", "1 MiB", "16 MiB"]}),
+        SHOWN_ALL_REDUCE,
         replace(ALL_REDUCE, title="{size} in a `shared_array`", ours="hpctrain window out", only={"size": ["16 MiB"]}),
         Pair(
             "all_reduce/result-crowded", "{size}, {ranks}", ["native"], Kind.TOOL, {"ranks": [8]}, "hpctrain auto", "us"

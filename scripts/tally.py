@@ -69,9 +69,9 @@ def tally(page: str) -> str:
         figures = (re.sub(r" \(.*\)$", "", cell) for cell in (row.ours, row.baseline, row.verdict))
         lines.append([f"{row.section}: {row.case}", *figures])
     return (
-        f"[Performance](docs/performance.md) has many more cases. Of its {len(tools)} comparisons with tools that do "
-        f"the same work, hpctrain **wins {outcomes.count('ahead')} and loses {len(losses)}**; "
-        f"{outcomes.count('undecided')} are undecided. Another {len(rows) - len(tools)} rows compare it with "
-        "[bounds](docs/performance.md#tools-and-bounds), which do less work, and are not counted. "
-        f"Its worst losses to tools:\n\n{markdown(lines)}"
+        f"[The manual](docs/performance.md) has {len(tools)} comparisons with tools that do the same work. "
+        f"hpctrain **wins {outcomes.count('ahead')} and loses {len(losses)}**; "
+        f"{outcomes.count('undecided')} show no significant difference. Another {len(rows) - len(tools)} "
+        "[baselines do less work](docs/performance.md#tools-and-bounds), and are not counted. "
+        f"These are the worst results, by the median ratio of paired runs:\n\n{markdown(lines)}"
     )

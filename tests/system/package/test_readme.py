@@ -87,18 +87,36 @@ def test_the_commands_work_as_printed(launch: Callable, repository: Path, tmp_pa
     assert_the_run_directory_is_documented(tmp_path / "runs" / "digits" / "latest", repository)
 
 
-def test_the_settings_in_the_table_of_features_train(train_all: Callable, tmp_path: Path) -> None:
-    """The CuPy engine needs a GPU or its stand-in: see tests/gpu."""
+def train_the_table_of_features(train_all: Callable, tmp_path: Path, ranks: int, *more: str) -> dict[str, dict]:
+    """The summary of the job file alone, and with each row's settings. CuPy needs a GPU or its stand-in: tests/gpu."""
     job = save_job(README, tmp_path / "digits.toml")
     assert key.main(["new", str(tmp_path / "my.key")]) == 0
     cells = re.findall(r"^\| [^|]+ \|[^|]* `(\w+\.\w+=[^`]+)` \|", README.read_text(), re.MULTILINE)
     assert len(cells) == 13
-    runs = {}
-    for number, cell in enumerate(cell for cell in cells if "cupy" not in cell):
+    folders = {cell: tmp_path / f"run-{number}" for number, cell in enumerate(["", *cells]) if "cupy" not in cell}
+    runs = []
+    for cell, folder in folders.items():
         settings = re.sub(r"=(my\.key|backups)", rf"={tmp_path}/\1", cell).split()
-        runs[tmp_path / f"run-{number}"] = [str(job), *settings, "training.max_steps=2", "run.curves=false"]
-    train_all([[*settings, f"run.dir={folder}"] for folder, settings in runs.items()], ranks=2)
-    assert {json.loads((folder / "summary.json").read_text())["status"] for folder in runs} == {"completed"}
+        if "privacy" in cell:
+            settings.append("privacy.test_key=readme")  # the same noise in every test
+        runs.append([str(job), *settings, *more, "run.curves=false", f"run.dir={folder}"])
+    train_all(runs, ranks=ranks, timeout=3 * SECONDS)
+    return {cell: json.loads((folder / "summary.json").read_text()) for cell, folder in folders.items()}
+
+
+def test_the_settings_in_the_table_of_features_train(train_all: Callable, tmp_path: Path) -> None:
+    summaries = train_the_table_of_features(train_all, tmp_path, 2, "training.max_steps=2")
+    assert {summary["status"] for summary in summaries.values()} == {"completed"}
+
+
+@pytest.mark.slow
+def test_every_row_of_the_table_of_features_learns(train_all: Callable, tmp_path: Path) -> None:
+    summaries = train_the_table_of_features(train_all, tmp_path, 4)
+    accuracies = {cell: summary["final"]["test_accuracy"] for cell, summary in summaries.items()}
+    print(accuracies)
+    assert accuracies[""] == pytest.approx(0.98, abs=0.01)  # as README says
+    for cell, accuracy in accuracies.items():
+        assert accuracy > (0.75 if "privacy" in cell else 0.95), cell  # noise costs much on 1,438 records
 
 
 @pytest.mark.slow

@@ -92,8 +92,8 @@ def test_the_tally_counts_every_verdict_and_shows_the_largest_losses():
     ]
     rows = [f"| job {number} | 2 s (1-3) | DDP: 1 s | tool | {said} |" for number, said in enumerate(verdicts)]
     text = tally("\n".join(["## Steps", "| case | hpctrain | baseline | kind | verdict |", *rows]))
-    assert "Of its 7 comparisons with tools" in text
-    assert "**wins 1 and loses 4**; 2 are undecided" in text
+    assert "has 7 comparisons with tools" in text
+    assert "**wins 1 and loses 4**; 2 show no significant difference" in text
     assert re.findall(r"Steps: job (\d)", text) == ["4", "6", "5"]
 
 
@@ -105,8 +105,8 @@ def test_the_tally_counts_bounds_apart_whether_they_are_won_or_lost(tmp_path):
     table = SCRIPT["table"](pairs)
     assert [row.kind.value for row in rows_of(table)] == ["tool", "tool", "bound", "bound"]
     text = tally(table)
-    assert "Of its 2 comparisons with tools" in text
-    assert "**wins 1 and loses 1**; 0 are undecided. Another 2 rows" in text
+    assert "has 2 comparisons with tools" in text
+    assert "**wins 1 and loses 1**; 0 show no significant difference. Another 2 [baselines" in text
     assert re.findall(rf"([\d.]+){TIMES} slower", text) == ["1.50"]
 
 
