@@ -268,10 +268,19 @@ class RecordedCommunicator(MeteredCommunicator):
 
 
 class GroupRequest(Generic[T]):
-    """An asynchronous collective or message of a group, like MPI_Request.
+    """A collective or a message that is in progress, like MPI_Request. The `_async` methods of `Group` return it.
 
-    Waiting for it is recorded, and ends the call. Collectives are compared in the order in which they start, so ranks
-    may wait for several in any order. It is also completed if nobody waits for it.
+    Until `wait` has returned, do not use an array that the call writes into. An array that the call only reads has been
+    copied, so you may change it at once, and you need not wait for a message that you have sent. The operation is
+    completed even if nobody waits for it.
+
+    All ranks must start their collectives in the same order, but each rank may wait for them in any order.
+
+    Example:
+        request = world.all_reduce_async(np.ones(3))
+        outputs = model(x)  # compute while the messages travel
+        total = request.wait()
+        assert request.test() and total[0] == world.size
     """
 
     def __init__(
@@ -298,11 +307,18 @@ class GroupRequest(Generic[T]):
         self._has_result = False
 
     def test(self) -> bool:
-        """Whether `wait` would return immediately; arrays contain results only after `wait`."""
+        """Return whether `wait` would return at once, like MPI_Test.
+
+        Call `wait` also after `test` has returned True, because the arrays hold the result only after `wait`.
+        """
         return self._started.test()
 
     def wait(self) -> T:
-        """Return the result of the blocking call; further calls return the same. Raises errors of the operation."""
+        """Wait until the operation is complete, like MPI_Wait. If the operation has failed, raise its error.
+
+        Returns:
+            What the blocking method returns, such as the array of `all_reduce`. Further calls return the same object.
+        """
         if not self._has_result:
             with self._recorded():
                 self._result = self._make_result(self._started.wait())

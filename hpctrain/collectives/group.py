@@ -60,41 +60,48 @@ USER_TAGS = 1024
 
 
 class Group:
-    """Some ranks of the job, including this one.
+    """A group of ranks with its collectives and point-to-point messages, like an MPI communicator.
 
-    Arrays are NumPy arrays, CuPy arrays or torch tensors, of any shape. All ranks of the group must call each
-    collective, in the same order, and with arrays of the same shape and dtype unless stated otherwise. If ranks call
-    different ones, all of them raise CommunicationError. If a rank calls none, they wait; if only some use the
-    asynchronous form, the job ends within seconds (see `init`).
+    `hpctrain.init()` returns the group of all ranks, and `split` and `create_group` return smaller groups. Do not call
+    `Group(...)` yourself. The methods take NumPy arrays, CuPy arrays or torch tensors, of any shape. No gradient flows
+    through a method.
 
-    The `..._async` methods return a request: `wait()` returns the result of the blocking method, or raises its error;
-    `test()` returns whether `wait()` would return at once. Until then, do not use an array that is written; one that is
-    only read is copied first, so you do not have to wait for a message that was sent. Ranks may wait in any order.
+    All ranks of the group must call each collective, in the same order. Their arrays must have the same shape and
+    dtype, unless the method says otherwise. If ranks call different collectives, they all raise CommunicationError. If
+    one rank makes no call, the others wait for it. If only some ranks use the asynchronous form of a collective, the
+    job ends within seconds.
 
-    Arrays on GPUs travel by NCCL if each rank has its own. Then it is the current stream that waits, not the host, and
-    an asynchronous collective returns once all ranks have called it.
+    The methods whose names end in `_async` start the operation, and return a `GroupRequest`. Its `wait()` returns the
+    result.
+
+    Arrays on GPUs are sent by NCCL if each rank has its own GPU. The current stream of the GPU then waits for a
+    collective, and the host does not. An asynchronous collective on such arrays returns when all ranks have called it.
 
     Attributes:
-        rank, size: number of this rank in the group, and the number of ranks.
-        world_rank: number of this rank among all ranks of the job, used in messages.
-        node, num_nodes: number of this rank's node, and the number of nodes in the group.
-        local_rank, local_size: number of this rank within its node, and the number of ranks there.
-        places_on_node: these two in the world; before them in the launch, if the world is a part of that.
-        comm: point-to-point messages for NumPy buffers, which all collectives use.
-        node_comm: the same for the ranks of this node.
-        nodes: the ranks by node, i.e. by shared memory.
-        traffic: bytes sent and seconds spent by this rank in collectives of the group.
-        calls: record of the calls of this rank.
+        rank: the number of this rank in the group, from 0, as from MPI_Comm_rank.
+        size: the number of ranks in the group, as from MPI_Comm_size.
+        world_rank: the number of this rank among all ranks of the job. Error messages use this number.
+        node: the number of this rank's node in the group, from 0. A node is a set of ranks that share memory.
+        num_nodes: the number of nodes in the group.
+        local_rank: the number of this rank among the group's ranks on its node, from 0.
+        local_size: the number of the group's ranks on this node.
+        traffic: `traffic.bytes_sent` counts the bytes that this rank has sent in the group. `traffic.seconds` is the
+            time that it has spent in the group's calls, including the wait for other ranks.
         is_closed: whether `close` was called.
-        worker: the background thread for asynchronous calls of this group and those split from it.
-        tuning: the tables from which "auto" chooses. `thresholds` is its choice for this group, by number of bytes.
+
+    Example:
+        world = hpctrain.init()
+        counts = np.array([1, world.rank])
+        world.all_reduce(counts)  # the sum over all ranks, in place
+        assert counts.tolist() == [world.size, sum(range(world.size))]
     """
 
-    comm: Communicator
-    nodes: Nodes
-    calls: Calls
-    worker: BackgroundWorker
+    comm: Communicator  # point-to-point messages for NumPy buffers, which all collectives use
+    nodes: Nodes  # the ranks by node, i.e. by shared memory
+    calls: Calls  # the record of the calls of this rank
+    worker: BackgroundWorker  # the thread for asynchronous calls of this group and of those split from it
     _shared_arrays: SharedArrays
+    # (local_rank, local_size) in the world; before that pair, the one in the launch, if the world is a part of it.
     places_on_node: list[tuple[int, int]]
     _receives: defaultdict[tuple[int, int], deque[object]]  # by sender and tag: see `receive_labelled`
 
@@ -126,7 +133,7 @@ class Group:
         self.calls = Calls(recorder, comm.gather_objects(recorder.rank), self.traffic)
         self.comm = RecordedCommunicator(comm, self.traffic, self.calls)
         self.nodes = Nodes(self.comm)
-        self.node_comm = self.nodes.node
+        self.node_comm = self.nodes.node  # like `comm`, for the ranks of this node
         self.topology = self.nodes.topology
         self.rank = comm.rank
         self.world_rank = recorder.rank
@@ -135,9 +142,9 @@ class Group:
         self.num_nodes = self.topology.num_nodes
         self.local_rank = self.node_comm.rank
         self.local_size = self.node_comm.size
-        self.tuning = tuning or Tuning()
+        self.tuning = tuning or Tuning()  # the tables from which "auto" chooses
         choices = agreed_thresholds(self.nodes, self.tuning)
-        self.thresholds = choices[0]
+        self.thresholds = choices[0]  # the choice of "auto" for this group, by number of bytes
         self._shared_arrays = SharedArrays(
             [self.calls.world_ranks[rank] for rank in self.topology.ranks_on(self.node)],
             None if parent is None else parent._shared_arrays,
@@ -158,10 +165,15 @@ class Group:
 
     @property
     def device(self) -> torch.device:
-        """torch's device of this rank: its GPU, which becomes the current one, or else the CPU.
+        """The torch device of this rank: its GPU, or the CPU if torch sees no GPU.
 
-        The ranks of a node take the visible GPUs in turn. So it is also right if each sees only one, as with Slurm's
-        --gpus-per-task. It is the same in all groups.
+        Reading this property also makes that GPU the current one. The ranks of a node take the visible GPUs in turn, so
+        the device is also right if each rank sees only one GPU, as with Slurm's --gpus-per-task. A rank has the same
+        device in all its groups.
+
+        Example:
+            model.to(world.device)
+            outputs = model(x.to(world.device))
         """
         import torch
 
@@ -172,7 +184,18 @@ class Group:
         return device
 
     def own_gpu(self, num_gpus: int) -> int:
-        """Which of so many visible GPUs is this rank's. Parts of a launch keep apart if it has a GPU for each rank."""
+        """Return the number of the GPU that this rank should use. It is for CuPy; with torch, use `device`.
+
+        The ranks of a node take the GPUs in turn. If the world has only some ranks of a launch, as after
+        `init(comm=...)`, and the node has a GPU for each rank of the launch, no two of these ranks get the same GPU.
+        Any rank may call this alone.
+
+        Args:
+            num_gpus: the number of GPUs that this rank sees, such as `cupy.cuda.runtime.getDeviceCount()`.
+
+        Returns:
+            A number from 0 to `num_gpus - 1`, for `cupy.cuda.Device(number).use()`.
+        """
         in_turn = self.places_on_node[-1][0] % num_gpus
         return next((rank for rank, size in self.places_on_node if size <= num_gpus), in_turn)
 
@@ -187,25 +210,37 @@ class Group:
         return self._device_paths.chosen
 
     def all_reduce(self, array: Any, op: str | Op = Op.SUM, algorithm: str = "auto", out: Any = None) -> Any:
-        """Combine the arrays of all ranks, element by element. Every rank gets bitwise identical results.
+        """Combine the arrays of all ranks element by element, in place, like MPI_Allreduce with MPI_IN_PLACE.
+
+        All ranks must call this, and they all get the same bits. Numbers in float16 and bfloat16 are summed in float32.
+        A minimum or maximum is NaN if the value of one rank is NaN.
+
+        An array from `shared_array(per="rank")` is summed in shared memory without a copy, if `algorithm` is "auto",
+        and `out` is None or from `shared_array(per="node")`. The same holds for contiguous parts of these arrays, as
+        views or as tensors. All ranks must then pass the same parts, and no rank may access the parts during the call.
 
         Args:
-            array: the same shape and dtype on all ranks.
-            op: "sum", "mean", "min", "max" or "product".
-            algorithm: "auto", or a name in `collectives.all_reduce.ALGORITHMS`.
-            out: array for the result, of the same shape and dtype; by default the result replaces `array`. It may be a
-                per-node array of `shared_array`, or a contiguous part of one: the result is then written once for the
-                node.
+            array: the numbers of this rank, with the same shape and dtype on all ranks.
+            op: "sum", "mean", "min", "max" or "product", or an `Op`.
+            algorithm: "auto" chooses by the size of the array and by the nodes. The others are "ring" (the ring
+                all-reduce), "recursive_doubling", "rabenseifner", "tree", "swing", "node_shared", "hierarchical",
+                "few_steps", "naive", and "native", which is MPI's own. See docs/collectives.md.
+            out: an array for the result, with the shape and dtype of `array`. By default, the result replaces `array`.
+                If `out` is from `shared_array(per="node")`, or a contiguous part of such an array, the result is
+                written once for each node.
 
-        Returns the array that contains the result. float16 and bfloat16 are summed in float32. "min" and "max" keep
-        NaN.
+        Returns:
+            The array that holds the result: `out` if you pass it, or else `array`.
 
-        With algorithm "auto", a contiguous part of a per-rank `shared_array` (a view, or a tensor created from it) is
-        summed in place in shared memory, if `out` is not given, or is a part of a per-node array. These must be the
-        same parts on all ranks, and no rank may access them during the call.
+        Raises CommunicationError, before anything is sent, if `op` is not defined for the dtype, if `out` has another
+        type, or if the array for the result is read-only. If the calls of the ranks differ, all ranks raise this error.
 
-        Raises CommunicationError, before anything is sent, for arguments that cannot be combined: an operation that is
-        not defined for the dtype, `out` of another type, read-only arrays; on all ranks if their calls differ.
+        Example:
+            values = np.ones(3)
+            world.all_reduce(values)
+            assert values[0] == world.size
+            mean = world.all_reduce(torch.tensor(float(world.rank)), "mean", algorithm="ring")
+            assert mean == (world.size - 1) / 2
         """
         target = array if out is None else out
         if type(target) is not np.ndarray:
@@ -221,10 +256,24 @@ class Group:
         return target
 
     def reduce_scatter(self, array: Any, op: str | Op = Op.SUM) -> Any:
-        """Combine the arrays of all ranks, and give each rank one block of the result.
+        """Combine the arrays of all ranks, and give each rank one block of the result, like MPI_Reduce_scatter.
 
-        Returns a new 1-D array: this rank's block (`layout.blocks.block`) of the flattened result. Raises
-        CommunicationError on all ranks if they differ in the size or type of their arrays, or in `op`.
+        The result is flattened and cut into one block for each rank, in the order of the ranks. If the blocks cannot
+        have the same length, the first blocks have one element more. All ranks must call this.
+
+        Args:
+            array: the numbers of this rank, with the same size and dtype on all ranks. It is not changed.
+            op: "sum", "mean", "min", "max" or "product", or an `Op`.
+
+        Returns:
+            The block of this rank, as a new array with one dimension.
+
+        Raises CommunicationError on all ranks if they differ in the size or dtype of their arrays, or in `op`.
+
+        Example:
+            values = np.ones(2 * world.size)
+            block = world.reduce_scatter(values)
+            assert block.tolist() == [world.size, world.size]
         """
         operation = Op.named(op)
         check_readable("reduce_scatter", array)
@@ -238,9 +287,21 @@ class Group:
             return steps.run()
 
     def all_gather(self, array: Any) -> Any:
-        """Concatenate the arrays of all ranks, each (n, ...), in rank order: returns a new array, (sum of all n, ...).
+        """Concatenate the arrays of all ranks along the first axis, on every rank, like MPI_Allgatherv.
 
-        Arrays may only differ in n, the length of their first axis; a 0-d array counts as (1,).
+        All ranks must call this. If a gradient must flow back through the result, use `Run.gather`.
+
+        Args:
+            array: the rows of this rank, with the shape (n, ...). Only n may differ between ranks. An array without
+                dimensions counts as one row.
+
+        Returns:
+            A new array with the rows of rank 0, then those of rank 1, and so on.
+
+        Example:
+            rows = np.full((world.rank + 1, 3), world.rank)  # each rank has another number of rows
+            all_rows = world.all_gather(rows)
+            assert all_rows.shape == (sum(range(1, world.size + 1)), 3)
         """
         warn_of_lost_gradient("all_gather", array)
         with self.calls.collective("all_gather", any_length("all_gather", array)):
@@ -253,11 +314,25 @@ class Group:
             return array_steps.all_gather(self.comm, array, on_host).run()
 
     def all_to_all(self, arrays: Sequence[Any], lengths: Sequence[int] = ()) -> list[Any]:
-        """Send `arrays[q]` to rank q. Returns the arrays received from all ranks, flattened, in rank order.
+        """Send one array to each rank, and receive one array from each rank, like MPI_Alltoallv.
 
-        Arrays may have different shapes, but must have the same dtype. If all ranks know how many elements they will
-        receive from each rank, they can pass these numbers as `lengths`, which avoids exchanging them. Raises
-        CommunicationError on all ranks if some do not match.
+        All ranks must call this.
+
+        Args:
+            arrays: one array for each rank, including this rank: `arrays[q]` goes to rank q. The arrays may have
+                different shapes, but they must have the same dtype.
+            lengths: the number of elements that this rank will receive from each rank. If all ranks know these numbers
+                and pass them, the ranks need not exchange them first.
+
+        Returns:
+            A list whose entry q is the array from rank q, flattened to one dimension.
+
+        Raises CommunicationError on all ranks if `lengths` do not match the arrays that are sent.
+
+        Example:
+            outgoing = [np.array([world.rank, dest]) for dest in range(world.size)]
+            incoming = world.all_to_all(outgoing)
+            assert incoming[0].tolist() == [0, world.rank]
         """
         warn_of_lost_gradient("all_to_all", *arrays)
         with self.calls.collective("all_to_all", one_for_each("all_to_all", arrays, self.size)):
@@ -270,7 +345,23 @@ class Group:
             return steps.run()
 
     def broadcast(self, array: Any, root: int = 0) -> Any:
-        """Copy the array of rank `root` into `array` on every rank, of the same shape and dtype. Returns `array`."""
+        """Copy the array of one rank into the arrays of all other ranks, like MPI_Bcast.
+
+        All ranks must call this, with the same `root`.
+
+        Args:
+            array: on rank `root`, the numbers to send. On the other ranks, an array of the same shape and dtype, which
+                is overwritten.
+            root: the rank that sends.
+
+        Returns:
+            `array`.
+
+        Example:
+            values = np.arange(3.0) if world.rank == 0 else np.empty(3)
+            world.broadcast(values, root=0)
+            assert values.tolist() == [0, 1, 2]
+        """
         self._check_rank(root)
         check_writable("broadcast", array)
         with self.calls.collective("broadcast", array, root=root):
@@ -281,7 +372,23 @@ class Group:
         return array
 
     def send(self, array: Any, dest: int, tag: int = 0) -> None:
-        """Send an array to rank `dest`, which must call `recv` with an array of the same shape and dtype."""
+        """Send an array to one rank as a point-to-point message, like MPI_Send.
+
+        Only two ranks take part: rank `dest` must call `recv` or `recv_async`. As in MPI, this call may wait until
+        `dest` receives the message. So if two ranks send to each other before they receive, use `send_async`.
+
+        Args:
+            array: the numbers to send.
+            dest: the rank that receives.
+            tag: a whole number from 0. Only a `recv` with the same tag receives the message.
+
+        Example:
+            if world.rank == 0:
+                for dest in range(1, world.size):
+                    world.send(np.array([1.0, 2.0]), dest)
+            else:
+                assert world.recv(np.empty(2), source=0).tolist() == [1, 2]
+        """
         self._check_rank(dest)
         check_readable("send", array)
         with self.calls.message("send", array, dest):
@@ -291,9 +398,27 @@ class Group:
                 array_steps.send(self.comm, array, dest, USER_TAGS + tag, on_host).run()
 
     def recv(self, array: Any, source: int, tag: int = 0) -> Any:
-        """Receive an array of the same shape and dtype from rank `source` into `array`. Returns `array`.
+        """Receive a point-to-point message from one rank into an array, like MPI_Recv.
 
-        Raises CommunicationError if that rank has sent another shape or dtype.
+        Only two ranks take part: rank `source` must call `send` or `send_async`. Messages with the same sender and tag
+        arrive in the order in which they were sent. Nothing corresponds to MPI_ANY_SOURCE or MPI_ANY_TAG.
+
+        Args:
+            array: is overwritten by the message. It must have the shape and dtype of the array that was sent.
+            source: the rank that sends.
+            tag: the tag with which the message was sent.
+
+        Returns:
+            `array`.
+
+        Raises CommunicationError if rank `source` has sent another shape or dtype.
+
+        Example:
+            if world.rank == 0:
+                for source in range(1, world.size):
+                    assert world.recv(torch.empty(1), source, tag=7) == source
+            else:
+                world.send(torch.tensor([float(world.rank)]), dest=0, tag=7)
         """
         self._check_rank(source)
         check_writable("recv", array)
@@ -303,15 +428,37 @@ class Group:
             return array_steps.recv(self.comm, array, source, USER_TAGS + tag, self._receives[source, tag]).run()
 
     def barrier(self) -> None:
-        """Return when all ranks have called this."""
+        """Wait until all ranks of the group have called this method, like MPI_Barrier.
+
+        Example:
+            if world.rank == 0:
+                np.save("table.npy", np.arange(3))
+            world.barrier()  # now rank 0 has written the file
+            assert len(np.load("table.npy")) == 3
+        """
         with self.calls.collective("barrier", NOTHING):
             self.nodes.group_barrier()
 
     def all_reduce_async(self, array: Any, op: str | Op = Op.SUM, *, compare: bool = True) -> GroupRequest[Any]:
-        """Start an all-reduce in place: `wait()` returns `array`.
+        """Start an all-reduce in place, and return without waiting for its result, like MPI_Iallreduce.
 
-        With compare=False, ranks do not compare their arrays first. Under MPI a short array then takes a fraction of
-        the time, but results are undefined if ranks have arrays of different sizes or types.
+        All ranks must call this.
+
+        Args:
+            array: the numbers of this rank, which the result replaces. Do not use it until `wait()` has returned.
+            op: "sum", "mean", "min", "max" or "product", or an `Op`.
+            compare: with False, the ranks do not first compare the sizes and dtypes of their arrays. Under MPI, a short
+                array then takes a fraction of the time, but the result is undefined if the sizes or dtypes differ.
+
+        Returns:
+            A `GroupRequest`, whose `wait()` returns `array`.
+
+        Example:
+            values = np.ones(3)
+            request = world.all_reduce_async(values)
+            outputs = model(x)  # compute while the messages travel
+            request.wait()
+            assert values[0] == world.size
         """
         operation = Op.named(op)
         check_writable("all_reduce_async", array)
@@ -321,7 +468,17 @@ class Group:
         return self._started(call, "all_reduce", array, steps)
 
     def reduce_scatter_async(self, array: Any, op: str | Op = Op.SUM) -> GroupRequest[Any]:
-        """Start `reduce_scatter`: `wait()` returns this rank's block."""
+        """Start `reduce_scatter`, and return without waiting for its result, like MPI_Ireduce_scatter.
+
+        All ranks must call this.
+
+        Args:
+            array: the numbers of this rank, with the same size and dtype on all ranks.
+            op: "sum", "mean", "min", "max" or "product", or an `Op`.
+
+        Returns:
+            A `GroupRequest`, whose `wait()` returns the block of this rank.
+        """
         operation = Op.named(op)
         check_readable("reduce_scatter_async", array)
         warn_of_lost_gradient("reduce_scatter_async", array)
@@ -333,7 +490,16 @@ class Group:
         return self._started(call, "reduce_scatter", array, steps)
 
     def all_gather_async(self, array: Any) -> GroupRequest[Any]:
-        """Start `all_gather`: `wait()` returns the arrays of all ranks."""
+        """Start `all_gather`, and return without waiting for its result, like MPI_Iallgatherv.
+
+        All ranks must call this.
+
+        Args:
+            array: the rows of this rank, with the shape (n, ...). Only n may differ between ranks.
+
+        Returns:
+            A `GroupRequest`, whose `wait()` returns a new array with the rows of all ranks.
+        """
         payload = any_length("all_gather_async", array)
         warn_of_lost_gradient("all_gather_async", array)
         with self.calls.collective("all_gather_async", payload) as call:
@@ -343,7 +509,17 @@ class Group:
         return self._started(call, "all_gather", payload, steps)
 
     def all_to_all_async(self, arrays: Sequence[Any], lengths: Sequence[int] = ()) -> GroupRequest[list[Any]]:
-        """Start `all_to_all`: `wait()` returns the arrays received from all ranks."""
+        """Start `all_to_all`, and return without waiting for its result, like MPI_Ialltoallv.
+
+        All ranks must call this.
+
+        Args:
+            arrays: one array for each rank: `arrays[q]` goes to rank q.
+            lengths: the number of elements that this rank will receive from each rank, if all ranks know these numbers.
+
+        Returns:
+            A `GroupRequest`, whose `wait()` returns the list of the arrays from all ranks, each flattened.
+        """
         payload = one_for_each("all_to_all_async", arrays, self.size)
         warn_of_lost_gradient("all_to_all_async", *arrays)
         with self.calls.collective("all_to_all_async", payload) as call:
@@ -351,7 +527,18 @@ class Group:
         return self._started(call, "all_to_all", payload, steps)
 
     def broadcast_async(self, array: Any, root: int = 0) -> GroupRequest[Any]:
-        """Start `broadcast`: `wait()` returns `array`."""
+        """Start `broadcast`, and return without waiting for its result, like MPI_Ibcast.
+
+        All ranks must call this, with the same `root`.
+
+        Args:
+            array: on rank `root`, the numbers to send. On the other ranks, an array of the same shape and dtype, which
+                is overwritten. Do not use it until `wait()` has returned.
+            root: the rank that sends.
+
+        Returns:
+            A `GroupRequest`, whose `wait()` returns `array`.
+        """
         self._check_rank(root)
         check_writable("broadcast_async", array)
         with self.calls.collective("broadcast_async", array, root=root) as call:
@@ -362,13 +549,36 @@ class Group:
         return self._started(call, "broadcast", array, steps)
 
     def barrier_async(self) -> GroupRequest[None]:
-        """Start `barrier`: `wait()` returns when all ranks have started it."""
+        """Start a barrier, and return without waiting for the other ranks, like MPI_Ibarrier.
+
+        All ranks must call this.
+
+        Returns:
+            A `GroupRequest`, whose `wait()` returns when all ranks have started the barrier.
+        """
         with self.calls.collective("barrier_async", NOTHING) as call:
             steps = ArraySteps(require_same_call(self.nodes.channel_of_call(), "barrier_async"), lambda _: None)
         return self._started(call, "barrier", NOTHING, steps)
 
     def send_async(self, array: Any, dest: int, tag: int = 0) -> GroupRequest[None]:
-        """Start `send`; rank `dest` calls `recv` or `recv_async`. An array on a GPU goes through the host."""
+        """Start to send a point-to-point message, and return at once, like MPI_Isend.
+
+        Rank `dest` must call `recv` or `recv_async`. An array on a GPU is sent through host memory.
+
+        Args:
+            array: the numbers to send. Unlike in MPI, they are copied first, so you may change the array at once.
+            dest: the rank that receives.
+            tag: a whole number from 0. Only a `recv` with the same tag receives the message.
+
+        Returns:
+            A `GroupRequest`. The message is also sent if you do not call its `wait()`.
+
+        Example:
+            right, left = (world.rank + 1) % world.size, (world.rank - 1) % world.size
+            request = world.send_async(np.array([float(world.rank)]), dest=right)
+            assert world.recv(np.empty(1), source=left)[0] == left
+            request.wait()
+        """
         self._check_rank(dest)
         check_readable("send_async", array)
         with self.calls.message("send_async", array, dest) as call:
@@ -376,7 +586,26 @@ class Group:
         return self._started(call, "send", array, steps, dest)
 
     def recv_async(self, array: Any, source: int, tag: int = 0) -> GroupRequest[Any]:
-        """Start `recv`: `wait()` returns `array`. Messages of one sender and tag arrive in the order of these calls."""
+        """Start to receive a point-to-point message, and return at once, like MPI_Irecv.
+
+        If several receives with the same `source` and `tag` are in progress, they get the messages in the order in
+        which you have started them.
+
+        Args:
+            array: is overwritten by the message, and must have its shape and dtype. Do not use it until `wait()` has
+                returned.
+            source: the rank that sends.
+            tag: the tag with which the message is sent.
+
+        Returns:
+            A `GroupRequest`, whose `wait()` returns `array`.
+
+        Example:
+            right, left = (world.rank + 1) % world.size, (world.rank - 1) % world.size
+            request = world.recv_async(np.empty(1), source=left)
+            world.send(np.array([float(world.rank)]), dest=right)
+            assert request.wait()[0] == left
+        """
         self._check_rank(source)
         check_writable("recv_async", array)
         with self.calls.message("recv_async", array, source) as call:
@@ -388,10 +617,24 @@ class Group:
         return self.worker.start(steps, partial(self.calls.piece, name))
 
     def split(self, color: int, key: int = 0) -> Group:
-        """The group of the ranks that pass the same `color`, from 0, ordered by (key, rank).
+        """Split the group into smaller groups, one for each color, like MPI_Comm_split.
 
-        Its traffic is also counted in the traffic of this group. Raises CommunicationError on all ranks if a color or
-        key is not a number that MPI allows.
+        All ranks must call this. What a new group sends also counts in the `traffic` of this group.
+
+        Args:
+            color: a whole number from 0. Ranks that pass the same color form one group. Nothing corresponds to
+                MPI_UNDEFINED: a rank that needs no group can pass a color of its own.
+            key: a whole number that orders the ranks in the new group. Ranks with the same key keep their order.
+
+        Returns:
+            The new `Group` that contains this rank.
+
+        Raises CommunicationError on all ranks if a color or a key is not a number that MPI allows.
+
+        Example:
+            half = world.split(color=world.rank % 2)  # the even ranks, or the odd ranks
+            assert half.rank == world.rank // 2
+            half.close()
         """
         with self.calls.collective("split", NOTHING):
             self.nodes.group_barrier(fingerprint("split"))
@@ -406,7 +649,23 @@ class Group:
         return self._splits[kind]
 
     def create_group(self, ranks: Sequence[int]) -> Group:
-        """The group of these ranks, in this order. Only these ranks call this, and all of them."""
+        """Create a group of the given ranks, like MPI_Comm_create_group.
+
+        All the given ranks must call this, and no other rank may.
+
+        Args:
+            ranks: the members, by their numbers in this group. Their order is the order of the ranks in the new group.
+
+        Returns:
+            The new `Group`.
+
+        Example:
+            members = [world.size - 1, 0]
+            if world.rank in members:
+                ends = world.create_group(members)
+                assert ends.rank == members.index(world.rank)
+                ends.close()
+        """
         check_members(ranks, self.rank, self.size)
         with self.calls.piece("create_group"):
             return self._part(self.comm.create_group(ranks))
@@ -428,11 +687,14 @@ class Group:
         return dict(zip(self.calls.world_ranks, self.comm.gather_objects(value), strict=True))
 
     def check_calls(self) -> None:
-        """From now on, compare operation, arrays and calling line of each collective on all ranks before it runs.
+        """From now on, compare the calls of all ranks before each collective runs, to find a rank that differs.
 
-        If they differ, every rank raises CommunicationError with what each rank was about to call, and where. For
-        debugging: each call needs an additional short all-reduce. This also applies to groups that are split from this
-        one later. All ranks.
+        The ranks compare the operation, the shapes and dtypes of the arrays, and the line of your code that makes the
+        call. If they differ, every rank raises CommunicationError, which says what each rank was about to call, and
+        where. Use it for debugging: each collective then needs one more short all-reduce.
+
+        All ranks must call this. It also applies to groups that you later split from this group.
+        `hpctrain.init(check=True)` calls it for the group of all ranks.
         """
         if not self.calls.checked:
             self.calls.check(self.comm.split(0, self.rank), self._place)
@@ -441,11 +703,28 @@ class Group:
     def shared_array(
         self, shape: int | Sequence[int], dtype: Any = np.float32, per: Literal["rank", "node"] = "rank"
     ) -> np.ndarray:
-        """A NumPy array of zeros in the shared memory of a node. All ranks, those of a node with the same shape.
+        """Return a NumPy array of zeros in the shared memory of this node, like MPI_Win_allocate_shared.
 
-        per="rank": each rank gets its own array. per="node": all ranks of a node get the same array; call `barrier`
-        between writing on one rank and reading on another. The memory is released when the last array that uses it is
-        deleted. Raises SharedMemoryError, on all ranks, if a node does not have enough memory.
+        `all_reduce` sums such arrays without copying them inside the node. The memory is released when the last array
+        that uses it is deleted. All ranks must call this, and the ranks of one node must pass the same shape.
+
+        Args:
+            shape: the shape of the array, or its length.
+            dtype: the NumPy dtype of the array.
+            per: with "rank", each rank gets its own array. With "node", all ranks of a node get the same array. Call
+                `barrier` after one rank has written into that array, and before another rank reads it.
+
+        Returns:
+            The array.
+
+        Raises SharedMemoryError, a subclass of EnvironmentProblem, on all ranks if a node does not have enough memory.
+
+        Example:
+            table = world.shared_array(1000, per="node")
+            if world.local_rank == 0:
+                table[:] = np.arange(1000)
+            world.barrier()
+            assert table[999] == 999
         """
         lengths, numbers = checked(shape, dtype, per)
         with self.calls.collective(f"shared_array per {per}", PayloadInfo(numbers, prod(lengths) * numbers.itemsize)):
@@ -453,9 +732,16 @@ class Group:
             return self.nodes.on_all_nodes(lambda: self._shared_arrays.make(self.node_comm, lengths, numbers, per))
 
     def describe_path(self, array: Any) -> str:
-        """How an all-reduce of `array` is done: "host", or the path for GPU memory.
+        """Return how an all-reduce would send this array, for example to see whether NCCL is used.
 
-        All ranks, with arrays of the same dtype, in the same kind of memory.
+        All ranks must call this, with arrays of the same dtype and in the same kind of memory.
+
+        Args:
+            array: an array in host memory or on a GPU. It is not changed.
+
+        Returns:
+            "host" for an array in host memory. For an array on a GPU, a text that names the path: see `device_path` of
+            `init`.
         """
         return self._device_paths.describe(array)
 
@@ -476,7 +762,10 @@ class Group:
         return self._device_paths.may_transport(array)
 
     def close(self) -> None:
-        """Release shared memory and communicators. All ranks; the group cannot be used afterwards."""
+        """Release the communicators and the shared memory of the group, like MPI_Comm_free.
+
+        All ranks of the group must call this. The group cannot be used afterwards, and a second `close` does nothing.
+        """
         if self.is_closed:
             return
         self.is_closed = True

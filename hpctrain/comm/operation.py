@@ -23,15 +23,22 @@ class Combination(Protocol):
 
 
 class Op(Enum):
-    """A reduction over ranks. MEAN is the sum divided by the number of ranks, for real and complex numbers.
+    """A reduction operation, like MPI_Op: how `Group.all_reduce` and `Group.reduce_scatter` combine numbers.
 
-    A sum of booleans is a logical or, and a product a logical and, as in NumPy. The minimum or maximum of values that
-    include NaN is NaN. Arrays may have any shape, and a dtype that `check` accepts.
+    These methods also take the name in lower case, such as "max". Arrays may hold floats, complex numbers, integers or
+    booleans. As in NumPy, a sum of booleans is a logical or, and a product is a logical and.
 
     Attributes:
-        ufunc: combines the numbers of two ranks.
-        index: place among the operations.
-        is_mean: whether it is MEAN. A lookup of that name would take a tenth of the time of a short all-reduce.
+        SUM: the sum over all ranks, like MPI_SUM.
+        MEAN: the sum divided by the number of ranks. It needs floats or complex numbers.
+        MIN, MAX: the smallest and the largest value, like MPI_MIN and MPI_MAX. The result is NaN if one value is NaN.
+            They are not defined for complex numbers.
+        PRODUCT: the product over all ranks, like MPI_PROD.
+
+    Example:
+        largest = np.array([world.rank])
+        world.all_reduce(largest, hpctrain.Op.MAX)
+        assert largest[0] == world.size - 1
     """
 
     SUM = "sum", np.add
@@ -40,9 +47,9 @@ class Op(Enum):
     MAX = "max", np.maximum
     PRODUCT = "product", np.multiply
 
-    ufunc: np.ufunc
-    index: int
-    is_mean: bool
+    ufunc: np.ufunc  # combines the numbers of two ranks
+    index: int  # place among the operations
+    is_mean: bool  # a lookup of the name MEAN would take a tenth of the time of a short all-reduce
 
     def __new__(cls, name: str, ufunc: np.ufunc) -> Op:
         """A member, whose value is its name."""

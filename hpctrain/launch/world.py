@@ -262,41 +262,56 @@ def init(
     thread_level: ThreadLevel | None = None,
     kernels: Literal["auto", "torch"] | None = None,
 ) -> Group:
-    """Join the other ranks of this job; returns the group of all of them.
+    """Join the other ranks of this job, and return the group of all ranks.
 
-    `tuning` is the path of a file written by `python -m hpctrain.bench collectives --out FILE`, from which
-    algorithm="auto" chooses. The default is the file named by the environment variable HPCTRAIN_TUNING. Without a
-    file, "auto" follows a fixed rule. Rank 0 reads it for all ranks.
+    It corresponds to MPI_Init, and the group to MPI_COMM_WORLD. It works under mpirun, srun, torchrun and other
+    launchers, under `python -m hpctrain.local`, and in a single process, which is then the only rank. If MPI is
+    missing, or the launcher does not start MPI, the ranks connect through torch.distributed.
 
-    With `check` the ranks compare each collective before they run it, as `Group.check_calls` does. If a rank waits
-    longer than `stall_seconds` in one call (default 300; 0: never), a report on standard error shows the state of all
-    ranks; stall_action="stop" then ends all ranks, the default "report" does not. If ranks can never continue, because
-    they are in different calls, or wait for one that has ended, they end within seconds. All ranks must pass the same
-    arguments.
+    All ranks must make the first call, with the same arguments. After that call, an uncaught exception on one rank ends
+    all ranks, because the others would wait forever. Ranks also end within seconds if they can never continue: they are
+    in different calls, or they wait for a rank that has ended.
 
-    `device_path` selects how arrays in GPU memory travel: by NCCL or RCCL ("nccl": with a GPU for each rank), by a
-    CUDA-aware MPI ("cuda_aware"), or through host memory ("staged"). The default "auto" is the first of these that
-    works in a test. `Group.describe_path` returns the choice. With "gloo", tensors on the CPU take the code of "nccl".
+    A process has one world. Further calls return the same group until it is closed, and `distribute` uses this group
+    too. If all ranks make a later call, it can turn `check` on, and change `stall_seconds` and `stall_action`. Any call
+    can change `kernels`. Other changes have no effect, and give a warning.
 
-    `comm` is a communicator of mpi4py whose ranks are to be the world, for programs that use the other ranks for
-    something else. All its ranks must call, and no others. Messages use a duplicate, which stays open.
+    Args:
+        tuning: the path of a file from `python -m hpctrain.bench collectives --out FILE`. An all-reduce with
+            `algorithm="auto"` then chooses by the times in this file, which rank 0 reads for all ranks. Default: the
+            file in the environment variable HPCTRAIN_TUNING. Without a file, "auto" follows a fixed rule.
+        check: with True, the ranks compare each collective before they run it, as after `Group.check_calls`. Default:
+            False.
+        stall_seconds: if a rank waits longer than this in one call, a report on standard error shows the state of all
+            ranks. 0 turns the report off. Default: 300.
+        stall_action: "stop" ends all ranks after that report. With the default, "report", the ranks keep waiting.
+        device_path: how arrays in GPU memory are sent. "nccl" uses NCCL or RCCL, and needs a GPU for each rank.
+            "cuda_aware" uses a CUDA-aware MPI. "staged" copies the arrays through host memory. The default, "auto",
+            takes the first of these three that passes a test, and `Group.describe_path` returns the choice. "gloo" runs
+            the code of "nccl" with tensors on the CPU.
+        comm: a communicator of mpi4py, for a program that uses its other ranks for something else. The ranks of `comm`
+            become the world: they must all call `init`, and no other rank may. hpctrain sends its messages on a
+            duplicate of `comm`, which stays open.
+        thread_level: the thread level to request from MPI, unless MPI has been started already. The default, "auto", is
+            "multiple", or the value of MPI4PY_RC_THREAD_LEVEL. Use "serialized" or "funneled" if the fast transport of
+            your MPI does not support threads. Asynchronous calls then make progress only while this rank waits, and
+            stalls are not reported.
+        kernels: with "auto", oneDNN computes torch's large float32 matrix products for the rest of the process, on
+            processors where oneDNN is faster. Only the rounding of the products changes. The default, "torch", keeps
+            torch's own kernels. A later `Run` or `fit` uses this value for the setting `run.kernels`, unless you give
+            that setting.
 
-    `thread_level` is requested from MPI, unless that has been started. The default "auto" is "multiple", or the value
-    of MPI4PY_RC_THREAD_LEVEL. With "serialized" or "funneled", for an MPI whose fast transport lacks thread support,
-    asynchronous calls make progress only while this rank waits, and stalls are not reported.
+    Returns:
+        The `Group` of all ranks.
 
-    With `kernels="auto"`, oneDNN computes torch's large float32 matrix products on processors where it is faster, for
-    the rest of the process. Only their rounding changes. The default is "torch", which is torch's own kernels. Any call
-    can change this. A later `Run` or `fit` takes it as the setting `run.kernels`, unless that is given.
+    Raises EnvironmentProblem if the launcher does not belong to the MPI library. Raises SettingsError for a wrong
+    `stall_seconds`, `stall_action`, `thread_level` or `kernels`, and for a `comm` that is MPI.COMM_NULL or an
+    inter-communicator.
 
-    A process has one world: further calls return the same group until it is closed, and `distribute` uses it too. A
-    later call, of all ranks, can turn `check` on and change the stall watch; other changes get a warning.
-
-    Works under mpirun, srun, torchrun and other launchers, under hpctrain.local, and alone, as a world of one. Where
-    MPI is missing or the launcher does not start it, ranks connect through torch.distributed. All ranks must make the
-    first call. After it, an uncaught exception on one rank ends all ranks, since the others would wait forever. Raises
-    EnvironmentProblem if the launcher does not belong to the MPI library, and SettingsError for a wrong `stall_action`
-    or number of seconds, and for a `comm` that is MPI.COMM_NULL or an inter-communicator.
+    Example:
+        world = hpctrain.init()
+        print(f"I am rank {world.rank} of {world.size}")
+        assert hpctrain.init() is world
     """
     asked = {
         "tuning": tuning,

@@ -75,50 +75,93 @@ LayerPlacement = Column | Row | Split | Replicated | Divided | StackedExperts
 
 
 def column(side_by_side: int = 1, *, gather: bool = False) -> Column:
-    """A layer of which each rank computes some outputs: complete activations become divided ones.
+    """Return the placement that splits a layer by its outputs (column parallelism).
+
+    Each rank gets all inputs of the layer, and computes some of its outputs. A layer with `row()` usually follows. Use
+    it for linear layers, convolutions and embeddings, in the `placements` of `distribute`. See docs/tensor.md.
 
     Args:
-        side_by_side: number of matrices of equal size in the weight, one below the other; each rank has some rows of
-            each. Use 3 if query, key and value are one layer.
-        gather: every rank gets all outputs, for example for the last layer, because the loss needs them.
+        side_by_side: the number of matrices of equal size that the weight holds, one below the other. Each rank gets
+            some rows of each matrix. Use 3 if one layer computes query, key and value.
+        gather: with True, every rank gets all outputs. Use it for a last layer whose outputs the loss needs.
+
+    Example:
+        placements = {"0": hpctrain.column(), "2": hpctrain.row()}  # by the names in model.named_modules()
+        model, optimizer = hpctrain.distribute(model, optimizer, tensor=2, placements=placements, example_inputs=x)
+        loss_fn(model(x), y).backward()  # both ranks of a replica compute the same samples
+        optimizer.step()
     """
     return Column(side_by_side, gather)
 
 
 def classes() -> Column:
-    """The last layer, of which each rank computes the logits of some classes. No rank ever has those of all classes.
+    """Return the placement that splits the last layer of a classifier by its classes.
 
-    `hpctrain.cross_entropy` computes the loss from them, which is the same on all ranks.
+    Each rank computes the logits of some classes. `hpctrain.cross_entropy` computes the loss from these parts, so that
+    no rank needs memory for the logits of all classes. All ranks that share the layer get the same loss.
+
+    Example:
+        placements = {"2": hpctrain.classes()}
+        model, optimizer = hpctrain.distribute(model, optimizer, tensor=2, placements=placements, example_inputs=x)
+        hpctrain.cross_entropy(model(x), y).backward()
+        optimizer.step()
     """
     return Column(for_loss=True)
 
 
 def row() -> Row:
-    """A layer of which each rank takes some inputs: divided activations become complete ones, by a sum over ranks."""
+    """Return the placement that splits a layer by its inputs (row parallelism).
+
+    Each rank takes the part of the inputs that a layer with `column()` has computed on that rank. The ranks then sum
+    their results, so every rank gets all outputs. Use it for linear layers, convolutions and embeddings.
+
+    Example:
+        placements = {"0": hpctrain.column(), "2": hpctrain.row()}
+        shapes = hpctrain.check_placements(model, placements, x, tensor=2)
+        assert shapes["2.weight"] == (2, 4)  # all 2 outputs, and 4 of the 8 inputs
+    """
     return Row()
 
 
 def split() -> Split:
-    """A norm of divided activations, with means over all features.
+    """Return the placement for a normalisation layer whose input is split among ranks.
 
-    For torch.nn.LayerNorm, RMSNorm and GroupNorm.
+    Use it for a torch.nn.LayerNorm, RMSNorm or GroupNorm between a layer with `column()` and a layer with `row()`. The
+    layer normalises as it does in one process, although each rank has only some features.
+
+    Example:
+        model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.LayerNorm(8), torch.nn.Linear(8, 2))
+        placements = {"0": hpctrain.column(), "1": hpctrain.split(), "2": hpctrain.row()}
+        shapes = hpctrain.check_placements(model, placements, x, tensor=2)
+        assert shapes["1.weight"] == (4,)
     """
     return Split()
 
 
 def replicated() -> Replicated:
-    """A layer that every rank computes completely, while each rank uses only a part of its outputs in the next layer.
+    """Return the placement for a whole layer whose outputs each rank uses for its own part of the next layer.
 
-    For example a key and a value shared by all heads (multi-query attention).
+    An example is the layer for the key and the value in multi-query attention: every rank computes them completely, and
+    uses them for its own heads. Other layers that stay whole need no placement.
     """
     return Replicated()
 
 
 def divided(*attributes: str) -> Divided:
-    """Attributes of a layer that are divided by the number of ranks, e.g. its number of heads.
+    """Return the placement that divides attributes of a layer by the number of ranks, such as its number of heads.
 
-    For a torch.nn.MultiheadAttention, `divided("num_heads")` also divides its weights, by heads. An attribute may
-    also be a parameter with an entry for each head in its first dim.
+    Your own attention must then take its shapes from these attributes, and not from the width of the model. For a
+    torch.nn.MultiheadAttention, `divided("num_heads")` also splits the weights by heads.
+
+    Args:
+        attributes: the names of the attributes. An attribute is a number, or a parameter that has an entry for each
+            head in its first dimension.
+
+    Example:
+        block = torch.nn.TransformerEncoderLayer(8, nhead=2, dim_feedforward=16, dropout=0.0, batch_first=True)
+        placements = {"self_attn": hpctrain.divided("num_heads")}
+        shapes = hpctrain.check_placements(block, placements, torch.randn(2, 5, 8), tensor=2)
+        assert shapes["self_attn.in_proj_weight"] == (12, 8)  # query, key and value of one head
     """
     return Divided(attributes)
 

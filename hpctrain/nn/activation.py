@@ -9,7 +9,11 @@ from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 
 
 class ReLU(Module):
-    """max(x, 0); its slope at 0 is 0."""
+    """The activation `max(x, 0)`, like torch.nn.ReLU. Its slope at 0 is 0.
+
+    Args:
+        xp: the module `numpy` or `cupy`.
+    """
 
     def __init__(self, xp: ArrayModule) -> None:
         super().__init__()
@@ -25,7 +29,11 @@ class ReLU(Module):
 
 
 class Tanh(Module):
-    """The hyperbolic tangent."""
+    """The activation `tanh(x)`, like torch.nn.Tanh.
+
+    Args:
+        xp: the module `numpy` or `cupy`.
+    """
 
     def __init__(self, xp: ArrayModule) -> None:
         super().__init__()
@@ -41,7 +49,11 @@ class Tanh(Module):
 
 
 class Sigmoid(Module):
-    """1 / (1 + exp(-x)), computed with a hyperbolic tangent, which cannot overflow."""
+    """The activation `1 / (1 + exp(-x))`, like torch.nn.Sigmoid. It does not overflow for any x.
+
+    Args:
+        xp: the module `numpy` or `cupy`.
+    """
 
     def __init__(self, xp: ArrayModule) -> None:
         super().__init__()
@@ -57,9 +69,13 @@ class Sigmoid(Module):
 
 
 class GELU(Module):
-    """x times the cumulative distribution function of the normal distribution.
+    """The activation GELU in its tanh approximation, like `torch.nn.GELU(approximate="tanh")`.
 
-    Hendrycks and Gimpel 2016, "Gaussian error linear units", with their tanh approximation, as in GPT-2.
+    GELU is x times the cumulative distribution function of the normal distribution. See Hendrycks and Gimpel 2016,
+    "Gaussian error linear units".
+
+    Args:
+        xp: the module `numpy` or `cupy`.
     """
 
     def __init__(self, xp: ArrayModule) -> None:

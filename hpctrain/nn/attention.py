@@ -16,13 +16,29 @@ from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 
 
 class CausalAttention(Module):
-    """softmax(query @ key.T / sqrt(width of a head)) @ value, for each of `heads` heads.
+    """Multi-head attention in which each position attends to itself and to the positions before it.
 
-    The attention weights of all heads stay in memory for backward: n * heads * positions**2 numbers.
+    Each head computes `softmax(query @ key.T / sqrt(head_width)) @ value`. The layer has no parameters, so put a
+    `Linear` layer before it. The input has the shape (n, positions, features): the features are the queries of all
+    heads, then the keys, then the values. The output has the shape (n, positions, heads * head_width).
+
+    For the backward pass, the layer keeps `n * heads * positions**2` numbers in memory.
+
+    Args:
+        xp: the module `numpy` or `cupy`.
+        heads: the number of heads.
+        kv_heads: the number of heads of the keys and values, which must divide `heads` (grouped-query attention). 0
+            means the same number as `heads`.
+
+    Example:
+        from hpctrain import nn
+
+        attention = nn.Sequential([nn.Linear(np, 8, 3 * 8), nn.CausalAttention(np, heads=2), nn.Linear(np, 8, 8)])
+        nn.initialize(attention, seed=0)
+        assert attention.forward(np.ones((5, 10, 8), "float32")).shape == (5, 10, 8)
     """
 
     def __init__(self, xp: ArrayModule, heads: int, kv_heads: int = 0) -> None:
-        """`kv_heads`: number of heads of keys and values, a divisor of `heads`; 0: the same number."""
         super().__init__()
         self._xp, self.heads, self.kv_heads = xp, heads, kv_heads or heads
 

@@ -18,20 +18,27 @@ from hpctrain.nn.patches import Canvas, num_windows, patches
 
 
 class Conv2d(Module):
-    """Cross-correlation with square kernels, as torch.nn.Conv2d.
+    """A convolution of images with square kernels, like torch.nn.Conv2d.
 
-    Weights are 0 until `initialize` is called.
+    It turns the shape (n, in_channels, height, width) into (n, out_channels, new height, new width). The new height is
+    `(height + 2 * padding - kernel_size) // stride + 1`, and the new width follows the same rule. The weights are 0
+    until you call `nn.initialize`.
 
     Args:
-        xp: numpy or cupy.
-        in_channels: channels of the input.
-        out_channels: channels of the output, each with its own kernel.
-        kernel_size: side of the kernels.
-        stride: distance between two windows, along both axes.
-        padding: zeros around the image on all four sides, fewer than `kernel_size`; or a pair: above and below, left
-            and right.
-        dtype: of weights and images.
-        bias: whether a number is added to each channel of the output.
+        xp: the module `numpy` or `cupy`.
+        in_channels: the number of channels of the input.
+        out_channels: the number of channels of the output.
+        kernel_size: the height and width of a kernel.
+        stride: the distance between two windows, along both axes.
+        padding: the number of zeros that are added on each side of the image, less than `kernel_size`. A tuple gives
+            two numbers: for above and below, and for left and right.
+        dtype: the dtype of the weights and of the images.
+        bias: whether a learned number is added to each channel of the output.
+
+    Example:
+        layer = hpctrain.nn.Conv2d(np, 3, 16, kernel_size=3, padding=1)
+        hpctrain.nn.initialize(layer, seed=0)
+        assert layer.forward(np.ones((5, 3, 8, 8), "float32")).shape == (5, 16, 8, 8)
     """
 
     def __init__(

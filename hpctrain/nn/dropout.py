@@ -27,15 +27,20 @@ from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 
 
 class Dropout(Module):
-    """Sets a fraction `p` (below 1) of the activations to 0 in training.
+    """A layer that sets a random fraction of its input to 0 in training, like torch.nn.Dropout.
+
+    The other numbers are divided by `1 - p`. The random mask depends only on the seed, the layer's name, the epoch and
+    the number of the sample, so it is the same on any mesh and after a resume. Call `nn.key_dropout` before each
+    forward pass in training, to give the layer the epoch and the numbers of the samples. Otherwise, the layer raises
+    ValueError.
 
     Args:
-        xp: numpy or cupy.
-        p: the fraction.
-        seed: of the run.
-        name: of the layer; layers with different names drop different activations.
-        number: if this rank has only a part of the activation, converts the numbers 0, 1, ... of a sample's elements
-            here to those in the whole activation.
+        xp: the module `numpy` or `cupy`.
+        p: the fraction that is set to 0, below 1.
+        seed: the seed of the masks, usually that of the run.
+        name: a name for this layer. Layers with different names have different masks.
+        number: only for a rank that has a part of each sample. This function converts the indices 0, 1, ... of the
+            elements in that part to their indices in the whole sample.
     """
 
     def __init__(
@@ -134,12 +139,20 @@ def _drop(x: Array, states: Array, elements: Array, p: float, scale: float) -> t
 
 
 def key_dropout(model: Module, epoch: int, ids: np.ndarray) -> None:
-    """Set the samples of the next forward pass in every dropout layer; call it before each pass in training.
+    """Tell all dropout layers of a model which samples the next forward pass has, so that they can draw their masks.
+
+    Call it before each forward pass in training.
 
     Args:
-        model: may have no dropout at all.
-        epoch: the pass over the data, from 0.
-        ids: (n,) int64, the number of each sample in its data set.
+        model: a model of `hpctrain.nn`. If it has no dropout layer, nothing happens.
+        epoch: the number of the epoch, from 0.
+        ids: the number of each sample in its data set, as int64 with the shape (n,).
+
+    Example:
+        dropout = hpctrain.nn.Dropout(np, 0.5, seed=0, name="hidden")
+        hpctrain.nn.key_dropout(dropout, epoch=0, ids=np.array([17, 3, 17]))
+        outputs = dropout.forward(np.ones((3, 100)))
+        assert (outputs[0] == outputs[2]).all()  # the same sample has the same mask
     """
     for module in model.modules():
         if isinstance(module, Dropout):

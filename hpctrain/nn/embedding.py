@@ -13,13 +13,19 @@ from hpctrain.nn.tensor_axis import Change, TensorAxis, keep
 
 
 class Embedding(Module):
-    """The vector of each token, as torch.nn.Embedding. Weights are 0 until `initialize` is called.
+    """A table with a learned vector for each token, like torch.nn.Embedding.
+
+    It turns int64 tokens with the shape (n, positions) into vectors with the shape (n, positions, width). The weights
+    are 0 until you call `nn.initialize`.
+
+    A token outside the range from 0 to `num_tokens - 1` raises ModelError. In training on a GPU, only the first pass
+    raises that error; in later passes, such a token gets a vector of NaN.
 
     Args:
-        xp: numpy or cupy.
-        num_tokens: rows of the table.
-        width: length of a vector.
-        dtype: of the vectors.
+        xp: the module `numpy` or `cupy`.
+        num_tokens: the number of different tokens.
+        width: the length of a vector.
+        dtype: the dtype of the vectors.
     """
 
     def __init__(self, xp: ArrayModule, num_tokens: int, width: int, dtype: str = "float32") -> None:
@@ -93,16 +99,16 @@ class SplitEmbedding(Embedding):
 
 
 class Positions(Module):
-    """Adds a learned vector to each position (Radford et al. 2019).
+    """A layer that adds a learned vector to each position of a sequence, as in GPT-2 (Radford et al. 2019).
 
-    Weights are 0 until `initialize` is called.
+    Its input and its output have the shape (n, positions, width). The weights are 0 until you call `nn.initialize`.
 
     Args:
-        xp: numpy or cupy.
-        length: maximum number of positions in a sample.
-        width: length of a vector.
-        dtype: of the vectors.
-        first: the first position on this rank, if other ranks have earlier ones.
+        xp: the module `numpy` or `cupy`.
+        length: the largest number of positions in a sample.
+        width: the length of a vector.
+        dtype: the dtype of the vectors.
+        first: the first position that this rank has, if other ranks have the earlier positions of each sample.
     """
 
     def __init__(self, xp: ArrayModule, length: int, width: int, dtype: str = "float32", *, first: int = 0) -> None:

@@ -26,17 +26,21 @@ _INPUT_SHIFT, _WEIGHT_SHIFT = 0.01, 0.2
 def check_gradients(layer: Module, x: Array) -> None:
     """Compare the backward pass of a layer, or of a whole model, with finite differences.
 
-        nn.check_gradients(nn.Linear(np, 4, 3), np.random.rand(5, 4).astype("float32"))
-
-    It computes in float64, near `x` and near the layer's weights, because weights of 0 or 1 would hide mistakes. As in
-    a pipeline, several passes are in progress, and each must add to the gradients of the weights. Afterwards the layer
-    is as before. Call it before `distribute`.
+    The check computes in float64. It uses values near `x` and near the layer's weights, because weights of exactly 0 or
+    1 would hide mistakes. As in a pipeline, several passes are in progress at once, and each pass must add to the
+    gradients of the weights. Afterwards, the layer is as it was before. Call this before `distribute`.
 
     Args:
-        layer: in the mode to check; `train()` is the default.
-        x: inputs for a few samples, (n, ...), as an array of the layer's library.
+        layer: a `Module`, in the mode that you want to check. A new layer is in training mode.
+        x: the inputs for a few samples, with the shape (n, ...), as an array of the library that the layer uses.
 
-    Raises ModelError with the name of the first wrong gradient: that of a parameter, or that of the input.
+    Raises ModelError if a gradient is wrong. The message names the first wrong gradient, which is that of a parameter
+    or that of the input.
+
+    Example:
+        layer = hpctrain.nn.Linear(np, 4, 3)
+        inputs = np.random.rand(5, 4).astype("float32")
+        hpctrain.nn.check_gradients(layer, inputs)
     """
     if not isinstance(layer, Module) or package_of(x) not in ("numpy", "cupy") or not x.ndim or not x.size:
         raise ModelError("check_gradients(layer, x) needs a Module of hpctrain.nn, and an array with some samples")

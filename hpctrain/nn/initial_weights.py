@@ -65,12 +65,20 @@ def gpt2_initial_weights(shapes: Shapes, seed: int, num_branches: int) -> Iterat
 
 
 def initialize(model: Module, seed: int) -> None:
-    """Give the layers of `hpctrain.nn` in a model the initial weights that they have in a job. They begin with zeros.
+    """Give the layers of a model their initial weights, the same that they would get in a job.
 
-        nn.initialize(model, seed=0)
+    The layers of `hpctrain.nn` are created with weights of 0, so call this once, before `distribute`. Layers that you
+    have written keep their weights. A weight depends only on the seed and on its name in the model, so it is the same
+    on all ranks, and the same for NumPy and CuPy.
 
-    Weights depend only on the seed and on their names in the model, so they are the same on all ranks, and for NumPy
-    and CuPy. Your own layers keep their weights. Call it before `distribute`.
+    Args:
+        model: a layer or a model of `hpctrain.nn`.
+        seed: the seed of the random weights.
+
+    Example:
+        layer = hpctrain.nn.Linear(np, 4, 2)
+        hpctrain.nn.initialize(layer, seed=0)
+        assert layer.weight.value.any()
     """
     names = {parameter: name for name, parameter in model.named_parameters()}
     for layer in model.modules():

@@ -12,15 +12,15 @@ EPS = 1e-5
 
 
 class LayerNorm(Module):
-    """Ba, Kiros and Hinton 2016, "Layer normalization": mean 0 and variance 1 for each vector, then a learned scale
-    and shift.
+    """A layer that normalises each vector on the last axis, like torch.nn.LayerNorm.
 
-    Weights are 0 until `initialize` is called.
+    Each vector gets the mean 0 and the variance 1, and then a learned scale and shift. See Ba, Kiros and Hinton 2016,
+    "Layer normalization". The weights are 0 until you call `nn.initialize`.
 
     Args:
-        xp: numpy or cupy.
-        width: length of a vector, which is the last axis.
-        dtype: of weights and vectors.
+        xp: the module `numpy` or `cupy`.
+        width: the length of the last axis.
+        dtype: the dtype of the weights and of the input.
     """
 
     def __init__(self, xp: ArrayModule, width: int, dtype: str = "float32") -> None:

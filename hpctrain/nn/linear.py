@@ -8,7 +8,23 @@ from hpctrain.nn.module import Array, ArrayModule, Module, Parameter, Saved
 
 
 class Linear(Module):
-    """`x @ weight.T + bias`, over the last axis. Weights are 0 until `initialize` is called."""
+    """A fully connected layer, like torch.nn.Linear: `x @ weight.T + bias`.
+
+    It turns the shape (n, ..., in_features) into (n, ..., out_features). The weights are 0 until you call
+    `nn.initialize`.
+
+    Args:
+        xp: the module `numpy` or `cupy`.
+        in_features: the length of the last axis of the input.
+        out_features: the length of the last axis of the output.
+        dtype: the dtype of the weights, such as "float32" or "float64".
+        bias: whether the layer has a bias.
+
+    Example:
+        layer = hpctrain.nn.Linear(np, 4, 2)
+        hpctrain.nn.initialize(layer, seed=0)
+        assert layer.forward(np.ones((5, 4), "float32")).shape == (5, 2)
+    """
 
     def __init__(
         self, xp: ArrayModule, in_features: int, out_features: int, dtype: str = "float32", *, bias: bool = True

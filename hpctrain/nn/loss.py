@@ -55,20 +55,28 @@ class Loss:
 def cross_entropy(
     xp: ArrayModule, logits: Array, targets: Array, label_smoothing: float = 0.0, weights: Array | None = None
 ) -> tuple[Scalar, Array, Scalar]:
-    """Softmax cross-entropy, finite for all finite logits; a sample with several positions counts with their mean.
+    """Compute the softmax cross-entropy loss, summed over the samples, and its gradient.
+
+    The loss is finite for all finite logits. If a sample has several positions, its loss is the mean over these
+    positions. As the `loss_fn` of `hpctrain.forward_backward`, pass `functools.partial(nn.cross_entropy, xp)`.
 
     Args:
-        xp: numpy or cupy.
-        logits: (n, classes), or (n, positions, classes); n may be 0.
-        targets: (n,) or (n, positions) int64 class numbers.
-        label_smoothing: fraction of each target that is distributed evenly over all classes, from 0 to 1 (Szegedy et
-            al. 2016, "Rethinking the Inception architecture for computer vision", section 7).
-        weights: (classes,), the factor of each class, as in torch.
+        xp: the module `numpy` or `cupy`.
+        logits: the outputs of the model, with the shape (n, classes) or (n, positions, classes). n may be 0.
+        targets: the class numbers as int64, with the shape (n,) or (n, positions).
+        label_smoothing: the fraction of each target that is spread evenly over all classes, from 0 to 1. See Szegedy et
+            al. 2016, "Rethinking the Inception architecture for computer vision", section 7.
+        weights: a factor for each class, as in torch, with the shape (classes,).
 
     Returns:
-        The sum of the samples' losses, its gradient with respect to the logits, and the number of correct samples (for
-        several positions, the sum of the fractions of correct positions). Correct means that the target has the largest
-        logit.
+        Three values: the sum of the losses of the samples, the gradient of that sum with respect to the logits, and the
+        number of correct samples. A sample is correct if its target has the largest logit. A sample with several
+        positions counts with the fraction of its positions that are correct.
+
+    Example:
+        logits, targets = np.array([[2.0, 0.0], [1.0, 0.0]]), np.array([0, 1])
+        loss, gradient, num_correct = hpctrain.nn.cross_entropy(np, logits, targets)
+        assert gradient.shape == logits.shape and num_correct == 1
     """
     shape, positions = logits.shape, prod(targets.shape[1:])
     logits, targets = logits.reshape(-1, shape[-1]), targets.reshape(-1)
@@ -169,10 +177,23 @@ def split_cross_entropy(
 def binary_cross_entropy(
     xp: ArrayModule, logits: Array, targets: Array, weights: Array | None = None, *, check: bool = True
 ) -> tuple[Scalar, Array, Scalar]:
-    """The cross-entropy of a sigmoid for each label, averaged over the labels of a sample.
+    """Compute the sigmoid cross-entropy loss for yes-or-no labels, summed over the samples, and its gradient.
 
-    `logits` and `targets` are (n, labels); `weights`, (labels,), is torch's `pos_weight`. Returns the same as
-    `cross_entropy`: correct means that logit and target are on the same side of 0 and of a half.
+    The loss of a sample is the mean over its labels.
+
+    Args:
+        xp: the module `numpy` or `cupy`.
+        logits: the outputs of the model before a sigmoid, with the shape (n, labels).
+        targets: numbers from 0 to 1, with the same shape.
+        weights: a factor for the positive targets of each label, like `pos_weight` in torch, with the shape (labels,).
+        check: whether to raise DataError if a target is below 0 or above 1.
+
+    Returns:
+        Three values: the sum of the losses of the samples, the gradient of that sum with respect to the logits, and the
+        number of correct samples. A sample counts with the fraction of its labels that are correct. A label is correct
+        if `logit > 0` agrees with `target > 0.5`.
+
+    Raises ModelError if the shapes differ.
     """
     if logits.shape != targets.shape:
         raise ModelError(f"the model's outputs have shape {logits.shape} and the targets {targets.shape}")
@@ -197,18 +218,25 @@ def check_binary(targets: Any) -> None:
 
 @_with_floats
 def mean_squared_error(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[Scalar, Array, None]:
-    """The squared error, averaged over the outputs of a sample and summed over samples.
+    """Compute the squared error, summed over the samples, and its gradient.
+
+    The loss of a sample is the mean over its outputs.
 
     Args:
-        xp: numpy or cupy.
-        outputs: (n, outputs); n may be 0.
-        targets: of the same shape.
+        xp: the module `numpy` or `cupy`.
+        outputs: the outputs of the model, with the shape (n, outputs). n may be 0.
+        targets: the true values, with the same shape.
 
     Returns:
-        The sum of the samples' losses, its gradient with respect to the outputs, and None, because there are no correct
-        predictions to count.
+        Three values: the sum of the losses of the samples, the gradient of that sum with respect to the outputs, and
+        None. The None stands where the other losses return the number of correct samples.
 
     Raises ModelError if the shapes differ.
+
+    Example:
+        outputs, targets = np.array([[1.0], [3.0]]), np.array([[0.0], [1.0]])
+        loss, gradient, _ = hpctrain.nn.mean_squared_error(np, outputs, targets)
+        assert loss == 1 + 4 and gradient.tolist() == [[2], [4]]
     """
     if outputs.shape != targets.shape:  # the subtraction would silently broadcast
         raise ModelError(f"the model's outputs have shape {outputs.shape} and the targets {targets.shape}")

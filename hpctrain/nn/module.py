@@ -21,15 +21,20 @@ Saved = Any  # state of one forward pass that its backward pass needs
 
 @dataclass(eq=False)
 class Parameter:
-    """One trainable array.
+    """One trainable array of a layer, together with its gradient.
 
-    Layers look up both arrays each time and change them only in place, because they may be views of flat buffers
-    that are sent between ranks.
+    Training may move both arrays into buffers that are sent between ranks. So a layer must read `value` and `gradient`
+    from the parameter in each pass, and change them only in place.
 
-    Attributes:
-        value: the weights, C-contiguous.
-        gradient: of the same shape and dtype; every backward pass adds to it.
-        is_table: whether it is a lookup table and not a factor of a matrix product.
+    Args:
+        value: the weights, as a C-contiguous array of NumPy or CuPy.
+        gradient: an array of the same shape and dtype. Every backward pass adds to it.
+        is_table: whether the weights are a lookup table, as in an embedding, and not a factor of a matrix product.
+
+    Example:
+        gain = hpctrain.nn.Parameter(np.ones(4, "float32"), np.zeros(4, "float32"))
+        gain.gradient += 0.5
+        gain.value -= 0.1 * gain.gradient
     """
 
     value: Array
@@ -38,7 +43,17 @@ class Parameter:
 
     @classmethod
     def zeros(cls, xp: ArrayModule, shape: tuple[int, ...], dtype: str, *, is_table: bool = False) -> Parameter:
-        """A parameter of zeros, with no gradient yet."""
+        """Create a parameter whose value and gradient are zeros.
+
+        Args:
+            xp: the module `numpy` or `cupy`.
+            shape: the shape of the parameter.
+            dtype: the dtype of both arrays, such as "float32".
+            is_table: whether the weights are a lookup table.
+
+        Returns:
+            The new `Parameter`.
+        """
         return cls(xp.zeros(shape, dtype), xp.zeros(shape, dtype), is_table)
 
 
@@ -47,40 +62,52 @@ class _ByName(str):
 
 
 class Module(ABC):
-    """Base of all layers and of models. A layer of your own implements these methods:
+    """The base class of all layers and models of `hpctrain.nn`. Each layer has a backward pass that is written by hand.
 
-        class Gain(nn.Module):
+    To use a model, call `forward` and then `backward`. These two handle one pass at a time. If several passes are in
+    progress, as in a pipeline, call `forward_pass` and `backward_pass`, which hand the state of each pass to you.
+
+    To write a layer, derive from this class and implement the following methods. Check the result with
+    `nn.check_gradients`, and see docs/numpy.md for the rules.
+
+    - `_forward(x)` returns a pair: the output, and whatever `_backward_input` needs from this pass.
+    - `_backward_input(gradient, saved)` gets the gradient of the output, and that second value. It returns a pair: the
+      gradient of the input, and whatever `_backward_weight` needs.
+    - `_backward_weight(kept)` gets that second value, and adds to the gradients of the parameters.
+    - `named_parameters()` lists the parameters. A checkpoint holds only these, and no other attribute of the layer.
+
+    A layer without parameters needs only the first two methods. A layer that contains other layers also implements
+    `modules`.
+
+    The backward pass has two halves so that a pipeline can separate them. The previous stage waits for the gradient of
+    the input, while the gradients of the parameters are needed only in the optimizer step (Qi et al. 2023, "Zero bubble
+    pipeline parallelism").
+
+    Attributes:
+        training: whether layers such as dropout behave as in training. It is True until you call `eval`.
+        needs_input_gradient: whether `backward` returns the gradient of the input. It is True until you call
+            `skip_input_gradient`.
+
+    Example:
+        class Gain(hpctrain.nn.Module):
             def __init__(self, xp, features, dtype):
                 super().__init__()
-                self.gain = nn.Parameter(xp.ones(features, dtype), xp.zeros(features, dtype))
+                self.gain = hpctrain.nn.Parameter(xp.ones(features, dtype), xp.zeros(features, dtype))
 
-            def _forward(self, x):  # the output, and what the backward pass needs
+            def _forward(self, x):
                 return x * self.gain.value, x
 
-            def _backward_input(self, gradient, x):  # the gradient of the input, and what the next method needs
+            def _backward_input(self, gradient, x):
                 return gradient * self.gain.value, (gradient, x)
 
-            def _backward_weight(self, kept):  # adds to the gradients of the parameters
+            def _backward_weight(self, kept):
                 gradient, x = kept
                 self.gain.gradient += (gradient * x).sum(0)
 
             def named_parameters(self):
                 return [("gain", self.gain)]
 
-    A layer without parameters needs only the first two. One that contains other layers also implements `modules`.
-    Only parameters are saved.
-
-    `forward` and `backward` handle one pass at a time. For several passes in progress, `forward_pass` returns the state
-    of its pass together with the output, and `backward_pass` takes this state; they may be called in any order.
-
-    A backward pass has two halves, which a pipeline schedule may separate: the gradient of the input, for which the
-    previous rank waits, and the gradients of the parameters, which are needed only in the optimizer step (Qi et al.
-    2023, "Zero bubble pipeline parallelism"). A layer without parameters has only the first half. Callbacks around
-    backward are called for the second half, because this half changes the gradients of parameters.
-
-    Attributes:
-        training: whether layers such as dropout behave as in training (the default).
-        needs_input_gradient: whether `backward` returns the gradient of the input.
+        hpctrain.nn.check_gradients(Gain(np, 4, "float32"), x.numpy())
     """
 
     training = True
@@ -105,25 +132,51 @@ class Module(ABC):
         vars(self).update({name: import_module(its) if type(its) is _ByName else its for name, its in state.items()})
 
     def forward(self, x: Array) -> Array:
-        """The output for `x`, (n, ...) with n samples; n may be 0. `x` is not changed.
+        """Compute the output of the layer, and keep what the next `backward` needs.
 
-        The docstring of a layer's `_forward` gives the shapes of its input and output.
+        Args:
+            x: the input for n samples, with the shape (n, ...). n may be 0. The array is not changed.
+
+        Returns:
+            The output, with the shape (n, ...).
+
+        Example:
+            layer = hpctrain.nn.Linear(np, 4, 2)
+            outputs = layer.forward(np.ones((5, 4), "float32"))
+            assert outputs.shape == (5, 2)
         """
         return self.forward_pass(x)[0]
 
     def backward(self, gradient: Array) -> Array | None:
-        """Add to the gradients of the parameters, and compute the gradient of the input.
+        """Add to the gradients of the parameters, and compute the gradient of the input, for the last `forward`.
 
         Args:
-            gradient: of the loss with respect to the output of the last `forward`, with its shape. Not changed.
+            gradient: the gradient of the loss with respect to the output, with the shape of the output. The array is
+                not changed.
 
         Returns:
-            The gradient with respect to the input, with its shape; None for tokens, and after `skip_input_gradient()`.
+            The gradient of the loss with respect to the input, with the shape of the input. It is None if the input
+            holds tokens, and after `skip_input_gradient()`.
+
+        Example:
+            layer = hpctrain.nn.Linear(np, 4, 2)
+            outputs = layer.forward(np.ones((5, 4), "float32"))
+            layer.backward(np.ones_like(outputs))  # the gradient of outputs.sum()
+            assert layer.bias.gradient.tolist() == [5, 5]
         """
         return self.backward_pass(gradient, self._saved)
 
     def forward_pass(self, x: Array) -> tuple[Array, Saved]:
-        """The result of `forward`, and the state that `backward_pass` needs for this pass."""
+        """Compute the output of the layer, and return it together with the state of this pass.
+
+        Use it in place of `forward` if several passes are in progress. Their backward passes may follow in any order.
+
+        Args:
+            x: the input, as for `forward`.
+
+        Returns:
+            A pair: the output, and the state for `backward_pass` or `backward_input`.
+        """
         if self.own_passes:
             output, state = self.own_passes.forward(self, x)
             self._saved = state.saved
@@ -132,7 +185,15 @@ class Module(ABC):
         return output, self._saved
 
     def backward_pass(self, gradient: Array, saved: Saved) -> Array | None:
-        """`backward` for the forward pass that returned `saved`."""
+        """Run the backward pass that belongs to one call of `forward_pass`.
+
+        Args:
+            gradient: the gradient of the loss with respect to the output of that call.
+            saved: the state that `forward_pass` has returned.
+
+        Returns:
+            The gradient of the input, as `backward` returns it.
+        """
         for callback in tuple(self._before_backward.values()):
             callback()
         if self.own_passes:
@@ -144,20 +205,29 @@ class Module(ABC):
         return input_gradient
 
     def backward_input(self, gradient: Array, saved: Saved) -> tuple[Array | None, Saved]:
-        """The first half of `backward_pass`: the gradient with respect to the input, and the state for
-        `backward_weight`.
+        """Run the first half of `backward_pass`, which computes the gradient of the input.
 
-        No gradient of a parameter changes, and no callback is called. `gradient` must not change until
-        `backward_weight` is done, because it is not copied.
+        The gradients of the parameters do not change until `backward_weight`.
+
+        Args:
+            gradient: the gradient of the loss with respect to the output. It is not copied, so do not change it until
+                `backward_weight` is done.
+            saved: the state that `forward_pass` has returned.
+
+        Returns:
+            A pair: the gradient of the input, and the state for `backward_weight`.
         """
         if self.own_passes:
             return self.own_passes.backward_input(self, gradient, saved)
         return self._backward_input(gradient, saved)
 
     def backward_weight(self, kept: Saved) -> None:
-        """The second half, for the `backward_input` that returned `kept`: add to the gradients of the parameters.
+        """Run the second half of `backward_pass`, which adds to the gradients of the parameters.
 
-        Halves of several passes may be called in any order.
+        The halves of different passes may be called in any order.
+
+        Args:
+            kept: the state that `backward_input` has returned.
         """
         for callback in tuple(self._before_backward.values()):
             callback()
@@ -185,6 +255,7 @@ class Module(ABC):
     def _backward_weight(self, kept: Saved) -> None:  # noqa: B027
         """Implements `backward_weight`, without the callbacks. Does nothing for a layer without parameters."""
 
+    # If a backward pass runs in halves, callbacks are called for the second, which changes the gradients of parameters.
     def before_backward(self, callback: Callable[[], None]) -> Callable[[], object]:
         """Call `callback()` at the start of every `backward` of this module, until the returned function is called."""
         key = object()
@@ -198,25 +269,35 @@ class Module(ABC):
         return partial(self._after_backward.pop, key, None)
 
     def named_parameters(self) -> list[tuple[str, Parameter]]:
-        """All parameters in the order of the forward pass, with the names that torch uses."""
+        """Return a list of (name, `Parameter`) pairs, in the order of the forward pass.
+
+        The layers of `hpctrain.nn` use the names that torch uses, such as "weight" and "bias". Pass the list to an
+        optimizer. A layer of your own that has parameters implements this method.
+        """
         return []
 
     def modules(self) -> Iterator[Module]:
-        """This module and all its submodules."""
+        """Yield this module, and all modules inside it.
+
+        A layer of your own that contains other layers implements this method.
+        """
         yield self
 
     def train(self) -> Self:
-        """Switch to training mode."""
+        """Switch this module and all modules inside it to training mode, and return this module."""
         for module in self.modules():
             module.training = True
         return self
 
     def eval(self) -> Self:
-        """Switch to evaluation mode."""
+        """Switch this module and all modules inside it to evaluation mode, without dropout, and return this module."""
         for module in self.modules():
             module.training = False
         return self
 
     def skip_input_gradient(self) -> None:
-        """Never compute the gradient of the input: for data it is not needed, and can cost a third of a pass."""
+        """Stop computing the gradient of the input, so that `backward` takes less time and returns None.
+
+        Call it for a model whose input is data, because nothing needs the gradient of the data.
+        """
         self.needs_input_gradient = False

@@ -9,11 +9,15 @@ from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 
 
 class MaxPool2d(Module):
-    """The largest number of each `kernel_size` by `kernel_size` cell.
+    """A layer that takes the largest number of each square cell of an image, like torch.nn.MaxPool2d.
 
-    Rows and columns that do not fill a cell are dropped.
+    It turns the shape (n, channels, height, width) into (n, channels, height // kernel_size, width // kernel_size).
+    Rows and columns that do not fill a cell are dropped. The gradient goes to the largest number of a cell. If several
+    numbers are equal, it goes to the first, as in torch.
 
-    The gradient goes to the largest number, and to the first of equal ones, as in torch.
+    Args:
+        xp: the module `numpy` or `cupy`.
+        kernel_size: the height and width of a cell. Cells do not overlap.
     """
 
     def __init__(self, xp: ArrayModule, kernel_size: int) -> None:
@@ -31,7 +35,15 @@ class MaxPool2d(Module):
 
 
 class AvgPool2d(Module):
-    """The mean of each `kernel_size` by `kernel_size` cell. Rows and columns that do not fill a cell are dropped."""
+    """A layer that takes the mean of each square cell of an image, like torch.nn.AvgPool2d.
+
+    It turns the shape (n, channels, height, width) into (n, channels, height // kernel_size, width // kernel_size).
+    Rows and columns that do not fill a cell are dropped.
+
+    Args:
+        xp: the module `numpy` or `cupy`.
+        kernel_size: the height and width of a cell. Cells do not overlap.
+    """
 
     def __init__(self, xp: ArrayModule, kernel_size: int) -> None:
         super().__init__()
@@ -55,7 +67,14 @@ class AvgPool2d(Module):
 
 
 class Upsample2d(Module):
-    """Repeats each pixel in a cell of `factor` by `factor` pixels."""
+    """A layer that enlarges an image by repeating each pixel (nearest-neighbour upsampling).
+
+    It turns the shape (n, channels, height, width) into (n, channels, height * factor, width * factor).
+
+    Args:
+        xp: the module `numpy` or `cupy`.
+        factor: how many times a pixel is repeated along each of the two axes.
+    """
 
     def __init__(self, xp: ArrayModule, factor: int) -> None:
         super().__init__()

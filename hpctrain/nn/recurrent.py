@@ -10,16 +10,10 @@ from hpctrain.nn.module import Array, ArrayModule, Module, Parameter, Saved
 
 
 class Recurrent(Module):
-    """From (n, positions, in_features) to (n, positions, width), with initial state 0. Weights are initially 0.
+    """The base of `RNN` and `LSTM`: the loop over the positions of a sequence.
 
     Parameters have the names and shapes of torch's layers with one layer. The products with the inputs, and the
     gradients of all weights, are computed for all positions at once; only the rest is in the loop.
-
-    Args:
-        xp: numpy or cupy.
-        in_features: length of the input at each position.
-        width: length of the output at each position.
-        dtype: of the weights.
     """
 
     num_gates: int
@@ -87,7 +81,19 @@ class Recurrent(Module):
 
 
 class RNN(Recurrent):
-    """tanh of the sum of both products, as torch.nn.RNN: Elman 1990, "Finding structure in time"."""
+    """A recurrent layer with tanh, like torch.nn.RNN with one layer and `batch_first=True`.
+
+    It turns the shape (n, positions, in_features) into (n, positions, width), and begins each sequence with a state of
+    zeros. The weights are 0 until you call `nn.initialize`.
+
+    See Elman 1990, "Finding structure in time".
+
+    Args:
+        xp: the module `numpy` or `cupy`.
+        in_features: the length of the input at each position.
+        width: the length of the output at each position.
+        dtype: the dtype of the weights, such as "float32" or "float64".
+    """
 
     num_gates = 1
 
@@ -100,10 +106,19 @@ class RNN(Recurrent):
 
 
 class LSTM(Recurrent):
-    """Long short-term memory, as torch.nn.LSTM.
+    """A long short-term memory layer, like torch.nn.LSTM with one layer and `batch_first=True`.
 
-    Hochreiter and Schmidhuber 1997, "Long short-term memory"; the forget gate is from Gers et al. 2000, "Learning to
-    forget".
+    It turns the shape (n, positions, in_features) into (n, positions, width), and begins each sequence with a state of
+    zeros. The weights are 0 until you call `nn.initialize`.
+
+    See Hochreiter and Schmidhuber 1997, "Long short-term memory". The forget gate is from Gers et al. 2000, "Learning
+    to forget".
+
+    Args:
+        xp: the module `numpy` or `cupy`.
+        in_features: the length of the input at each position.
+        width: the length of the output at each position.
+        dtype: the dtype of the weights, such as "float32" or "float64".
     """
 
     num_gates = 4

@@ -8,7 +8,11 @@ from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 
 
 class Reshape(Module):
-    """Reshapes every sample to `sample_shape`, with the same number of elements."""
+    """A layer that gives each sample another shape: it turns the shape (n, ...) into `(n, *sample_shape)`.
+
+    Args:
+        sample_shape: the new shape of one sample, as in `Reshape(1, 8, 8)`. The number of elements must stay the same.
+    """
 
     def __init__(self, *sample_shape: int) -> None:
         super().__init__()
@@ -36,7 +40,11 @@ class ImageToSequence(Module):
 
 
 class LastPosition(Module):
-    """Selects the last position of a sequence."""
+    """A layer that keeps the last position of each sequence: it turns the shape (n, positions, width) into (n, width).
+
+    Args:
+        xp: the module `numpy` or `cupy`.
+    """
 
     def __init__(self, xp: ArrayModule) -> None:
         super().__init__()
@@ -53,7 +61,7 @@ class LastPosition(Module):
 
 
 class Flatten(Module):
-    """Flattens every sample to one row."""
+    """A layer that flattens each sample to one row: it turns the shape (n, ...) into (n, size)."""
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """From (n, ...) to (n, size)."""

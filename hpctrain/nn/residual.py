@@ -11,7 +11,20 @@ from hpctrain.nn.sequential import Sequential
 
 
 class Residual(Sequential):
-    """x + branch(x): He et al. 2016, "Deep residual learning for image recognition". Layers are those of the branch."""
+    """A block that adds its input to the output of its layers: `x + layers(x)`.
+
+    See He et al. 2016, "Deep residual learning for image recognition".
+
+    Args:
+        layers: a list or a dict of layers, as for `Sequential`. Together, they must keep the shape of the input.
+
+    Example:
+        from hpctrain import nn
+
+        block = nn.Residual([nn.Linear(np, 4, 16), nn.GELU(np), nn.Linear(np, 16, 4)])
+        nn.initialize(block, seed=0)
+        assert block.forward(x.numpy()).shape == (len(x), 4)
+    """
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """Any shape that the branch does not change."""

@@ -9,11 +9,20 @@ from hpctrain.nn.module import Array, Module, Parameter, Saved
 
 
 class Sequential(Module):
-    """Each layer takes the output of the previous one. A pipeline cuts the model between them.
+    """A model in which each layer takes the output of the layer before it, like torch.nn.Sequential.
 
-        model = nn.Sequential([nn.Linear(np, 64, 32), nn.Tanh(np), nn.Linear(np, 32, 10)])
+    A pipeline cuts the model between these layers. The name of a parameter begins with the name of its layer, as in
+    "0.weight" or "2.1.bias".
 
-    Names of parameters begin with the name of the layer, by default its position: "0.weight", "2.1.bias".
+    Args:
+        layers: a list of layers, whose names are then their positions, or a dict of layers by name.
+
+    Example:
+        from hpctrain import nn
+
+        model = nn.Sequential([nn.Linear(np, 4, 8), nn.Tanh(np), nn.Linear(np, 8, 2)])
+        nn.initialize(model, seed=0)
+        assert model.forward(x.numpy()).shape == (len(x), 2)
     """
 
     def __init__(self, layers: Sequence[Module] | Mapping[str, Module]) -> None:

@@ -11,7 +11,16 @@ from hpctrain.optim.optimizer import Array, Optimizer, ValueAndGradient
 
 
 class Adagrad(Optimizer):
-    """sum += gradient**2; value -= lr * gradient / (sqrt(sum) + eps)."""
+    """The optimizer Adagrad, like torch.optim.Adagrad.
+
+    A step computes `sum += gradient**2`, and then `value -= lr * gradient / (sqrt(sum) + eps)`.
+
+    Args:
+        parameters: pairs of a name and a `Parameter`, as `model.named_parameters()` returns them.
+        lr: the learning rate.
+        eps: is added to the square root, so that the step never divides by 0.
+        weight_decay: this multiple of the weights is added to the gradient (L2 regularisation).
+    """
 
     slots = ("sum",)
 

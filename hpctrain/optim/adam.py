@@ -12,10 +12,29 @@ from hpctrain.optim.optimizer import Array, Optimizer, ValueAndGradient
 
 
 class Adam(Optimizer):
-    """Kingma and Ba 2015, "Adam: a method for stochastic optimization".
+    """The optimizer Adam, like torch.optim.Adam.
 
-    mean and square are running means of the gradient and of its square, corrected for their start at 0;
-    value -= lr * mean / (sqrt(square) + eps).
+    A step computes `value -= lr * mean / (sqrt(square) + eps)`. Here, `mean` and `square` are running means of the
+    gradient and of its square, corrected for their start at 0. See Kingma and Ba 2015, "Adam: a method for stochastic
+    optimization".
+
+    Args:
+        parameters: pairs of a name and a `Parameter`, as `model.named_parameters()` returns them.
+        lr: the learning rate.
+        beta1: the share of the old value in the running mean of the gradient.
+        beta2: the share of the old value in the running mean of the squared gradient.
+        eps: is added to the square root, so that the step never divides by 0.
+        weight_decay: this multiple of the weights is added to the gradient (L2 regularisation).
+
+    Example:
+        from functools import partial
+
+        model = hpctrain.nn.Sequential([hpctrain.nn.Linear(np, 4, 2)])
+        hpctrain.nn.initialize(model, seed=0)
+        model, optimizer = hpctrain.distribute(model, hpctrain.optim.Adam(model.named_parameters(), lr=0.001))
+        optimizer.zero_grad()
+        loss = hpctrain.forward_backward(model, partial(hpctrain.nn.cross_entropy, np), x.numpy(), y.numpy())
+        optimizer.step()
     """
 
     slots = ("exp_avg", "exp_avg_sq")
@@ -44,7 +63,19 @@ class Adam(Optimizer):
 
 
 class AdamW(Adam):
-    """Loshchilov and Hutter 2019, "Decoupled weight decay regularization": value -= lr * decay * value, then Adam."""
+    """Adam with decoupled weight decay, like torch.optim.AdamW.
+
+    See Loshchilov and Hutter 2019, "Decoupled weight decay regularization".
+
+    Args:
+        parameters: pairs of a name and a `Parameter`, as `model.named_parameters()` returns them.
+        lr: the learning rate.
+        beta1: the share of the old value in the running mean of the gradient.
+        beta2: the share of the old value in the running mean of the squared gradient.
+        eps: is added to the square root, so that the step never divides by 0.
+        weight_decay: each step first multiplies the weights by `1 - lr * weight_decay`. The default is 0, unlike in
+            torch.
+    """
 
     def __init__(
         self,

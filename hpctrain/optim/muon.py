@@ -47,12 +47,24 @@ def orthogonal(matrix: Array) -> Array:
 
 
 class Muon(AdamW):
-    """Matrices change by lr * orthogonal(gradient + momentum * (mean - gradient)), after weight decay.
+    """The optimizer Muon, which updates matrices by their orthogonalised momentum, and other parameters by AdamW.
 
-    Attributes:
-        momentum: factor of the running mean of gradients.
-        over_matrices: applies a function to whole matrices, given by name the 1-D part of each that this rank updates,
-            and returns the same part of each result. By default this rank has whole matrices.
+    The steps of the matrices are scaled to the size of AdamW's steps, so one learning rate and one weight decay serve
+    all parameters. See Jordan et al. 2024, "Muon: an optimizer for hidden layers in neural networks".
+
+    Args:
+        parameters: pairs of a name and a `Parameter`, as `model.named_parameters()` returns them.
+        lr: the learning rate.
+        momentum: for the matrices, the share of the old value in the running mean of the gradient.
+        beta1, beta2, eps: for the other parameters, as in `AdamW`.
+        weight_decay: each step first multiplies the weights by `1 - lr * weight_decay`.
+        matrices: the names of the parameters that Muon updates. Each must have two dimensions.
+
+    Example:
+        from hpctrain import nn
+
+        model = nn.Sequential([nn.Linear(np, 4, 8), nn.Tanh(np), nn.Linear(np, 8, 2)])
+        optimizer = hpctrain.optim.Muon(model.named_parameters(), lr=0.01, matrices=["0.weight"])
     """
 
     def __init__(
@@ -67,10 +79,11 @@ class Muon(AdamW):
         *,
         matrices: Collection[str],
     ) -> None:
-        """`matrices`: names of parameters with two dims that are updated by Muon, not by AdamW."""
         self._matrix_names = frozenset(matrices)
         super().__init__(parameters, lr, beta1, beta2, eps, weight_decay)
         self.momentum = momentum
+        # Applies a function to whole matrices. It gets the 1-D part of each that this rank updates, by name, and
+        # returns the same part of each result.
         self.over_matrices: OverMatrices = self.alone
 
     def set_updated_parameters(self, parameters: Sequence[tuple[str, ValueAndGradient]]) -> None:

@@ -54,18 +54,13 @@ class RemovableHandle:
 
 
 class Optimizer(ABC):
-    """Base of all optimizers. Values change in place; only `zero_grad` changes gradients.
+    """The base class of the optimizers in `hpctrain.optim`, which all have these attributes and methods.
 
     Attributes:
-        lr: the learning rate; may be set between steps.
-        lr_factors: by name, factors of `lr` for single parameters.
-        weight_decay: this multiple of the value is added to the gradient (L2 regularisation).
-        parameters: with their names.
-        parts: of each parameter, by name, the elements that `step` updates: all, unless other ranks update the rest.
-            The state may be limited to these elements (`move_state`).
-        gradients: by name, gradients stored outside their parameter: 1-D, for the part that `step` updates.
-        num_steps: number of completed steps, used in the corrections of Adam's moments.
-        are_used_up: whether gradients were used up in a step, and not set to 0 since. Only set if ranks share the work.
+        lr: the learning rate. For a schedule, assign a new value before each step.
+        lr_factors: a dict with factors of `lr` for single parameters, by the name of the parameter.
+        parameters: the (name, `Parameter`) pairs that the optimizer updates.
+        num_steps: the number of steps that the optimizer has made.
     """
 
     slots: ClassVar[tuple[str, ...]] = ()  # names of the state arrays of each parameter, as torch calls them
@@ -75,9 +70,11 @@ class Optimizer(ABC):
     ) -> None:
         self.lr = lr
         self.lr_factors: dict[str, float] = {}
-        self.weight_decay = weight_decay
+        self.weight_decay = weight_decay  # this multiple of the value is added to the gradient
+        # Gradients that are stored outside their parameter: 1-D, for the part that `step` updates.
         self.gradients: dict[str, Array] = {}
         self.num_steps = 0
+        # Whether a step has used up the gradients, without `zero_grad` since. Only set if ranks share the work.
         self.are_used_up = False
         self._state: dict[str, Array] = {}
         self._pre_hooks: OrderedDict[object, StepHook] = OrderedDict()
@@ -90,6 +87,8 @@ class Optimizer(ABC):
         for _, parameter in parameters:  # a step writes into flat views, which a transposed array does not have
             if not parameter.value.flags.c_contiguous:
                 parameter.value = parameter.value.copy(order="C")
+        # The elements that `step` updates: all, unless other ranks update the rest. The state may be limited to these
+        # elements (`move_state`).
         self.parts = {name: slice(0, int(parameter.value.size)) for name, parameter in parameters}
         values = {f"{name}.{slot}": parameter.value for name, parameter in parameters for slot in self.slots}
         self._state = {
@@ -100,7 +99,10 @@ class Optimizer(ABC):
         self._scratch = _scratch([parameter.value for _, parameter in parameters])
 
     def step(self) -> None:
-        """Update every value by its gradient."""
+        """Update all parameters in place from their gradients. The gradients stay until `zero_grad`.
+
+        After `distribute`, all ranks must call this.
+        """
         for hook in tuple(self._pre_hooks.values()):
             hook(self, (), {})
         self.num_steps += 1
@@ -148,23 +150,30 @@ class Optimizer(ABC):
         """
 
     def zero_grad(self) -> None:
-        """Set the gradients of all parameters to 0, except those stored outside their parameter."""
+        """Set the gradients of the parameters to 0. Call it before each batch, because a backward pass adds to them."""
         self.are_used_up = False
         own = [[parameter.gradient] for name, parameter in self.parameters if name not in self.gradients]
         for (gradient,) in joined(own):
             gradient[...] = 0
 
     def state_dict(self) -> dict[str, Any]:
-        """Everything that a resumed run needs: {"step": int, "<parameter>.<slot>": array}.
+        """Return the state of the optimizer, which a resumed run needs.
 
-        The arrays are not copies.
+        After `distribute`, a rank may have only a part of the state. Use `hpctrain.state_dict` to get all of it.
+
+        Returns:
+            A dict with the number of steps under "step", and the arrays of each parameter under names such as
+            "0.weight.exp_avg". The arrays are not copies, so the next step changes them.
         """
         return {"step": self.num_steps, **self._state}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Copy the values of a `state_dict`. Arrays may be NumPy's for every engine.
+        """Copy a saved state into the optimizer.
 
-        Raises CheckpointError, with nothing changed, if names, shapes or dtypes differ.
+        Args:
+            state: a result of `state_dict`. Its arrays may be NumPy arrays also if the model uses CuPy.
+
+        Raises CheckpointError, and changes nothing, if names, shapes or dtypes differ from those of this optimizer.
         """
         expected = {"step", *self._state}
         if state.keys() != expected:

@@ -11,7 +11,18 @@ from hpctrain.optim.optimizer import Array, Optimizer, ValueAndGradient
 
 
 class RmsProp(Optimizer):
-    """square = alpha * square + (1 - alpha) * gradient**2; value -= lr * gradient / (sqrt(square) + eps)."""
+    """The optimizer RMSprop, like torch.optim.RMSprop.
+
+    A step computes `square = alpha * square + (1 - alpha) * gradient**2`, and then
+    `value -= lr * gradient / (sqrt(square) + eps)`.
+
+    Args:
+        parameters: pairs of a name and a `Parameter`, as `model.named_parameters()` returns them.
+        lr: the learning rate.
+        alpha: the share of the old value in the running mean of the squared gradient.
+        eps: is added to the square root, so that the step never divides by 0.
+        weight_decay: this multiple of the weights is added to the gradient (L2 regularisation).
+    """
 
     slots = ("square_avg",)
 

@@ -11,14 +11,36 @@ from hpctrain.optim.optimizer import Array, Optimizer, ValueAndGradient
 
 
 class Sgd(Optimizer):
-    """value -= lr * gradient."""
+    """Stochastic gradient descent, like torch.optim.SGD: `value -= lr * gradient`.
+
+    Args:
+        parameters: pairs of a name and a `Parameter`, as `model.named_parameters()` returns them.
+        lr: the learning rate.
+        weight_decay: this multiple of the weights is added to the gradient (L2 regularisation).
+
+    Example:
+        layer = hpctrain.nn.Linear(np, 4, 2)
+        optimizer = hpctrain.optim.Sgd(layer.named_parameters(), lr=0.1)
+        layer.bias.gradient += 1
+        optimizer.step()
+        assert np.allclose(layer.bias.value, -0.1)
+    """
 
     def _update(self, value: Array, gradient: Array, slots: list[Array], scratch: Array, lr: float) -> None:
         _sgd(gradient, lr, value, scratch=scratch)
 
 
 class Momentum(Optimizer):
-    """Polyak 1964: buffer = momentum * buffer + gradient; value -= lr * buffer."""
+    """Stochastic gradient descent with momentum (Polyak 1964), like torch.optim.SGD with `momentum`.
+
+    A step computes `buffer = momentum * buffer + gradient`, and then `value -= lr * buffer`.
+
+    Args:
+        parameters: pairs of a name and a `Parameter`, as `model.named_parameters()` returns them.
+        lr: the learning rate.
+        momentum: the factor by which each step multiplies the buffer.
+        weight_decay: this multiple of the weights is added to the gradient (L2 regularisation).
+    """
 
     slots = ("momentum_buffer",)
 
@@ -38,7 +60,17 @@ class Momentum(Optimizer):
 
 
 class Nesterov(Momentum):
-    """Sutskever et al. 2013: the buffer of `Momentum`; value -= lr * (gradient + momentum * buffer)."""
+    """Stochastic gradient descent with Nesterov momentum, like torch.optim.SGD with `nesterov=True`.
+
+    A step computes `buffer = momentum * buffer + gradient`, and then `value -= lr * (gradient + momentum * buffer)`.
+    See Sutskever et al. 2013.
+
+    Args:
+        parameters: pairs of a name and a `Parameter`, as `model.named_parameters()` returns them.
+        lr: the learning rate.
+        momentum: the factor by which each step multiplies the buffer.
+        weight_decay: this multiple of the weights is added to the gradient (L2 regularisation).
+    """
 
     def _update(self, value: Array, gradient: Array, slots: list[Array], scratch: Array, lr: float) -> None:
         (buffer,) = slots

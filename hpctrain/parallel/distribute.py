@@ -68,56 +68,104 @@ def distribute(
     parts: Literal["whole", "local"] | None = None,
     **parallel_settings: Any,
 ) -> tuple[M, O]:
-    """Train `model` with all ranks, in an ordinary training loop.
+    """Prepare a model and its optimizer, so that an ordinary training loop trains the model with all ranks.
 
-    Call it once, after moving the model to its device. All ranks get the weights of rank 0. From then on, when
-    `backward()` returns, every `p.grad` is the mean over ranks, and each rank may read, clip or change its own copy.
-    After `optimizer.step()` all ranks have the same weights. If ranks have batches of different sizes, scale the loss
-    by `group.size * samples_here / samples_everywhere` to get the mean over samples.
+    All ranks must call this once, after they have moved the model to its device. All ranks then have the weights of
+    rank 0. When `backward()` returns, every `p.grad` is the mean over the ranks, and each rank may read, clip or change
+    its own copy. After `optimizer.step()`, all ranks have the same weights. All ranks must call `step()` the same
+    number of times, unless the loop is inside `hpctrain.uneven`.
+
+    If ranks have batches of different sizes, multiply the mean loss of a rank by
+    `group.size * samples_here / samples_everywhere` to get the mean over all samples.
 
     Args:
         model: a torch module, or a model of `hpctrain.nn`.
-        optimizer: any torch optimizer of its parameters, or one of `hpctrain.optim`. For a torch
-            module it may be a list of all optimizers that will make steps, for different parameters or the same ones.
-        strategy: a value of the setting `parallel.strategy`; "auto": all_reduce; or a `Plan`.
-        group: the ranks; default: those of `hpctrain.init()`.
-        read_gradients: False: gradients are averaged once for all backward passes of a step (`accumulate_batches`), and
-            only where they are needed. `p.grad` of a torch module still computes like the whole mean, but all ranks
-            must use it alike; see docs/own_loop.md. Stages, shards of gradients and fp16_mixed imply it.
-        clip_norm: largest norm of the averaged gradient over all parameters; 0: no clipping.
-        placements: with `tensor=2` or more, how the layers of a torch module are divided among ranks, by their names:
-            `{"blocks.*.expansion": column(), "blocks.*.projection": row()}`; see docs/tensor.md. Default: as
-            the model defines them, by a method `tensor_placements()` or the `tp_plan` of transformers. Gradients
-            are then as with `read_gradients=False`.
-        example_inputs: inputs of the module for a few samples, the same on all ranks: one tensor, a tuple of several,
-            or a dict by argument name. With `placements`, and with `domain=2` or more, they are used to check before
-            training that several ranks compute the same as one process. With `pipeline=2` or more they show where to
-            cut a module that does not define it.
-        parts: what the loop sees of a torch module that ranks divide. "whole": the model of one process. "local": the
-            stage and the parts of layers that this rank has, as in version 0.0.2; see docs/compatibility.md. Default:
-            the environment variable HPCTRAIN_PARTS, or else "whole".
-        parallel_settings: settings of the section `parallel` of a job, e.g. `gradient_sync`, and `algorithm`,
-            `accumulate_batches`, `bucket_bytes`, `seed`, `precision`, `verify_every` and `verify_action` of other
-            sections; see `job/loop_settings.py`.
+        optimizer: a torch optimizer of the model's parameters, or an optimizer of `hpctrain.optim`. For a torch module,
+            you may pass a list of all optimizers that will make steps. They may have different parameters or the same
+            ones.
+        strategy: how the replicas of the model share their work: "all_reduce", "central", "parameter_server",
+            "hogwild", "gossip", "local_sgd" or "diloco". See docs/strategies.md. Here, "auto" means "all_reduce". You
+            may also pass a `Plan`.
+        group: the ranks that train the model. Default: all ranks, as `hpctrain.init()` returns them.
+        read_gradients: with False, gradients are averaged only once for all backward passes of a step, and only on the
+            ranks that need them. You can still compute with `p.grad` of a torch module as with the whole mean, but all
+            ranks must then do the same with it. See docs/own_loop.md. Pipelines, placements, sharded gradients or
+            parameters of a torch module, and "fp16_mixed" always work as with False.
+        clip_norm: the largest allowed norm of the averaged gradient of all parameters. 0 means no clipping.
+        placements: with `tensor=2` or more, a dict that says how each layer is split among ranks, such as
+            `{"blocks.*.expansion": column(), "blocks.*.projection": row()}`. See docs/tensor.md. Default: what the
+            model's method `tensor_placements()` returns, or the `tp_plan` of a model of transformers.
+        example_inputs: the inputs of the module for a few samples, the same on all ranks. Pass one tensor, a tuple of
+            arguments, or a dict of arguments by name. With `placements`, and with `domain=2` or more, they are used to
+            check that several ranks compute the same as one process. With `pipeline=2` or more, they are used to find
+            where the module can be cut, if the module does not define that.
+        parts: what your loop sees of a torch module that is split among ranks. With "whole", it sees the model as one
+            process would have it. With "local", it sees only the stage and the parts of layers that this rank has; see
+            docs/compatibility.md. Default: the environment variable HPCTRAIN_PARTS, or else "whole".
+        parallel_settings: the further keywords that are listed below.
 
-    With the strategies gossip, local_sgd, diloco and hogwild, and with servers that are not synchronous, each rank has
-    its own weights; inside the context `hpctrain.consensus(model)` it has the common ones. With hogwild and servers,
-    ranks must enter this context at the end.
+    These are the usual keywords:
 
-    If a parameter has no gradient on some ranks, these count as zero in the mean. If it has none on any rank, it is not
-    updated. A warning names such parameters once.
+    - `shard`: "optimizer", "gradients" or "parameters" shards these among the replicas, as ZeRO stages 1, 2 and 3 do.
+      Default: "none".
+    - `pipeline`: the number of stages into which the model is cut. Default: 1.
+    - `micro_batches`: the number of parts into which a pipeline cuts a batch. Default: four for each stage.
+    - `tensor`: the number of ranks that compute each layer together (tensor parallelism). Default: 1.
+    - `domain`: the number of ranks that compute each sample together, each a part of the sample. Default: 1.
+    - `precision`: "bf16_mixed" or "fp16_mixed" trains a torch module in mixed precision. Default: "full".
+    - `accumulate_batches`: the number of backward passes in each step. With `read_gradients=False`, only the last of
+      these passes communicates. Default: 1.
+    - `compression`: "fp16", "bf16", "int8", "sign", "top_k", "random_k" or "powersgd" compresses the gradients before
+      they are sent. Default: "none".
+    - `gradient_sync`: with "node_shared", the ranks of a node share one copy of the weights. With "replicated", each
+      rank has its own copy. The default, "auto", shares the weights if the model and the optimizer allow it.
+    - `algorithm`: the all-reduce algorithm for the gradients, such as "ring", if each rank has its own copy of the
+      weights. Default: "auto".
+    - `seed`: the seed of the random numbers that a strategy or a compression draws. Default: 0.
 
-    Several optimizers may step in turn or one after the other. If each rank has its own weights, each must make one
-    step per average, also on a rank without samples.
+    The other keywords have the meaning and the default of the setting with the same name, in the section "parallel" or
+    "comm" of docs/reference/settings.md:
 
-    Returns the same model and the same optimizer; with `parts="local"` in a pipeline, a module with this rank's stage.
-    All ranks must call this, and must call `step()` the same number of times, unless the loop runs in
-    `hpctrain.uneven`.
+    - The mesh of ranks: `data`, `order`, `check`.
+    - Sharding: `shard_group`.
+    - Pipelines: `schedule`, `chunks`, `cut`.
+    - Tensor parallelism: `tensor_communication`.
+    - Messages: `bucket_bytes`.
+    - Checks that ranks have the same weights: `verify_every`, `verify_action`.
+    - Compression: `compression_ratio`, `compression_rank`, `compression_precision`, `error_feedback`.
+    - Parameter servers: `num_servers`, `dedicated_servers`, `keys`, `consistency`, `max_staleness`.
+    - Hogwild: `locking`.
+    - Gossip: `topology`, `mixing_matrix`, `gossip`, `overlap`.
+    - Local SGD and DiLoCo: `sync_every`, `sync_growth`, `outer_lr`, `outer_momentum`, `elasticity`, `fragments`,
+      `overlap`.
+    - Only for jobs, so any value but the default is refused here: `allow_approximate`, `trial_seconds`, `balance`,
+      `sequence_parallel`, `split_block_inputs`, `experts`.
 
-    Raises subclasses of InputError for invalid settings, and ModelError for what cannot be distributed: a model or an
-    optimizer of an unknown library, an optimizer of other parameters, one that needs sparse gradients, and
-    models, optimizers or settings that differ between ranks. All ranks then raise the same error, and model and
-    optimizer are unchanged, except that a model that has failed the check with `example_inputs` has rank 0's weights.
+    With the strategies gossip, local_sgd, diloco and hogwild, and with parameter servers that are not synchronous, each
+    rank has its own weights. Inside `with hpctrain.consensus(model):`, all ranks have the common weights. With hogwild
+    and with parameter servers, all ranks must enter that context at the end of training.
+
+    If a parameter has no gradient on some ranks, these ranks count as zero in the mean. If it has no gradient on any
+    rank, it is not updated. A warning names such parameters once.
+
+    Several optimizers may take turns from one batch to the next, or all step after the same backward pass. If each rank
+    has its own weights, each optimizer must make one step for each average, also on a rank without samples.
+
+    Returns:
+        The same model and the same optimizer, as a pair. With `parts="local"` in a pipeline, the model is a new module
+        with the stage of this rank.
+
+    Raises a subclass of InputError for invalid settings. Raises ModelError if the model or the optimizer is of an
+    unknown library, if the optimizer has other parameters or needs sparse gradients, and if models, optimizers or
+    settings differ between ranks. All ranks then raise the same error. The model and the optimizer stay unchanged,
+    except that a model that fails the check with `example_inputs` has the weights of rank 0.
+
+    Example:
+        model, optimizer = hpctrain.distribute(model, optimizer, shard="optimizer", clip_norm=1.0)
+        mine = slice(world.rank, None, world.size)  # each rank takes other samples
+        optimizer.zero_grad()
+        loss_fn(model(x[mine]), y[mine]).backward()
+        optimizer.step()
     """
     # All ranks must have the same model and arguments.
     model = whole_module(model)
@@ -345,23 +393,36 @@ def _close_if_trained(model: Any) -> None:
 
 
 def consensus(model: Any, *, rank0_only: bool | None = None) -> AbstractContextManager[object]:
-    """A context in which every rank has the common weights of a distributed model, bitwise identical.
+    """Return a context in which all ranks have the same, complete weights of a distributed model.
 
-        with hpctrain.consensus(model):
-            evaluate(model)
-            torch.save(model.state_dict(), "model.pt")
+    Use it to evaluate or to save the model. All ranks must enter and leave the context, between two steps. Inside, the
+    weights of all ranks have the same bits:
 
-    If each rank has its own weights (gossip, local_sgd, diloco), these are their mean, and afterwards each rank has its
-    own again. With servers or shared weights (parameter_server, hogwild) they are the newest ones. With other
-    strategies ranks agree after each step, so this changes nothing. All ranks must enter and leave the context, between
-    two steps.
+    - If each rank has its own weights (gossip, local_sgd, diloco), all ranks get the mean of these weights. Afterwards,
+      each rank has its own weights again.
+    - With parameter_server and hogwild, all ranks get the newest weights.
+    - With the other strategies, the ranks already agree after each step, so the values do not change.
+    - In a pipeline, each rank gets the weights of all stages. If you change a weight inside the context, the change
+      lasts only if the ranks of that weight's stage make it.
 
-    In a pipeline, each rank gets the weights of all stages; with `rank0_only`, only rank 0 does. By default that is so
-    if the model was made by `deferred_init`, if some rank has no memory for it, and with `parts="local"`. A change of a
-    weight lasts if the ranks of its own stage make it. `model` may also be a deep copy of a model in stages, such as an
-    `AveragedModel`.
+    Args:
+        model: a model from `distribute`. It may also be a deep copy of a model in a pipeline, such as an
+            `AveragedModel`.
+        rank0_only: with True, only rank 0 gets the weights of all stages of a pipeline. By default, that happens if the
+            model was made by `deferred_init`, if some rank has no memory for the whole model, and with `parts="local"`.
 
-    Raises ModelError for a model that is not distributed.
+    Returns:
+        A context manager for a `with` statement.
+
+    Raises ModelError if the model is not distributed.
+
+    Example:
+        model, optimizer = hpctrain.distribute(model, optimizer, strategy="local_sgd")
+        loss_fn(model(x), y).backward()
+        optimizer.step()
+        with hpctrain.consensus(model):  # all ranks
+            if world.rank == 0:
+                torch.save(model.state_dict(), "model.pt")
     """
     if copies_in_stages(model):
         return whole_copies(model, "calls hpctrain.consensus() of a copy", rank0_only=rank0_only)
@@ -389,36 +450,65 @@ def _consensus(synchronizer: Synchronizer, *, rank0_only: bool | None) -> Iterat
 
 
 def gradient_norm(model: Any) -> float:
-    """The Euclidean norm of the gradient of a whole distributed model, on any mesh, before `clip_norm` is applied.
+    """Return the Euclidean norm of the gradient of a whole distributed model, before `clip_norm` is applied.
 
-    After `backward()` or `forward_backward` it is that of the gradients as they are; after `optimizer.step()` that of
-    the gradients that the step got. All ranks must call it, except after a step with `clip_norm`. If each rank has its
-    own weights (gossip, local_sgd), it has its own norm.
+    It works on any mesh, also if a rank has only a part of the gradient. After `backward()` or `forward_backward`, it
+    is the norm of the current gradients. After `optimizer.step()`, it is the norm of the gradients that the step has
+    used. If each rank has its own weights (gossip, local_sgd), each rank gets its own norm.
 
-    Raises ModelError for a model that is not distributed.
+    All ranks must call this. Only after a step with `clip_norm` may a single rank call it.
+
+    Args:
+        model: a model from `distribute`.
+
+    Returns:
+        The norm, as a Python float.
+
+    Raises ModelError if the model is not distributed.
+
+    Example:
+        model, optimizer = hpctrain.distribute(model, optimizer, shard="gradients")
+        loss_fn(model(x), y).backward()
+        norm = hpctrain.gradient_norm(model)  # all ranks
+        if world.rank == 0:
+            print(f"the gradient has the norm {norm:.3f}")
     """
     return synchronizer_of(model, "gradient_norm()").current_gradient_norm()
 
 
 def close(model: Any) -> None:
-    """Undo `distribute`: afterwards model and optimizers are ordinary ones, separate on each rank.
+    """Undo `distribute`, so that each rank has an ordinary model and ordinary optimizers again.
 
     Every rank gets, in its own memory, what a checkpoint would contain: the common weights and buffers (see
-    `consensus`), and the complete optimizer state. If each rank had its own optimizer (gossip, local_sgd, diloco,
-    hogwild), this is the state of rank 0. State of the strategy itself is dropped: compression errors, outer momentum,
-    unfinished averages. Gradients are dropped as well: `p.grad` is None, or 0 in `hpctrain.nn`. Shared memory, threads
-    and communicators of this model are released; the group stays open. The model may be distributed again, also with
-    another strategy. Closing the last model also undoes the changes to torch; see docs/reference/torch.md.
+    `consensus`), and the complete optimizer state. If each rank had its own optimizer state (gossip, local_sgd, diloco,
+    hogwild), all ranks get the state of rank 0. The state of the strategy is dropped: compression errors, outer
+    momentum and unfinished averages. Gradients are dropped too: `p.grad` is None, and a gradient of `hpctrain.nn` is 0.
 
-    In a pipeline each rank gets all stages. If the model was made by `deferred_init`, or if some rank has no memory for
-    all weights and their state, each keeps those of its own stage only, under their names in the whole model.
+    In a pipeline, each rank gets all stages. There are two exceptions: the model was made by `deferred_init`, or some
+    rank has no memory for all weights and their optimizer state. Each rank then keeps only the weights of its own
+    stage, under the names that they have in the whole model.
 
-    All ranks must call this, between two steps; so do not call it in a `finally` block, which only some ranks may reach
-    after an exception. It may be called after an exception that all ranks have caught. It temporarily needs memory for
-    weights and state twice.
+    The shared memory, threads and communicators of this model are released, but the group stays open. You may
+    distribute the model again, also with another strategy. Closing the last model also undoes hpctrain's changes to
+    torch: see docs/reference/torch.md.
 
-    Raises ModelError for a model that is not distributed, and for optimizers that share parameters; the model is then
-    unchanged.
+    All ranks must call this, between two steps. So do not call it in a `finally` block, which only some ranks may reach
+    after an exception. You may call it after an exception that all ranks have caught. During the call, a rank needs
+    memory for two copies of the weights and the optimizer state.
+
+    Args:
+        model: a model from `distribute`.
+
+    Raises ModelError, and leaves the model unchanged, if the model is not distributed, or if its optimizers share
+    parameters.
+
+    Example:
+        model, optimizer = hpctrain.distribute(model, optimizer, shard="parameters")
+        loss_fn(model(x), y).backward()
+        optimizer.step()
+        hpctrain.close(model)  # all ranks
+        if world.rank == 0:
+            outputs = model(x)  # needs no other rank
     """
     with freeing_everything():  # also shared memory
         with with_all_stages(model, synchronizer_of(model, "close()").optimizers):

@@ -55,70 +55,62 @@ _MICRO_BATCHES_PER_STAGE = 4  # then stages wait for a fifth of a step, and micr
 @renamed_arguments(group="world", pace="execution_mode")
 @dataclass(frozen=True)
 class Plan:
-    """How the ranks of `world` train one model together.
+    """The components with which ranks train one model together, such as the way in which they average gradients.
+
+    Most programs need no plan, because `distribute` builds one from its keywords. To replace a component, create a plan
+    with `Plan.build`, change it with `dataclasses.replace`, and pass it to `distribute` as the `strategy`. See
+    docs/architecture.md.
 
     Attributes:
-        world: all ranks of the job. Used for messages to the user, signals, logs, hashes and checkpoints.
-        axes: for each axis of the mesh, the group of ranks that differ from this one on that axis only. Ranks on "data"
-            hold the same weights; strategies of data parallelism only use this group. Those on "domain" are among them,
-            as neighbours, and divide each sample. Ranks on "pipeline" hold the stages of one model. Those on "tensor"
-            hold parts of the same layers, which they compute together. Those on "experts" hold some experts each, for
-            the tokens of all of them.
-        num_readers: number of ranks on "data" that read a part of each batch, the first ones. Dedicated parameter
-            servers follow them, and read nothing. Ranks on "experts" read different parts.
-        parts: this rank's parts of the parameters that are divided among the ranks of `parts_axis`, by name; all ranks
-            hold the others completely.
-        partition: which part of the weights this rank updates.
-        placement: which stage of the pipeline holds which chunk of the model.
-        schedule: what this rank computes in a step, in order, and what it sends to other stages.
-        accumulation: how the gradients of micro-batches are summed on a rank.
-        gradient_sync: how the gradients of ranks are combined.
-        weight_sync: where weights are stored, and how ranks get the updated ones.
-        messages: between stages; None without a pipeline.
-        execution_mode: whether ranks make each step together.
-        precision: which parts are computed in 16 bits.
-        bucket_bytes: approximate size of a message.
-        verify_every: steps between checks that ranks hold the same weights; 0: never.
-        verify_action: what to do if they differ: "stop" or "resync".
-        notes: messages for the user, e.g. why ranks do not share memory.
-        has_sync_batch_norm: whether layers normalise with the samples of all replicas; in stages they cannot train.
-        transport: of the axis "data", for the arrays of the model; None if they go over MPI.
-        channel: reserves it for this model.
-        hybrid: the transports of shard groups, if there are several.
-        is_on_device: whether the model is on a GPU, or has a transport. Its parameters are then aligned in their
-            buckets; the padding holds zeros.
-        device_array: an empty array on this rank's device, if every stage has its weights on one; otherwise None.
-        loop_parts: the argument `parts` of `distribute`, "whole" or "local"; None in a job.
-        schedule_for: returns the schedule of all stages for a number of micro-batches.
-        is_plain: whether each rank is a whole replica, and each node gets the exact mean of all gradients.
+        world: the `Group` of all ranks that train the model.
+        axes: for each axis of the mesh, the `Group` of the ranks that differ from this rank only on that axis. Ranks on
+            "data" hold the same weights. Ranks on "domain" are among those on "data", and divide each sample. Ranks on
+            "pipeline" hold the stages of one model. Ranks on "tensor" hold parts of the same layers. Ranks on "experts"
+            hold different experts.
+        partition: the component that says which part of the weights this rank updates.
+        gradient_sync: the component that combines the gradients of the ranks.
+        weight_sync: the component that stores the weights, and brings the updated weights to the ranks.
+        bucket_bytes: the approximate size of a message with gradients.
+        verify_every: the number of steps between checks that the ranks have the same weights. 0 means never.
+        verify_action: what happens if the weights differ: "stop" or "resync".
+
+    Example:
+        from dataclasses import replace
+
+        plan = replace(hpctrain.Plan.build(world, model, optimizer), verify_every=100)
+        model, optimizer = hpctrain.distribute(model, optimizer, plan)
     """
 
     world: Group
     axes: Mapping[str, Group]
+    # The first so many ranks on "data" read a part of each batch; dedicated parameter servers follow them, and read
+    # nothing. Ranks on "experts" read different parts.
     num_readers: int
     partition: WeightPartition
-    placement: Placement
-    schedule: tuple[Instruction, ...]
-    accumulation: Accumulation
+    placement: Placement  # which stage of the pipeline holds which chunk of the model
+    schedule: tuple[Instruction, ...]  # what this rank computes in a step, in order, and sends to other stages
+    accumulation: Accumulation  # how the gradients of micro-batches are summed on a rank
     gradient_sync: GradientSync
     weight_sync: WeightSync
-    execution_mode: ExecutionMode
-    messages: StageMessages | None
-    precision: Precision = field(default_factory=Precision)
+    execution_mode: ExecutionMode  # whether ranks make each step together
+    messages: StageMessages | None  # between stages; None without a pipeline
+    precision: Precision = field(default_factory=Precision)  # which parts are computed in 16 bits
     bucket_bytes: int = DEFAULT_BUCKET_BYTES
     verify_every: int = 0
     verify_action: str = "stop"
-    notes: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()  # messages for the user, e.g. why ranks do not share memory
+    # This rank's parts of the parameters that the ranks of `parts_axis` divide, by name. All others are whole.
     parts: Mapping[str, Parts] = field(default_factory=dict)
-    has_sync_batch_norm: bool = False
-    transport: DeviceTransport | None = None
-    channel: ModelChannel | None = None
+    has_sync_batch_norm: bool = False  # layers normalise over all replicas; in stages they cannot train
+    transport: DeviceTransport | None = None  # of the axis "data"; None if the arrays go over MPI
+    channel: ModelChannel | None = None  # reserves the transport for this model
+    # The model is on a GPU or has a transport. Its parameters are then aligned in their buckets, padded with zeros.
     is_on_device: bool = False
-    device_array: Any = None
-    hybrid: ShardGroups | None = None
-    loop_parts: str | None = None
-    schedule_for: Callable[[int], Schedule] = accumulate
-    is_plain: bool = False
+    device_array: Any = None  # an empty array on this rank's device, if every stage has its weights on a device
+    hybrid: ShardGroups | None = None  # the transports of shard groups, if there are several
+    loop_parts: str | None = None  # the argument `parts` of `distribute`, "whole" or "local"; None in a job
+    schedule_for: Callable[[int], Schedule] = accumulate  # of all stages, for a number of micro-batches
+    is_plain: bool = False  # each rank is a whole replica, and each node gets the exact mean of all gradients
 
     group = RenamedAttribute("world")
     pace = RenamedAttribute("execution_mode")
@@ -248,29 +240,39 @@ class Plan:
         verify_action: str = "stop",
         parts: Mapping[str, Parts] | None = None,
     ) -> Plan:
-        """Create the plan for these settings: the only place where a strategy is chosen. All ranks, alike.
+        """Create the plan for a model, with the components that the settings ask for.
+
+        All ranks must call this, with the same arguments.
 
         Args:
-            world: the ranks that train.
-            model, optimizer: of any library; only inspected, to find out whether ranks can share their memory.
-            settings: section `parallel` of a job, with settings that can be combined (`job.composition`); default: its
-                defaults.
-            axes: the result of `axes_of` for `world` and the mesh of `settings`; default: computed here.
-            algorithm: of the all-reduce; see `collectives.all_reduce`.
-            accumulate_batches: micro-batches in a step.
-            bucket_bytes: approximate size of a message; default: 4 MiB, or 25 MiB for an uncompressed all_reduce by a
-                transport.
-            seed: of the run.
-            micro_batches: of a global batch, each with its own backward pass, whose gradients are summed in an order
-                that does not depend on the world size: rank r computes block r of them (`layout.blocks`). Losses are
-                summed over samples, and divided by the number of samples of the global batch. Each parameter is then
-                sent separately. 0: any order.
-            precision: "full", or "bf16_mixed" or "fp16_mixed" for a float32 torch model.
-            verify_every, verify_action: see `Plan`.
-            parts: see `Plan`; default: parameters are not divided.
+            world: the `Group` of the ranks that train the model.
+            model, optimizer: the model and its optimizer, as for `distribute`. They are only inspected, to find out
+                whether ranks can share their memory.
+            settings: the section `parallel` of a valid job, such as
+                `hpctrain.load_job(overrides=["parallel.strategy=gossip"]).parallel`. Default: the defaults of that
+                section.
+            axes: the `Group` of each axis of the mesh. By default, the groups are created from `world` and `settings`.
+            algorithm: the all-reduce algorithm for the gradients, as in `Group.all_reduce`.
+            accumulate_batches: the number of backward passes in each step.
+            bucket_bytes: the approximate size of a message with gradients. Default: 4 MiB, or 25 MiB for the strategy
+                all_reduce with NCCL and without compression.
+            seed: the seed of the random numbers that a strategy or a compression draws.
+            micro_batches: for sums that do not depend on the number of ranks, the number of micro-batches in a global
+                batch. Each rank computes one contiguous block of the micro-batches, each with its own backward pass.
+                Sum the losses over the samples, and divide by the number of samples in the global batch. Each parameter
+                is then sent separately. With 0, gradients are summed in any order.
+            precision: "full", or for a float32 torch module also "bf16_mixed" or "fp16_mixed".
+            verify_every, verify_action: as the attributes of `Plan`.
+            parts: for parameters that are split among ranks, the part that this rank has, by name. By default, no
+                parameter is split.
 
-        Raises SettingsError for what these ranks cannot do, MeshError if `settings.data` does not fit their number.
+        Returns:
+            The plan of this rank.
+
+        Raises SettingsError if these ranks cannot do what the settings ask for, and MeshError if `settings.data` does
+        not fit the number of ranks.
         """
+        # This is the only place where a strategy is chosen.
         settings = settings or Parallel()
         axes = axes or cls.axes_of(cls.fit(settings, world.size), world)
         kinds = Precision(precision)

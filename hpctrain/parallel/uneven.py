@@ -33,24 +33,34 @@ from hpctrain.parallel.trainable import Bucket
 
 @contextmanager
 def uneven(model: Any) -> Iterator[None]:
-    """A context for a training loop in which ranks may have different numbers of batches.
+    """Return a context for a training loop in which ranks may have different numbers of batches.
 
+    A rank that has finished its loop keeps taking part in the steps of the other ranks, until no rank has a batch. In
+    each step, the gradient is the mean over the ranks that still have a batch. All ranks end with the same weights.
+
+    A rank without a batch copies the learning rates and the other options of the optimizer from the first rank that has
+    a batch. A scheduler that you call once for each batch counts fewer steps on a rank with fewer batches.
+
+    All ranks must enter the context. Each step must consist of one backward pass and `optimizer.step()`. Do not call
+    other collectives in the loop, because ranks that have finished do not take part in them.
+
+    Args:
+        model: a model from `distribute`, with one optimizer.
+
+    Returns:
+        A context manager for a `with` statement.
+
+    Raises ModelError if the model is not distributed or has several optimizers, and for a strategy in which the ranks
+    do not make each step together with one common gradient.
+
+    Example:
+        model, optimizer = hpctrain.distribute(model, optimizer)
+        batches = [(x, y)] * (world.rank + 1)  # each rank has another number of batches
         with hpctrain.uneven(model):
-            for inputs, targets in my_batches:
+            for inputs, targets in batches:
                 optimizer.zero_grad()
-                loss(model(inputs), targets).backward()
+                loss_fn(model(inputs), targets).backward()
                 optimizer.step()
-
-    A rank that leaves its loop keeps taking part in the steps of the others, until no rank has a batch. In each step
-    the gradient is the mean over the ranks that still have one, and all ranks end with the same weights. A rank without
-    a batch copies learning rates and other options of the optimizer from the first rank that has one. A scheduler that
-    is called once per batch has counted fewer steps there.
-
-    Each step consists of one backward pass and `optimizer.step()`. Do not call other collectives in the loop: ranks
-    that have left it do not take part.
-
-    All ranks must enter the context. Raises ModelError for a model that is not distributed, and for strategies in which
-    ranks do not make each step together with one gradient.
     """
     synchronizer = synchronizer_of(model, "uneven()")
     refuse_what_is_not_even(synchronizer.plan)

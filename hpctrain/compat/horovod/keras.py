@@ -55,14 +55,28 @@ def DistributedOptimizer(
     groups: Any = None,
     process_set: ProcessSet = global_process_set,
 ) -> Any:
-    """A new optimizer with the class and settings of `optimizer`, which uses the gradients of all ranks.
+    """Wrap a Keras optimizer, so that each step uses the gradients of all ranks.
 
-    It works in `model.fit` and in loops that call `apply_gradients`. `compression` is one of `hvd.Compression`. The
-    gradients of `backward_passes_per_step` batches are added before each step, or averaged with
-    `average_aggregated_gradients`. All gradients are sent together, through host memory; arguments for groups and
-    devices have no effect.
+    It works in `model.fit`, and in loops that call `apply_gradients`.
 
-    Raises ValueError if Keras uses another backend than TensorFlow.
+    Args:
+        optimizer: a Keras optimizer.
+        name: has no effect.
+        device_dense, device_sparse: have no effect, because tensors are sent through host memory.
+        compression: `Compression.none`, or `Compression.fp16`, which rounds floats to 16 bits.
+        sparse_as_dense: whether sparse gradients are sent as dense tensors.
+        gradient_predivide_factor: with Average, gradients are divided by this factor before the sum over the ranks, and
+            multiplied by it afterwards.
+        op: how the gradients are combined.
+        backward_passes_per_step: the number of batches whose gradients are added up for each step.
+        average_aggregated_gradients: whether the gradients of these batches are averaged, and not added.
+        num_groups, groups: have no effect, because all gradients are sent together.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+
+    Returns:
+        A new optimizer with the class and the settings of `optimizer`.
+
+    Raises ValueError if the backend of Keras is not TensorFlow.
     """
     if keras.backend.backend() != "tensorflow":
         raise ValueError(f"Keras uses {keras.backend.backend()}, but hvd.keras needs KERAS_BACKEND=tensorflow")
@@ -83,7 +97,13 @@ def DistributedOptimizer(
 
 
 class BroadcastGlobalVariablesCallback(keras.callbacks.Callback):  # type: ignore[misc]
-    """Copies weights and optimizer state of `root_rank` to all ranks after the first batch. All ranks use it."""
+    """A callback that copies the weights and the optimizer state of one rank to all ranks, after the first batch.
+
+    All ranks must use the callback.
+
+    Args:
+        root_rank: the rank that sends.
+    """
 
     def __init__(self, root_rank: int) -> None:
         super().__init__()
@@ -100,7 +120,10 @@ class BroadcastGlobalVariablesCallback(keras.callbacks.Callback):  # type: ignor
 
 
 class MetricAverageCallback(keras.callbacks.Callback):  # type: ignore[misc]
-    """Averages metrics over ranks after each epoch, for callbacks that come after this one. All ranks use it."""
+    """A callback that averages the metrics over the ranks after each epoch.
+
+    The callbacks that follow it in the list see the averages. All ranks must use the callback.
+    """
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Called by Keras."""
@@ -112,10 +135,15 @@ class MetricAverageCallback(keras.callbacks.Callback):  # type: ignore[misc]
 
 
 class LearningRateScheduleCallback(keras.callbacks.Callback):  # type: ignore[misc]
-    """Sets the learning rate to `initial_lr` times `multiplier` from `start_epoch` until `end_epoch`.
+    """A callback that sets the learning rate to `initial_lr` times `multiplier`, in a range of epochs.
 
-    `multiplier` is a number, or a function of the epoch; without `staircase` the function is called for each batch,
-    with fractional epochs. This needs `steps_per_epoch` if Keras does not know it.
+    Args:
+        initial_lr: the learning rate that is multiplied.
+        multiplier: a number, or a function of the epoch.
+        start_epoch, end_epoch: the range of epochs, without `end_epoch` itself. By default, the range has no end.
+        staircase: with False, the function is called for each batch, with a fractional epoch.
+        momentum_correction: True raises ValueError, because Keras 3 cannot change the momentum of a compiled optimizer.
+        steps_per_epoch: the number of batches in an epoch. Pass it if Keras does not know that number.
     """
 
     def __init__(
@@ -128,7 +156,6 @@ class LearningRateScheduleCallback(keras.callbacks.Callback):  # type: ignore[mi
         momentum_correction: bool = False,
         steps_per_epoch: int | None = None,
     ) -> None:
-        """Raises ValueError for `momentum_correction`: Keras 3 cannot change the momentum of a compiled optimizer."""
         super().__init__()
         if momentum_correction:
             raise ValueError("momentum_correction is not supported with Keras 3: omit this argument")
@@ -159,11 +186,16 @@ class LearningRateScheduleCallback(keras.callbacks.Callback):  # type: ignore[mi
 
 
 class LearningRateWarmupCallback(LearningRateScheduleCallback):
-    """Increases the learning rate during the first epochs to `initial_lr`, from the value for one rank: 1/size of it.
+    """A callback that raises the learning rate from `initial_lr / hvd.size()` to `initial_lr` in the first epochs.
 
-    With `verbose` it prints a line at the end of the warm-up.
+    See Goyal et al., "Accurate, large minibatch SGD: training ImageNet in 1 hour", arXiv:1706.02677 (2017).
 
-    Goyal et al., "Accurate, large minibatch SGD: training ImageNet in 1 hour", arXiv:1706.02677 (2017).
+    Args:
+        initial_lr: the learning rate at the end of the warm-up.
+        warmup_epochs: the length of the warm-up.
+        momentum_correction: True raises ValueError, because Keras 3 cannot change the momentum of a compiled optimizer.
+        steps_per_epoch: the number of batches in an epoch. Pass it if Keras does not know that number.
+        verbose: with 1, the callback prints a line at the end of the warm-up.
     """
 
     def __init__(

@@ -85,17 +85,26 @@ def broadcast(arrays: Arrays, root_rank: int, name: str | None, process_set: Pro
 
 
 def barrier(process_set: ProcessSet = global_process_set) -> None:
-    """Return when all ranks of the set have called this."""
+    """Wait until all ranks of the process set have called this function.
+
+    Args:
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+    """
     negotiation = process_set.membership.negotiation
     negotiation.meet(negotiation.names.full("barrier", None))
 
 
 def join(device: int = -1) -> int:
-    """Declare that this rank has no more batches; returns when that is true for all ranks, with the last rank to call.
+    """Declare that this rank has no more batches, and wait until all ranks have declared that.
 
-    All ranks. Until then this rank takes part with zeros in every allreduce of the others that is a sum or an average;
-    an average is still divided by the number of all ranks. Other collectives fail on the ranks that call them. `device`
-    is the GPU for those zeros, if this rank has not submitted a tensor on one.
+    While this rank waits, it contributes zeros to each allreduce of the other ranks that is a sum or an average. An
+    average is still divided by the number of all ranks. Other collectives fail on the ranks that call them.
+
+    Args:
+        device: the GPU for those zeros, if this rank has not yet submitted a tensor on a GPU.
+
+    Returns:
+        The rank that was the last to call `join`.
     """
     negotiation = global_process_set.membership.negotiation
     negotiation.gpu_of_join = device

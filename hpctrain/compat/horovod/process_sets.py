@@ -27,12 +27,15 @@ class Membership(NamedTuple):
 
 
 class ProcessSet:
-    """Some ranks that run collectives together. It can be used after it was passed to `init` or `add_process_set`.
+    """A group of ranks that run collectives together. Pass it to `init` or `add_process_set` before you use it.
+
+    Args:
+        ranks_or_comm: a list of ranks, or a communicator of mpi4py.
 
     Attributes:
-        process_set_id: its number, 0 for the set of all ranks; None while it cannot be used.
-        ranks: its ranks, in ascending order.
-        mpi_comm: the mpi4py communicator given instead of ranks, which are then determined later.
+        process_set_id: the number of the set, which is 0 for the set of all ranks. It is None until the set is added.
+        ranks: the ranks of the set, in ascending order. For a communicator, they are known once the set is added.
+        mpi_comm: the communicator, if you have passed one.
     """
 
     def __init__(self, ranks_or_comm: Iterable[int] | Any) -> None:
@@ -46,15 +49,15 @@ class ProcessSet:
         return f"ProcessSet(process_set_id={self.process_set_id}, ranks={self.ranks})"
 
     def included(self) -> bool:
-        """Whether this rank belongs to it."""
+        """Return whether this rank belongs to the set."""
         return rank() in self.ranks
 
     def size(self) -> int | None:
-        """Number of its ranks; None while it cannot be used."""
+        """Return the number of ranks in the set, or None if the set has not been added."""
         return None if self.process_set_id is None else len(self.ranks)
 
     def rank(self) -> int | None:
-        """This rank's number in the set; None while the set cannot be used, and if this rank does not belong to it."""
+        """Return the number of this rank in the set, or None if it is not a member or the set has not been added."""
         return self.ranks.index(rank()) if self.process_set_id is not None and self.included() else None
 
     @property
@@ -95,13 +98,17 @@ def init(
     comm: Group | Sequence[int] | Any = None,
     process_sets: Sequence[ProcessSet | Sequence[int]] | Literal["dynamic"] | None = None,
 ) -> None:
-    """Initialise communication with the other ranks; a second call only adds new process sets.
+    """Join the other ranks. Call this before any other function; a second call only adds new process sets.
 
-    `comm` are the ranks that train together, and all of them call this: a communicator of mpi4py, a list of ranks of
-    the job, or a group of hpctrain; by default all ranks of the job. Process sets can be given here or to
-    `add_process_set`, which "dynamic" announces. Raises ValueError, without any effect, if this rank is not in the
-    list, or if `add_process_set` raises it. If the environment variable HOROVOD_TIMELINE is set, `start_timeline` is
-    called with its value.
+    If the environment variable HOROVOD_TIMELINE is set, `start_timeline` is called with its value.
+
+    Args:
+        comm: the ranks that train together, which must all call this. Pass a communicator of mpi4py, a list of ranks,
+            or a group of hpctrain. Default: all ranks of the job.
+        process_sets: a list of process sets to create, or "dynamic" if you will call `add_process_set` later.
+
+    Raises ValueError, and has no effect, if this rank is not in the list `comm`, or if `add_process_set` would refuse
+    one of the sets.
     """
     is_first = not is_initialized()
     if is_first:
@@ -135,11 +142,9 @@ def _part_of_job(comm: Any) -> Group:
 
 
 def shutdown() -> None:
-    """Release everything that `init` created.
+    """Release everything that `init` has created. All ranks must call this.
 
-    Operations that some ranks have not submitted fail with HorovodInternalError.
-
-    All ranks.
+    An operation that some ranks have not submitted yet fails with HorovodInternalError.
     """
     for process_set in [*_ADDED, global_process_set]:
         process_set.close()
@@ -152,16 +157,19 @@ def shutdown() -> None:
 
 
 def is_initialized() -> bool:
-    """Whether `init` was called, and `shutdown` not since."""
+    """Return True after `init`, until `shutdown` is called."""
     return bool(_WORLD)
 
 
 def start_timeline(file_path: str, mark_cycles: bool = False) -> None:
-    """Start to record when each tensor is submitted by which rank, when its communication begins, and when it is
-    complete.
+    """Start to record when each rank submits each tensor, when the tensor is sent, and when it is complete.
 
-    Rank 0 records it, and writes the file when `stop_timeline` is called or the script ends: for ui.perfetto.dev or
-    chrome://tracing. With `mark_cycles` it also has the times at which ranks exchange the names of submitted tensors.
+    Rank 0 writes the file when you call `stop_timeline`, or when the script ends.
+
+    Args:
+        file_path: the file for the record. Open it with ui.perfetto.dev or chrome://tracing.
+        mark_cycles: whether to record also when the ranks exchange the names of the submitted tensors.
+
     Raises HpctrainError if the file cannot be written.
     """
     if rank() == 0:
@@ -169,15 +177,24 @@ def start_timeline(file_path: str, mark_cycles: bool = False) -> None:
 
 
 def stop_timeline() -> None:
-    """Write the file given to `start_timeline`. Does nothing without one."""
+    """Stop the record of `start_timeline`, and write its file. If nothing is being recorded, do nothing."""
     TIMELINE.stop()
 
 
 def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
-    """Create a process set of these ranks. All ranks of the job must call, including those that are not in it.
+    """Create a process set, which is a group of ranks that can run collectives without the others.
 
-    Sets given by communicators may differ between ranks, because each rank gives its own. Raises ValueError on all
-    ranks if ranks otherwise give different sets, ranks that do not exist, or the ranks of an existing set.
+    All ranks of the job must call this, including the ranks that are not in the set.
+
+    Args:
+        process_set: a list of ranks, or a `ProcessSet`. All ranks must pass the same set, unless the sets are given by
+            communicators, where each rank passes its own.
+
+    Returns:
+        The `ProcessSet`, for the argument `process_set` of a collective.
+
+    Raises ValueError on all ranks if they pass different lists, ranks that do not exist, or the ranks of an existing
+    set.
     """
     world = world_group()
     made = process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)
@@ -204,9 +221,14 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
 
 
 def remove_process_set(process_set: ProcessSet) -> bool:
-    """Remove a process set; returns whether that was possible. All ranks.
+    """Remove a process set. All ranks of the job must call this.
 
-    It is not for the set of all ranks, and for sets with operations that have not started.
+    Args:
+        process_set: a set from `add_process_set` or `init`.
+
+    Returns:
+        Whether the set was removed. The set of all ranks cannot be removed, and neither can a set with operations that
+        have not started yet.
     """
     if process_set not in _ADDED:
         return False
@@ -220,76 +242,77 @@ def remove_process_set(process_set: ProcessSet) -> bool:
 
 
 def rank() -> int:
-    """This rank among all ranks of the job."""
+    """Return the number of this rank in the job, from 0."""
     return world_group().rank
 
 
 def size() -> int:
-    """Number of ranks of the job."""
+    """Return the number of ranks in the job."""
     return world_group().size
 
 
 def local_rank() -> int:
-    """This rank among those of its node."""
+    """Return the number of this rank among the ranks of its node, from 0."""
     return world_group().local_rank
 
 
 def local_size() -> int:
-    """Number of ranks on this node."""
+    """Return the number of ranks on this node."""
     return world_group().local_size
 
 
 def cross_rank() -> int:
-    """This node among those that have a rank of this `local_rank`."""
+    """Return the number of this node among the nodes that have a rank with this `local_rank`."""
     return _nodes_across().index(world_group().node)
 
 
 def cross_size() -> int:
-    """Number of nodes that have a rank of this `local_rank`."""
+    """Return the number of nodes that have a rank with this `local_rank`."""
     return len(_nodes_across())
 
 
 def is_homogeneous() -> bool:
-    """Whether all nodes have the same number of ranks."""
+    """Return whether all nodes have the same number of ranks."""
     return len(set(Counter(world_group().topology.nodes).values())) == 1
 
 
 def mpi_enabled() -> bool:
-    """Whether ranks communicate over MPI, and not only through shared memory."""
+    """Return whether the ranks communicate over MPI."""
     return world_group().comm.native is not None
 
 
 def mpi_built() -> bool:
-    """True, because scripts use this to find out whether `mpirun` can start them."""
+    """Return True, because scripts call this function to find out whether `mpirun` can start them."""
     return True
 
 
 def mpi_threads_supported() -> bool:
-    """True: several threads may submit tensors."""
+    """Return True, because several threads may submit tensors."""
     return True
 
 
 def nccl_built() -> int:
-    """0, although tensors on GPUs travel by torch's NCCL.
+    """Return 0, although tensors on GPUs are sent by torch's NCCL.
 
-    Horovod's examples ask this to multiply the learning rate of Adasum by `local_size`, because its build with NCCL
-    averages within a node. Here Adasum always combines all ranks.
+    Horovod's examples multiply the learning rate of Adasum by `local_size` if this function returns more than 0,
+    because Horovod with NCCL averages within a node. Here, Adasum always combines all ranks, so that factor would be
+    wrong.
     """
     return 0
 
 
 def cuda_built() -> bool:
-    """Whether the script has imported a torch for NVIDIA's GPUs."""
+    """Return whether the script has imported a build of torch for NVIDIA's GPUs."""
     return bool(getattr(sys.modules.get("torch.version"), "cuda", None))
 
 
 def rocm_built() -> bool:
-    """The same for AMD's."""
+    """Return whether the script has imported a build of torch for AMD's GPUs."""
     return bool(getattr(sys.modules.get("torch.version"), "hip", None))
 
 
 def not_built() -> bool:
-    """False: Horovod's other ways to communicate are not here."""
+    """Return False, because hpctrain does not have Horovod's backends Gloo, DDL and CCL."""
     return False
 
 

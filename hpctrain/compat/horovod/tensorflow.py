@@ -44,7 +44,10 @@ _HALVES = tf.float16, tf.bfloat16
 
 
 class Compression:
-    """The available kinds. As with torch, numbers are rounded, but sums are still sent in float32."""
+    """The values for the argument `compression`: `Compression.none` and `Compression.fp16`.
+
+    fp16 rounds the numbers, but the sums are still sent in float32.
+    """
 
     none = None
     fp16 = tf.float16
@@ -62,9 +65,21 @@ def allreduce(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> Any:
-    """The tensor combined over all ranks; gradients flow through it. See `grouped_allreduce`.
+    """Combine a tensor over all ranks, by default to its average. Gradients flow back through the result.
 
-    For an `IndexedSlices` the result has the slices of all ranks, and only Sum and Average are supported.
+    Args:
+        tensor: the numbers of this rank, with the same shape and dtype on all ranks. For an `IndexedSlices`, the result
+            has the slices of all ranks, and `op` must be Sum or Average.
+        average: an older form of `op`: True means Average, and False means Sum.
+        device_dense, device_sparse: have no effect, because tensors are sent through host memory.
+        compression: `Compression.none`, or `Compression.fp16`, which rounds floats to 16 bits.
+        op: Average (the default), Sum, Adasum, Min, Max or Product.
+        prescale_factor, postscale_factor: multiply the numbers before and after they are combined.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+
+    Returns:
+        A new tensor.
     """
     how = compression, named_op(op, average), prescale_factor, postscale_factor, process_set
     return _all_reduced([tensor], name, *how)[0]
@@ -82,11 +97,23 @@ def grouped_allreduce(
     process_set: ProcessSet = global_process_set,
     name: str | None = None,
 ) -> list[Any]:
-    """Each tensor combined over all ranks, as new tensors. They are sent together, through host memory: arguments for
-    devices have no effect.
+    """Combine several tensors over all ranks, as `allreduce` does, and send them together.
 
-    Raises HorovodInternalError, on all ranks, if ranks submit different operations with the same name; within a
-    `tf.function` TensorFlow replaces it by its own error.
+    Args:
+        tensors: a list of tensors, with the same length, shapes and dtypes on all ranks.
+        average: an older form of `op`: True means Average, and False means Sum.
+        device_dense, device_sparse: have no effect, because tensors are sent through host memory.
+        compression: `Compression.none`, or `Compression.fp16`, which rounds floats to 16 bits.
+        op: Average (the default), Sum, Adasum, Min, Max or Product.
+        prescale_factor, postscale_factor: multiply the numbers before and after they are combined.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+
+    Returns:
+        A list of new tensors.
+
+    Raises HorovodInternalError on all ranks if they submit different operations with the same name. Inside a
+    `tf.function`, TensorFlow raises its own error instead.
     """
     how = compression, named_op(op, average), prescale_factor, postscale_factor, process_set
     return _all_reduced(tensors, name, *how)
@@ -150,7 +177,16 @@ def _gathered(slices: Any, name: str | None, reduction: Reduction, process_set: 
 
 
 def allgather(tensor: Any, name: str | None = None, process_set: ProcessSet = global_process_set) -> Any:
-    """The tensors of all ranks, joined along the first axis, whose length may differ. No gradients."""
+    """Concatenate the tensors of all ranks along the first axis. No gradient flows back.
+
+    Args:
+        tensor: the rows of this rank. Only the length of the first axis may differ between ranks.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+
+    Returns:
+        A new tensor.
+    """
 
     def compute(arrays: list[np.ndarray]) -> list[np.ndarray]:
         return operations.all_gather(arrays, name, process_set)
@@ -163,7 +199,17 @@ def allgather(tensor: Any, name: str | None = None, process_set: ProcessSet = gl
 def broadcast(
     tensor: Any, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Any:
-    """The tensor of `root_rank`, on every rank. No gradients."""
+    """Give every rank a copy of the tensor of one rank. No gradient flows back.
+
+    Args:
+        tensor: on `root_rank`, the numbers to send. On the other ranks, a tensor of the same shape and dtype.
+        root_rank: the rank that sends, by its number in the whole job.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+
+    Returns:
+        A new tensor.
+    """
 
     def compute(arrays: list[np.ndarray]) -> list[np.ndarray]:
         operations.broadcast(arrays, root_rank, name, process_set)
@@ -175,7 +221,13 @@ def broadcast(
 
 
 def broadcast_variables(variables: Iterable[Any], root_rank: int, process_set: ProcessSet = global_process_set) -> None:
-    """Copy the values of `root_rank` to all ranks: of `model.variables`, `optimizer.variables`, or others."""
+    """Copy the values of the variables of one rank to all other ranks.
+
+    Args:
+        variables: the variables, such as `model.variables` or `optimizer.variables`.
+        root_rank: the rank that sends, by its number in the whole job.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+    """
 
     def compute(arrays: list[np.ndarray]) -> list[np.ndarray]:
         operations.broadcast(arrays, root_rank, None, process_set)
@@ -188,20 +240,46 @@ def broadcast_variables(variables: Iterable[Any], root_rank: int, process_set: P
 
 
 def broadcast_object(obj: T, root_rank: int = 0) -> T:
-    """The object of `root_rank`, on every rank of the job. It is pickled."""
+    """Send a Python object from one rank to all ranks. All ranks of the job must call this.
+
+    Args:
+        obj: an object that can be pickled.
+        root_rank: the rank that sends.
+
+    Returns:
+        The object of `root_rank`.
+    """
     return allgather_object(obj)[root_rank]
 
 
 def allgather_object(obj: T) -> list[T]:
-    """The objects of all ranks of the job, in rank order. They are pickled."""
+    """Collect a Python object from each rank, on all ranks. All ranks of the job must call this.
+
+    Args:
+        obj: an object that can be pickled.
+
+    Returns:
+        A list of the objects, in the order of the ranks.
+    """
     comm = world_group().comm
     return [own for _, own in comm.gather_objects((comm.rank, obj))]  # equal objects stay separate ones
 
 
 class DistributedGradientTape:
-    """A `tf.GradientTape` whose `gradient` is combined over all ranks.
+    """A `tf.GradientTape` whose method `gradient` combines the gradients of all ranks.
 
-    with hvd.DistributedGradientTape(tape) as tape:  # or after the context of `tape`
+    Write `with hvd.DistributedGradientTape(tape) as tape:`, or wrap the tape after its `with` block.
+
+    Args:
+        gradtape: the `tf.GradientTape` to wrap.
+        device_dense, device_sparse: have no effect, because tensors are sent through host memory.
+        compression: `Compression.none`, or `Compression.fp16`, which rounds floats to 16 bits.
+        sparse_as_dense: whether sparse gradients are sent as dense tensors.
+        op: how the gradients are combined.
+        gradient_predivide_factor: with Average, gradients are divided by this factor before the sum over the ranks, and
+            multiplied by it afterwards.
+        num_groups, groups: have no effect, because all gradients are sent together.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
     """
 
     def __init__(
@@ -217,9 +295,6 @@ class DistributedGradientTape:
         groups: Any = None,
         process_set: ProcessSet = global_process_set,
     ) -> None:
-        """`gradient_predivide_factor` divides before the sum over ranks and multiplies after it, with Average. All
-        gradients are sent together, through host memory; arguments for groups and devices have no effect.
-        """
         self._tape = gradtape
         self._sparse_as_dense = sparse_as_dense
         factor = gradient_predivide_factor
@@ -236,7 +311,14 @@ class DistributedGradientTape:
         self._tape.__exit__(*failure)
 
     def gradient(self, target: Any, sources: Any, output_gradients: Any = None) -> Any:
-        """Like `tf.GradientTape.gradient`, combined over ranks. All ranks, in the same order."""
+        """Compute gradients, and combine them over the ranks. All ranks must make these calls in the same order.
+
+        Args:
+            target, sources, output_gradients: as in `tf.GradientTape.gradient`.
+
+        Returns:
+            The combined gradients, with the structure of `sources`.
+        """
         return reduce_gradients(
             self._tape.gradient(target, sources, output_gradients), self._sparse_as_dense, *self._how
         )

@@ -40,18 +40,20 @@ def grouped_allreduce_async_(
     postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
 ) -> Handle:
-    """Start to combine each of `tensors` over all ranks, in place; they are complete together.
+    """Start to combine several tensors over all ranks, in place. They become complete together.
 
     Args:
-        tensors: with the same number, shapes and dtypes on all ranks.
-        average: whether `op` is Average or Sum; an older argument.
-        name: identifies the operation on all ranks, which may submit them in any order.
-        op: Average by default, Sum, Adasum, Min, Max or Product.
-        prescale_factor, postscale_factor: of the numbers before and after they are combined.
-        process_set: the ranks.
+        tensors: a list of tensors, with the same length, shapes and dtypes on all ranks.
+        average: an older form of `op`: True means Average, and False means Sum.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        op: Average (the default), Sum, Adasum, Min, Max or Product.
+        prescale_factor, postscale_factor: multiply the numbers before and after they are combined.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
 
-    Returns a handle, whose result are the tensors. Raises ValueError if an operation with this `name` is in progress,
-    and for dtypes that the operation does not support.
+    Returns:
+        A handle for `poll` and `synchronize`, which returns `tensors`.
+
+    Raises ValueError if an operation with this `name` is in progress, and for a dtype that `op` does not support.
     """
     reduction = Reduction(named_op(op, average), process_set.membership.group.size, prescale_factor, postscale_factor)
     name = process_set.membership.negotiation.names.full("allreduce", name)
@@ -76,12 +78,30 @@ def grouped_allreduce_async_(
 
 
 def grouped_allreduce_async(tensors: Tensors, *args: Any, **kwargs: Any) -> Handle:
-    """`grouped_allreduce_async_` on copies: its result are new tensors."""
+    """Start to combine several tensors over all ranks, into new tensors.
+
+    Args:
+        tensors: a list of tensors, with the same length, shapes and dtypes on all ranks.
+        args, kwargs: `average`, `name`, `op`, `prescale_factor`, `postscale_factor` and `process_set`, as in
+            `grouped_allreduce_async_`.
+
+    Returns:
+        A handle for `poll` and `synchronize`, which returns the new tensors.
+    """
     return grouped_allreduce_async_([copy_of(tensor) for tensor in tensors], *args, **kwargs)
 
 
 def grouped_allreduce_(tensors: Tensors, *args: Any, **kwargs: Any) -> Tensors:
-    """`grouped_allreduce_async_`, waited for."""
+    """Combine several tensors over all ranks, in place.
+
+    Args:
+        tensors: a list of tensors, with the same length, shapes and dtypes on all ranks.
+        args, kwargs: `average`, `name`, `op`, `prescale_factor`, `postscale_factor` and `process_set`, as in
+            `grouped_allreduce_async_`.
+
+    Returns:
+        The same tensors.
+    """
     done: Tensors = synchronize(grouped_allreduce_async_(tensors, *args, **kwargs))
     return done
 
@@ -96,9 +116,21 @@ def grouped_allreduce(
     postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
 ) -> Tensors:
-    """Each of `tensors` combined over all ranks, as new tensors; see `grouped_allreduce_async_`.
+    """Combine several tensors over all ranks, by default to their average.
 
-    Gradients flow through it: they are combined in the same way.
+    Gradients flow back through the result, and are combined in the same way. Min, Max and Product have no gradient.
+
+    Args:
+        tensors: a list of tensors, with the same length, shapes and dtypes on all ranks.
+        average: an older form of `op`: True means Average, and False means Sum.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        compression: `Compression.none`, or `Compression.fp16`, which rounds floats to 16 bits.
+        op: Average (the default), Sum, Adasum, Min, Max or Product.
+        prescale_factor, postscale_factor: multiply the numbers before and after they are combined.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+
+    Returns:
+        A list of new tensors.
     """
     how = named_op(op, average), prescale_factor, postscale_factor, process_set
 
@@ -116,22 +148,58 @@ def grouped_allreduce(
 
 
 def allreduce_async_(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Handle:
-    """`grouped_allreduce_async_` of one tensor."""
+    """Start to combine a tensor over all ranks, in place.
+
+    Args:
+        tensor: the numbers of this rank, with the same shape and dtype on all ranks.
+        args, kwargs: `average`, `name`, `op`, `prescale_factor`, `postscale_factor` and `process_set`, as in
+            `grouped_allreduce_async_`.
+
+    Returns:
+        A handle for `poll` and `synchronize`, which returns `tensor`.
+    """
     return grouped_allreduce_async_([tensor], *args, **kwargs).then(_first)
 
 
 def allreduce_async(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Handle:
-    """`allreduce_async_` on a copy: its result is a new tensor."""
+    """Start to combine a tensor over all ranks, into a new tensor.
+
+    Args:
+        tensor: the numbers of this rank, with the same shape and dtype on all ranks.
+        args, kwargs: `average`, `name`, `op`, `prescale_factor`, `postscale_factor` and `process_set`, as in
+            `grouped_allreduce_async_`.
+
+    Returns:
+        A handle for `poll` and `synchronize`, which returns the new tensor.
+    """
     return allreduce_async_(copy_of(tensor), *args, **kwargs)
 
 
 def allreduce_(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
-    """`allreduce_async_`, waited for."""
+    """Combine a tensor over all ranks, in place.
+
+    Args:
+        tensor: the numbers of this rank, with the same shape and dtype on all ranks.
+        args, kwargs: `average`, `name`, `op`, `prescale_factor`, `postscale_factor` and `process_set`, as in
+            `grouped_allreduce_async_`.
+
+    Returns:
+        The same tensor.
+    """
     return _first(grouped_allreduce_([tensor], *args, **kwargs))
 
 
 def allreduce(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
-    """`grouped_allreduce` of one tensor."""
+    """Combine a tensor over all ranks, by default to its average. Gradients flow back through the result.
+
+    Args:
+        tensor: the numbers of this rank, with the same shape and dtype on all ranks.
+        args, kwargs: `average`, `name`, `compression`, `op`, `prescale_factor`, `postscale_factor` and `process_set`,
+            as in `grouped_allreduce`.
+
+    Returns:
+        A new tensor.
+    """
     return _first(grouped_allreduce([tensor], *args, **kwargs))
 
 

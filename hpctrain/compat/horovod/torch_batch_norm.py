@@ -12,10 +12,10 @@ from hpctrain.torch_support.torch_layer_kinds import BatchNormBase
 
 
 class SyncBatchNorm(BatchNormBase):
-    """Like `torch.nn.BatchNorm1d` and similar layers, but with the batches of all ranks together, also on CPUs.
+    """Batch normalisation over the batches of all ranks together, also on CPUs.
 
-    In training all ranks call it, for inputs (N, C, ...) of at least 2 dimensions; ranks may differ in N. It computes
-    at least in float32.
+    It takes the arguments of `torch.nn.BatchNorm1d`, and inputs with the shape (N, C, ...). N may differ between ranks.
+    In training, all ranks must call the layer. It computes in float32 or higher.
     """
 
     def _check_input_dim(self, input: torch.Tensor) -> None:

@@ -48,10 +48,10 @@ class FP16Compressor:
 
 
 class Compression:
-    """The available kinds.
+    """The values for the argument `compression`: `Compression.none` and `Compression.fp16`.
 
-    They round like Horovod's, but sums over ranks are computed in float32. NCCL sends long tensors in 16 bits; on CPUs
-    fewer bytes are only sent with `hpctrain.distribute(model, optimizer, compression="fp16")`.
+    fp16 rounds the numbers as Horovod does, but the sums over ranks are computed in float32. NCCL sends long tensors in
+    16 bits. On CPUs, fp16 saves no bytes; for that, use `hpctrain.distribute(model, optimizer, compression="fp16")`.
     """
 
     none = NoneCompressor

@@ -42,11 +42,15 @@ _SHARE_OF_TIME = 0.1  # maximum fraction of time for writing
 
 
 class TorchState:
-    """The state from which a script continues: models, optimizers, samplers, and any other values.
+    """The state from which an interrupted script resumes: models, optimizers, samplers, and any other values.
 
-        state = hvd.elastic.TorchState(model, optimizer, epoch=0, batch=0, best=float("inf"))
+    Each value becomes an attribute, which you can read and set. An object that has the methods `state_dict` and
+    `load_state_dict` is saved and loaded with these methods.
 
-    Each is an attribute that can be read and set. Objects with `state_dict` and `load_state_dict` are saved by these.
+    Args:
+        model: a torch module.
+        optimizer: its optimizer.
+        kwargs: further values by name, such as `epoch=0, batch=0`.
     """
 
     _names: Sequence[str] = ()  # a subclass may set attributes before it calls `__init__`
@@ -68,8 +72,10 @@ class TorchState:
             self._saved[name] = _snapshot(value)
 
     def register_reset_callbacks(self, callbacks: Iterable[Callable[[], None]]) -> None:
-        """Register functions that are called when the script continues from a commit, because the number of ranks may
-        have changed.
+        """Register functions to call when the script resumes from a commit, perhaps with another number of ranks.
+
+        Args:
+            callbacks: functions without arguments.
         """
         self._callbacks.extend(callbacks)
 
@@ -91,7 +97,7 @@ class TorchState:
         self._load(deepcopy(self._saved))
 
     def sync(self) -> None:
-        """Copy the state of rank 0 to all ranks, and save it. All ranks."""
+        """Copy the state of rank 0 to all ranks, and save it in memory. All ranks must call this."""
         for name in self._names:
             value = getattr(self, name)
             if isinstance(value, torch.nn.Module):
@@ -103,10 +109,13 @@ class TorchState:
         self.save()
 
     def commit(self) -> None:
-        """Save, and within `run` also write to disk. All ranks, between the same two steps.
+        """Save the state in memory, and inside `hvd.elastic.run` also write it to disk.
 
-        If writing every commit would take more than a tenth of the time, some are skipped. Raises Preempted, on all
-        ranks, if one was asked to stop: the job then ends with exit code 75, and the last commit is on disk.
+        All ranks must call this, between the same two steps. If writing every commit would take more than a tenth of
+        the time, some commits are not written.
+
+        Raises Preempted on all ranks if one rank was asked to stop. The job then ends with exit code 75, and the last
+        commit is on disk.
         """
         self.save()
         if self._commits is not None:
@@ -114,7 +123,8 @@ class TorchState:
             self._commits.settle()
 
     def check_host_updates(self) -> None:
-        """End the job if a rank was asked to stop, without another commit: see `commit`. All ranks."""
+        """End the job as `commit` does if a rank was asked to stop, but make no new commit. All ranks must call this.
+        """
         if self._commits is not None:
             self._commits.settle()
 
@@ -148,15 +158,18 @@ class TorchState:
 
 
 def run(func: Callable[..., T] | None = None, *, directory: str | Path | None = None) -> Any:
-    """Wraps a function `func(state, ...)` that trains, so that it continues from the last commit of an interrupted job.
+    """Wrap a training function, so that it resumes from the last commit of an interrupted job.
 
-        @hvd.elastic.run
-        def train(state): ...
+    Write `@hvd.elastic.run` above `def train(state):`. A commit is found if you start the same script with the same
+    arguments in the same directory. The commit is removed when the function returns. SIGTERM, SIGUSR1 and Ctrl-C end
+    the job after the next commit, with exit code 75.
 
-    A commit belongs to a command: it is found if the same script is started with the same arguments in the same
-    directory. It is stored there in `commits/`, or in `directory`, which only one job can use at a time, and is removed
-    when `func` returns. SIGTERM, SIGUSR1 and Ctrl-C end the job after the next commit, with exit code 75. All ranks
-    call the function; it raises InputError if another job uses the directory.
+    Args:
+        func: the function, whose first argument is a `TorchState`.
+        directory: the folder for the commits, which only one job can use at a time. Default: a folder in `commits/`.
+
+    Returns:
+        The wrapped function. All ranks must call it. It raises InputError if another job uses the folder.
     """
     if func is None:
         return partial(run, directory=directory)

@@ -35,9 +35,15 @@ from hpctrain.compat.horovod.torch_handles import (
 def grouped_allgather_async(
     tensors: Tensors, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Handle:
-    """Start to join each of `tensors` with those of all ranks along the first axis, in rank order.
+    """Start `grouped_allgather`, and return without waiting for its result.
 
-    Tensors of different ranks may differ in the length of that axis. The result of the handle are new tensors.
+    Args:
+        tensors: a list of tensors. Only the lengths of their first axes may differ between ranks.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+
+    Returns:
+        A handle for `poll` and `synchronize`, which returns the new tensors.
     """
     name = process_set.membership.negotiation.names.full("allgather", name)
     description = ", ".join(describe(tensor, any_length=True) for tensor in tensors)
@@ -55,9 +61,17 @@ def grouped_allgather_async(
 def grouped_allgather(
     tensors: Tensors, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Tensors:
-    """Blocking form of `grouped_allgather_async`.
+    """Concatenate each of several tensors with those of all other ranks, as `allgather` does.
 
-    Gradients flow back: each rank gets the mean over ranks for its part.
+    Gradients flow back: each rank gets the mean over the ranks for its own rows.
+
+    Args:
+        tensors: a list of tensors. Only the lengths of their first axes may differ between ranks.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+
+    Returns:
+        The new tensors.
     """
 
     def compute(*tensors: torch.Tensor) -> tuple[torch.Tensor, ...]:
@@ -79,21 +93,51 @@ def grouped_allgather(
 def allgather_async(
     tensor: torch.Tensor, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Handle:
-    """`grouped_allgather_async` of one tensor."""
+    """Start `allgather`, and return without waiting for its result.
+
+    Args:
+        tensor: the rows of this rank. Only the length of the first axis may differ between ranks.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+
+    Returns:
+        A handle for `poll` and `synchronize`, which returns the new tensor.
+    """
     return grouped_allgather_async([tensor], name, process_set).then(lambda tensors: tensors[0])
 
 
 def allgather(
     tensor: torch.Tensor, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> torch.Tensor:
-    """`grouped_allgather` of one tensor."""
+    """Concatenate the tensors of all ranks along the first axis, in the order of the ranks.
+
+    Gradients flow back: each rank gets the mean over the ranks for its own rows.
+
+    Args:
+        tensor: the rows of this rank. Only the length of the first axis may differ between ranks.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+
+    Returns:
+        A new tensor.
+    """
     return grouped_allgather([tensor], name, process_set)[0]
 
 
 def broadcast_async_(
     tensor: torch.Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Handle:
-    """Start to copy the tensor of `root_rank`, a rank of the job, to that of every rank. Its result is the tensor."""
+    """Start to overwrite the tensor of every rank with the tensor of one rank.
+
+    Args:
+        tensor: on `root_rank`, the numbers to send. On the other ranks, a tensor of the same shape and dtype.
+        root_rank: the rank that sends, by its number in the whole job.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+
+    Returns:
+        A handle for `poll` and `synchronize`, which returns `tensor`.
+    """
     name = process_set.membership.negotiation.names.full("broadcast", name)
     if root_rank not in process_set.ranks:
         raise refuse(process_set, "broadcast", name, f"root_rank={root_rank} is not in {process_set}")
@@ -114,14 +158,34 @@ def broadcast_async_(
 def broadcast_async(
     tensor: torch.Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Handle:
-    """`broadcast_async_` into a new tensor."""
+    """Start to give every rank a copy of the tensor of one rank.
+
+    Args:
+        tensor: on `root_rank`, the numbers to send. On the other ranks, a tensor of the same shape and dtype.
+        root_rank: the rank that sends, by its number in the whole job.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+
+    Returns:
+        A handle for `poll` and `synchronize`, which returns a new tensor.
+    """
     return broadcast_async_(copy_of(tensor), root_rank, name, process_set)
 
 
 def broadcast_(
     tensor: torch.Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> torch.Tensor:
-    """`broadcast_async_`, waited for."""
+    """Overwrite the tensor of every rank with the tensor of one rank.
+
+    Args:
+        tensor: on `root_rank`, the numbers to send. On the other ranks, a tensor of the same shape and dtype.
+        root_rank: the rank that sends, by its number in the whole job.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+
+    Returns:
+        The same tensor.
+    """
     done: torch.Tensor = synchronize(broadcast_async_(tensor, root_rank, name, process_set))
     return done
 
@@ -129,7 +193,19 @@ def broadcast_(
 def broadcast(
     tensor: torch.Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> torch.Tensor:
-    """A new tensor with the numbers of `root_rank`, which gets the mean of all ranks' gradients; others get zeros."""
+    """Give every rank a copy of the tensor of one rank.
+
+    Gradients flow back: `root_rank` gets the mean of the gradients of all ranks, and the other ranks get zeros.
+
+    Args:
+        tensor: on `root_rank`, the numbers to send. On the other ranks, a tensor of the same shape and dtype.
+        root_rank: the rank that sends, by its number in the whole job.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+
+    Returns:
+        A new tensor.
+    """
 
     def compute(tensor: torch.Tensor) -> torch.Tensor:
         done: torch.Tensor = synchronize(broadcast_async(tensor, root_rank, name, process_set))
@@ -149,11 +225,19 @@ def alltoall_async(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> Handle:
-    """Start to send rows of `tensor` to each rank: the first `splits[0]` to the first rank of the set, and so on.
+    """Start `alltoall`, and return without waiting for its result.
 
-    Without `splits` each gets the same number. The result are the rows that this rank received, in rank order, and the
-    number received from each rank. Raises ValueError on this rank if `splits` does not fit; the others get
-    HorovodInternalError.
+    Args:
+        tensor: the rows to send. The first `splits[0]` rows go to the first rank of the set, and so on.
+        splits: the number of rows for each rank. By default, each rank gets the same number.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+
+    Returns:
+        A handle for `poll` and `synchronize`, which returns a pair: the received rows, and the number of rows from each
+        rank.
+
+    Raises ValueError on this rank if `splits` does not fit the tensor. The other ranks then raise HorovodInternalError.
     """
     name = process_set.membership.negotiation.names.full("alltoall", name)
     num_rows, *rest = tuple(tensor.shape) or (0,)
@@ -202,9 +286,21 @@ def alltoall(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> torch.Tensor | tuple[torch.Tensor, torch.Tensor]:
-    """Blocking form of `alltoall_async`: the rows, and with `splits` also the number received from each rank.
+    """Send some rows of a tensor to each rank, and receive rows from each rank.
 
-    Gradients are sent back to the ranks that the rows came from.
+    Gradients flow back to the ranks that the rows came from.
+
+    Args:
+        tensor: the rows to send. The first `splits[0]` rows go to the first rank of the set, and so on.
+        splits: the number of rows for each rank. By default, each rank gets the same number.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+
+    Returns:
+        The rows that this rank has received, in the order of the ranks. With `splits`, a pair: these rows, and the
+        number of rows from each rank.
+
+    Raises ValueError on this rank if `splits` does not fit the tensor. The other ranks then raise HorovodInternalError.
     """
     counts: list[torch.Tensor] = []
 

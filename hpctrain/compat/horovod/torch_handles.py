@@ -83,12 +83,25 @@ def device_handle(
 
 
 def poll(handle: Handle) -> bool:
-    """Whether `synchronize` would return immediately."""
+    """Return whether an asynchronous operation is complete, so that `synchronize` would return at once.
+
+    Args:
+        handle: what an asynchronous function, such as `allreduce_async`, has returned.
+    """
     return handle.poll()
 
 
 def synchronize(handle: Handle) -> Any:
-    """Wait for an operation; returns its result. Raises HorovodInternalError, on all ranks, if ranks differ."""
+    """Wait until an asynchronous operation is complete.
+
+    Args:
+        handle: what an asynchronous function, such as `allreduce_async`, has returned.
+
+    Returns:
+        The result of the operation.
+
+    Raises HorovodInternalError on all ranks if their calls do not match.
+    """
     return handle()
 
 

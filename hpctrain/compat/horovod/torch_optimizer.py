@@ -47,22 +47,27 @@ def DistributedOptimizer(
     process_set: ProcessSet = global_process_set,
     **unknown: Any,
 ) -> Any:
-    """An optimizer with the class and state of `optimizer`, which uses the gradients of all ranks.
+    """Wrap a torch optimizer, so that each step uses the gradients of all ranks.
 
     Args:
-        optimizer: of torch; its parameters are the same on all ranks.
-        named_parameters: `model.named_parameters()`: names that identify gradients on all ranks. Without them
+        optimizer: a torch optimizer. All ranks must have the same parameters.
+        named_parameters: `model.named_parameters()`. The names identify the gradients on all ranks. Without names, the
             parameters are numbered.
-        compression: of reduced tensors, `Compression.none` or `.fp16`.
-        backward_passes_per_step: number of backward passes whose gradients are added before they are reduced.
-        op: how gradients are combined. With Adasum each rank makes its own step, and these steps are combined.
-        gradient_predivide_factor: with Average, divides before the sum over ranks and multiplies after it.
-        groups: gradients that are reduced together: lists of parameters, or the number of groups. `num_groups` is an
-            older name.
-        sparse_as_dense: whether sparse gradients are reduced as dense ones.
-        process_set: the ranks; others use only their own gradients.
+        compression: `Compression.none`, or `Compression.fp16`, which rounds floats to 16 bits.
+        backward_passes_per_step: the number of backward passes whose gradients a rank adds up before it sends them.
+        op: how the gradients are combined. With Adasum, each rank makes its own step, and these steps are combined.
+        gradient_predivide_factor: with Average, gradients are divided by this factor before the sum over the ranks, and
+            multiplied by it afterwards.
+        num_groups: an older name for a number in `groups`.
+        groups: which gradients are combined together: lists of parameters, or the number of groups.
+        sparse_as_dense: whether sparse gradients are sent as dense tensors.
+        process_set: the ranks that combine their gradients. Any other rank uses only its own gradients.
+        unknown: any other keyword raises TypeError, because Horovod does not have it.
 
-    Raises TypeError for an argument that Horovod does not have, and ValueError for invalid values.
+    Returns:
+        An optimizer with the class and the state of `optimizer`.
+
+    Raises ValueError for invalid values.
     """
     if unknown:
         known = ", ".join(name for name in signature(DistributedOptimizer).parameters if name != "unknown")

@@ -40,11 +40,19 @@ def grouped_reducescatter_async(
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
 ) -> Handle:
-    """Start to combine each of `tensors` over all ranks; the result are new tensors with this rank's block of rows of
-    each.
+    """Start `grouped_reducescatter`, and return without waiting for its result.
 
-    If rows cannot be divided evenly, the first ranks get one more. Raises ValueError for a tensor without rows, and
-    HorovodInternalError for op=Adasum, which needs whole tensors.
+    Args:
+        tensors: a list of tensors, with the same length, shapes and dtypes on all ranks.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        op: Average, Sum, Min, Max or Product.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+        prescale_factor, postscale_factor: multiply the numbers before and after they are combined.
+
+    Returns:
+        A handle for `poll` and `synchronize`, which returns new tensors with the rows of this rank.
+
+    Raises ValueError for a tensor without rows, and HorovodInternalError for Adasum, which needs whole tensors.
     """
     name = process_set.membership.negotiation.names.full("reducescatter", name)
     if not all(tensor.dim() for tensor in tensors):
@@ -86,7 +94,23 @@ def grouped_reducescatter(
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
 ) -> Tensors:
-    """Blocking form of `grouped_reducescatter_async`. Gradients flow back: those of all blocks, joined."""
+    """Combine several tensors over all ranks, and give each rank one block of the rows of each result.
+
+    If the rows cannot be divided evenly, the first ranks get one row more. Gradients flow back through the result.
+
+    Args:
+        tensors: a list of tensors, with the same length, shapes and dtypes on all ranks.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        compression: `Compression.none`, or `Compression.fp16`, which rounds floats to 16 bits.
+        op: Average, Sum, Min, Max or Product.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+        prescale_factor, postscale_factor: multiply the numbers before and after they are combined.
+
+    Returns:
+        New tensors with the rows of this rank.
+
+    Raises ValueError for a tensor without rows, and HorovodInternalError for Adasum, which needs whole tensors.
+    """
 
     def compute(*tensors: torch.Tensor) -> tuple[torch.Tensor, ...]:
         how = name, op, process_set, prescale_factor, postscale_factor
@@ -112,7 +136,18 @@ def reducescatter_async(
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
 ) -> Handle:
-    """`grouped_reducescatter_async` of one tensor."""
+    """Start `reducescatter`, and return without waiting for its result.
+
+    Args:
+        tensor: the numbers of this rank, with the same shape and dtype on all ranks.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        op: Average, Sum, Min, Max or Product.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+        prescale_factor, postscale_factor: multiply the numbers before and after they are combined.
+
+    Returns:
+        A handle for `poll` and `synchronize`, which returns the rows of this rank.
+    """
     how = name, op, process_set, prescale_factor, postscale_factor
     return grouped_reducescatter_async([tensor], *how).then(lambda tensors: tensors[0])
 
@@ -126,6 +161,22 @@ def reducescatter(
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
 ) -> torch.Tensor:
-    """`grouped_reducescatter` of one tensor."""
+    """Combine a tensor over all ranks, and give each rank one block of the rows of the result.
+
+    If the rows cannot be divided evenly, the first ranks get one row more. Gradients flow back through the result.
+
+    Args:
+        tensor: the numbers of this rank, with the same shape and dtype on all ranks.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        compression: `Compression.none`, or `Compression.fp16`, which rounds floats to 16 bits.
+        op: Average, Sum, Min, Max or Product.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+        prescale_factor, postscale_factor: multiply the numbers before and after they are combined.
+
+    Returns:
+        A new tensor with the rows of this rank.
+
+    Raises ValueError for a tensor without rows, and HorovodInternalError for Adasum, which needs whole tensors.
+    """
     how = name, compression, op, process_set, prescale_factor, postscale_factor
     return grouped_reducescatter([tensor], *how)[0]

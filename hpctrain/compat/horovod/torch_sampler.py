@@ -18,23 +18,27 @@ from hpctrain.compat.horovod.process_sets import rank, size
 
 
 class ElasticSampler(torch.utils.data.Sampler[int]):
-    """For a DataLoader: this rank's share of the samples that were not used in this epoch yet, in Horovod's order.
+    """A sampler for a DataLoader that gives this rank its share of the samples that this epoch has not used yet.
 
-    Give it to the `TorchState`, call `record_batch` after each batch and `set_epoch` after each epoch. All ranks get
-    the same number of samples: if they cannot be divided evenly, the first ones of the epoch appear twice, also after
-    an interruption.
+    Call `hvd.init` first. Give the sampler to the `TorchState`, call `record_batch` after each batch, and call
+    `set_epoch` after each epoch. The order of the samples is that of Horovod. All ranks get the same number of samples.
+    If the samples cannot be divided evenly, the first samples of the epoch appear twice, also after an interruption.
+
+    Args:
+        dataset: the data set, of which only the length is used.
+        shuffle: whether to shuffle the samples in each epoch.
+        seed: the seed of that order.
 
     Attributes:
-        epoch: determines the order of samples, together with the seed.
-        processed_num: number of samples that all ranks together have used in this epoch.
-        remaining_indices: the unused samples at the start, or after a restart, in order.
-        num_replicas, rank: number of ranks, and this rank.
-        num_samples, total_size: number of samples of each rank and of all ranks, including those that appear twice.
+        epoch: the epoch, which determines the order of the samples together with the seed.
+        processed_num: the number of samples that all ranks together have used in this epoch.
+        remaining_indices: the samples that were unused at the start of the epoch or after a restart, in order.
+        num_replicas, rank: the number of ranks, and the number of this rank.
+        num_samples, total_size: the number of samples of each rank and of all ranks, including those that appear twice.
         indices: the samples of this rank in the last iteration.
     """
 
     def __init__(self, dataset: Sized, shuffle: bool = True, seed: int = 0) -> None:
-        """For all samples of `dataset`, in their order or shuffled. `init` must be called before."""
         self.dataset = dataset
         self.shuffle = shuffle
         self.seed = seed
@@ -43,11 +47,20 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
         self.reset()
 
     def set_epoch(self, epoch: int) -> None:
-        """Start an epoch, with no samples used yet."""
+        """Start an epoch in which no sample has been used yet.
+
+        Args:
+            epoch: the number of the epoch.
+        """
         self.load_state_dict({"epoch": epoch, "processed_num": 0})
 
     def record_batch(self, batch_idx: int, batch_size: int) -> None:
-        """Record that each rank has trained with one more batch of this size. `batch_idx` is not used."""
+        """Record that each rank has trained with one more batch.
+
+        Args:
+            batch_idx: is not used.
+            batch_size: the number of samples in the batch of one rank.
+        """
         self.processed_num += batch_size * self.num_replicas
 
     def state_dict(self) -> dict[str, int]:

@@ -13,11 +13,17 @@ from hpctrain.compat.horovod.torch_handles import Handle
 def sparse_allreduce_async(
     tensor: torch.Tensor, name: str, op: ReduceOp, process_set: ProcessSet = global_process_set
 ) -> Handle:
-    """Start to combine sparse tensors of one shape; the result is a new one.
+    """Start to combine a sparse tensor over all ranks.
 
-    Supports only Sum and Average, else ValueError.
+    Args:
+        tensor: a sparse tensor with the same shape on all ranks. Ranks may store different elements, and different
+            numbers of elements.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        op: Sum or Average. Another operation raises ValueError.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
 
-    Ranks may have different elements and different numbers of them.
+    Returns:
+        A handle for `poll` and `synchronize`, which returns a new sparse tensor.
     """
     if not op.is_sum:
         raise ValueError(f"sparse tensors cannot be reduced with op={op.name}: use Sum or Average, or sparse_as_dense")

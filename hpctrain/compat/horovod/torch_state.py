@@ -19,9 +19,12 @@ Parameters = Mapping[str, torch.Tensor] | Iterable[torch.Tensor | tuple[str, tor
 
 
 def broadcast_parameters(params: Parameters, root_rank: int = 0, process_set: ProcessSet = global_process_set) -> None:
-    """Copy the values of `root_rank` to all ranks: of a `state_dict()`, `named_parameters()` or `parameters()`.
+    """Copy the weights of one rank to all other ranks, in place.
 
-    Raises ValueError for anything else.
+    Args:
+        params: a model's `state_dict()`, `named_parameters()` or `parameters()`. Anything else raises ValueError.
+        root_rank: the rank that sends, by its number in the whole job.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
     """
     if isinstance(params, (str, torch.Tensor)) or not isinstance(params, Iterable):
         raise ValueError(f"broadcast_parameters: give model.state_dict() or model.parameters(), not {type(params)}")
@@ -40,10 +43,15 @@ def broadcast_parameters(params: Parameters, root_rank: int = 0, process_set: Pr
 
 
 def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int, model: Any = None) -> None:
-    """Copy the optimizer state of `root_rank` to all ranks, and its options, such as the learning rate.
+    """Copy the optimizer state of one rank to all other ranks, with options such as the learning rate.
 
-    The state on the other ranks may be empty. If there is none on `root_rank` either, trained parameters without a
-    gradient get one of zeros, as in Horovod, except those of SparseAdam, which refuses it. `model` is not used.
+    All ranks must call this. If `root_rank` has no state yet, trained parameters without a gradient get a gradient of
+    zeros, as in Horovod. The parameters of SparseAdam get none, because SparseAdam refuses such a gradient.
+
+    Args:
+        optimizer: a torch optimizer. On the ranks that receive, its state may be empty.
+        root_rank: the rank that sends, by its number in the whole job.
+        model: is not used.
     """
     state = broadcast_object(optimizer.state_dict(), root_rank, "optimizer_state")
     if rank() != root_rank:
@@ -57,7 +65,17 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int, 
 def broadcast_object(
     obj: T, root_rank: int = 0, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> T:
-    """The object of `root_rank`, on every rank. It must be possible to pickle it, which excludes lambdas."""
+    """Send a Python object from one rank to all ranks.
+
+    Args:
+        obj: on `root_rank`, an object that can be pickled, which a lambda cannot. The other ranks may pass None.
+        root_rank: the rank that sends, by its number in the whole job.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+
+    Returns:
+        The object of `root_rank`.
+    """
     name = name or "broadcast_object"
     words = _pickled(obj, name, process_set) if rank() == root_rank else memoryview(b"")
     joined = _joined(words, name, process_set)
@@ -65,7 +83,16 @@ def broadcast_object(
 
 
 def allgather_object(obj: T, name: str | None = None, process_set: ProcessSet = global_process_set) -> list[T]:
-    """The objects of all ranks, in rank order, on every rank. It must be possible to pickle them."""
+    """Collect a Python object from each rank, on all ranks.
+
+    Args:
+        obj: an object that can be pickled.
+        name: identifies the operation on all ranks, which may then submit their operations in any order.
+        process_set: the ranks that take part, and that must all call this. Default: all ranks.
+
+    Returns:
+        A list of the objects, in the order of the ranks.
+    """
     name = name or "allgather_object"
     stream = io.BytesIO(_joined(_pickled(obj, name, process_set), name, process_set))
     return [pickle.load(stream) for _ in process_set.ranks]

@@ -16,17 +16,28 @@ from hpctrain.parallel.memory import is_torch
 def check_placements(
     model: Any, placements: Mapping[str, LayerPlacement | str] | None, example_inputs: Any = (), *, tensor: int
 ) -> dict[str, tuple[int, ...]]:
-    """Check in one process whether `distribute` could divide the layers of a model in this way.
+    """Check in one process whether `distribute` could split the layers of a model with these placements.
+
+    The check needs neither other ranks nor MPI, and it does not change the model.
 
     Args:
-        model: a torch module, or a Sequential of `hpctrain.nn`; it stays as it is. Weights that `deferred_init` has
-            left without memory need none.
-        placements, example_inputs: as for `distribute`.
-        tensor: the number of ranks. Neither these ranks nor MPI are needed.
+        model: a torch module, or a Sequential of `hpctrain.nn`. The check allocates no memory for the large weights of
+            a module from `deferred_init`.
+        placements: a dict with the placement of each layer, as for `distribute`. With None, the model's own placements
+            are checked.
+        example_inputs: the inputs for a few samples, as for `distribute`. A torch module needs them.
+        tensor: the number of ranks that would compute each layer together, at least 2.
 
-    Returns the shape of each divided parameter on the first rank, by name.
-    Raises ModelError, like `distribute`, with the name of a layer, its input, the expected input, and a placement that
-    fits.
+    Returns:
+        A dict with the shape that each split parameter would have on the first rank, by the parameter's name.
+
+    Raises ModelError if the placements do not fit, as `distribute` would. The message names the layer, the input that
+    the layer gets, the input that it expects, and a placement that fits.
+
+    Example:
+        placements = {"0": hpctrain.column(), "2": hpctrain.row()}
+        shapes = hpctrain.check_placements(model, placements, x, tensor=4)
+        assert shapes["0.weight"] == (2, 4)  # 2 of the 8 outputs
     """
     placed = own_placements(model) if placements is None else as_placements(placements)
     if tensor < 2 or not placed or (is_torch(model) and not len(example_inputs)):

@@ -156,17 +156,30 @@ def cross_entropy(
     ignore_index: int = -100,
     reduction: str = "mean",
 ) -> torch.Tensor:
-    """`torch.nn.functional.cross_entropy`, which also supports a last layer that is divided among ranks by `classes()`.
+    """Compute the cross-entropy loss, also from the logits of a last layer that `classes()` splits among ranks.
+
+    For ordinary logits, it computes the same as `torch.nn.functional.cross_entropy`, except that the classes are in the
+    last dimension. For split logits, all ranks that share the layer must call this, and they all get the same loss.
 
     Args:
-        outputs: logits (n, ..., classes), of all or some classes, with the classes on the last dim.
-        targets: int64 class numbers among all classes, (n, ...).
-        label_smoothing: fraction of each target that is distributed evenly over all classes, from 0 to 1.
-        ignore_index: positions with this target are ignored.
-        reduction: "mean" or "sum", over all other positions; "none": the loss of each position, 0 for ignored ones.
+        outputs: the logits, with the shape (n, ..., classes).
+        targets: the class numbers as int64, with the shape (n, ...). They count all classes, and not only those of this
+            rank.
+        label_smoothing: the fraction of each target that is spread evenly over all classes, from 0 to 1.
+        ignore_index: positions with this target do not count.
+        reduction: "mean" or "sum" over the positions that count. "none" gives the loss of each position, which is 0 for
+            an ignored position.
 
-    All ranks that share the layer must call this, and get the same number. Raises ModelError for other shapes and
-    targets.
+    Returns:
+        The loss, as a tensor.
+
+    Raises ModelError if the shapes do not fit, or if a target of split logits is not the number of a class.
+
+    Example:
+        placements = {"2": hpctrain.classes()}
+        model, optimizer = hpctrain.distribute(model, optimizer, tensor=2, placements=placements, example_inputs=x)
+        loss = hpctrain.cross_entropy(model(x), y, label_smoothing=0.1)
+        loss.backward()
     """
     if internals.is_function_mode_enabled() and not torch.compiler.is_compiling():  # it sees one function
         named: dict[str, Any] = {"label_smoothing": label_smoothing, "ignore_index": ignore_index}

@@ -33,29 +33,39 @@ class StateDict(Protocol):
 
 
 def state_dict(model: Any, optimizer: Any = None) -> dict[str, Any]:
-    """The state of a model and its optimizer as one process would hold it, on every rank.
+    """Return the complete state of a model and its optimizer on every rank, as one process would hold it.
 
-        state = hpctrain.state_dict(model, optimizer)  # all ranks
-        if world.rank == 0:
-            torch.save(state, "last.pt")
+    The state does not depend on the mesh or the strategy. `load_state_dict` loads it on any other mesh, and a plain
+    module and its optimizer can load their entries too. The tensors are copies in host memory, which later steps do not
+    change. Each rank needs memory for the whole state.
 
-    Returns `{"model": model.state_dict(), "optimizer": optimizer.state_dict()}` of the whole model, whatever mesh and
-    strategy it has: `load_state_dict` takes it on any other, and so do a plain module and its optimizer. In mixed
-    precision the weights are those in float32. If each rank has its own weights, they are the common ones (see
-    `consensus`), with the optimizer state of rank 0. For a model of `hpctrain.nn`, "model" has a NumPy array for each
-    parameter.
+    In mixed precision, the state has the float32 weights. If each rank has its own weights, the state has the common
+    weights (see `consensus`) and the optimizer state of rank 0.
 
-    The keys of a module from `torch.compile` begin with "_orig_mod.", as in torch. `load_state_dict` takes them with or
-    without that. For a plain module's own `load_state_dict`, pass the module that was compiled.
+    As in torch, the keys of a module from `torch.compile` begin with "_orig_mod.". `hpctrain.load_state_dict` takes
+    keys with or without this prefix. To get keys that a plain module can load, pass the module that you have compiled,
+    and not the result of `torch.compile`.
 
-    The tensors are copies in host memory, which later steps do not change. Each rank needs memory for them.
+    All ranks must call this, between two steps. That also holds inside `consensus`.
 
     Args:
-        model: distributed or not; also a layer or a deep copy of a distributed model, or a module that contains one.
-        optimizer: one; a list, for which "optimizer" is a list; or None, for a result without "optimizer".
+        model: a model, distributed or not. It may also be a layer or a deep copy of a distributed model, or a module
+            that contains a distributed model.
+        optimizer: an optimizer, a list of optimizers, or None.
 
-    All ranks must call this, between two steps; also inside `consensus`. Raises ModelError for an optimizer that was
-    not passed to `distribute`.
+    Returns:
+        `{"model": model.state_dict(), "optimizer": optimizer.state_dict()}` of the whole model. For a list of
+        optimizers, "optimizer" is a list, and for None it is missing. For a model of `hpctrain.nn`, "model" has a NumPy
+        array for each parameter.
+
+    Raises ModelError for an optimizer that was not passed to `distribute`.
+
+    Example:
+        model, optimizer = hpctrain.distribute(model, optimizer, shard="parameters")
+        state = hpctrain.state_dict(model, optimizer)  # all ranks
+        assert state["model"]["0.weight"].shape == (8, 4)
+        if world.rank == 0:
+            torch.save(state, "last.pt")
     """
     with (
         with_all_stages(model, one_or_more(optimizer)) as whole,
@@ -68,21 +78,31 @@ def state_dict(model: Any, optimizer: Any = None) -> dict[str, Any]:
 
 
 def load_state_dict(model: Any, optimizer: Any, state: Mapping[str, Any]) -> None:
-    """Continue with a state from `state_dict`, of any mesh, or with the `state_dict()` of a plain model and optimizer.
+    """Load a complete state into a model and its optimizer, on any mesh.
 
-        hpctrain.load_state_dict(model, optimizer, torch.load("last.pt"))  # all ranks
+    Call it before or after `distribute`. Each rank keeps only its own part of the state. During the call, a rank needs
+    memory for one more copy of the weights. A strategy in which each rank has its own weights starts again from the
+    loaded weights.
 
-    Call it before or after `distribute`. Each rank keeps only its part, and temporarily needs memory for one copy of
-    the weights besides `state`, which is not changed. A strategy in which each rank has its own weights starts again
-    from the loaded ones.
+    All ranks must call this, between two steps.
 
     Args:
-        model: as in `state_dict`.
-        optimizer: as in `state_dict`; with None only the model is loaded.
-        state: has the keys "model" and "optimizer", and any others; the same on all ranks.
+        model: a model, distributed or not, as for `state_dict`.
+        optimizer: an optimizer or a list of optimizers. With None, only the model is loaded.
+        state: a dict with the keys "model" and "optimizer", the same on all ranks. It may come from
+            `hpctrain.state_dict` on any mesh, or hold the `state_dict()` of a plain model and its optimizer. Other keys
+            are ignored, and the dict is not changed.
 
-    All ranks must call this, between two steps. Raises ModelError, on all ranks and with nothing changed, if the state
-    is of another model or optimizer, or differs between ranks.
+    Raises ModelError on all ranks, and changes nothing, if the state belongs to another model or optimizer, or differs
+    between ranks.
+
+    Example:
+        model, optimizer = hpctrain.distribute(model, optimizer, shard="optimizer")
+        state = hpctrain.state_dict(model, optimizer)  # or torch.load("last.pt")
+        loss_fn(model(x), y).backward()
+        optimizer.step()
+        hpctrain.load_state_dict(model, optimizer, state)  # all ranks go back by one step
+        assert torch.equal(model[0].weight, state["model"]["0.weight"])
     """
     with (
         with_all_stages(model, one_or_more(optimizer)) as whole,

@@ -35,15 +35,31 @@ _SMALLEST_EXPERT = 16  # rows and columns of each matrix in a stack; kernels of 
 
 
 def deferred_init(make: Callable[..., M], *args: Any, **kwargs: Any) -> M:
-    """Return the module that `make(*args, **kwargs)` creates, without allocating its large weights until `distribute`.
+    """Create a torch module whose large weights get their memory only in `distribute`.
 
-    So a model that does not fit on one rank can be sharded, or cut into stages. Its weights get the values that they
-    would have had, and must be the same on all ranks: call `torch.manual_seed` before. Until `distribute`, the module
-    can be moved to a GPU and passed to an optimizer, but it cannot compute, and you cannot load weights into it.
+    Use it to shard a model that does not fit on one rank, or to cut such a model into stages. The weights get the
+    values that they would have without `deferred_init`. These values must be the same on all ranks, so call
+    `torch.manual_seed` with the same seed first.
+
+    Before `distribute`, you can move the module to a GPU and pass its parameters to an optimizer. But the module cannot
+    compute yet, and you cannot load weights into it.
 
     This works for weights that torch's functions initialise on the CPU. If `make` does something else, for example
-    reads weights from a file, it is called again, and the module is an ordinary one; `distribute` then prints a note
-    with the reason.
+    reads weights from a file, `make` is called a second time and creates an ordinary module. `distribute` then prints a
+    note with the reason.
+
+    Args:
+        make: a class or a function that creates the module.
+        args, kwargs: the arguments for `make`.
+
+    Returns:
+        The module that `make(*args, **kwargs)` creates.
+
+    Example:
+        torch.manual_seed(0)
+        large = hpctrain.deferred_init(torch.nn.Linear, 1024, 1024)
+        optimizer = torch.optim.AdamW(large.parameters())
+        large, optimizer = hpctrain.distribute(large, optimizer, shard="parameters")
     """
     recorder = Recorder()
     states = random.getstate(), np.random.get_state()
