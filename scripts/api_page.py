@@ -16,6 +16,8 @@ from typing import Any
 
 import hpctrain
 from hpctrain import nn, optim
+from hpctrain.collectives.calls import GroupRequest
+from hpctrain.optim.optimizer import Optimizer
 from scripts.markdown_text import text
 
 # What an example may use without defining it.
@@ -48,7 +50,7 @@ TOPICS = {
         *("column", "row", "split", "divided", "replicated", "classes", "cross_entropy", "check_placements"),
     ],
     "Private data": ["open_encrypted", "verify_signature"],
-    "Ranks and collectives": ["init", "Group", "Op"],
+    "Ranks and collectives": ["init", "Group", "GroupRequest", "Op"],
 }
 OPERATIONS = ("all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broadcast", "send", "recv", "barrier")
 # Their other methods are for the package itself.
@@ -60,15 +62,18 @@ METHODS = {
     ],
     "Group": [
         *(name + form for form in ("", "_async") for name in OPERATIONS),
-        *("split", "create_group", "shared_array", "device", "own_gpu", "close"),
+        *("split", "create_group", "shared_array", "device", "own_gpu", "describe_path", "check_calls", "close"),
     ],
+    "GroupRequest": ["wait", "test"],
     "Module": [
-        *("forward", "backward", "forward_pass", "backward_input", "backward_weight"),
-        *("named_parameters", "modules", "train", "eval"),
+        *("forward", "backward", "forward_pass", "backward_pass", "backward_input", "backward_weight"),
+        *("named_parameters", "modules", "train", "eval", "skip_input_gradient"),
     ],
+    "Parameter": ["zeros"],
+    "Optimizer": ["step", "zero_grad", "state_dict", "load_state_dict"],
     "Op": [],
     "Job": [],
-    "Plan": [],
+    "Plan": ["build"],
 }
 
 
@@ -85,6 +90,7 @@ def api() -> Iterator[str]:
     errors = [name for name, value in public.items() if isinstance(value, type) and issubclass(value, BaseException)]
     if unlisted := public.keys() - {*errors, *(name for names in TOPICS.values() for name in names)}:
         raise SystemExit(f"add {', '.join(sorted(unlisted))} to TOPICS in {__file__}")
+    public["GroupRequest"] = GroupRequest  # users get its objects, and need not import it
     for topic, names in TOPICS.items():
         yield f"## {topic}"
         for name in names:
@@ -111,11 +117,13 @@ def _of_arrays() -> Iterator[str]:
             f"## {heading}",
             f"The names of `from hpctrain import {prefix}`. See [NumPy and CuPy](../numpy.md).",
         )
-        for name in package.__all__:
-            value = getattr(package, name)
-            yield f"### {prefix}.{name}"
+        public = {name: getattr(package, name) for name in package.__all__}
+        if package is optim:
+            public = {"Optimizer": Optimizer, **public}  # the base class, which has the methods of all
+        for name, value in public.items():
+            yield f"### {name}" if value is Optimizer else f"### {prefix}.{name}"
             function = value.__init__ if isinstance(value, type) else inspect.unwrap(value)
-            if name not in ("Module", "Parameter"):
+            if name not in ("Module", "Parameter", "Optimizer"):
                 yield f"```python\n{_signature(f'{prefix}.{name}', function)}\n```"
             yield from _docstring(value)
             for key in METHODS.get(name, ()):

@@ -30,9 +30,9 @@ class Dropout(Module):
     """A layer that sets a random fraction of its input to 0 in training, like torch.nn.Dropout.
 
     The other numbers are divided by `1 - p`. The random mask depends only on the seed, the layer's name, the epoch and
-    the number of the sample, so it is the same on any mesh and after a resume. Call `nn.key_dropout` before each
-    forward pass in training, to give the layer the epoch and the numbers of the samples. Otherwise, the layer raises
-    ValueError.
+    the number of the sample, so it is the same on any mesh and after a resume. If you call `forward` yourself in
+    training, call `nn.key_dropout` first, or the layer raises ValueError. A job and `hpctrain.forward_backward` do that
+    for you.
 
     Args:
         xp: the module `numpy` or `cupy`.
@@ -141,7 +141,7 @@ def _drop(x: Array, states: Array, elements: Array, p: float, scale: float) -> t
 def key_dropout(model: Module, epoch: int, ids: np.ndarray) -> None:
     """Tell all dropout layers of a model which samples the next forward pass has, so that they can draw their masks.
 
-    Call it before each forward pass in training.
+    Call it before each `model.forward` in training. A job and `hpctrain.forward_backward` do not need this call.
 
     Args:
         model: a model of `hpctrain.nn`. If it has no dropout layer, nothing happens.

@@ -85,7 +85,7 @@ class Module(ABC):
 
     Attributes:
         training: whether layers such as dropout behave as in training. It is True until you call `eval`.
-        needs_input_gradient: whether `backward` returns the gradient of the input. It is True until you call
+        needs_input_gradient: whether `backward` must return the gradient of the input. It is True until you call
             `skip_input_gradient`.
 
     Example:
@@ -156,7 +156,7 @@ class Module(ABC):
 
         Returns:
             The gradient of the loss with respect to the input, with the shape of the input. It is None if the input
-            holds tokens, and after `skip_input_gradient()`.
+            holds tokens, and it may be None after `skip_input_gradient()`.
 
         Example:
             layer = hpctrain.nn.Linear(np, 4, 2)
@@ -296,7 +296,7 @@ class Module(ABC):
         return self
 
     def skip_input_gradient(self) -> None:
-        """Stop computing the gradient of the input, so that `backward` takes less time and returns None.
+        """Let `backward` leave out the gradient of the input, which saves time. `backward` may then return None.
 
         Call it for a model whose input is data, because nothing needs the gradient of the data.
         """

@@ -99,7 +99,7 @@ class Optimizer(ABC):
         self._scratch = _scratch([parameter.value for _, parameter in parameters])
 
     def step(self) -> None:
-        """Update all parameters in place from their gradients. The gradients stay until `zero_grad`.
+        """Update all parameters in place from their gradients.
 
         After `distribute`, all ranks must call this.
         """

@@ -126,7 +126,8 @@ def distribute(
     The other keywords have the meaning and the default of the setting with the same name, in the section "parallel" or
     "comm" of docs/reference/settings.md:
 
-    - The mesh of ranks: `data`, `order`, `check`.
+    - The mesh of ranks: `data`, `order`.
+    - The comparison of a split model with the whole model: `check`.
     - Sharding: `shard_group`.
     - Pipelines: `schedule`, `chunks`, `cut`.
     - Tensor parallelism: `tensor_communication`.

@@ -123,8 +123,7 @@ class TorchState:
             self._commits.settle()
 
     def check_host_updates(self) -> None:
-        """End the job as `commit` does if a rank was asked to stop, but make no new commit. All ranks must call this.
-        """
+        """End the job if a rank was asked to stop, without making a new commit. All ranks must call this."""
         if self._commits is not None:
             self._commits.settle()
 

@@ -173,7 +173,7 @@ def cross_entropy(
     Returns:
         The loss, as a tensor.
 
-    Raises ModelError if the shapes do not fit, or if a target of split logits is not the number of a class.
+    Raises ModelError if the shapes do not fit. A target that is no class number raises ModelError or an error of torch.
 
     Example:
         placements = {"2": hpctrain.classes()}
