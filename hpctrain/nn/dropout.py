@@ -141,7 +141,7 @@ def _drop(x: Array, states: Array, elements: Array, p: float, scale: float) -> t
 def key_dropout(model: Module, epoch: int, ids: np.ndarray) -> None:
     """Tell all dropout layers of a model which samples the next forward pass has, so that they can draw their masks.
 
-    Call it before each `model.forward` in training. A job and `hpctrain.forward_backward` do not need this call.
+    Call it before each call of `forward` in training. A job and `hpctrain.forward_backward` do not need this call.
 
     Args:
         model: a model of `hpctrain.nn`. If it has no dropout layer, nothing happens.

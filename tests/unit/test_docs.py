@@ -99,9 +99,10 @@ def test_job_examples_are_valid_jobs(page: Path, tmp_path: Path, monkeypatch: py
 
 @each_page
 def test_modules_and_public_names_exist(page: Path) -> None:
+    public = {*hpctrain.__all__, *(f"nn.{name}" for name in hpctrain.nn.__all__)}
     for text in [*code(page), *fences(page, "python", "diff")]:
         for name in re.findall(r"(?<![\w/.-])hpctrain(?:\.[a-z]\w*)+", text):
-            assert name.removeprefix("hpctrain.") in hpctrain.__all__ or has_module(name), f"{page}: {name}"
+            assert name.removeprefix("hpctrain.") in public or has_module(name), f"{page}: {name}"
 
 
 def has_module(name: str) -> bool:
