@@ -13,13 +13,13 @@ LOCAL_PARTS_ADVICE = (
 
 
 class HpctrainError(Exception):
-    """Base class of all errors that hpctrain raises. The message is written for the user.
+    """Base class of all errors that hpctrain raises. A job shows them as a message, without a traceback.
 
     Attributes:
-        exit_code: of the job.
-        is_everywhere: whether all ranks are known to raise it, so that only rank 0 prints it.
-        is_consequence: whether another rank has raised the cause, and so should print it first.
-        is_vague: whether another rank may have raised a more exact error, which it should then print first.
+        exit_code: the exit code of a job that this error ends.
+        is_everywhere: whether all ranks are known to raise the error. Then only rank 0 prints it.
+        is_consequence: whether an error on another rank has caused this error. That rank prints first.
+        is_vague: whether another rank may have raised a more exact error. That rank prints first.
     """
 
     exit_code = 1
@@ -29,13 +29,13 @@ class HpctrainError(Exception):
 
 
 class InputError(HpctrainError):
-    """Wrong input by the user: correct it, and start again."""
+    """Base class of the errors that come from wrong input. Correct the input, and start again."""
 
     exit_code = 2
 
 
 class SettingsError(InputError):
-    """Wrong job file or override: unknown key, wrong type, value not allowed, or settings that cannot be combined."""
+    """A setting or an argument is unknown, has a wrong type or value, or cannot be combined with another."""
 
 
 class DataError(InputError):
@@ -55,7 +55,7 @@ class ScheduleError(InputError):
 
 
 class ModelError(InputError):
-    """A model cannot be built: unknown factory, or shapes that do not fit the data."""
+    """A model or a task cannot be built or used: for example, its factory is unknown, or a shape does not fit."""
 
 
 class SignatureError(InputError):
@@ -99,9 +99,9 @@ class NonFiniteLossError(HpctrainError):
 
 
 class Preempted(HpctrainError):
-    """The job was asked to stop, has saved its state, and can be continued (EX_TEMPFAIL of sysexits.h)."""
+    """The job was asked to stop, has saved its state, and can be resumed."""
 
-    exit_code = 75
+    exit_code = 75  # EX_TEMPFAIL of sysexits.h
 
 
 class StoreUnavailableError(HpctrainError):

@@ -33,16 +33,19 @@ _READING = threading.Lock()  # neither the caches nor the netCDF library are saf
 
 
 class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
-    """Windows in time of netCDF or Zarr data, for your own task or loop: see docs/fields.md. `split` creates them.
+    """A torch Dataset of windows in time of netCDF or Zarr data, for your own task or loop.
 
-    A sample is a dict of float32 tensors. Values are standardised by the training period, and are 0 where missing.
+    Create it with `FieldWindows.split`. The guide is docs/fields.md. A sample is a dict of float32 tensors. Values are
+    standardised with the statistics of the training period, and missing values are 0. The keys are:
 
-    - "states": (history, channels, height, width), the targets up to the start of a forecast
-    - "future": (leads, channels, height, width), the targets after it
-    - "weights": for "future": the share of each point in the area, and 0 where it or the start is missing
-    - "mask": (channels, height, width), 1 where the start has a value
-    - "forcings": (history + leads - 1, channels, height, width); one time more with `future_forcings`
-    - "constants": (channels, height, width)
+    - "states": the target variables up to the start of the forecast, (history, channels, height, width).
+    - "future": the target variables after the start, (leads, channels, height, width).
+    - "weights": a weight for each value of "future". It is the point's share of the area, or 0 if the point has no
+      value at that time or at the start.
+    - "mask": 1 where the start has a value, (channels, height, width).
+    - "forcings": the other inputs that change in time, (history + leads - 1, channels, height, width). With
+      `future_forcings` they have one time more.
+    - "constants": the inputs that do not change in time, (channels, height, width).
     """
 
     def __init__(
@@ -54,7 +57,8 @@ class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
         true_leads: int,
         starts: Starts | None = None,
     ) -> None:
-        """Each window has at least `true_leads` times of "future"; 0: none are read. Raises InputError."""
+        """Use `FieldWindows.split` to create the windows."""
+        # Each window has at least `true_leads` times of "future"; with 0, none are read.
         self.period, self.scaling, self.leads = period, scaling, leads
         self._reading, self._history = reading, reading.settings.history
         rows, with_forcings, with_truth = period.starts(reading.settings)
@@ -86,12 +90,34 @@ class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
         group: Group | None = None,
         **settings: Any,
     ) -> tuple[FieldWindows, FieldWindows | None]:
-        """Return the windows for training, and those for validation, which are the latest times.
+        """Open gridded data, and split it into windows for training and for validation.
 
-        The arguments are settings of the section `data`, and so are `test_fraction`, `test_path`, `test_select`,
-        `select`, `dimensions`, `series`, `future_forcings`, `netcdf` and `decoded_copy`. With `group=hpctrain.init()`
-        all ranks must call; they then read the data once together, and share a decoded copy on each node. Raises
-        SettingsError and DataError.
+        By default the validation gets the latest fifth of the times.
+
+        Args:
+            path: a netCDF file or a Zarr store, a folder, or a pattern of file names.
+            target: the names of the variables to predict.
+            features: the names of the variables that the model sees, besides the targets. Default: all variables.
+            history: the number of times that the model sees, up to the start of the forecast.
+            leads: the number of times to predict.
+            group: the result of `hpctrain.init()`. Every rank must then make the call. The ranks read the data once
+                together, and share a decoded copy on each node. Default: this process reads alone.
+            settings: further settings of the section `data`: `test_fraction`, `test_path`, `test_select`, `select`,
+                `dimensions`, `series`, `future_forcings`, `netcdf` and `decoded_copy`. See docs/reference/settings.md.
+
+        Returns:
+            The pair `(training, validation)`, as `Task.datasets` needs it. The second is None if no data is held out.
+
+        Raises:
+            SettingsError: if an argument is wrong.
+            DataError: if the data cannot be read.
+
+        Example:
+            training, validation = hpctrain.FieldWindows.split(
+                "fields.nc", ["sst"], history=2, leads=3, group=world
+            )
+            sample = training[0]
+            future = training.in_units(sample["future"])  # (3, 1, height, width)
         """
         if unknown := sorted(settings.keys() - _SETTINGS):
             raise SettingsError(f"FieldWindows.split() has no argument {unknown[0]}")
@@ -109,7 +135,14 @@ class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
         return training, cls(reading, validation, split.scaling, leads, leads) if validation else None
 
     def like(self, path: str | PathLike[str]) -> FieldWindows:
-        """Return the windows of other data, with this grid and scaling, such as for `Task.read_data`."""
+        """Open other data with the same grid, and standardise it like these windows. Use it in `Task.read_data`.
+
+        Args:
+            path: the other data, in the same form as for `split`.
+
+        Returns:
+            The windows of all that data, with the same `history` and `leads`.
+        """
         period = self._reading.open_whole(fspath(path), self.period.series.schema)
         _print_notes(period)
         return FieldWindows(self._reading, period, self.scaling, self.leads, self.leads)
@@ -120,7 +153,14 @@ class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
         return self.period.series.schema.channel_names(TARGET)
 
     def in_units(self, states: torch.Tensor) -> torch.Tensor:
-        """Convert standardised targets, (..., channels, height, width), to the units of the files."""
+        """Convert standardised target variables back to the units of the files.
+
+        Args:
+            states: a tensor of shape (..., channels, height, width), such as a forecast.
+
+        Returns:
+            A new tensor of the same shape.
+        """
         mean, deviation = (torch.from_numpy(by_role[TARGET]) for by_role in (self.scaling.mean, self.scaling.deviation))
         return states * deviation.to(states) + mean.to(states)
 

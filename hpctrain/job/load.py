@@ -29,11 +29,24 @@ S = TypeVar("S", bound=Section)
 
 
 def load_job(path: str | Path | None = None, overrides: Sequence[str] = ()) -> Job:
-    """The job described by a TOML file and `section.key=value` overrides, after validation.
+    """Read a job file, apply overrides, and check all settings.
 
-    Without a path: the job that comes with the package, digits_cnn. Relative paths in a job are relative to the working
-    directory. Raises SettingsError with all errors in one message: for each its place, the value, what is allowed, and
-    the most similar name for an unknown one.
+    It trains nothing, and any process may call it alone. Relative paths in a job are relative to the working directory.
+
+    Args:
+        path: a job file in TOML. Default: the job digits_cnn, which comes with the package.
+        overrides: texts of the form "section.key=value", which take precedence over the file.
+
+    Returns:
+        A `Job` with every setting.
+
+    Raises:
+        SettingsError: if settings are wrong. One message lists them all, each with its place, its value and what is
+            allowed. For an unknown name, it suggests the most similar name.
+
+    Example:
+        job = hpctrain.load_job("job.toml", ["optimizer.lr=0.01"])
+        print(job.optimizer.lr, job.training.epochs)
     """
     return job_of(JobSource(None if path is None else Path(path), overrides))
 

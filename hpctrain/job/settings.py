@@ -43,7 +43,14 @@ __all__ = [
 
 
 class Job(Section):
-    """Every setting of one run."""
+    """All settings of one run, as `load_job` returns them. They cannot be changed.
+
+    A job is a pydantic model, so `job.model_dump()` gives a dict.
+
+    Attributes:
+        run, task, data, model, training, optimizer, schedule, parallel, comm, checkpoint, privacy: the sections. Each
+            has its settings as attributes, as in `job.optimizer.lr`: see docs/reference/settings.md.
+    """
 
     run: Run = Run()
     task: Task = Task()

@@ -37,9 +37,27 @@ def checked_keyring(settings: Checkpoint) -> Keyring:
 
 
 def open_encrypted(folder: str | Path, *, key_file: str | Path = "", key_command: str = "") -> EncryptedFolder:
-    """A folder of `hpctrain encrypt`, for your own Dataset: `names` lists its files, and `open(name)` reads one.
+    """Open a folder that `hpctrain encrypt` has written, to read its files in your own Dataset.
 
-    The default key is that of the current run, or else that of the environment. Raises InputError.
+    Any process may call it alone. By default it uses the key of the open run, or else the key that the environment
+    names. The guide is docs/encryption.md.
+
+    Args:
+        folder: the encrypted folder.
+        key_file: the file that holds the key.
+        key_command: a command that prints the key, in place of `key_file`.
+
+    Returns:
+        An `EncryptedFolder`, which lists the files and opens them.
+
+    Raises:
+        InputError: if the key is missing or wrong, or the folder cannot be read.
+
+    Example:
+        folder = hpctrain.open_encrypted("secret", key_file="data.key")
+        for name in folder.names:
+            with folder.open(name) as file:
+                content = file.read()
     """
     keyring = Keyring.current()
     if key_file or key_command or not keyring.source:

@@ -252,7 +252,14 @@ class RunLifecycle(RunState):
 
     @cached_property
     def device(self) -> torch.device:
-        """The device of this rank, which is the current one: its GPU, or else the CPU."""
+        """The torch device of this rank: its GPU, or the CPU if there is no GPU or `run.device` is "cpu".
+
+        A GPU also becomes torch's current device, so "cuda" means the same GPU.
+
+        Example:
+            model = model.to(run.device)
+            outputs = model(x.to(run.device))
+        """
         import torch
 
         self.compute_with("torch")
@@ -274,7 +281,17 @@ class RunLifecycle(RunState):
         self._until_the_end.enter_context(kernels.using(self.settings.run.kernels, is_reproducible=is_reproducible))
 
     def note(self, message: str) -> None:
-        """Show a message of rank 0 in the terminal and in the log."""
+        """Show a message in the terminal, and write it to the log.
+
+        Only the message of rank 0 is shown, so the other ranks need not call it. For a message of another rank, use
+        `warn`.
+
+        Args:
+            message: the text to show.
+
+        Example:
+            run.note(f"training on {len(dataset)} samples")
+        """
         if self.info is None and not self.reporters:
             self.reports.notes.append(message)
         else:

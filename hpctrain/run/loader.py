@@ -23,15 +23,16 @@ _SHORTER_LIST = (
 
 
 class RunLoader:
-    """Yields this rank's part of each global batch; see `Run.loader`.
+    """What `Run.loader` returns. A loop over it yields this rank's part of each global batch.
+
+    `len(loader)` is the number of batches in an epoch. It raises TypeError if that number is not known.
 
     Attributes:
-        dataset, batch_size, sampler, batch_sampler: as they were given.
-        index: the number of the current batch in its pass, from 0. Unlike `enumerate` it is right in a continued run.
-        global_size: the number of samples of all ranks in the current batch.
-        is_last: whether the current batch is the last of its pass.
-        is_filler: whether the current batch has only a sample of another rank, because none is left for this one.
-            Never for a table, whose arrays then have no rows.
+        dataset, batch_size, sampler, batch_sampler: the arguments of `Run.loader`.
+        index: the number of the current batch in its epoch, from 0. Unlike the count of `enumerate`, it is also right
+            after a resume.
+        global_size: the number of samples in the current batch, of all ranks together.
+        is_last: whether the current batch is the last of its epoch.
     """
 
     def __init__(self, loop: ScriptLoop, source: BatchSource, dataset: Any, batch_size: int | None) -> None:
@@ -46,7 +47,10 @@ class RunLoader:
 
     @property
     def is_filler(self) -> bool:
-        """See the class."""
+        """Whether the current batch is a filler: a copy of another rank's sample, because none was left for this rank.
+
+        It is never true for a table, whose arrays then have 0 rows.
+        """
         self._loop.served.is_filler_handled = True
         return self._is_filler
 

@@ -35,42 +35,49 @@ _RESERVED = ("seconds", "samples_per_second", "bytes_sent")
 
 
 class Run(RunLifecycle):
-    """What a job has, for your own loop: see docs/own_loop.md.
+    """Gives your own training loop a run directory, logs, checkpoints and an exact resume.
 
-        with hpctrain.Run("rain", dir="runs/rain") as run:
+    Use it in a `with` block. Every rank must make the same calls, unless a method says otherwise. The guide is
+    docs/own_loop.md. A callback of a task gets a run too, but must not call `loader`, `epochs`, `steps`, `mean`, `sum`,
+    `gather` or `step`.
+
+    Attributes:
+        world: the `Group` of all ranks.
+        num_steps: the number of steps so far, including the steps before a resume.
+        privacy: None, unless the run uses DP-SGD. Then `run.privacy.epsilon` is the privacy budget spent so far.
+        final: the latest results by name, such as "train_loss". They go into the summary.
+        summary: the content of summary.json. It is empty until the run ends.
+
+    Example:
+        with hpctrain.Run("example", dir="runs/example") as run:
             model, optimizer = hpctrain.distribute(model.to(run.device), optimizer)
-            loader = run.loader(dataset, batch_size=64)
+            loader = run.loader(dataset, batch_size=16)
             run.track(model=model, optimizer=optimizer)
-            for epoch in run.epochs(100):
-                for inputs, targets in loader:
+            for epoch in run.epochs(2):
+                for x, y in loader:
+                    x, y = x.to(run.device), y.to(run.device)
                     optimizer.zero_grad()
-                    loss = run.mean((model(inputs) - targets) ** 2)
+                    losses = torch.nn.functional.cross_entropy(model(x), y, reduction="none")
+                    loss = run.mean(losses)
                     loss.backward()
                     optimizer.step()
                     run.step(loss=loss)
-
-    All ranks make the same calls, except `log` and `note`.
-
-    Attributes:
-        world: all ranks.
-        num_steps: made so far, with those of earlier starts.
-        privacy: with DP-SGD; its `epsilon` is what is spent so far.
-        final: the figures of the summary, by name.
-        summary: the content of summary.json, from the end on.
     """
 
     def __init__(
         self, name: str = "run", *settings: str, dir: str | PathLike[str] | None = None, seed: int | None = None
     ) -> None:
-        """Nothing happens until the `with` block begins.
+        """Creating a run only stores the arguments. The `with` block joins the ranks and opens the run directory.
 
         Args:
-            name: of the run.
-            settings: those of the sections `run` and `checkpoint`, such as "checkpoint.every_minutes=30", and the step
-                limit "training.max_steps=1000". Those in the environment variable HPCTRAIN_SETTINGS take precedence.
-            dir: the run directory; the run continues from its newest checkpoint. Default: a new one in runs/NAME.
-            seed: of the order of samples, of their augmentation, and of the global random generators that the script
-                does not seed; default: 0, or that of the continued run.
+            name: the name of the run.
+            settings: texts such as "checkpoint.every_minutes=30". A script takes the settings of the sections `run` and
+                `checkpoint`, and the step limit, as in "training.max_steps=1000". Settings in the environment variable
+                HPCTRAIN_SETTINGS take precedence.
+            dir: the run directory. If it has a checkpoint, the run resumes from the newest. Default: a new directory in
+                runs/NAME.
+            seed: the seed for the order of the samples, for their augmentation, and for the global random generators
+                that the script does not seed itself. Default: 0, or the seed of the resumed run.
         """
         named = [f"run.name={written(name)}", *([] if seed is None else [f"run.seed={seed}"])]
         if dir is not None:
@@ -90,11 +97,23 @@ class Run(RunLifecycle):
     # Set-up
 
     def track(self, **objects: Any) -> None:
-        """Put the state of these objects into every checkpoint, and load it now if the run is continued.
+        """Save these objects in every checkpoint. If the run resumes, load their saved state now.
 
-        An object has `state_dict()` and `load_state_dict()`, or is a random generator, a dict, a list, a tensor, or an
-        array of NumPy or CuPy. Call it after `distribute`. Raises ModelError for an object that cannot be saved, or
-        loaded.
+        Every rank must call it, after `distribute`. Afterwards, change the objects in place: if you assign a new object
+        to the variable, checkpoints keep the old object.
+
+        Args:
+            objects: each object under a name of your choice. An object has `state_dict()` and `load_state_dict()`, or
+                is a random generator, a dict, a list, a tensor, or an array of NumPy or CuPy.
+
+        Raises:
+            ModelError: if an object cannot be saved or loaded.
+
+        Example:
+            model, optimizer = hpctrain.distribute(model, optimizer)
+            scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=10)
+            best = {"accuracy": 0.0}  # keep plain numbers in a dict
+            run.track(model=model, optimizer=optimizer, scheduler=scheduler, best=best)
         """
         if self._loop:
             self.metric_objects.watch()
@@ -116,7 +135,21 @@ class Run(RunLifecycle):
 
     @property
     def is_catching_up(self) -> bool:
-        """Whether a resumed script is between loops that it had finished, where its objects have a later state."""
+        """Whether a resumed script is repeating the code between loops that it had already finished.
+
+        A resumed script skips its finished loops, such as the first folds of a cross-validation. The code between these
+        loops runs again, but with the later weights of the checkpoint. So record results and write files only if this
+        is false. `run.log` does that check itself.
+
+        Example:
+            scores = []
+            run.track(scores=scores)
+            for fold in range(3):
+                for epoch in run.epochs(2):
+                    ...  # train this fold
+                if not run.is_catching_up:
+                    scores.append(loss_fn(model(x), y).item())
+        """
         return self._loop is not None and self._loop.arrival.is_catching_up
 
     def loader(
@@ -133,20 +166,46 @@ class Run(RunLifecycle):
         divided: bool = False,
         **options: Any,
     ) -> RunLoader:
-        """Yields this rank's part of each batch of `batch_size` samples, which is the same on any number of ranks.
+        """Make a loader that gives each rank its part of every global batch.
 
-        `options`: those of torch's DataLoader for its workers, such as `num_workers`. If a batch has no sample for this
-        rank, it gets a filler, to which `mean`, `sum` and `forward_backward` give no weight. A map-style data set is
-        shuffled by default. `divided`: an IterableDataset gives each replica other samples, see `stream_part`.
-        `sampler` and `batch_sampler` are those of one process, and `cost` balances the ranks: see docs/samplers.md.
+        It replaces torch's DataLoader and DistributedSampler. The global batches are the same on any number of ranks,
+        and a resumed run goes on with the batch after its checkpoint. Every rank must call it, with the whole data set.
+
+        If a batch has no sample for this rank, the rank gets a filler: a copy of another rank's sample. `run.mean`,
+        `run.sum` and `forward_backward` ignore fillers.
 
         A tuple or dict of NumPy or CuPy arrays is a table, with a row for each sample. Its batches are arrays of the
-        same library, which have 0 rows on a rank without samples. It takes `shuffle`, `drop_last` and `cost`:
+        same library. A rank without samples gets arrays with 0 rows, and no filler. Besides `batch_size`, a table takes
+        only `shuffle`, `drop_last` and `cost`. Other data sets give tensors if torch is installed, and otherwise
+        arrays.
 
-            for x, y in run.loader((inputs, targets), batch_size=64):
-                gradient = run.world.all_reduce(x.T @ (x @ weights - y))
+        Args:
+            dataset: a Dataset or an IterableDataset of torch, or a table.
+            batch_size: the number of samples in a batch, of all ranks together.
+            shuffle: whether each epoch has a new order. Default: True, unless you pass a sampler. An IterableDataset
+                always keeps its own order.
+            sampler: the sampler that one process would use: see docs/samplers.md.
+            batch_sampler: the batch sampler that one process would use. Omit `batch_size` with it.
+            cost: a number for each sample, such as its length. Each batch is then divided so that the replicas have
+                about equal sums.
+            collate_fn: a function that makes a batch from a list of samples, as in DataLoader.
+            drop_last: whether to leave out a last batch that has fewer than `batch_size` samples.
+            divided: True if an IterableDataset gives each replica other samples: see `stream_part`. The batches then
+                depend on the numbers of replicas and workers.
+            options: these arguments of DataLoader: `num_workers`, `pin_memory`, `prefetch_factor`,
+                `persistent_workers`, `timeout`, `multiprocessing_context` and `worker_init_fn`.
 
-        Other data sets give tensors if torch is installed, and else arrays.
+        Returns:
+            A `RunLoader`. Loop over it once in each epoch.
+
+        Example:
+            loader = run.loader(dataset, batch_size=16)
+            for x, y in loader:
+                print(loader.index, len(x))  # 8 samples on each of 2 ranks
+
+            table = {"inputs": np.ones((64, 4)), "targets": np.zeros(64)}
+            for batch in run.loader(table, batch_size=16):
+                print(batch["inputs"].shape)
         """
         script = self._of_script("loader")
         self.metric_objects.watch()
@@ -156,13 +215,47 @@ class Run(RunLifecycle):
     # Loops
 
     def epochs(self, number: int) -> Iterator[int]:
-        """Like `range(number)`, from the epoch of the checkpoint on. It ends early at the step limit, or by `stop`."""
+        """Loop over epochs, like `range(number)`. A resumed run begins at the epoch of its checkpoint.
+
+        The loop ends early at the step limit `training.max_steps`, or after `run.stop()`. Every rank must run the loop.
+        A script may have several such loops, but not one inside another.
+
+        Args:
+            number: the total number of epochs, including the epochs before a resume.
+
+        Returns:
+            An iterator over the numbers of the epochs, counted from 0.
+
+        Example:
+            loader = run.loader(dataset, batch_size=16)
+            for epoch in run.epochs(3):
+                for x, y in loader:
+                    ...  # compute the loss, and update the weights
+                    run.step()
+        """
         loop = self._of_script("epochs").loop
         self.metric_objects.watch()
         return loop.draws.in_loop(f"epochs {loop.position.phase}", loop.epochs(number), loop.arrival)
 
     def steps(self, number: int) -> Iterator[int]:
-        """Like `epochs`, for a loop that makes one step in each round: from `num_steps` to `number`."""
+        """Loop over steps, like `range(number)`. A resumed run begins at `run.num_steps`.
+
+        Use it in place of `epochs` and `loader` if you draw the samples yourself. Call `run.step` once in each
+        iteration. The loop ends early at the step limit `training.max_steps`, or after `run.stop()`. Every rank must
+        run the loop.
+
+        Args:
+            number: the total number of steps, including the steps before a resume.
+
+        Returns:
+            An iterator over the numbers of the steps, counted from 0.
+
+        Example:
+            for step in run.steps(5):
+                points = torch.rand(8, 4)  # each replica draws its own
+                ...  # compute the loss, and update the weights
+                run.step()
+        """
         loop = self._of_script("steps").loop
         self.metric_objects.watch()
         return loop.draws.in_loop(f"steps {number}", loop.steps(number), loop.arrival)
@@ -170,26 +263,84 @@ class Run(RunLifecycle):
     # Values of the global batch
 
     def mean(self, values: Any, weights: Any = None, *, loader: RunLoader | None = None) -> Any:
-        """The mean of `values` over the global batch, on every rank; its `backward()` gives the gradient of that mean.
+        """Compute the mean of `values` over the global batch. Every rank must call it, and gets the same result.
 
-        With `weights`, such as the number of real tokens of each sample, it is the sum of all values divided by the sum
-        of all weights; 0 if that is 0. `loader`: that of the values, if the loop has batches of several.
+        Use it for the loss: `backward()` of the result gives the gradient of the mean over the global batch, also if
+        ranks have different numbers of samples. Fillers do not count.
 
-        The result is a tensor, unless torch is not installed or the run has made a loader of a table. Then values that
-        are no tensors give a NumPy scalar, or a CuPy array on their GPU. The same holds for `sum` and `gather`.
+        Args:
+            values: a value for each sample of this rank, such as a loss with `reduction="none"`. If they have more
+                axes, all elements are averaged.
+            weights: how much each sample counts, such as its number of real tokens. The result is then the sum of all
+                values divided by the sum of all weights, or 0 if the weights add up to 0. The values are not multiplied
+                by the weights.
+            loader: the loader that the values come from. It is needed only if the loop holds batches of several
+                loaders.
+
+        Returns:
+            A tensor with one number. If torch is not installed, or the run has made a loader of a table, then values
+            that are not tensors give a NumPy scalar, or a CuPy array on their GPU. The same rule holds for `sum` and
+            `gather`.
+
+        Raises:
+            ModelError: if `values` is a single number without `weights`, or if a weight is negative or not finite.
+
+        Example:
+            model, optimizer = hpctrain.distribute(model, optimizer)
+            for x, y in run.loader(dataset, batch_size=16):
+                losses = torch.nn.functional.cross_entropy(model(x), y, reduction="none")
+                optimizer.zero_grad()
+                run.mean(losses).backward()
+                optimizer.step()
         """
         return self._of_script("mean").mean(values, weights, loader)
 
     def sum(self, values: Any, *, loader: RunLoader | None = None) -> Any:
-        """The sum of `values`, (samples, ...), over the samples of the global batch: in 64 bits, without a gradient."""
+        """Add up `values` over the samples of the global batch. Every rank must call it, and gets the same result.
+
+        Use it for counts and errors in a validation. Fillers do not count.
+
+        Args:
+            values: the values of this rank, with the samples on the first axis.
+            loader: the loader that the values come from. It is needed only if the loop holds batches of several
+                loaders.
+
+        Returns:
+            The sum over the first axis, as 64-bit numbers and without a gradient.
+
+        Example:
+            correct = 0
+            with torch.no_grad():
+                for x, y in run.loader(dataset, batch_size=16, shuffle=False):
+                    correct += run.sum(model(x).argmax(1) == y)
+            run.log(accuracy=correct / len(dataset))
+        """
         return self._of_script("sum").sum(values, loader)
 
     def gather(self, values: Any, *, loader: RunLoader | None = None) -> Any:
-        """The `values`, (samples, ...), of the global batch on every rank: in its order, and without fillers.
+        """Collect `values` of the whole global batch on every rank. Every rank must call it.
 
-        A loss that is computed from the result, such as a contrastive one, has the gradient of one process. All ranks
-        must then call its `backward()`. Without a loader, replicas are taken to have the rows `number::count`. Raises
-        ModelError if ranks differ in more than the number of samples, and with DP-SGD.
+        A loss that you compute from the result, such as a contrastive loss, has the same gradient as in one process.
+        Every rank must then call `backward()` on that loss.
+
+        Args:
+            values: the values of this rank, with the samples on the first axis.
+            loader: the loader that the values come from. It is needed only if the loop holds batches of several
+                loaders.
+
+        Returns:
+            The values of all samples, in the order of the global batch, and without fillers. In a loop without a
+            loader, replica `i` of `n` is taken to hold the rows `i::n` of the global batch.
+
+        Raises:
+            ModelError: if the values of the ranks differ in dtype, or in shape beyond the first axis. Also with DP-SGD,
+                and inside `forward_backward`.
+
+        Example:
+            with torch.no_grad():
+                for x, y in run.loader(dataset, batch_size=16, shuffle=False):
+                    outputs, labels = run.gather(model(x)), run.gather(y)
+                    assert outputs.shape == (16, 2)  # on any number of ranks
         """
         return self._of_script("gather").gather(values, loader)
 
@@ -207,10 +358,28 @@ class Run(RunLifecycle):
     # Steps, results and requests
 
     def step(self, **values: Any) -> None:
-        """End a step: log these numbers, and write a checkpoint if one is due. Call it after the update.
+        """End a training step: log these numbers, and write a checkpoint if one is due.
 
-        Numbers that differ between ranks are averaged, by their samples. After a stop request it saves, and exits the
-        script with code 75.
+        Every rank must call it, after `optimizer.step()`. If the run was asked to stop, for example by SIGUSR1, it
+        saves a checkpoint and exits the script with code 75.
+
+        Args:
+            values: up to 60 single numbers by name, such as `loss=loss`. A tensor with one element counts as a number.
+                Numbers that differ between ranks are averaged, weighted by the samples of each rank.
+
+        Raises:
+            ModelError: if a value is not a single number, or is called `seconds`, `samples_per_second` or `bytes_sent`,
+                which the run measures itself.
+
+        Example:
+            model, optimizer = hpctrain.distribute(model, optimizer)
+            run.track(model=model, optimizer=optimizer)
+            for x, y in run.loader(dataset, batch_size=16):
+                optimizer.zero_grad()
+                loss = loss_fn(model(x), y)
+                loss.backward()
+                optimizer.step()
+                run.step(loss=loss)
         """
         if len(values) > MOST_VALUES:
             raise ModelError(f"run.step() got {len(values)} values, and takes {MOST_VALUES}: pass others to run.log()")
@@ -230,9 +399,21 @@ class Run(RunLifecycle):
         return dict(zip(scalars, numbers, strict=True))
 
     def log(self, **values: Any) -> None:
-        """Record results at this step, such as those of an evaluation: the numbers of rank 0. Any rank may call it.
+        """Record results at the current step, such as the results of a validation.
 
-        If ranks of a script give different numbers, a warning follows at the next checkpoint, or at the end.
+        They go to the terminal, metrics.jsonl and the summary. The numbers of rank 0 are recorded, so the other ranks
+        need not call it. If ranks of a script pass different numbers, a warning follows at the next checkpoint, or at
+        the end of the run.
+
+        Args:
+            values: single numbers by name. `loss` and `accuracy` are recorded as "test_loss" and "test_accuracy". Other
+                names stay as they are.
+
+        Example:
+            with torch.no_grad():
+                outputs = model(x)
+            accuracy = (outputs.argmax(1) == y).float().mean()
+            run.log(loss=loss_fn(outputs, y), accuracy=accuracy)
         """
         numbers = self._read("run.log()", values)
         if self.is_catching_up:
@@ -246,11 +427,31 @@ class Run(RunLifecycle):
         self.step_end.record_evaluation(named, epoch=epoch, samples=0, seconds=self.timer.restart())
 
     def save(self) -> None:
-        """Ask for a checkpoint: it is written at the end of the next step, or of this epoch."""
+        """Ask for a checkpoint. It is written at the end of the next step, or at the end of this epoch.
+
+        It is enough that one rank calls it.
+
+        Example:
+            for step in run.steps(5):
+                if step == 2:
+                    run.save()
+                run.step()
+        """
         self.wants_checkpoint = True
 
     def stop(self) -> None:
-        """Ask to end training as completed, e.g. for early stopping: at the end of the next step, or of this epoch."""
+        """Ask to end the training early, for example for early stopping. The run then counts as completed.
+
+        The loop ends after the next step, or at the end of this epoch. It is enough that one rank calls it. Unlike
+        after a stop signal, starting the script again does not train further.
+
+        Example:
+            for step in run.steps(1000):
+                error = 1 / (step + 1)
+                if error < 0.25:
+                    run.stop()
+                run.step(error=error)
+        """
         self.wants_end = True
 
     def _of_script(self, caller: str) -> ScriptRun:

@@ -87,17 +87,22 @@ class RunState(ABC):
 
     @property
     def name(self) -> str:
-        """The name of the run."""
+        """The name of the run, which is the setting `run.name`."""
         return self.settings.run.name
 
     @property
     def dir(self) -> Path:
-        """The run directory."""
+        """The path of the run directory, which holds the logs, metrics and checkpoints.
+
+        Example:
+            if run.world.rank == 0:
+                (run.dir / "classes.txt").write_text("dry, wet")
+        """
         return self.run_dir.path
 
     @property
     def seed(self) -> int:
-        """The setting `run.seed`."""
+        """The seed of the run, which is the setting `run.seed`. A resumed run keeps its seed."""
         return self.settings.run.seed
 
     @property
@@ -125,7 +130,17 @@ class RunState(ABC):
         """Show a message of rank 0 in the terminal and in the log."""
 
     def warn(self, message: str) -> None:
-        """The same for what only this rank knows."""
+        """Show a message of this rank, with the rank's number, and write it to the log.
+
+        Use it for something that only this rank knows. Any rank may call it alone.
+
+        Args:
+            message: the text to show, on standard error.
+
+        Example:
+            if not x.isfinite().all():
+                run.warn("a batch has missing values")
+        """
         note = as_note(message)
         log.warning("%s", note.labelled)
         if self.record_note(note):

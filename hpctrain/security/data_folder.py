@@ -36,7 +36,11 @@ def encrypted_root(path: Path) -> Path | None:
 
 
 class EncryptedFolder:
-    """It keeps no file open, and can be passed to the workers of a loader; so its pickle contains its key."""
+    """What `hpctrain.open_encrypted` returns: a folder whose files are decrypted as they are read.
+
+    It keeps no file open, and can be passed to the workers of a loader. For that purpose its pickle contains its key,
+    so do not save the pickle.
+    """
 
     def __init__(self, root: Any, keyring: Keyring) -> None:
         """`root`: a Path or a RemotePath. Raises InputError."""
@@ -57,7 +61,7 @@ class EncryptedFolder:
 
     @cached_property
     def sizes(self) -> Mapping[str, int]:
-        """The number of decrypted bytes of each file."""
+        """The size of each file after decryption, in bytes, by the file's name."""
         path = self.root / INDEX
         try:
             index = json.loads(self._key.unseal(self._stored(INDEX), ["index"], path))
@@ -79,7 +83,19 @@ class EncryptedFolder:
         return sorted(self.sizes)
 
     def open(self, name: str | os.PathLike[str]) -> io.BufferedReader:
-        """A binary file that can seek, and decrypts what is read. Raises OSError and AuthenticationError."""
+        """Open one file of the folder for reading.
+
+        Args:
+            name: one of `names`.
+
+        Returns:
+            A binary file that can seek, and that decrypts what is read.
+
+        Raises:
+            OSError: if the folder has no such file, or the file cannot be read.
+            InputError: if the encrypted file was changed, cut, replaced or removed. A change may be found only when
+                that part of the file is read.
+        """
         name = str(PurePosixPath(name))
         path = self.root / name
         try:

@@ -74,9 +74,21 @@ def signer(private_key: Path) -> Callable[[Path], Path]:
 
 
 def verify_signature(model: str | Path, public_key: str | Path) -> None:
-    """Check that a file or folder is as the owner of this public key has signed it. Any process, alone.
+    """Check that a file or folder was signed by the owner of a public key, and has not changed since.
 
-    Raises SignatureError if the signature is missing or another key's, or a file was changed, added or removed.
+    Any process may call it alone. The guide is docs/security.md.
+
+    Args:
+        model: the signed file or folder, such as exported weights or a run directory.
+        public_key: the file of the public key, as `hpctrain signature keygen` writes it.
+
+    Raises:
+        SignatureError: if the signature is missing or belongs to another key, or if a file was changed, added or
+            removed.
+
+    Example:
+        # After: hpctrain checkpoint export RUN model.safetensors --sign lab.key
+        hpctrain.verify_signature("model.safetensors", "lab.key.pub")
     """
     _check_installed()
     from model_signing import verifying

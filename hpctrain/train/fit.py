@@ -37,11 +37,11 @@ _RUNS: WeakSet[Run] = WeakSet()  # of earlier calls
 
 @dataclass(frozen=True)
 class FitResult:
-    """What a completed job leaves.
+    """What `hpctrain.fit` returns when the training is complete.
 
     Attributes:
-        model: the trained one, which is still distributed: see `predict`, `state_dict` and `close`. With
-            `training.ema` it has the averaged weights, which were evaluated.
+        model: the trained model. It is still distributed: see `predict`, `state_dict` and `close`. With `training.ema`
+            it has the averaged weights, which are the weights that were validated.
         summary: the content of summary.json.
         dir: the run directory.
     """
@@ -52,14 +52,30 @@ class FitResult:
 
 
 def fit(task: Task | str | Path, *settings: str) -> FitResult:
-    """Train a task, or the job of a file, with all ranks, as `python -m hpctrain.train` does.
+    """Train a task or a job file from Python, as `python -m hpctrain.train` does. Every rank must call it.
 
-        hpctrain.fit(Rain(), "training.epochs=20", "run.dir=runs/rain", "run.resume=auto")
-        hpctrain.fit("houses.toml", "optimizer.lr=0.01")
+    If the run is asked to stop, for example by SIGUSR1, it saves a checkpoint and exits the script with code 75. In a
+    notebook it raises KeyboardInterrupt instead of exiting.
 
-    `settings`: as on that command line, so the first may be a job file; those in the environment variable
-    HPCTRAIN_SETTINGS take precedence. After a stop request it saves, and exits the script with code 75; in a
-    notebook it raises KeyboardInterrupt instead. Raises subclasses of InputError for wrong input.
+    Args:
+        task: a `Task`, or the path of a job file, as in `fit("houses.toml", "optimizer.lr=0.01")`.
+        settings: texts of the form "section.key=value". After a `Task`, the first may be the path of a job file.
+            Settings in the environment variable HPCTRAIN_SETTINGS take precedence.
+
+    Returns:
+        A `FitResult`, with the trained model, the summary and the run directory.
+
+    Raises:
+        InputError: if the settings, the task or the data are wrong. A subclass, such as SettingsError, tells which.
+
+    Example:
+        result = hpctrain.fit(
+            Classifier(),  # from the example of Task
+            "training.epochs=2",
+            "run.dir=runs/classifier",
+            "run.resume=auto",
+        )
+        print(result.summary["status"], result.dir)
     """
     if any(frame.f_code is find_function.__code__ for frame, _ in walk_stack(sys._getframe())):
         raise ModelError(

@@ -115,14 +115,23 @@ class _Converted:
 
 
 def load_weights(model: Any, path: str | Path, *, new_weights: Sequence[str] = ()) -> None:
-    """Load weights into a distributed model. Each rank reads only its part, so none needs memory for all. All ranks.
+    """Load saved weights into a distributed model, for example to fine-tune it. Every rank must call it.
+
+    Each rank reads only its own part, so no rank needs memory for the whole model. Call it before `Run.track`, so that
+    the checkpoint of a resumed run replaces these weights.
 
     Args:
-        model: after `distribute`, and before `Run.track`, which loads the checkpoint of a continued run.
+        model: a model that `distribute` has returned.
         path: a safetensors file, a run directory, or one of its checkpoints.
-        new_weights: patterns of the names of weights that keep their values, such as "head.*".
+        new_weights: patterns for the names of weights that are not loaded and keep their values, such as "head.*".
 
-    Raises SettingsError, on all ranks, if the weights cannot be read or do not fit.
+    Raises:
+        SettingsError: on all ranks, if the weights cannot be read or do not fit the model.
+
+    Example:
+        model, optimizer = hpctrain.distribute(model, optimizer, shard="parameters")
+        # The last layer, "2", keeps its new weights.
+        hpctrain.load_weights(model, "model.safetensors", new_weights=["2.*"])
     """
     patterns = [new_weights] if isinstance(new_weights, str) else new_weights
     _load(Path(path), patterns, synchronizer_of(model, "load_weights()"), model, ("load_weights()", "new_weights"), {})

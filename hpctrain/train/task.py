@@ -16,10 +16,14 @@ _ARGUMENTS = "_hpctrain_arguments"
 
 
 class Task:
-    """Your model, data and loss, for `task.factory` in a job file, or for `hpctrain.fit`: see docs/tasks.md.
+    """Base class for your model, data and loss. hpctrain runs the training loop.
 
-    Define `model`, `datasets` and `loss`; all else is optional. Every rank makes a task, and calls these methods with
-    its own samples. A task with `state_dict()` and `load_state_dict()` is part of each checkpoint.
+    Define `model`, `datasets` and `loss`. All other methods are optional. Then pass the task to `hpctrain.fit`, or name
+    its class in the setting `task.factory` of a job file. The guide is docs/tasks.md.
+
+    Every rank creates its own task. A method that takes a batch gets the samples of that rank, on the device of the
+    model. If training changes attributes of the task, define `state_dict()` and `load_state_dict()`, so that each
+    checkpoint saves them.
 
     Example:
         class Classifier(hpctrain.Task):
@@ -27,20 +31,18 @@ class Task:
                 return torch.nn.Linear(4, 2)
 
             def datasets(self):
-                return torch.utils.data.random_split(
-                    dataset, [48, 16], torch.Generator().manual_seed(0)
-                )
+                generator = torch.Generator().manual_seed(0)
+                return torch.utils.data.random_split(dataset, [48, 16], generator)
 
             def loss(self, outputs, batch):
-                return torch.nn.functional.cross_entropy(
-                    outputs, batch[1], reduction="none"
-                )
+                x, y = batch
+                return torch.nn.functional.cross_entropy(outputs, y, reduction="none")
 
         hpctrain.fit(Classifier(), "training.epochs=2")
     """
 
     def __new__(cls, /, *arguments: Any, **options: Any) -> Self:
-        """Notes the arguments, by which `fit` tells the runs of one class apart."""
+        """Create a task, and remember its arguments, by which `fit` tells the runs of one class apart."""
         from hpctrain.train.task_arguments import describe_arguments  # NumPy must wait for the number of threads
 
         if (arguments or options) and cls.__init__ is object.__init__:
@@ -50,100 +52,396 @@ class Task:
         return task
 
     def model(self) -> torch.nn.Module:
-        """A new model, on the CPU. The random generators are seeded with `run.seed` before."""
+        """Create the model. Every task must define this method.
+
+        hpctrain seeds the random generators with `run.seed` before the call. Afterwards it moves the model to the
+        device, and distributes it.
+
+        Returns:
+            A new torch module, on the CPU.
+
+        Example:
+            class Deeper(Classifier):  # Classifier is in the example of Task
+                def model(self):
+                    return torch.nn.Sequential(
+                        torch.nn.Linear(4, 32), torch.nn.ReLU(), torch.nn.Linear(32, 2)
+                    )
+
+            hpctrain.fit(Deeper(), "training.epochs=1")
+        """
         raise self._missing("model(self)", "a torch module")
 
     def datasets(self) -> tuple[Any, Any]:
-        """The torch Datasets for training and for validation, the same on all ranks; the second may be None."""
+        """Create the data sets for training and for validation. Every task must define this method.
+
+        Every rank must return the same, whole data sets. hpctrain gives each rank its part of each batch.
+
+        Returns:
+            A pair of torch Datasets, `(training, validation)`. The second may be None. Each may be an IterableDataset.
+
+        Example:
+            class WithoutValidation(Classifier):  # Classifier is in the example of Task
+                def datasets(self):
+                    return dataset, None
+
+            hpctrain.fit(WithoutValidation(), "training.epochs=1")
+        """
         raise self._missing("datasets(self)", "(training, validation)")
 
     def loader_options(self, dataset: Any) -> Mapping[str, Any]:
-        """The "sampler" or "batch_sampler", "cost" and "worker_init_fn" of the training data: see docs/samplers.md."""
+        """Choose how the training samples are drawn, for example with a sampler.
+
+        Args:
+            dataset: the training data that `datasets` has returned.
+
+        Returns:
+            A dict with any of the keys "sampler", "batch_sampler", "cost" and "worker_init_fn". They mean the same as
+            the arguments of `Run.loader`: see docs/samplers.md. Default: an empty dict.
+
+        Example:
+            class Balanced(Classifier):  # Classifier is in the example of Task
+                def loader_options(self, dataset):
+                    labels = torch.stack([label for _, label in dataset])
+                    weights = 1 / labels.bincount()[labels]
+                    sampler = torch.utils.data.WeightedRandomSampler(weights, len(dataset))
+                    return {"sampler": sampler}
+
+            hpctrain.fit(Balanced(), "training.epochs=1")
+        """
         return {}
 
     def inputs(self, batch: Any) -> Any:
-        """What the model is called with: a tensor, a tuple of arguments, or a dict by their names.
+        """Select the inputs of the model from a batch.
 
-        Default: the first entry of a batch that is a tuple or a list.
+        By default they are `batch[0]`. If your batches are not tuples or lists, you must define this method.
+
+        Args:
+            batch: the samples of this rank, as `collate` has combined them.
+
+        Returns:
+            What the model is called with: a tensor, a tuple of arguments, or a dict of keyword arguments.
+
+        Example:
+            class Clipped(Classifier):  # Classifier is in the example of Task
+                def inputs(self, batch):
+                    x, y = batch
+                    return x.clamp(-3, 3)
+
+            hpctrain.fit(Clipped(), "training.epochs=1")
         """
         if not isinstance(batch, tuple | list):
             raise self._missing("inputs(self, batch)", f"the arguments of the model, from a {type(batch).__name__}")
         return batch[0]
 
     def loss(self, outputs: Any, batch: Any) -> torch.Tensor | Mapping[str, torch.Tensor]:
-        """A value for each sample, (n,), or a dict of such terms, which are added.
+        """Compute the loss of each sample. Every task must define this method, or else `step`.
 
-        A term is the sum of its values over the global batch, divided by the sum of its `weights`.
+        Do not average over the samples. hpctrain adds up the values over the global batch, and divides the sum by the
+        number of samples, or by the sum of `weights` if the task defines them.
+
+        Args:
+            outputs: what the model has returned for `inputs(batch)`.
+            batch: the samples of this rank.
+
+        Returns:
+            A tensor of shape (samples,), or a dict of such tensors, which are called terms. The loss is the sum of the
+            terms, and each term is also reported under its name.
+
+        Example:
+            class TwoTerms(Classifier):  # Classifier is in the example of Task
+                def loss(self, outputs, batch):
+                    x, y = batch
+                    error = torch.nn.functional.cross_entropy(outputs, y, reduction="none")
+                    return {"error": error, "penalty": 0.01 * outputs.square().mean(1)}
+
+            hpctrain.fit(TwoTerms(), "training.epochs=1")
         """
         raise self._missing("loss(self, outputs, batch)", "a value for each sample")
 
     def step(self, model: torch.nn.Module, batch: Any) -> Any:
-        """In place of `inputs` and `loss`, for a loss that calls the model itself. Not for `pipeline` and `domain`.
+        """Call the model and compute the loss of each sample, in place of `inputs` and `loss`.
 
-        It may use autograd also in evaluations. `metrics` gets its result as the outputs, which may be a pair of the
-        loss and a dict of other results. In a dict of terms, detached tensors of other shapes are such results too.
+        Define it if the loss calls the model several times, or needs derivatives of the outputs. It may use autograd in
+        a validation too. Do not call `backward()` or the optimizer. A task with `step` cannot use pipeline or domain
+        parallelism.
+
+        Args:
+            model: the model to call.
+            batch: the samples of this rank.
+
+        Returns:
+            The same as `loss`, or a pair of that and a dict of other results. In a dict of terms, a detached tensor
+            that does not have one value for each sample also counts as another result. `metrics` gets the whole return
+            value as its `outputs`.
+
+        Example:
+            class Symmetric(Classifier):  # Classifier is in the example of Task
+                def step(self, model, batch):
+                    x, y = batch
+                    outputs = model(x) - model(-x)
+                    return torch.nn.functional.cross_entropy(outputs, y, reduction="none")
+
+            hpctrain.fit(Symmetric(), "training.epochs=1")
         """
         return self.loss(model(self.inputs(batch)), batch)
 
     def weights(self, batch: Any) -> torch.Tensor | Mapping[str, torch.Tensor]:
-        """How much each sample counts, (n,), such as its real tokens; or a dict for some terms and metrics. Default: 1.
+        """Say how much each sample counts in a mean, such as its number of real tokens. By default each sample counts
+        1.
 
-        Values are not multiplied by them.
+        A mean is the sum of the values over the global batch, divided by the sum of these weights. The values are not
+        multiplied by the weights. For a mean over tokens, return each sample's sum from `loss`, and its number of
+        tokens from here.
+
+        Args:
+            batch: the samples of this rank.
+
+        Returns:
+            A tensor of shape (samples,), which applies to all terms of the loss and to all `metrics`. Or a dict of such
+            tensors, by the names of the terms and metrics that they apply to. Weights must be finite and at least 0.
+
+        Example:
+            class Weighted(Classifier):  # Classifier is in the example of Task
+                def weights(self, batch):
+                    return torch.where(batch[1] == 1, 3.0, 1.0)  # class 1 counts 3 times
+
+                def loss(self, outputs, batch):
+                    return super().loss(outputs, batch) * self.weights(batch)
+
+            hpctrain.fit(Weighted(), "training.epochs=1")
         """
         return {}
 
     def metrics(self, outputs: Any, batch: Any) -> Mapping[str, torch.Tensor]:
-        """Further values for each sample, by name, which are averaged like terms, and only reported."""
+        """Compute further values for each sample, which are reported but not trained on.
+
+        hpctrain averages them like the loss, in training and in validation. A validation reports "accuracy" as
+        "test_accuracy".
+
+        Args:
+            outputs: what the model has returned, or the result of `step` if the task defines that.
+            batch: the samples of this rank.
+
+        Returns:
+            A dict of tensors of shape (samples,), with the same names for every batch. Default: an empty dict.
+
+        Example:
+            class WithAccuracy(Classifier):  # Classifier is in the example of Task
+                def metrics(self, outputs, batch):
+                    x, y = batch
+                    return {"accuracy": outputs.argmax(1) == y}
+
+            hpctrain.fit(WithAccuracy(), "training.epochs=1")
+        """
         return {}
 
     def derived_metrics(self, means: Mapping[str, float]) -> Mapping[str, float]:
-        """Figures that are computed from the means of the loss and the metrics, such as a root or a perplexity."""
+        """Compute figures from the means of the loss and the metrics, such as a root mean square or a perplexity.
+
+        Args:
+            means: the means over all ranks, by name: "loss", the terms of the loss, and the results of `metrics`.
+
+        Returns:
+            A dict of numbers, which are reported with the means. Default: an empty dict.
+
+        Example:
+            class WithPerplexity(Classifier):  # Classifier is in the example of Task
+                def derived_metrics(self, means):
+                    return {"perplexity": np.exp(means["loss"])}
+
+            hpctrain.fit(WithPerplexity(), "training.epochs=1")
+        """
         return {}
 
     def metric_inputs(self, outputs: Any, batch: Any) -> tuple[Any, ...]:
-        """The logits or values, and the targets, for `training.metrics` and `metric_objects`: see docs/metrics.md.
+        """Select the predictions and targets that the setting `training.metrics` and `metric_objects` compare.
 
-        Default: `outputs` or `outputs["logits"]`, and `batch[1]`. A list `self.class_names` names the classes.
+        Only some ranks call it, so it must not communicate. To name the classes in reports, give the task a list
+        `class_names`. The guide is docs/metrics.md.
+
+        Args:
+            outputs: what the model has returned, or the result of `step` if the task defines that.
+            batch: the samples of this rank.
+
+        Returns:
+            A pair: the logits or predicted values, and the targets. Default: `outputs`, or `outputs["logits"]` of a
+            dict, and `batch[1]`.
+
+        Example:
+            class Shifted(Classifier):  # Classifier is in the example of Task
+                def metric_inputs(self, outputs, batch):
+                    prior = torch.tensor([0.9, 0.1], device=outputs.device)
+                    return outputs + prior.log(), batch[1]
+
+            hpctrain.fit(Shifted(), "training.epochs=1", "training.metrics=[f1]")
         """
         if not isinstance(batch, tuple | list):
             raise TypeError(f"a batch is a {type(batch).__name__}, and no pair of inputs and targets")
         return outputs["logits"] if isinstance(outputs, Mapping) else outputs, batch[1]
 
     def metric_objects(self) -> Mapping[str, Any]:
-        """Metrics of torchmetrics by name. Each evaluation updates them with `metric_inputs`, and reports them."""
+        """Add metrics of torchmetrics to each validation.
+
+        hpctrain updates each metric with the result of `metric_inputs`, and merges the metrics of all ranks. It reports
+        "kappa" as "test_kappa".
+
+        Returns:
+            A dict of torchmetrics objects by name. Default: an empty dict.
+
+        Example:
+            import torchmetrics
+
+            class WithKappa(Classifier):  # Classifier is in the example of Task
+                def metric_objects(self):
+                    return {"kappa": torchmetrics.CohenKappa("multiclass", num_classes=2)}
+
+            hpctrain.fit(WithKappa(), "training.epochs=1")
+        """
         return {}
 
     def collate(self, samples: list[Any]) -> Any:
-        """The batch of these samples. Default: torch's `default_collate`."""
+        """Combine samples into a batch, like the `collate_fn` of torch's DataLoader.
+
+        Define it to pad samples of different lengths, for example. It must not drop samples.
+
+        Args:
+            samples: a list of this rank's samples, each as the data set returns it.
+
+        Returns:
+            The batch, which `inputs`, `loss` and `metrics` get. Default: the result of torch's `default_collate`.
+
+        Example:
+            class Stacked(Classifier):  # Classifier is in the example of Task
+                def collate(self, samples):
+                    x, y = zip(*samples)
+                    return torch.stack(x), torch.stack(y)
+
+            hpctrain.fit(Stacked(), "training.epochs=1")
+        """
         from torch.utils.data import default_collate
 
         return default_collate(samples)
 
     def optimizer(self, model: torch.nn.Module) -> Any:
-        """A torch optimizer, or a list of several. Default: None, for that of the section `optimizer`."""
+        """Create your own optimizer, in place of the optimizer that the settings describe.
+
+        The settings of the section `schedule` still scale its learning rates, unless the task defines `schedule` too.
+
+        Args:
+            model: the model, before it is distributed.
+
+        Returns:
+            A torch optimizer, or a list of several. Default: None, which selects the settings of the section
+            `optimizer`.
+
+        Example:
+            class WithAdamW(Classifier):  # Classifier is in the example of Task
+                def optimizer(self, model):
+                    return torch.optim.AdamW(model.parameters(), lr=0.01)
+
+            hpctrain.fit(WithAdamW(), "training.epochs=1")
+        """
         return None
 
     def schedule(self, optimizer: Any, total_steps: int) -> Any:
-        """A scheduler of torch, whose `step()` is called after each step. Default: None, for the section `schedule`."""
+        """Create your own learning-rate scheduler, in place of the schedule that the settings describe.
+
+        hpctrain calls the scheduler's `step()` after each training step, and saves the scheduler in checkpoints. A
+        `ReduceLROnPlateau` is stepped after each validation instead, with the validation loss.
+
+        Args:
+            optimizer: the optimizer of the run, or the list that the method `optimizer` has returned.
+            total_steps: the number of steps of the whole run.
+
+        Returns:
+            A torch scheduler, or a list of several. Default: None, which selects the settings of the section
+            `schedule`.
+
+        Example:
+            class Cosine(Classifier):  # Classifier is in the example of Task
+                def schedule(self, optimizer, total_steps):
+                    return torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, total_steps)
+
+            hpctrain.fit(Cosine(), "training.epochs=2")
+        """
         return None
 
     def callbacks(self) -> Sequence[Callback]:
-        """They are called in this order."""
+        """Create the callbacks that run your own code between training steps.
+
+        Returns:
+            A list of `Callback` objects, which are called in this order. Default: no callbacks.
+
+        Example:
+            class Greeting(hpctrain.Callback):
+                def on_start(self, run, model):
+                    run.note(f"writing to {run.dir}")
+
+            class WithGreeting(Classifier):  # Classifier is in the example of Task
+                def callbacks(self):
+                    return [Greeting()]
+
+            hpctrain.fit(WithGreeting(), "training.epochs=1")
+        """
         return ()
 
     def read_data(self, path: str) -> Any:
-        """The torch Dataset for `--data` of `hpctrain evaluate` and `predict`. It is called after `datasets`."""
+        """Read the data that the option `--data` of `hpctrain evaluate` or `hpctrain predict` names.
+
+        Only that option needs this method. It is called after `datasets`.
+
+        Args:
+            path: the value of `--data`.
+
+        Returns:
+            A torch Dataset.
+        """
         raise self._missing("read_data(self, path)", "the Dataset for --data")
 
     def prediction_columns(self, outputs: Any, batch: Any) -> Any:
-        """What `hpctrain predict` writes: a tensor or a list with an entry for each sample, or a dict of such columns.
+        """Choose what `hpctrain predict` writes for each sample.
 
-        Default: the outputs.
+        Args:
+            outputs: what the model has returned for `inputs(batch)`.
+            batch: the samples of this rank.
+
+        Returns:
+            A tensor or a list with an entry for each sample, or a dict of such columns by name. Default: `outputs`.
+
+        Example:
+            class Labels(Classifier):  # Classifier is in the example of Task
+                def prediction_columns(self, outputs, batch):
+                    return {"label": outputs.argmax(1), "scores": outputs.softmax(1)}
+
+            result = hpctrain.fit(Labels(), "training.epochs=1")
+            trained = hpctrain.load_model(result.dir, task=Labels())
+            print(trained.predict([dataset[0], dataset[1]])["label"])
         """
         return outputs
 
     def prediction_step(self, model: torch.nn.Module, batch: Any) -> Any:
-        """In place of `prediction_columns`, for predictions that call the model themselves, such as sampling."""
+        """Call the model and compute the predictions, in place of `prediction_columns`.
+
+        Define it if a prediction calls the model several times, as in sampling. Predictions never call `step`. By
+        default they call the model once, with `inputs(batch)`.
+
+        Args:
+            model: the model to call.
+            batch: the samples of this rank.
+
+        Returns:
+            The same as `prediction_columns`.
+
+        Example:
+            class Symmetric(Classifier):  # Classifier is in the example of Task
+                def prediction_step(self, model, batch):
+                    x, y = batch
+                    return (model(x) - model(-x)).argmax(1)
+
+            result = hpctrain.fit(Symmetric(), "training.epochs=1")
+            trained = hpctrain.load_model(result.dir, task=Symmetric())
+            print(trained.predict([dataset[0], dataset[1]]))
+        """
         from hpctrain.torch_support.tracing.torch_pytree import call_with
 
         return self.prediction_columns(call_with(model, self.inputs(batch)), batch)
@@ -153,27 +451,100 @@ class Task:
 
 
 class Callback:
-    """Base class of what `Task.callbacks` returns; it does nothing.
+    """Base class for your own code that runs between the training steps of a task.
 
-    All ranks call each method, between two steps, with the distributed model. So it may use `hpctrain.predict` and
-    `hpctrain.consensus`, as well as `run.log`, `run.save` and `run.stop`. A callback with `state_dict()` and
-    `load_state_dict()` is part of each checkpoint.
+    Override the methods that you need, and return the callback from `Task.callbacks`. Every rank calls each method, so
+    a method may use `hpctrain.predict` and `hpctrain.consensus`. It may also call `run.log`, `run.save` and `run.stop`.
+    If a callback has state, such as a counter, define `state_dict()` and `load_state_dict()`, so that each checkpoint
+    saves it.
 
-    With asynchronous strategies each rank calls `on_step` at its own pace, with the means that it knows, so that method
-    must not communicate. Ranks meet for the others, in which `consensus` works, and `predict` does not.
+    With an asynchronous strategy, each rank calls `on_step` at its own pace, with the means that this rank knows. So
+    `on_step` must not communicate. In the other methods, `consensus` then works, but `predict` does not.
     """
 
     def on_start(self, run: Run, model: Any) -> None:
-        """Before the first step of each start, after a checkpoint has been loaded."""
+        """Called before the first step, and again at each resume, after the checkpoint has been loaded.
+
+        Args:
+            run: the `Run` of the job.
+            model: the distributed model.
+
+        Example:
+            class ShowStart(hpctrain.Callback):
+                def on_start(self, run, model):
+                    run.note(f"starting after step {run.num_steps}")
+
+            class MyTask(Classifier):  # Classifier is in the example of Task
+                def callbacks(self):
+                    return [ShowStart()]
+
+            hpctrain.fit(MyTask(), "training.epochs=1")
+        """
 
     def on_step(self, run: Run, model: Any, metrics: Mapping[str, float]) -> None:
-        """After each step, with its means over the global batch: "loss", "learning_rate", and so on."""
+        """Called after each training step.
+
+        Args:
+            run: the `Run` of the job.
+            model: the distributed model.
+            metrics: the figures of this step by name: "learning_rate", and the means over the global batch of "loss"
+                and of the task's metrics.
+
+        Example:
+            class SaveIfHigh(hpctrain.Callback):
+                def on_step(self, run, model, metrics):
+                    if metrics["loss"] > 10:
+                        run.save()
+
+            class MyTask(Classifier):  # Classifier is in the example of Task
+                def callbacks(self):
+                    return [SaveIfHigh()]
+
+            hpctrain.fit(MyTask(), "training.epochs=1")
+        """
 
     def on_evaluate(self, run: Run, model: Any, metrics: Mapping[str, float]) -> None:
-        """After each evaluation, with its means over the validation data: "test_loss", and so on."""
+        """Called after each validation.
+
+        Args:
+            run: the `Run` of the job.
+            model: the distributed model.
+            metrics: the results on the validation data by name, such as "test_loss".
+
+        Example:
+            class StopIfGood(hpctrain.Callback):
+                def on_evaluate(self, run, model, metrics):
+                    if metrics["test_loss"] < 0.1:
+                        run.stop()
+
+            class MyTask(Classifier):  # Classifier is in the example of Task
+                def callbacks(self):
+                    return [StopIfGood()]
+
+            hpctrain.fit(MyTask(), "training.epochs=2")
+        """
 
     def on_end(self, run: Run, model: Any) -> None:
-        """After the last evaluation of a run that is complete."""
+        """Called when the run is complete, after its last validation. A run that stops for a later resume does not call
+        it.
+
+        Args:
+            run: the `Run` of the job.
+            model: the distributed model.
+
+        Example:
+            class SaveWeights(hpctrain.Callback):
+                def on_end(self, run, model):
+                    weights = hpctrain.state_dict(model)  # on every rank
+                    if run.world.rank == 0:
+                        torch.save(weights, run.dir / "weights.pt")
+
+            class MyTask(Classifier):  # Classifier is in the example of Task
+                def callbacks(self):
+                    return [SaveWeights()]
+
+            hpctrain.fit(MyTask(), "training.epochs=1")
+        """
 
 
 def overrides(task: Task | type[Task], method: str) -> bool:

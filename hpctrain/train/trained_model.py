@@ -46,13 +46,15 @@ _Weights = Mapping[str, Callable[[], np.ndarray]]  # functions that read them, b
 
 @dataclass(frozen=True)
 class TrainedModel:
-    """A trained model, with the preparation of its data.
+    """What `hpctrain.load_model` returns for the run of a job without a task.
+
+    It prepares raw samples in the same way as the training data, and converts the outputs back.
 
     Attributes:
-        module: the model itself, a torch.nn.Module or layers of `hpctrain.nn`. It takes prepared samples.
-        step: training step of its weights.
-        features: names of the columns of a sample, in order; "column=word" is 1 if the column contains that word, else
-            0. Empty if the data was not a table.
+        module: the model itself, a torch module or layers of `hpctrain.nn`. It takes prepared samples.
+        step: the training step of the weights.
+        features: the names of the columns of a sample, in order. A feature "column=word" is 1 if the column contains
+            that word, and otherwise 0. Empty if the data was not a table.
     """
 
     module: Any
@@ -84,7 +86,14 @@ class TrainedModel:
         return np.empty(0, np.str_) if labels is None else labels
 
     def outputs(self, samples: Any) -> np.ndarray:
-        """The outputs of the model for samples as in `predict`: class scores without softmax, or numbers."""
+        """Compute the outputs of the model, without converting them to labels or to the units of the data.
+
+        Args:
+            samples: the same as for `predict`.
+
+        Returns:
+            A NumPy array of class scores before the softmax, or of the model's other outputs.
+        """
         if self._draw:
             raise InputError("a gan does not predict: use draw() to generate samples")
         samples, notes = align_data_array(samples, self._grids)
@@ -101,20 +110,28 @@ class TrainedModel:
         return np.concatenate([self._compute(transform(raw[cut : cut + _SAMPLES_AT_ONCE])) for cut in cuts])
 
     def predict(self, samples: Any) -> np.ndarray:
-        """Predictions for samples in the format of the data, neither scaled nor normalised.
+        """Predict labels or values for raw samples, in the format of the training data.
 
         Args:
-            samples: (n, ...) numbers; if the data was a table, also any object with named columns in any order: a data
-                frame of pandas or polars, a table of Arrow, a structured array, a dict, a list of dicts. For
-                images also a list of paths or of images of Pillow; for text a list of texts of up to `context` bytes.
+            samples: numbers of shape (n, ...), neither scaled nor normalised. If the data was a table, you can also
+                pass named columns in any order: a data frame of pandas or polars, an Arrow table, a structured array, a
+                dict, or a list of dicts. For images, you can also pass a list of paths or of Pillow images. For text,
+                pass a list of texts of up to `data.context` bytes each.
 
         Returns:
-            For classification the labels, (n,); for text the next byte at each position, (n, context), and -1 after
-            the end of a text; for regression values in the units of the data, (n, ...); for an autoencoder the
-            reconstructed samples; with binary cross-entropy the probability of each label.
+            A NumPy array. For a classification, it has the labels, (n,). For a regression, it has values in the units
+            of the data, (n, ...). For text, it has the next byte at each position, (n, context), and -1 after the end
+            of a text. An autoencoder gives the reconstructed samples. A model trained with binary cross-entropy gives
+            the probability of each label.
 
-        Raises InputError if samples have another shape, lack a column, or contain something that did not occur in the
-        training data: an unknown word, or a missing value.
+        Raises:
+            InputError: if the samples have another shape, lack a column, or contain something that did not occur in the
+                training data: an unknown word, or a missing value.
+
+        Example:
+            result = hpctrain.fit("job.toml", "training.epochs=1")  # data of 4 features
+            trained = hpctrain.load_model(result.dir)
+            labels = trained.predict(np.zeros((3, 4)))
         """
         predictions = self._decoding.predictions(self.outputs(samples))
         for row, text in enumerate(self._texts(samples)):
@@ -122,9 +139,17 @@ class TrainedModel:
         return predictions
 
     def draw(self, labels: Any, seed: int = 0) -> np.ndarray:
-        """Generate samples of these classes with a gan, (n, ...) in the format of the data; the same for the same seed.
+        """Generate samples with a model of `model.kind="gan"`.
 
-        `labels` are (n,) of `classes`. Raises InputError for other labels, and for any other model.
+        Args:
+            labels: the class of each sample to generate, (n,). Each must be in `classes`.
+            seed: the same seed gives the same samples.
+
+        Returns:
+            The samples, (n, ...), in the format of the training data.
+
+        Raises:
+            InputError: if a label is unknown, or the model is not a GAN.
         """
         wanted = np.asarray(labels)
         if self._draw is None:
@@ -202,18 +227,35 @@ def load_model(
     public_key: str | Path | None = None,
     check: bool = True,
 ) -> Any:
-    """The model of a run with the weights of its newest whole checkpoint. Any process, alone, on the CPU.
+    """Load the trained model of a run, from its newest complete checkpoint.
 
-    `run` is a run directory, or the name of a job, of which the newest run with a checkpoint is taken; without one, the
-    newest of all in `runs/`. It may also be the path of one checkpoint.
+    The model is loaded on the CPU. Any process may call it alone, also without MPI.
 
-    `best`: the checkpoint that `checkpoint.keep_best` has kept. `ema`: the moving average of the weights, if the run
-    has one. `task`: in place of the result of `task.factory`, e.g. one that `hpctrain.fit` got with other arguments.
-    `key_file`: of an encrypted run; default: by the environment, or the one that the run was given.
-    `public_key`: the run directory must be signed by its owner; see `verify_signature`.
-    `check`: warn if the model does not compute what it did when it was saved. For that a task reads its `datasets()`.
+    Args:
+        run: a run directory, or the path of one checkpoint. It may also be the name of a job, which selects that job's
+            newest run with a checkpoint. Default: the newest such run in `runs/`.
+        best: whether to load the checkpoint that `checkpoint.keep_best` has kept, in place of the newest.
+        ema: whether to load the moving average of the weights, if the run has one.
+        task: the task that was trained. Pass it if `task.factory` cannot create that task, for example because it was
+            defined in a notebook, or `hpctrain.fit` got it with other arguments.
+        key_file: the key of an encrypted run. Default: the key that the environment names, or the key file that the run
+            was given.
+        public_key: if given, the run directory must have been signed by the owner of this key: see `verify_signature`.
+        check: whether to warn if the model does not compute what it computed when it was saved. For this check, a
+            task's `datasets()` is called. A process that is one of several ranks skips that check, and says so.
 
-    Returns a `TrainedModel`, or for the run of a task a `TrainedTask`. Raises InputError if there is no such run.
+    Returns:
+        A `TrainedTask` for the run of a task, and otherwise a `TrainedModel`.
+
+    Raises:
+        InputError: if there is no such run, or if it is the run of your own loop. Export the weights of such a run with
+            `hpctrain checkpoint export`.
+
+    Example:
+        task = Classifier()  # from the example of Task
+        result = hpctrain.fit(task, "training.epochs=1")
+        trained = hpctrain.load_model(result.dir, task=task)
+        labels = trained.outputs(x).argmax(1)
     """
     run_dir, path = locate_run(run)
     if path and best:

@@ -15,9 +15,24 @@ _REPLICA: ContextVar[Replica | None] = ContextVar("replica", default=None)
 
 
 def stream_part() -> tuple[int, int]:
-    """`(number, count)`: in `__iter__` of an IterableDataset, read `files[number::count]`.
+    """Tell an IterableDataset which part of the data this process should read.
 
-    With `divided=True` it counts the workers of all replicas. Otherwise it is (0, 1), or what torch's DataLoader says.
+    Call it in `__iter__`. It does not communicate. With `run.loader(..., divided=True)`, each loader worker of each
+    replica is one reader. Otherwise the result is (0, 1), except in a worker of torch's DataLoader, where the readers
+    are the workers of that loader.
+
+    Returns:
+        The pair `(number, count)`: this process is reader `number` of `count`, and should read `files[number::count]`.
+
+    Example:
+        class Numbers(torch.utils.data.IterableDataset):
+            def __iter__(self):
+                number, count = hpctrain.stream_part()
+                yield from range(32)[number::count]
+
+        with hpctrain.Run("example") as run:
+            for batch in run.loader(Numbers(), batch_size=16, divided=True):
+                print(batch)
     """
     replica, torch = _REPLICA.get() or Replica(0, 1), sys.modules.get("torch")
     info = torch.utils.data.get_worker_info() if torch else None

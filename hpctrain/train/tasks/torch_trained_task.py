@@ -35,9 +35,9 @@ class TrainedTask:
     """What `hpctrain.load_model` returns for the run of a task.
 
     Attributes:
-        module: the result of the task's `model()`, in evaluation mode and on the CPU.
-        task: with its saved state, if it has `state_dict()`.
-        step: training step of the weights.
+        module: the result of the task's `model()` with the trained weights, in evaluation mode and on the CPU.
+        task: the task. If it has `state_dict()`, its saved state has been loaded.
+        step: the training step of the weights.
     """
 
     module: Any
@@ -46,15 +46,34 @@ class TrainedTask:
     _in_float64: bool
 
     def outputs(self, inputs: Any) -> Any:
-        """Those of the model, without gradients, for `inputs` as the task's `inputs()` returns them."""
+        """Call the model, without gradients.
+
+        Args:
+            inputs: the inputs of the model, in the form that the task's `inputs()` returns.
+
+        Returns:
+            The outputs of the model.
+        """
         with torch.no_grad(), attention_backends(self.task):
             return call_with(self.module, self.prepared(inputs))
 
     def predict(self, samples: Iterable[Any]) -> Any:
-        """The outputs for one batch of samples, each as the task's data sets return it.
+        """Combine samples into one batch, and predict for that batch.
 
-        The model of `task.kind` also takes texts, chats, records, images or their paths. For these, and for a task
-        that defines its predictions, the result is the column "prediction" of `hpctrain predict`.
+        Args:
+            samples: a list of samples, each as the task's data sets return it. A model of `task.kind` also takes texts,
+                chats, records, images or their paths.
+
+        Returns:
+            The outputs of the model. For the further inputs of `task.kind`, and for a task that defines
+            `prediction_columns` or `prediction_step`, it returns the column "prediction" of `hpctrain predict` instead,
+            or all columns if none has that name.
+
+        Example:
+            task = Classifier()  # from the example of Task
+            result = hpctrain.fit(task, "training.epochs=1")
+            trained = hpctrain.load_model(result.dir, task=task)
+            outputs = trained.predict([dataset[0], dataset[1]])
         """
         task, kind = self.task, kind_of(self.task)
         samples = [samples] if isinstance(samples, str | Path) else [*samples]
@@ -78,7 +97,14 @@ class TrainedTask:
         return column.to_pylist() if hasattr(column, "to_pylist") else column
 
     def prepared(self, batch: Any) -> Any:
-        """A batch with the device and the dtype of the model."""
+        """Move a batch to the device of the model, and convert it to float64 if the run was trained in float64.
+
+        Args:
+            batch: a tensor, or a tuple, list or dict of tensors.
+
+        Returns:
+            The batch, ready for `module`.
+        """
         return on_device(batch, device_of(next(self.module.parameters())), in_float64=self._in_float64)
 
 

@@ -20,6 +20,8 @@ import hpctrain
 
 world = hpctrain.init()  # before NumPy is imported, as in a script
 
+from support.api_example_files import write_files_for  # noqa: E402
+
 from hpctrain.parallel.registry import distributed_models  # noqa: E402
 from scripts.api_page import OPEN_RUN, SET_UP, api  # noqa: E402
 
@@ -77,6 +79,7 @@ def main(patterns: list[str]) -> None:
         folder.mkdir(exist_ok=True)
         started = time.monotonic()
         with contextlib.chdir(folder):
+            world.rank_group.once(lambda code=code: write_files_for(code))
             run_example(heading, code, classifier)
         for model, _ in distributed_models():
             hpctrain.close(model)

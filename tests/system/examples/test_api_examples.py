@@ -18,7 +18,8 @@ from support.launches import Finished
 def test_the_examples_run(launch: Callable[..., Finished], repository: Path, tmp_path: Path) -> None:
     chosen = os.environ.get("API_EXAMPLES", "").split()
     program = repository / "tests/support/programs/api_examples.py"
-    env = {"PYTHONPATH": str(repository)}
+    # Drawing the curves of each run would take longer than its example.
+    env = {"PYTHONPATH": f"{repository}:{repository / 'tests'}", "HPCTRAIN_SETTINGS": "run.curves=false"}
     done = launch("python", str(program), *chosen, ranks=2, cwd=tmp_path, env=env, timeout=300)
     assert done.returncode == 0, done.stderr[-3000:]
     passed = re.findall(r"^passed: ", done.stdout, re.MULTILINE)
