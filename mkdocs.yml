@@ -40,7 +40,7 @@ nav:
   - Results: [results.md, sweeps.md]
   - Private data: [security.md, encryption.md, privacy.md]
   - Migrate: [from_torchrun.md, from_horovod.md, compatibility.md, changelog.md]
-  - Develop: [architecture.md]
+  - Develop: [contributing.md, code_map.md, architecture.md]
   - Reference:
       - reference/glossary.md
       - reference/settings.md

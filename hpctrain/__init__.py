@@ -6,6 +6,8 @@
     model, optimizer = hpctrain.distribute(model, optimizer)
 
 Names are loaded when they are first used, so that importing the package costs next to nothing.
+
+README.md in this folder is the map of the code: it lists every folder and module, by layer.
 """
 
 from __future__ import annotations

@@ -1,21 +1,16 @@
 """The core imports no optional feature: features implement its protocols, and a few files choose among them.
 
-docs/architecture.md has the picture.
+hpctrain/README.md says which folders form the core, and docs/architecture.md explains the protocols.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
+from code_map import CORE_LAYERS
 from codebase import Codebase, Module
 
-CORE = {
-    *("errors", "deprecated", "version"),
-    *("base", "security", "layout", "arrays", "comm", "collectives", "resilience"),  # communication
-    *("job", "launch", "checkpoint", "run_dir"),  # launch and storage
-    *("torch_support", "parallel"),  # replicas
-    "run",
-}
+CORE = {name for layer in CORE_LAYERS for name in layer}
 CORE_FILES = {
     *("data", "data.batch", "data.order", "data.rows", "data.prefetch"),  # loops and jobs read in the same order
     *("costs", "costs.links", "costs.collectives"),  # `algorithm="auto"` compares these costs
@@ -58,7 +53,7 @@ def the_core_imports_no_feature(codebase: Codebase) -> Iterator[str]:
 
 
 def checks_are_imported_only_when_used(codebase: Codebase) -> Iterator[str]:
-    """With `run.checks=false`, a program loads nothing of that leaf."""
+    """With `run.checks=false`, a program loads nothing of that feature."""
     for module in codebase.modules:
         for found in module.imports:
             target = codebase.module_of(found.target)

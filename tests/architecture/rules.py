@@ -1,6 +1,6 @@
 """Rules for the source code. Each checks all modules, and yields a line for each violation.
 
-docs/architecture.md explains them. List a new subpackage in MAY_IMPORT and on that page.
+docs/architecture.md explains them. List a new subpackage in MAY_IMPORT and in hpctrain/README.md.
 """
 
 from __future__ import annotations
