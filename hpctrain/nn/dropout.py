@@ -59,7 +59,11 @@ class Dropout(Module):
         self._ids: np.ndarray | None = None
 
     def key(self, epoch: int, ids: np.ndarray) -> None:
-        """Set the next samples, `ids` being (n,) int64; see `key_dropout`."""
+        """Internal: do what `nn.key_dropout` does, for this layer only.
+
+        Args:
+            epoch, ids: as for `nn.key_dropout`.
+        """
         self._epoch, self._ids = epoch, ids if package_of(ids) == "cupy" else np.asarray(ids)
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:

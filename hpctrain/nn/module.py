@@ -255,15 +255,33 @@ class Module(ABC):
     def _backward_weight(self, kept: Saved) -> None:  # noqa: B027
         """Implements `backward_weight`, without the callbacks. Does nothing for a layer without parameters."""
 
-    # If a backward pass runs in halves, callbacks are called for the second, which changes the gradients of parameters.
     def before_backward(self, callback: Callable[[], None]) -> Callable[[], object]:
-        """Call `callback()` at the start of every `backward` of this module, until the returned function is called."""
+        """Register a function that is called at the start of every backward pass of this module.
+
+        If the backward pass runs in two halves, the function is called before the second half, `backward_weight`.
+
+        Args:
+            callback: a function without arguments.
+
+        Returns:
+            A function without arguments that removes the callback.
+        """
         key = object()
         self._before_backward[key] = callback
         return partial(self._before_backward.pop, key, None)
 
     def after_backward(self, callback: Callable[[], None]) -> Callable[[], object]:
-        """The same at the end of every `backward` of this module (not of modules that contain it)."""
+        """Register a function that is called at the end of every backward pass of this module.
+
+        The function is called as soon as this module is done, also if the model that contains the module is not done
+        yet. If the backward pass runs in two halves, the function is called after the second half, `backward_weight`.
+
+        Args:
+            callback: a function without arguments.
+
+        Returns:
+            A function without arguments that removes the callback.
+        """
         key = object()
         self._after_backward[key] = callback
         return partial(self._after_backward.pop, key, None)

@@ -76,7 +76,10 @@ class Sequential(Module):
             layer.backward_weight(its)
 
     def named_parameters(self) -> list[tuple[str, Parameter]]:
-        """All parameters, named "<name of the layer>.<name in the layer>"; shared ones only with their first name."""
+        """Return a list of (name, `Parameter`) pairs for all layers, with names such as "0.weight".
+
+        A parameter that several layers share appears once, under its first name.
+        """
         names: dict[Parameter, str] = {}
         for own_name, layer in zip(self._names, self.layers, strict=True):
             for name, parameter in layer.named_parameters():
@@ -84,23 +87,31 @@ class Sequential(Module):
         return [(name, parameter) for parameter, name in names.items()]
 
     def named_layers(self) -> list[tuple[str, Module]]:
-        """Its own layers, in order."""
+        """Return a list of (name, layer) pairs in order, without the layers that are nested inside these layers."""
         return list(zip(self._names, self.layers, strict=True))
 
     def replace(self, position: int, layer: Module) -> None:
-        """Replace a layer by `layer`, with the same name."""
+        """Replace one layer by another layer, which takes over its name.
+
+        Args:
+            position: the index of the layer, from 0.
+            layer: the new layer.
+        """
         self.layers[position] = layer
 
     def modules(self) -> Iterator[Module]:
-        """This module, and all modules in its layers."""
+        """Yield this module, and all modules inside it."""
         yield self
         for layer in self.layers:
             yield from layer.modules()
 
     def part(self, names: Sequence[str]) -> Sequential:
-        """The layers with these names as a separate model.
+        """Internal: return some layers as a separate model, such as the stage of a pipeline.
 
-        Its backward passes count as passes of this model: only the callbacks of this model are called.
+        The backward passes of that model count as passes of this model, so they call the callbacks of this model.
+
+        Args:
+            names: the names of the layers.
         """
         layers = dict(zip(self._names, self.layers, strict=True))
         part = Sequential({name: layers[name] for name in names})
@@ -108,7 +119,10 @@ class Sequential(Module):
         return part
 
     def skip_input_gradient(self) -> None:
-        """End backward at the first layer with parameters. A subclass with its own passes may need that gradient."""
+        """Let `backward` end at the first layer that has parameters, and return None.
+
+        In a subclass that implements its own passes, this does nothing, because those passes may need the gradient.
+        """
         if self.own_passes:
             return
         super().skip_input_gradient()

@@ -87,7 +87,11 @@ class Muon(AdamW):
         self.over_matrices: OverMatrices = self.alone
 
     def set_updated_parameters(self, parameters: Sequence[tuple[str, ValueAndGradient]]) -> None:
-        """See `Optimizer`."""
+        """Internal: update these parameters from now on, and note which of them are matrices.
+
+        Args:
+            parameters: pairs of a name and a parameter.
+        """
         super().set_updated_parameters(parameters)
         self.matrices = {name: parameter.value.shape for name, parameter in parameters if name in self._matrix_names}
 
@@ -106,5 +110,10 @@ class Muon(AdamW):
             value -= lr * step
 
     def alone(self, function: OfMatrix, own: Mapping[str, Array]) -> Mapping[str, Array]:
-        """For matrices that are whole on this rank."""
+        """Internal: apply a function to matrices that are whole on this rank, and return the flattened results.
+
+        Args:
+            function: maps a matrix to a matrix of the same shape.
+            own: the flattened matrices, by name.
+        """
         return {name: function(its.reshape(self.matrices[name])).reshape(-1) for name, its in own.items()}

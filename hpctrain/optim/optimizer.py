@@ -82,7 +82,11 @@ class Optimizer(ABC):
         self.set_updated_parameters(parameters)
 
     def set_updated_parameters(self, parameters: Sequence[tuple[str, ValueAndGradient]]) -> None:
-        """Update these parameters from now on, each whole. Those that it has already keep their state."""
+        """Internal: update these parameters from now on, each as a whole.
+
+        Args:
+            parameters: pairs of a name and a parameter. A parameter that the optimizer already has keeps its state.
+        """
         self.parameters = tuple(parameters)
         for _, parameter in parameters:  # a step writes into flat views, which a transposed array does not have
             if not parameter.value.flags.c_contiguous:
@@ -196,17 +200,22 @@ class Optimizer(ABC):
                 array[...] = state[key]
 
     def move_state(self, key: str, move: Callable[[Array], Array]) -> None:
-        """Move the array with `key` in `state_dict` to other memory: `move(array)` returns an array with the same
-        numbers.
+        """Internal: move one array of the optimizer's state to other memory.
 
-        It has the same dtype, and the same shape, or is 1-D with the part that `step` updates.
+        Args:
+            key: the name of the array in `state_dict`.
+            move: gets the array, and returns an array with the same numbers and dtype. That array has the same shape,
+                or it has one dimension and holds only the part that `step` updates.
         """
         self._state[key] = move(self._state[key])
 
     def over(self, parameters: Sequence[tuple[str, ValueAndGradient]]) -> Self:
-        """An optimizer with the same class and options for other parameters: with its own state, and without hooks.
+        """Internal: return an optimizer with the same class and options for other parameters.
 
-        `lr_factors` are those of the parameters with the same names.
+        The new optimizer has its own state, and no hooks. It shares `lr_factors` with this optimizer.
+
+        Args:
+            parameters: pairs of a name and a parameter.
         """
         other = copy.copy(self)
         Optimizer.__init__(other, parameters, self.lr, self.weight_decay)
@@ -214,11 +223,25 @@ class Optimizer(ABC):
         return other
 
     def register_step_pre_hook(self, hook: StepHook) -> RemovableHandle:
-        """Call `hook(optimizer, args, kwargs)` before every step, with empty args and kwargs."""
+        """Register a function that is called before every step, as in torch.
+
+        Args:
+            hook: is called as `hook(optimizer, args, kwargs)`, with empty `args` and `kwargs`.
+
+        Returns:
+            A handle, whose method `remove()` removes the hook.
+        """
         return _register(self._pre_hooks, hook)
 
     def register_step_post_hook(self, hook: StepHook) -> RemovableHandle:
-        """Call `hook(optimizer, args, kwargs)` after every step, with empty args and kwargs."""
+        """Register a function that is called after every step, as in torch.
+
+        Args:
+            hook: is called as `hook(optimizer, args, kwargs)`, with empty `args` and `kwargs`.
+
+        Returns:
+            A handle, whose method `remove()` removes the hook.
+        """
         return _register(self._post_hooks, hook)
 
 
