@@ -43,21 +43,23 @@ NAMES = {
     "llama": "Llama",
     "hdf5-contiguous": "contiguous HDF5",
     "hdf5-chunks": "HDF5 in chunks of 128 rows",
-    "hdf5-gzip": "gzip in h5py's own chunks",
-    "jpeg-first": "first epoch",
-    "jpeg-later": "later epochs",
-    "jpeg-shrunk-first": "first epoch, `data.shrink_to=256`",
-    "jpeg-shrunk-later": "later epochs, `data.shrink_to=256`",
+    "hdf5-gzip": "compressed HDF5",
+    "jpeg-first": "JPEGs, first epoch",
+    "jpeg-later": "JPEGs, later epochs",
+    "jpeg-shrunk-first": "JPEGs, first epoch, `data.shrink_to=256`",
+    "jpeg-shrunk-later": "JPEGs, later epochs, `data.shrink_to=256`",
     "jpeg": "JPEGs",
-    "table-light": "table",
+    "table": "Parquet",
+    "table-light": "Parquet",
     "maps-light": "HDF5",
-    "script_prepared": "prepared script",
+    "script": "plain script",
+    "script_prepared": "caching script",
     "memory": "one node",
     "1gbit": "1 Gbit/s",
     "100mbit": "100 Mbit/s",
     "loop": "plain loop",
-    "bare": "bare loop",
-    "short": "the short series",
+    "bare": "plain loop",
+    "short": "1,000 time steps",
     "ddp_tuned": "DDP",
     "ddp_zero": "DDP with ZeRO",
     "ddp_gloo": "Gloo",
@@ -71,22 +73,30 @@ NAMES = {
     "dtensor": "DTensor",
     "threads": "2 threads",
     "fully_shard": "FSDP2",
-    "mpi4py + torch": "imports",
-    "mpi4py + imports": "imports",
-    "forked torch": "imports",
+    "mpi4py + torch": "imports only",
+    "mpi4py + imports": "imports only",
+    "forked torch": "imports only",
     "DataLoader": "DataLoader, no cache",
-    "DataLoader, in memory, measuring": "DataLoader, measuring",
-    "together": "plain save",
+    "DataLoader, in memory, measuring": "DataLoader",
+    "DataLoader, in memory": "DataLoader, statistics given",
+    "together": "unencrypted",
     "opacus": "Opacus",
     "opacus_ghost": "Opacus",
-    "native": "its own MPI",
+    "native": "`MPI_Allreduce`",
     "dcp_manual": "DCP",
     "dcp_tuned": "DCP, tuned",
-    "barriers": "only its barriers",
+    "barriers": "barriers only",
     "transformers_64": "`generate`, batches of 64",
     "async_save": "`async_save`",
     "async_save_cached": "`async_save`",
     "horovod_tuned": "Horovod",
+    "replicas": "data-parallel",
+    "shards": "sharded",
+    "tensor": "tensor-parallel",
+    "job, replicas": "job, data-parallel",
+    "job, stages": "job, pipeline",
+    "cost of a kill": "time lost per kill",
+    "restarts": "restart after a kill",
     "digits-2": "digits, 2 ranks",
     "digits-8": "digits, 8 ranks",
     **TRAINERS,
@@ -94,6 +104,8 @@ NAMES = {
 NAMES |= {f"{mpi} {form}": mpi for mpi in MPIS.values() for form in all_reduce.PEER_FORMS.values()}
 # Results, with their commits, whose peers lacked one of our optimisations. A new measurement ends the mark.
 WITH_WEAKER_PEER: dict[tuple[str, str], str] = {}
+# A commit from before `run.kernels`. The page says so while most of its tables are of that commit.
+WITHOUT_ONEDNN = "5b276a6c282b"
 
 
 @dataclass(frozen=True)
@@ -168,7 +180,7 @@ def commands(*results: str) -> str:
         if shown := [path for path in part.paths if path in results]:
             place = measured_on(shown[0])
             command = f"`python -m benchmarks.{part.command}`"
-            lines.append(command if place == usual_place() else f"{command}; {place}")
+            lines.append(command if place == usual_place() else f"{command}; measured at {place}")
     return f"<small>{'<br>'.join(lines)}</small>"
 
 
@@ -201,7 +213,7 @@ def rates() -> str:
     lines = [[model, *(of_model.get(name, "") for name in kernels.CONTENDERS)] for model, of_model in cells.items()]
     limit = median(kernels.gflops(row) for row in rows if row.contender == "product")
     shown = markdown([["model", "plain torch", "torch, tuned", "hpctrain", "NumPy engine"], *lines])
-    return f"The best product reached {limit:.0f} GFLOP/s.\n\n{shown}\n\n{commands(result)}"
+    return f"The limit was {limit:.0f} GFLOP/s.\n\n{shown}\n\n{commands(result)}"
 
 
 def with_latency() -> str:
@@ -227,7 +239,13 @@ def with_latency() -> str:
 
 
 def machine() -> str:
-    return f"Figures are of {usual_place()}, unless their table says otherwise."
+    text = f"Unless a table says otherwise, it was measured at {usual_place()}."
+    if WITHOUT_ONEDNN in usual_place():
+        text += (
+            " At that commit, neither hpctrain nor the baselines use"
+            " [oneDNN for matrix products](fast_steps.md#matrix-products-on-cpus)."
+        )
+    return text
 
 
 def readme_all_reduce() -> str:
@@ -246,7 +264,7 @@ def usual_place() -> str:
 
 def reproduced_place() -> str:
     places = dict.fromkeys(measured_on(part.paths[0]) for part in PARTS if part.benchmark == "reproduce")
-    return f"Ours are of {'; '.join(places)}."
+    return f"We computed our values at {'; and at '.join(places)}."
 
 
 def readme_reproduced() -> str:
@@ -281,7 +299,7 @@ def excerpt(result: str, heading: str, columns: Mapping[str, str], **only: Colle
 
 def by_chunks(pair: Pair) -> Pair:
     """The same baseline beside hpctrain's order by chunks, for the compressed file."""
-    title = f'{pair.title}, `data.order="chunks"`'
+    title = f"{pair.title}, shuffled by chunks"
     return replace(pair, title=title, only={"data": ["hdf5-gzip"]}, ours="hpctrain, order=chunks")
 
 
@@ -291,11 +309,16 @@ DATA_LOADERS = ["DataLoader", "DataLoader, all chunks cached", "DataLoader, in m
 OF_TOOLS = [path for part in PARTS if part.benchmark == "trainers" for path in part.paths]
 SCRIPTS = ["script", "script_prepared"]
 JOB = Pair(
-    "whole_jobs/result", "{case}", SCRIPTS, Kind.TOOL, {"case": ["table", "jpeg"], "measured": ["job"]}, unit="s"
+    "whole_jobs/result",
+    "{case}, whole job",
+    SCRIPTS,
+    Kind.TOOL,
+    {"case": ["table", "jpeg"], "measured": ["job"]},
+    unit="s",
 )
 LIGHT_STEP = Pair(
     "whole_jobs/result-light",
-    "{case}, light step",
+    "{case}, step of a tiny model",
     SCRIPTS,
     Kind.TOOL,
     {"case": ["table-light", "maps-light"], "measured": ["step"]},
@@ -304,14 +327,14 @@ STEP = Pair("step_time/result", "{model}", DDP, Kind.TOOL)
 MAIN_STEP = Pair("main_step/result", "`make train`, {ranks}", DDP, Kind.TOOL)
 MEASURING = Pair("input/result", "{data}", ["DataLoader, in memory, measuring"], Kind.TOOL, unit="s")
 GIVEN_STATISTICS = Pair("input/result", "{data}", DATA_LOADERS, Kind.BOUND, unit="s")
-TUNING = Pair("finetune/result", "distilgpt2", TRL, Kind.TOOL)
+TUNING = Pair("finetune/result", "one step", TRL, Kind.TOOL)
 SHARDED = Pair("sharded_parameters/result", "sharded {model}", ["fully_shard"], Kind.TOOL, {"clock": ["wall"]})
 HOST = Pair("host_overhead/result", "{mesh}", ["ddp", "fully_shard", "dtensor", "torch_1f1b"], Kind.TOOL)
 ALL_REDUCE = Pair("all_reduce/result", "{size}", all_reduce.PEERS, Kind.TOOL, ours="hpctrain auto", unit="us")
 SHOWN_ALL_REDUCE = replace(ALL_REDUCE, only={"size": ["4 B", "64 KiB", "1 MiB", "16 MiB"]})
 RING = Pair(
     "hosts_all_reduce/result",
-    "ring, {size}, {link}",
+    "ring all-reduce, {size}, {link}",
     ["Open MPI", "Open MPI ring", "Gloo"],
     Kind.TOOL,
     ours="hpctrain auto",
@@ -322,7 +345,9 @@ START = Pair("startup/result", "torch, `mpirun`", ["mpi4py + torch"], Kind.BOUND
 RESUME = Pair("saving/result-load", "resume", ["dcp_manual"], Kind.TOOL, ours="node_shared")
 TUNED_RESUME = Pair("saving/result-load", "resume", ["dcp_tuned"], Kind.TOOL, ours="node_shared")
 REPLICATED = "resume, `parallel.gradient_sync=replicated`"
-PAUSE = Pair("saving/result-pause", "pause", ["async_save", "async_save_cached"], Kind.TOOL, ours="background")
+PAUSE = Pair(
+    "saving/result-pause", "pause for a save", ["async_save", "async_save_cached"], Kind.TOOL, ours="background"
+)
 
 
 TABLES: Mapping[str, Callable[[], str]] = {
@@ -337,7 +362,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         compare,
         *(
             Pair(result, title, peers, Kind.TOOL, {"measured": ["job"]}, unit="s")
-            for title, peers in (("{job}", TRAINERS), ("{job}, beside tuned scripts", trainers.TUNED))
+            for title, peers in (("{job}", TRAINERS), ("{job}, against tuned scripts", trainers.TUNED))
             for result in OF_TOOLS
         ),
     ),
@@ -373,7 +398,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "unchanged": partial(
         compare,
-        Pair("unchanged/result", "CNN, {script}, under the supervisor", ["torchrun"], Kind.TOOL),
+        Pair("unchanged/result", "CNN, {script}, `hpctrain supervise`", ["torchrun"], Kind.TOOL),
         Pair("drop_ins/result", "MLP, DDP on hpctrain's backend", ["ddp_gloo"], Kind.TOOL, ours="ddp_hpctrain"),
         Pair("drop_ins/result", "MLP, FSDP2 on hpctrain's backend", ["fsdp2_gloo"], Kind.TOOL, ours="fsdp2_hpctrain"),
     ),
@@ -402,7 +427,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
         excerpt,
         "gpu_memory/result",
         "Peak",
-        {"layers": "layers", "settings": "settings", "plan GB": "GB by `plan`", "whole run": "GB emulated"},
+        {"layers": "layers", "settings": "settings", "plan GB": "estimated GB", "whole run": "GB on emulated GPUs"},
     ),
     "collectives": partial(
         compare,
@@ -457,10 +482,10 @@ TABLES: Mapping[str, Callable[[], str]] = {
     ),
     "fields": partial(
         compare,
-        Pair("fields/result", "a step", ["loop"], Kind.TOOL),
+        Pair("fields/result", "one step", ["loop"], Kind.TOOL),
         Pair(
             "fields/result-memory",
-            "memory for ten times the series",
+            "memory for 10,000 time steps",
             ["short"],
             Kind.BOUND,
             ours="ten times",
@@ -470,7 +495,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "predict": partial(
         compare,
         Pair("predict/result", "{rows:,} rows of Parquet", ["bare"], Kind.TOOL, unit="s"),
-        Pair("predict/result-generate", "a token", ["transformers_64"], Kind.TOOL),
+        Pair("predict/result-generate", "one generated token", ["transformers_64"], Kind.TOOL),
     ),
     "privacy": partial(compare, Pair("privacy/result", "{model}", ["opacus", "opacus_ghost"], Kind.TOOL)),
 }

@@ -71,7 +71,7 @@ def tally(page: str) -> str:
     return (
         f"[The manual](docs/performance.md) has {len(tools)} comparisons with tools that do the same work. "
         f"hpctrain **wins {outcomes.count('ahead')} and loses {len(losses)}**; "
-        f"{outcomes.count('undecided')} show no significant difference. Another {len(rows) - len(tools)} "
-        "[baselines do less work](docs/performance.md#tools-and-bounds), and are not counted. "
-        f"These are the worst results, by the median ratio of paired runs:\n\n{markdown(lines)}"
+        f"{outcomes.count('undecided')} show no significant difference. "
+        f"Another {len(rows) - len(tools)}, with [baselines that do less work](docs/performance.md#tools-and-bounds), "
+        f"are not counted. These are hpctrain's worst results (median ratio of paired runs):\n\n{markdown(lines)}"
     )

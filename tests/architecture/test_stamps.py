@@ -40,8 +40,8 @@ def test_the_manual_names_the_commit_and_the_machine_of_every_figure():
             assert f"`{facts['git']}`" in place
             if part.benchmark == "reproduce":
                 assert place in reproduced, "run make docs"
-            elif f"Figures are of {place}," not in page:
-                assert f"{part.command}`; {place}" in page, "run make docs, or make campaign"
+            elif f"otherwise, it was measured at {place}." not in page:
+                assert f"{part.command}`; measured at {place}" in page, "run make docs, or make campaign"
 
 
 def test_no_result_is_kept_that_the_campaign_does_not_renew():

@@ -106,7 +106,7 @@ def test_the_tally_counts_bounds_apart_whether_they_are_won_or_lost(tmp_path):
     assert [row.kind.value for row in rows_of(table)] == ["tool", "tool", "bound", "bound"]
     text = tally(table)
     assert "has 2 comparisons with tools" in text
-    assert "**wins 1 and loses 1**; 0 show no significant difference. Another 2 [baselines" in text
+    assert "**wins 1 and loses 1**; 0 show no significant difference. Another 2, with [baselines" in text
     assert re.findall(rf"([\d.]+){TIMES} slower", text) == ["1.50"]
 
 
@@ -121,12 +121,12 @@ def test_only_baselines_that_do_less_work_are_bounds():
     """A new bound takes a row out of the tally, so it must be named here too."""
     rows = rows_of(PAGES["performance.md"])
     assert {row.baseline.partition(": ")[0] for row in rows if row.kind is Kind.BOUND} == {
-        "only its barriers",
+        "barriers only",
         "2 threads",
-        "DataLoader, in memory",
-        "the short series",
-        "imports",
-        "plain save",
+        "DataLoader, statistics given",
+        "1,000 time steps",
+        "imports only",
+        "unencrypted",
         "the built-in model",
     }
 
