@@ -25,7 +25,8 @@ class Comm(Section):
     algorithm: AlgorithmName = setting(
         "auto",
         description="all-reduce of the gradients, with parallel.gradient_sync=replicated; native: that of MPI; naive: "
-        "the simple reference; auto: the fastest one measured for the number of bytes and ranks",
+        "the simple reference; auto: chosen by the number of bytes, ranks and nodes, from comm.tuning_file if there "
+        "is one, or else from fixed tables that give the same rounding in every release",
         effect=Effect.NOTHING,
         privacy=SAFE,
     )
