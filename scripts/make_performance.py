@@ -213,7 +213,7 @@ def rates() -> str:
     lines = [[model, *(of_model.get(name, "") for name in kernels.CONTENDERS)] for model, of_model in cells.items()]
     limit = median(kernels.gflops(row) for row in rows if row.contender == "product")
     shown = markdown([["model", "plain torch", "torch, tuned", "hpctrain", "NumPy engine"], *lines])
-    return f"The limit was {limit:.0f} GFLOP/s.\n\n{shown}\n\n{commands(result)}"
+    return f"The median limit was {limit:.0f} GFLOP/s.\n\n{shown}\n\n{commands(result)}"
 
 
 def with_latency() -> str:
