@@ -18,6 +18,11 @@ import hpctrain
 from hpctrain import nn, optim
 from hpctrain.collectives.calls import GroupRequest
 from hpctrain.optim.optimizer import Optimizer
+from hpctrain.run.loader import RunLoader
+from hpctrain.security.data_folder import EncryptedFolder
+from hpctrain.train.fit import FitResult
+from hpctrain.train.tasks.torch_trained_task import TrainedTask
+from hpctrain.train.trained_model import TrainedModel
 from scripts.markdown_text import text
 
 # What an example may use without defining it.
@@ -40,8 +45,11 @@ x, y = dataset[:16]  # a batch
 OPEN_RUN = 'hpctrain.Run("example")'
 
 TOPICS = {
-    "Runs": ["Run", "stream_part"],
-    "Tasks and jobs": ["Task", "Callback", "FieldWindows", "fit", "load_job", "Job", "load_model"],
+    "Runs": ["Run", "RunLoader", "stream_part"],
+    "Tasks and jobs": [
+        *("Task", "Callback", "FieldWindows", "fit", "FitResult", "load_job", "Job"),
+        *("load_model", "TrainedModel", "TrainedTask"),
+    ],
     "Distributing a model": [
         *("distribute", "consensus", "close", "gradient_norm", "uneven", "state_dict", "load_state_dict"),
         *("deferred_init", "load_weights", "forward_backward", "predict", "replica", "Plan"),
@@ -49,95 +57,98 @@ TOPICS = {
     "Divided layers": [
         *("column", "row", "split", "divided", "replicated", "classes", "cross_entropy", "check_placements"),
     ],
-    "Private data": ["open_encrypted", "verify_signature"],
+    "Private data": ["open_encrypted", "EncryptedFolder", "verify_signature"],
     "Ranks and collectives": ["init", "Group", "GroupRequest", "Op"],
 }
-OPERATIONS = ("all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broadcast", "send", "recv", "barrier")
-# Their other methods are for the package itself.
-METHODS = {
-    "Run": [
-        *("loader", "track", "epochs", "steps", "mean", "sum", "gather", "step", "log", "save", "stop", "note", "warn"),
-        "is_catching_up",
-        *("name", "dir", "seed", "device"),
-    ],
-    "Group": [
-        *(name + form for form in ("", "_async") for name in OPERATIONS),
-        *("split", "create_group", "shared_array", "device", "own_gpu", "describe_path", "check_calls", "close"),
-    ],
-    "GroupRequest": ["wait", "test"],
-    "Module": [
-        *("forward", "backward", "forward_pass", "backward_pass", "backward_input", "backward_weight"),
-        *("named_parameters", "modules", "train", "eval", "skip_input_gradient"),
-    ],
-    "Parameter": ["zeros"],
-    "Optimizer": ["step", "zero_grad", "state_dict", "load_state_dict"],
-    "Op": [],
-    "Job": [],
-    "Plan": ["build"],
-}
+LAYERS, OPTIMIZERS = "Layers for NumPy and CuPy", "Optimizers for NumPy and CuPy"
+# Classes whose objects users get from the names above, and need not import.
+RESULTS = (RunLoader, FitResult, TrainedModel, TrainedTask, EncryptedFolder, GroupRequest)
+# help() shows these although they are internal. Users derive their layers from these classes, so `PublicNamesMeta`
+# could conflict with the metaclass of another base.
+INTERNAL_OF_LAYERS = {"own_passes", "part", "key", "num_gates"}
+
+
+def sections() -> dict[str, dict[str, Any]]:
+    """By the heading of each section, the functions and classes in it, by their headings. Without the errors."""
+    public = {name: getattr(hpctrain, name) for name in hpctrain.__all__ if name != "__version__"}
+    listed = {name for names in TOPICS.values() for name in names}
+    if unlisted := public.keys() - listed - errors().keys():
+        raise SystemExit(f"add {', '.join(sorted(unlisted))} to TOPICS in {__file__}")
+    public.update({result.__name__: result for result in RESULTS})
+    found = {topic: {name: public[name] for name in names} for topic, names in TOPICS.items()}
+    found[LAYERS] = {f"nn.{name}": getattr(nn, name) for name in nn.__all__}
+    found[OPTIMIZERS] = {"Optimizer": Optimizer} | {f"optim.{name}": getattr(optim, name) for name in optim.__all__}
+    return found
+
+
+def errors() -> dict[str, Any]:
+    """The public classes of errors, by name."""
+    public = {name: getattr(hpctrain, name) for name in hpctrain.__all__}
+    return {name: value for name, value in public.items() if isinstance(value, type) and issubclass(value, Exception)}
+
+
+def members(value: Any) -> dict[str, Any]:
+    """The methods and properties that the page shows for a class. Those of a base class stand only at the base."""
+    if not isinstance(value, type):
+        return {}
+    if "_public_names" in vars(value):
+        names = value._public_names
+    elif hasattr(value, "_public_names"):
+        names = ()
+    else:
+        inherited = {name for base in value.__bases__ for name in dir(base)}
+        in_help = set(dir(value)) - inherited  # the methods of an Enum are not among them
+        names = [name for name in vars(value) if name in in_help and not name.startswith("_")]
+        if issubclass(value, nn.Module):
+            names = [name for name in names if name not in INTERNAL_OF_LAYERS]
+    found = {name: getattr(value, name) for name in names}
+    return {
+        name: member
+        for name, member in found.items()
+        if inspect.isroutine(member) or isinstance(member, property | cached_property)
+    }
+
+
+def called_function(name: str, value: Any) -> Callable[..., object] | None:
+    """The function whose arguments a user passes to this entry; None if users do not call the entry."""
+    if isinstance(value, type):
+        is_layer_or_optimizer = name.startswith(("nn.", "optim.")) and value not in (nn.Module, nn.Parameter)
+        return value.__init__ if is_layer_or_optimizer or value is hpctrain.Run else None
+    return value if inspect.isfunction(value) or inspect.ismethod(value) else None
 
 
 def api() -> Iterator[str]:
     yield "# Python API"
-    yield 'The names of `import hpctrain`. "All ranks" means that every rank must make the call.'
+    yield "These are the names of `import hpctrain`. In Python, `help(hpctrain.Run)` shows the same text."
     yield "A test runs each example on 2 ranks, after this code:"
     yield f"```python\n{SET_UP}```"
     yield (
         f"An example of a method of `Run` stands inside `with {OPEN_RUN} as run:`, unless it opens a run itself. "
-        "`Classifier` is the task in the example of [`Task`](#task)."
+        "`Classifier` is the task in the example of [`Task`](#task). Files that an example reads, such as `job.toml`, "
+        "stand for your own."
     )
-    public = {name: getattr(hpctrain, name) for name in hpctrain.__all__ if name != "__version__"}
-    errors = [name for name, value in public.items() if isinstance(value, type) and issubclass(value, BaseException)]
-    if unlisted := public.keys() - {*errors, *(name for names in TOPICS.values() for name in names)}:
-        raise SystemExit(f"add {', '.join(sorted(unlisted))} to TOPICS in {__file__}")
-    public["GroupRequest"] = GroupRequest  # users get its objects, and need not import it
-    for topic, names in TOPICS.items():
-        yield f"## {topic}"
-        for name in names:
-            yield from _entry("###", name, public[name])
-            if isinstance(public[name], type):
-                for key in METHODS.get(name, [key for key in vars(public[name]) if not key.startswith("_")]):
-                    member = getattr(public[name], key)
-                    if inspect.isroutine(member) or isinstance(member, property | cached_property):
-                        yield from _entry("####", f"{name}.{key}", member)
-    yield from _of_arrays()
+    for heading, entries in sections().items():
+        yield f"## {heading}"
+        if package := {LAYERS: "nn", OPTIMIZERS: "optim"}.get(heading):
+            yield f"The names of `from hpctrain import {package}`. See [NumPy and CuPy](../numpy.md)."
+        for name, value in entries.items():
+            yield from _entry("###", name, value)
+            for key, member in members(value).items():
+                yield from _entry("####", f"{value.__name__}.{key}", member)
     rows = ["| class | base | exit code | meaning |", "| --- | --- | --- | --- |"]
-    for name in errors:
-        error = public[name]
+    for name, error in errors().items():
         meaning = text(error.__doc__.partition("\n\n")[0])
         rows.append(f"| `{name}` | `{error.__base__.__name__}` | {error.exit_code} | {meaning} |")
     yield from ("## Errors", "\n".join(rows))
-
-
-def _of_arrays() -> Iterator[str]:
-    """The names of `hpctrain.nn` and `hpctrain.optim`."""
-    for package, heading in ((nn, "Layers for NumPy and CuPy"), (optim, "Optimizers for NumPy and CuPy")):
-        prefix = package.__name__.removeprefix("hpctrain.")
-        yield from (
-            f"## {heading}",
-            f"The names of `from hpctrain import {prefix}`. See [NumPy and CuPy](../numpy.md).",
-        )
-        public = {name: getattr(package, name) for name in package.__all__}
-        if package is optim:
-            public = {"Optimizer": Optimizer, **public}  # the base class, which has the methods of all
-        for name, value in public.items():
-            yield f"### {name}" if value is Optimizer else f"### {prefix}.{name}"
-            function = value.__init__ if isinstance(value, type) else inspect.unwrap(value)
-            if name not in ("Module", "Parameter", "Optimizer"):
-                yield f"```python\n{_signature(f'{prefix}.{name}', function)}\n```"
-            yield from _docstring(value)
-            for key in METHODS.get(name, ()):
-                yield from _entry("####", f"{name}.{key}", getattr(value, key))
+    _, *attributes = _docstring(hpctrain.HpctrainError)
+    yield from attributes
 
 
 def _entry(level: str, name: str, value: Any) -> Iterator[str]:
     yield f"{level} {name}"
-    function = value.__init__ if name == "Run" else value
-    if inspect.isfunction(function) or inspect.ismethod(function):
+    if function := called_function(name, value):
         yield f"```python\n{_signature(name, function)}\n```"
     yield from _docstring(value)
-    if function is not value:
-        yield from _docstring(function)
 
 
 def _signature(name: str, function: Callable[..., object]) -> str:

@@ -12,6 +12,7 @@ from weakref import ref
 import numpy as np
 
 from hpctrain.arrays.library import bits_of, dtype_name, host_buffer, library_of, on_host
+from hpctrain.base.public_names import PublicNamesMeta
 from hpctrain.collectives import array_steps
 from hpctrain.collectives.agreement import SHORT_BYTES, fingerprint, require_same_call
 from hpctrain.collectives.all_reduce import agreed_thresholds
@@ -59,7 +60,7 @@ USER_TAGS = 1024
 """Smaller tags are reserved for algorithms, so a message of the user is never mistaken for part of a collective."""
 
 
-class Group:
+class Group(metaclass=PublicNamesMeta):
     """A group of ranks with its collectives and point-to-point messages, like an MPI communicator.
 
     `hpctrain.init()` returns the group of all ranks, and `split` and `create_group` return smaller groups. Do not call
@@ -95,6 +96,13 @@ class Group:
         world.all_reduce(counts)  # the sum over all ranks, in place
         assert counts.tolist() == [world.size, sum(range(world.size))]
     """
+
+    _public_names = (
+        *("all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broadcast", "send", "recv", "barrier"),
+        *("all_reduce_async", "reduce_scatter_async", "all_gather_async", "all_to_all_async", "broadcast_async"),
+        *("send_async", "recv_async", "barrier_async"),
+        *("split", "create_group", "shared_array", "device", "own_gpu", "describe_path", "check_calls", "close"),
+    )
 
     comm: Communicator  # point-to-point messages for NumPy buffers, which all collectives use
     nodes: Nodes  # the ranks by node, i.e. by shared memory

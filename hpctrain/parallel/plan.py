@@ -12,6 +12,7 @@ from zlib import crc32
 
 import numpy as np
 
+from hpctrain.base.public_names import PublicNamesMeta
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import named
@@ -54,7 +55,7 @@ _MICRO_BATCHES_PER_STAGE = 4  # then stages wait for a fifth of a step, and micr
 
 @renamed_arguments(group="world", pace="execution_mode")
 @dataclass(frozen=True)
-class Plan:
+class Plan(metaclass=PublicNamesMeta):
     """The components with which ranks train one model together, such as the way in which they average gradients.
 
     Most programs need no plan, because `distribute` builds one from its keywords. To replace a component, create a plan
@@ -80,6 +81,8 @@ class Plan:
         plan = replace(hpctrain.Plan.build(world, model, optimizer), verify_every=100)
         model, optimizer = hpctrain.distribute(model, optimizer, plan)
     """
+
+    _public_names = ("build",)
 
     world: Group
     axes: Mapping[str, Group]

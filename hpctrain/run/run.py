@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.arrays.host_transfers import as_scalar, read_scalars
+from hpctrain.base.public_names import PublicNamesMeta
 from hpctrain.deprecated import moved_method
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job.describe import written
@@ -34,12 +35,22 @@ _RECORDED = ("step", "epoch")  # in every line anyway
 _RESERVED = ("seconds", "samples_per_second", "bytes_sent")
 
 
-class Run(RunLifecycle):
+class Run(RunLifecycle, metaclass=PublicNamesMeta):
     """Gives your own training loop a run directory, logs, checkpoints and an exact resume.
 
-    Use it in a `with` block. Every rank must make the same calls, unless a method says otherwise. The guide is
-    docs/own_loop.md. A callback of a task gets a run too, but must not call `loader`, `epochs`, `steps`, `mean`, `sum`,
-    `gather` or `step`.
+    Use it in a `with` block, which joins the ranks and opens the run directory. Every rank must make the same calls,
+    unless a method says otherwise. The guide is docs/own_loop.md. A callback of a task gets a run too, but must not
+    call `loader`, `epochs`, `steps`, `mean`, `sum`, `gather` or `step`.
+
+    Args:
+        name: the name of the run.
+        settings: texts such as "checkpoint.every_minutes=30". A script takes the settings of the sections `run` and
+            `checkpoint`, and the step limit, as in "training.max_steps=1000". Settings in the environment variable
+            HPCTRAIN_SETTINGS take precedence.
+        dir: the run directory. If it has a checkpoint, the run resumes from the newest. Default: a new directory in
+            runs/NAME.
+        seed: the seed for the order of the samples, for their augmentation, and for the global random generators that
+            the script does not seed itself. Default: 0, or the seed of the resumed run.
 
     Attributes:
         world: the `Group` of all ranks.
@@ -64,21 +75,15 @@ class Run(RunLifecycle):
                     run.step(loss=loss)
     """
 
+    _public_names = (
+        *("loader", "track", "epochs", "steps", "mean", "sum", "gather", "step", "log", "save", "stop", "note", "warn"),
+        *("is_catching_up", "name", "dir", "seed", "device"),
+    )
+
     def __init__(
         self, name: str = "run", *settings: str, dir: str | PathLike[str] | None = None, seed: int | None = None
     ) -> None:
-        """Creating a run only stores the arguments. The `with` block joins the ranks and opens the run directory.
-
-        Args:
-            name: the name of the run.
-            settings: texts such as "checkpoint.every_minutes=30". A script takes the settings of the sections `run` and
-                `checkpoint`, and the step limit, as in "training.max_steps=1000". Settings in the environment variable
-                HPCTRAIN_SETTINGS take precedence.
-            dir: the run directory. If it has a checkpoint, the run resumes from the newest. Default: a new directory in
-                runs/NAME.
-            seed: the seed for the order of the samples, for their augmentation, and for the global random generators
-                that the script does not seed itself. Default: 0, or the seed of the resumed run.
-        """
+        """Store the arguments. Nothing else happens until the `with` block begins."""
         named = [f"run.name={written(name)}", *([] if seed is None else [f"run.seed={seed}"])]
         if dir is not None:
             named += [f"run.dir={written(fspath(dir))}", "run.resume=auto"]

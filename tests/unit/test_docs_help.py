@@ -1,0 +1,85 @@
+"""`help()` explains every public function and method with its arguments, and shows the names of the reference."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import textwrap
+from dataclasses import is_dataclass
+from enum import EnumType
+from pathlib import Path
+from typing import Any
+
+import hpctrain
+from hpctrain import nn
+from hpctrain.base.public_names import PublicNamesMeta
+from scripts.api_page import INTERNAL_OF_LAYERS, called_function, errors, members, sections
+
+PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "api.md").read_text()
+TOP_LEVEL = {name: value for entries in sections().values() for name, value in entries.items()} | errors()
+MEMBERS = {f"{name}.{key}": member for name, value in TOP_LEVEL.items() for key, member in members(value).items()}
+ENTRIES = TOP_LEVEL | MEMBERS
+
+
+def items_of(section: str, value: Any) -> set[str]:
+    """The names that a section of its docstring explains, such as `Args`."""
+    found = re.search(rf"^{section}:\n((?: .*\n?)*)", inspect.getdoc(value) or "", re.MULTILINE)
+    names = re.findall(r"^(\w[\w, ]*): \S", textwrap.dedent(found[1]) if found else "", re.MULTILINE)
+    return set(re.findall(r"\w+", " ".join(names)))
+
+
+def shown_by_help(cls: type) -> set[str]:
+    """Without the names that come from other libraries, such as pydantic's `model_dump`."""
+    return {
+        attribute.name
+        for attribute in inspect.classify_class_attrs(cls)
+        if not attribute.name.startswith("_") and attribute.defining_class.__module__.startswith("hpctrain.")
+    }
+
+
+def shown_by_reference(cls: type) -> set[str]:
+    """Its methods and attributes, and those of its base classes."""
+    names = set()
+    for base in cls.__mro__:
+        if base in TOP_LEVEL.values():
+            names |= items_of("Attributes", base)
+            if is_dataclass(base):
+                names |= items_of("Args", base)
+            names.update(re.findall(rf"^#### {base.__name__}\.(\w+)$", PAGE, re.MULTILINE))
+    if isinstance(cls, EnumType):
+        names.update(re.findall(r"\b[A-Z]+\b", cls.__doc__))
+    return names
+
+
+def test_everything_has_a_docstring_of_its_own() -> None:
+    assert [name for name, value in ENTRIES.items() if not value.__doc__] == []
+
+
+def test_docstrings_explain_exactly_the_arguments() -> None:
+    wrong = {}
+    for name, value in ENTRIES.items():
+        if function := called_function(name, value):
+            arguments = inspect.signature(function).parameters.keys() - {"self"}
+            if difference := arguments ^ items_of("Args", value):
+                wrong[name] = difference
+    assert wrong == {}
+
+
+def test_help_shows_no_name_that_the_reference_lacks() -> None:
+    lacking = {}
+    for name, cls in TOP_LEVEL.items():
+        if isinstance(cls, type):
+            allowed = INTERNAL_OF_LAYERS if issubclass(cls, nn.Module) else set()
+            if names := shown_by_help(cls) - shown_by_reference(cls) - allowed:
+                lacking[name] = names
+    assert lacking == {}, "document them, or leave them out of _public_names: see PublicNamesMeta"
+
+
+def test_an_internal_name_leaves_help_and_still_works() -> None:
+    class OwnRun(hpctrain.Run):
+        def report_all(self) -> None: ...
+
+    assert isinstance(hpctrain.Run, PublicNamesMeta)
+    assert {"loader", "report_all"} <= set(dir(OwnRun))
+    assert "at_end" not in dir(OwnRun)
+    assert callable(OwnRun().at_end)
