@@ -252,9 +252,10 @@ class RunLifecycle(RunState):
 
     @cached_property
     def device(self) -> torch.device:
-        """The torch device of this rank: its GPU, or the CPU if there is no GPU or `run.device` is "cpu".
+        """The torch device of this rank: its GPU, or the CPU if there is no GPU.
 
-        A GPU also becomes torch's current device, so "cuda" means the same GPU.
+        A GPU also becomes torch's current device, so "cuda" means the same GPU. The setting "run.device=cpu" selects
+        the CPU in any case.
 
         Example:
             model = model.to(run.device)

@@ -71,6 +71,7 @@ def run_example(heading: str, code: str, classifier: ast.Module) -> None:
 
 
 def main(patterns: list[str]) -> None:
+    gc.get_freeze_count = lambda: 0  # each `fit` asks twice, and Python would count all that `gc.freeze` has frozen
     classifier = class_of_task_example()
     for number, (heading, code) in enumerate(examples()):
         if patterns and not any(fnmatchcase(heading, pattern) for pattern in patterns):
