@@ -63,9 +63,12 @@ TOPICS = {
 LAYERS, OPTIMIZERS = "Layers for NumPy and CuPy", "Optimizers for NumPy and CuPy"
 # Classes whose objects users get from the names above, and need not import.
 RESULTS = (RunLoader, FitResult, TrainedModel, TrainedTask, EncryptedFolder, GroupRequest)
-# help() shows these although they are internal. Users derive their layers from these classes, so `PublicNamesMeta`
-# could conflict with the metaclass of another base.
-INTERNAL_OF_LAYERS = {"own_passes", "part", "key", "num_gates"}
+# help() shows these although they are internal. Users derive their layers and optimizers from these classes, so
+# `PublicNamesMeta` could conflict with the metaclass of another base.
+INTERNAL_IN_HELP = {
+    nn.Module: {"own_passes", "part", "key", "num_gates"},
+    Optimizer: {"slots", "set_updated_parameters", "move_state", "over", "alone"},
+}
 
 
 def sections() -> dict[str, dict[str, Any]]:
@@ -93,20 +96,21 @@ def members(value: Any) -> dict[str, Any]:
         return {}
     if "_public_names" in vars(value):
         names = value._public_names
-    elif hasattr(value, "_public_names"):
-        names = ()
     else:
         inherited = {name for base in value.__bases__ for name in dir(base)}
         in_help = set(dir(value)) - inherited  # the methods of an Enum are not among them
+        in_help -= internal_in_help(value)
         names = [name for name in vars(value) if name in in_help and not name.startswith("_")]
-        if issubclass(value, nn.Module):
-            names = [name for name in names if name not in INTERNAL_OF_LAYERS]
     found = {name: getattr(value, name) for name in names}
     return {
         name: member
         for name, member in found.items()
         if inspect.isroutine(member) or isinstance(member, property | cached_property)
     }
+
+
+def internal_in_help(cls: type) -> set[str]:
+    return {name for base, names in INTERNAL_IN_HELP.items() if issubclass(cls, base) for name in names}
 
 
 def called_function(name: str, value: Any) -> Callable[..., object] | None:

@@ -17,7 +17,6 @@ import numpy as np
 from hpctrain.arrays.adjacent import joined
 from hpctrain.arrays.fused import Elementwise, fused
 from hpctrain.arrays.library import library_of
-from hpctrain.base.public_names import PublicNamesMeta
 from hpctrain.errors import CheckpointMismatchError
 
 Array = Any
@@ -54,7 +53,7 @@ class RemovableHandle:
         self.hooks_dict_ref().pop(self.id, None)
 
 
-class Optimizer(ABC, metaclass=PublicNamesMeta):
+class Optimizer(ABC):
     """The base class of the optimizers in `hpctrain.optim`, which all have these attributes and methods.
 
     Attributes:
@@ -63,11 +62,6 @@ class Optimizer(ABC, metaclass=PublicNamesMeta):
         parameters: the (name, `Parameter`) pairs that the optimizer updates.
         num_steps: the number of steps that the optimizer has made.
     """
-
-    _public_names = (
-        *("step", "zero_grad", "state_dict", "load_state_dict"),
-        *("register_step_pre_hook", "register_step_post_hook"),
-    )
 
     slots: ClassVar[tuple[str, ...]] = ()  # names of the state arrays of each parameter, as torch calls them
 

@@ -8,12 +8,12 @@ import textwrap
 from dataclasses import is_dataclass
 from enum import EnumType
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import hpctrain
-from hpctrain import nn
+from hpctrain import nn, optim
 from hpctrain.base.public_names import PublicNamesMeta
-from scripts.api_page import INTERNAL_OF_LAYERS, called_function, errors, members, sections
+from scripts.api_page import called_function, errors, internal_in_help, members, sections
 
 PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "api.md").read_text()
 TOP_LEVEL = {name: value for entries in sections().values() for name, value in entries.items()} | errors()
@@ -55,6 +55,10 @@ def test_everything_has_a_docstring_of_its_own() -> None:
     assert [name for name, value in ENTRIES.items() if not value.__doc__] == []
 
 
+def test_the_reference_has_no_internal_name() -> None:
+    assert [name for name, value in ENTRIES.items() if value.__doc__.startswith("Internal")] == []
+
+
 def test_docstrings_explain_exactly_the_arguments() -> None:
     wrong = {}
     for name, value in ENTRIES.items():
@@ -67,11 +71,10 @@ def test_docstrings_explain_exactly_the_arguments() -> None:
 
 def test_help_shows_no_name_that_the_reference_lacks() -> None:
     lacking = {}
-    for name, cls in TOP_LEVEL.items():
-        if isinstance(cls, type):
-            allowed = INTERNAL_OF_LAYERS if issubclass(cls, nn.Module) else set()
-            if names := shown_by_help(cls) - shown_by_reference(cls) - allowed:
-                lacking[name] = names
+    classes = {name: value for name, value in TOP_LEVEL.items() if isinstance(value, type)}
+    for name, cls in classes.items():
+        if names := shown_by_help(cls) - shown_by_reference(cls) - internal_in_help(cls):
+            lacking[name] = names
     assert lacking == {}, "document them, or leave them out of _public_names: see PublicNamesMeta"
 
 
@@ -83,3 +86,14 @@ def test_an_internal_name_leaves_help_and_still_works() -> None:
     assert {"loader", "report_all"} <= set(dir(OwnRun))
     assert "at_end" not in dir(OwnRun)
     assert callable(OwnRun().at_end)
+
+
+def test_a_layer_or_optimizer_of_a_user_may_have_a_base_with_another_metaclass() -> None:
+    class HasName(Protocol):
+        def name(self) -> str: ...
+
+    for base in nn.Linear, optim.Sgd:
+
+        class Own(base, HasName): ...
+
+        assert issubclass(Own, base)
