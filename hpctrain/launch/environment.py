@@ -460,8 +460,8 @@ def compat_variable(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
     release = environ.get(_COMPAT, "").removesuffix(".0")
     if release in ("0.0.1", "0.0.2"):  # both called themselves 0.1.0
         release = "0.1"
-    if release not in ("", "0.1", "0.2", "0.3", "0.4", "0.5", "0.6"):
-        raise SettingsError(f'{_COMPAT}={environ[_COMPAT]!r}: set it to a release from "0.1" to "0.6", or unset it')
+    if release not in ("", "0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7"):
+        raise SettingsError(f'{_COMPAT}={environ[_COMPAT]!r}: set it to a release from "0.1" to "0.7", or unset it')
     return {_COMPAT: release} if release else {}
 
 

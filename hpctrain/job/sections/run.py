@@ -79,7 +79,7 @@ class Run(Section):
         effect=Effect.NOTHING,
         privacy=SAFE,
     )
-    compat: Literal["", "0.1", "0.2", "0.3", "0.4", "0.5", "0.6"] = setting(
+    compat: Literal["", "0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7"] = setting(
         "",
         description="keep the meanings that a program had with that release; default: the environment "
         "variable HPCTRAIN_COMPAT",
