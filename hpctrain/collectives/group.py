@@ -64,8 +64,8 @@ class Group(metaclass=PublicNamesMeta):
     """A group of ranks with its collectives and point-to-point messages, like an MPI communicator.
 
     `hpctrain.init()` returns the group of all ranks, and `split` and `create_group` return smaller groups. Do not call
-    `Group(...)` yourself. The methods take NumPy arrays, CuPy arrays or torch tensors, of any shape. No gradient flows
-    through a method.
+    `Group(...)` yourself. The methods take NumPy arrays, CuPy arrays or torch tensors, of any shape. Put a single
+    number into an array, as in `np.array(1.5)`. No gradient flows through a method.
 
     All ranks of the group must call each collective, in the same order. Their arrays must have the same shape and
     dtype, unless the method says otherwise. If ranks call different collectives, they all raise CommunicationError. If
@@ -75,8 +75,9 @@ class Group(metaclass=PublicNamesMeta):
     The methods whose names end in `_async` start the operation, and return a `GroupRequest`. Its `wait()` returns the
     result.
 
-    Arrays on GPUs are sent by NCCL if each rank has its own GPU. The current stream of the GPU then waits for a
-    collective, and the host does not. An asynchronous collective on such arrays returns when all ranks have called it.
+    Arrays on GPUs are sent by NCCL if each rank has its own GPU. A collective then returns before the GPU has finished
+    it, and later work on the current GPU stream waits for the result. An asynchronous collective on such arrays returns
+    when all ranks have called it.
 
     Attributes:
         rank: the number of this rank in the group, from 0, as from MPI_Comm_rank.
@@ -194,9 +195,9 @@ class Group(metaclass=PublicNamesMeta):
     def own_gpu(self, num_gpus: int) -> int:
         """Return the number of the GPU that this rank should use. It is for CuPy; with torch, use `device`.
 
-        The ranks of a node take the GPUs in turn. If the world has only some ranks of a launch, as after
-        `init(comm=...)`, and the node has a GPU for each rank of the launch, no two of these ranks get the same GPU.
-        Any rank may call this alone.
+        The ranks of a node take the GPUs in turn. After `init(comm=...)`, the ranks outside `comm` count too, if the
+        node has enough GPUs for all ranks on that node. Each rank then gets a different GPU. Any rank may call this
+        alone.
 
         Args:
             num_gpus: the number of GPUs that this rank sees, such as `cupy.cuda.runtime.getDeviceCount()`.
@@ -241,7 +242,9 @@ class Group(metaclass=PublicNamesMeta):
             The array that holds the result: `out` if you pass it, or else `array`.
 
         Raises CommunicationError, before anything is sent, if `op` is not defined for the dtype, if `out` has another
-        type, or if the array for the result is read-only. If the calls of the ranks differ, all ranks raise this error.
+        dtype or shape, or if the array for the result is read-only. If the arrays of the ranks differ in size or dtype,
+        or the ranks call different collectives, all ranks raise this error. Different shapes of the same size, such as
+        (2, 3) and (3, 2), are found only after `check_calls`.
 
         Example:
             values = np.ones(3)
@@ -725,7 +728,8 @@ class Group(metaclass=PublicNamesMeta):
         Returns:
             The array.
 
-        Raises SharedMemoryError, a subclass of EnvironmentProblem, on all ranks if a node does not have enough memory.
+        Raises `hpctrain.errors.SharedMemoryError`, a subclass of EnvironmentProblem, on all ranks if a node does not
+        have enough memory.
 
         Example:
             table = world.shared_array(1000, per="node")

@@ -33,18 +33,18 @@ _READING = threading.Lock()  # neither the caches nor the netCDF library are saf
 
 
 class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
-    """A torch Dataset of windows in time of netCDF or Zarr data, for your own task or loop.
+    """A torch Dataset of netCDF or Zarr data, for your own task or loop. Each sample is a window of consecutive times.
 
     Create it with `FieldWindows.split`. The guide is docs/fields.md. A sample is a dict of float32 tensors. Values are
     standardised with the statistics of the training period, and missing values are 0. The keys are:
 
     - "states": the target variables up to the start of the forecast, (history, channels, height, width).
     - "future": the target variables after the start, (leads, channels, height, width).
-    - "weights": a weight for each value of "future". It is the point's share of the area, or 0 if the point has no
-      value at that time or at the start.
+    - "weights": a weight for each value of "future". It is the point's share of the area, or 0 if the point's value is
+      missing, either at that time or at the start of the forecast.
     - "mask": 1 where the start has a value, (channels, height, width).
     - "forcings": the other inputs that change in time, (history + leads - 1, channels, height, width). With
-      `future_forcings` they have one time more.
+      `future_forcings`, the first axis has the length history + leads.
     - "constants": the inputs that do not change in time, (channels, height, width).
     """
 

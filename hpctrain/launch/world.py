@@ -287,8 +287,8 @@ def init(
         stall_action: "stop" ends all ranks after that report. With the default, "report", the ranks keep waiting.
         device_path: how arrays in GPU memory are sent. "nccl" uses NCCL or RCCL, and needs a GPU for each rank.
             "cuda_aware" uses a CUDA-aware MPI. "staged" copies the arrays through host memory. The default, "auto",
-            takes the first of these three that passes a test, and `Group.describe_path` returns the choice. "gloo" runs
-            the code of "nccl" with tensors on the CPU.
+            takes the first of these three that passes a test, and `Group.describe_path` returns the choice. "gloo" is
+            for tests without a GPU: it runs the code of "nccl" with tensors on the CPU.
         comm: a communicator of mpi4py, for a program that uses its other ranks for something else. The ranks of `comm`
             become the world: they must all call `init`, and no other rank may. hpctrain sends its messages on a
             duplicate of `comm`, which stays open.
@@ -304,9 +304,9 @@ def init(
     Returns:
         The `Group` of all ranks.
 
-    Raises EnvironmentProblem if the launcher does not belong to the MPI library. Raises SettingsError for a wrong
-    `stall_seconds`, `stall_action`, `thread_level` or `kernels`, and for a `comm` that is MPI.COMM_NULL or an
-    inter-communicator.
+    Raises EnvironmentProblem if the launcher, such as mpirun, belongs to another MPI than the library that mpi4py uses.
+    Raises SettingsError for a wrong `stall_seconds`, `stall_action`, `thread_level` or `kernels`, and for a `comm` that
+    is MPI.COMM_NULL or an inter-communicator.
 
     Example:
         world = hpctrain.init()

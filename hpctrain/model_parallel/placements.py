@@ -139,7 +139,7 @@ def split() -> Split:
 
 
 def replicated() -> Replicated:
-    """Return the placement for a whole layer whose outputs each rank uses for its own part of the next layer.
+    """Return the placement for a layer that is not split, but whose outputs go into a split computation.
 
     An example is the layer for the key and the value in multi-query attention: every rank computes them completely, and
     uses them for its own heads. Other layers that stay whole need no placement.

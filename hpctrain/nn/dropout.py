@@ -29,10 +29,10 @@ from hpctrain.nn.module import Array, ArrayModule, Module, Saved
 class Dropout(Module):
     """A layer that sets a random fraction of its input to 0 in training, like torch.nn.Dropout.
 
-    The other numbers are divided by `1 - p`. The random mask depends only on the seed, the layer's name, the epoch and
-    the number of the sample, so it is the same on any mesh and after a resume. If you call `forward` yourself in
-    training, call `nn.key_dropout` first, or the layer raises ValueError. A job and `hpctrain.forward_backward` do that
-    for you.
+    The remaining elements are divided by `1 - p`. The random mask depends only on the seed, the layer's name, the epoch
+    and the index of the sample in its data set, so it is the same on any mesh and after a resume. If you call `forward`
+    yourself in training, call `nn.key_dropout` first, or the layer raises ValueError. A job and
+    `hpctrain.forward_backward` do that for you.
 
     Args:
         xp: the module `numpy` or `cupy`.
@@ -150,7 +150,7 @@ def key_dropout(model: Module, epoch: int, ids: np.ndarray) -> None:
     Args:
         model: a model of `hpctrain.nn`. If it has no dropout layer, nothing happens.
         epoch: the number of the epoch, from 0.
-        ids: the number of each sample in its data set, as int64 with the shape (n,).
+        ids: the index of each sample in its data set, as int64 with the shape (n,).
 
     Example:
         dropout = hpctrain.nn.Dropout(np, 0.5, seed=0, name="hidden")

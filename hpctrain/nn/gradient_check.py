@@ -27,8 +27,9 @@ def check_gradients(layer: Module, x: Array) -> None:
     """Compare the backward pass of a layer, or of a whole model, with finite differences.
 
     The check computes in float64. It uses values near `x` and near the layer's weights, because weights of exactly 0 or
-    1 would hide mistakes. As in a pipeline, several passes are in progress at once, and each pass must add to the
-    gradients of the weights. Afterwards, the layer is as it was before. Call this before `distribute`.
+    1 would hide mistakes. It keeps several passes in progress at once, as a pipeline does. It also checks that each
+    pass adds to the gradients of the weights, and does not overwrite them. Afterwards, the layer is as it was before.
+    Call this before `distribute`.
 
     Args:
         layer: a `Module`, in the mode that you want to check. A new layer is in training mode.

@@ -70,10 +70,10 @@ class Module(ABC):
     To write a layer, derive from this class and implement the following methods. Check the result with
     `nn.check_gradients`, and see docs/numpy.md for the rules.
 
-    - `_forward(x)` returns a pair: the output, and whatever `_backward_input` needs from this pass.
-    - `_backward_input(gradient, saved)` gets the gradient of the output, and that second value. It returns a pair: the
-      gradient of the input, and whatever `_backward_weight` needs.
-    - `_backward_weight(kept)` gets that second value, and adds to the gradients of the parameters.
+    - `_forward(x)` returns a pair: the output, and `saved`, which is whatever `_backward_input` needs from this pass.
+    - `_backward_input(gradient, saved)` gets the gradient of the output, and `saved`. It returns a pair: the gradient
+      of the input, and `kept`, which is whatever `_backward_weight` needs.
+    - `_backward_weight(kept)` gets `kept`, and adds to the gradients of the parameters.
     - `named_parameters()` lists the parameters. A checkpoint holds only these, and no other attribute of the layer.
 
     A layer without parameters needs only the first two methods. A layer that contains other layers also implements

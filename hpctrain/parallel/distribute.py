@@ -73,24 +73,27 @@ def distribute(
     All ranks must call this once, after they have moved the model to its device. All ranks then have the weights of
     rank 0. When `backward()` returns, every `p.grad` is the mean over the ranks, and each rank may read, clip or change
     its own copy. After `optimizer.step()`, all ranks have the same weights. All ranks must call `step()` the same
-    number of times, unless the loop is inside `hpctrain.uneven`.
+    number of times, unless the loop is inside `hpctrain.uneven`. For words such as replica, stage and mesh, see
+    docs/reference/glossary.md.
 
     If ranks have batches of different sizes, multiply the mean loss of a rank by
-    `group.size * samples_here / samples_everywhere` to get the mean over all samples.
+    `group.size * samples_here / samples_everywhere` to get the mean over all samples. `Run.mean` and `forward_backward`
+    do that for you.
 
     Args:
         model: a torch module, or a model of `hpctrain.nn`.
         optimizer: a torch optimizer of the model's parameters, or an optimizer of `hpctrain.optim`. For a torch module,
             you may pass a list of all optimizers that will make steps. They may have different parameters or the same
             ones.
-        strategy: how the replicas of the model share their work: "all_reduce", "central", "parameter_server",
-            "hogwild", "gossip", "local_sgd" or "diloco". See docs/strategies.md. Here, "auto" means "all_reduce". You
-            may also pass a `Plan`.
+        strategy: how the replicas (the copies of the model) share their work: "all_reduce", "central",
+            "parameter_server", "hogwild", "gossip", "local_sgd" or "diloco". See docs/strategies.md. Here, "auto" means
+            "all_reduce". You may also pass a `Plan`.
         group: the ranks that train the model. Default: all ranks, as `hpctrain.init()` returns them.
         read_gradients: with False, gradients are averaged only once for all backward passes of a step, and only on the
-            ranks that need them. You can still compute with `p.grad` of a torch module as with the whole mean, but all
-            ranks must then do the same with it. See docs/own_loop.md. Pipelines, placements, sharded gradients or
-            parameters of a torch module, and "fp16_mixed" always work as with False.
+            ranks that need them. In a torch module, `p.grad` still behaves like the whole mean. But each use of it,
+            such as `p.grad.norm()`, is then a collective operation, which all ranks must call. See docs/own_loop.md.
+            Pipelines, placements, sharded gradients or parameters of a torch module, and "fp16_mixed" always work as
+            with False.
         clip_norm: the largest allowed norm of the averaged gradient of all parameters. 0 means no clipping.
         placements: with `tensor=2` or more, a dict that says how each layer is split among ranks, such as
             `{"blocks.*.expansion": column(), "blocks.*.projection": row()}`. See docs/tensor.md. Default: what the
@@ -106,8 +109,8 @@ def distribute(
 
     These are the usual keywords:
 
-    - `shard`: "optimizer", "gradients" or "parameters" shards these among the replicas, as ZeRO stages 1, 2 and 3 do.
-      Default: "none".
+    - `shard`: what is split among the replicas, to save memory. "optimizer" splits the optimizer state, "gradients"
+      also the gradients, and "parameters" also the weights, as ZeRO stages 1, 2 and 3 do. Default: "none".
     - `pipeline`: the number of stages into which the model is cut. Default: 1.
     - `micro_batches`: the number of parts into which a pipeline cuts a batch. Default: four for each stage.
     - `tensor`: the number of ranks that compute each layer together (tensor parallelism). Default: 1.
@@ -126,7 +129,7 @@ def distribute(
     The other keywords have the meaning and the default of the setting with the same name, in the section "parallel" or
     "comm" of docs/reference/settings.md:
 
-    - The mesh of ranks: `data`, `order`.
+    - The mesh, which arranges the ranks in a grid with one axis for each kind of parallelism: `data`, `order`.
     - The comparison of a split model with the whole model: `check`.
     - Sharding: `shard_group`.
     - Pipelines: `schedule`, `chunks`, `cut`.
@@ -143,8 +146,9 @@ def distribute(
       `sequence_parallel`, `split_block_inputs`, `experts`.
 
     With the strategies gossip, local_sgd, diloco and hogwild, and with parameter servers that are not synchronous, each
-    rank has its own weights. Inside `with hpctrain.consensus(model):`, all ranks have the common weights. With hogwild
-    and with parameter servers, all ranks must enter that context at the end of training.
+    rank has its own weights, which differ from those of the other ranks. Inside `with hpctrain.consensus(model):`, all
+    ranks have the common weights. With hogwild and with parameter servers, all ranks must enter that context at the end
+    of training.
 
     If a parameter has no gradient on some ranks, these ranks count as zero in the mean. If it has no gradient on any
     rank, it is not updated. A warning names such parameters once.
@@ -409,8 +413,9 @@ def consensus(model: Any, *, rank0_only: bool | None = None) -> AbstractContextM
     Args:
         model: a model from `distribute`. It may also be a deep copy of a model in a pipeline, such as an
             `AveragedModel`.
-        rank0_only: with True, only rank 0 gets the weights of all stages of a pipeline. By default, that happens if the
-            model was made by `deferred_init`, if some rank has no memory for the whole model, and with `parts="local"`.
+        rank0_only: with True, only rank 0 gets the weights of all stages of a pipeline. The default is True in three
+            cases: the model was made by `deferred_init`, or some rank has no memory for the whole model, or you have
+            passed `parts="local"`.
 
     Returns:
         A context manager for a `with` statement.
@@ -457,7 +462,8 @@ def gradient_norm(model: Any) -> float:
     is the norm of the current gradients. After `optimizer.step()`, it is the norm of the gradients that the step has
     used. If each rank has its own weights (gossip, local_sgd), each rank gets its own norm.
 
-    All ranks must call this. Only after a step with `clip_norm` may a single rank call it.
+    All ranks must call this. The exception is a model with `clip_norm`: after `optimizer.step()`, one rank may call it
+    alone.
 
     Args:
         model: a model from `distribute`.

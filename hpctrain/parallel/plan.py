@@ -65,9 +65,9 @@ class Plan(metaclass=PublicNamesMeta):
     Attributes:
         world: the `Group` of all ranks that train the model.
         axes: for each axis of the mesh, the `Group` of the ranks that differ from this rank only on that axis. Ranks on
-            "data" hold the same weights. Ranks on "domain" are among those on "data", and divide each sample. Ranks on
-            "pipeline" hold the stages of one model. Ranks on "tensor" hold parts of the same layers. Ranks on "experts"
-            hold different experts.
+            "data" hold the same weights. Ranks on "domain" each compute a part of the same samples. They hold the same
+            weights, so the group of "data" includes them. Ranks on "pipeline" hold the stages of one model. Ranks on
+            "tensor" hold parts of the same layers. Ranks on "experts" hold different experts.
         partition: the component that says which part of the weights this rank updates.
         gradient_sync: the component that combines the gradients of the ranks.
         weight_sync: the component that stores the weights, and brings the updated weights to the ranks.
@@ -260,10 +260,10 @@ class Plan(metaclass=PublicNamesMeta):
             bucket_bytes: the approximate size of a message with gradients. Default: 4 MiB, or 25 MiB for the strategy
                 all_reduce with NCCL and without compression.
             seed: the seed of the random numbers that a strategy or a compression draws.
-            micro_batches: for sums that do not depend on the number of ranks, the number of micro-batches in a global
-                batch. Each rank computes one contiguous block of the micro-batches, each with its own backward pass.
-                Sum the losses over the samples, and divide by the number of samples in the global batch. Each parameter
-                is then sent separately. With 0, gradients are summed in any order.
+            micro_batches: the number of micro-batches in a global batch. Set it to get sums of gradients whose rounding
+                does not depend on the number of ranks. Each rank computes one contiguous block of the micro-batches,
+                each with its own backward pass. Sum the losses over the samples, and divide by the number of samples in
+                the global batch. Each parameter is then sent separately. With 0, gradients are summed in any order.
             precision: "full", or for a float32 torch module also "bf16_mixed" or "fp16_mixed".
             verify_every, verify_action: as the attributes of `Plan`.
             parts: for parameters that are split among ranks, the part that this rank has, by name. By default, no

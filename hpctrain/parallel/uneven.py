@@ -50,8 +50,9 @@ def uneven(model: Any) -> Iterator[None]:
     Returns:
         A context manager for a `with` statement.
 
-    Raises ModelError if the model is not distributed or has several optimizers, and for a strategy in which the ranks
-    do not make each step together with one common gradient.
+    Raises ModelError if the model is not distributed or has several optimizers. It also raises ModelError with a
+    pipeline, with `domain`, with sharded gradients or parameters of a torch module, and with strategies in which each
+    rank has its own weights, such as gossip.
 
     Example:
         model, optimizer = hpctrain.distribute(model, optimizer)

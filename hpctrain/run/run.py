@@ -38,15 +38,17 @@ _RESERVED = ("seconds", "samples_per_second", "bytes_sent")
 class Run(RunLifecycle, metaclass=PublicNamesMeta):
     """Gives your own training loop a run directory, logs, checkpoints and an exact resume.
 
-    Use it in a `with` block, which joins the ranks and opens the run directory. Every rank must make the same calls,
-    unless a method says otherwise. The guide is docs/own_loop.md. A callback of a task gets a run too, but must not
-    call `loader`, `epochs`, `steps`, `mean`, `sum`, `gather` or `step`.
+    Use it in a `with` block, which calls `hpctrain.init()` and opens the run directory. Every rank must make the same
+    calls, unless a method says otherwise. The guide is docs/own_loop.md, and docs/reference/glossary.md explains words
+    such as replica and mesh. A callback of a task gets a run too, but must not call `loader`, `epochs`, `steps`,
+    `mean`, `sum`, `gather` or `step`.
 
     Args:
         name: the name of the run.
-        settings: texts such as "checkpoint.every_minutes=30". A script takes the settings of the sections `run` and
-            `checkpoint`, and the step limit, as in "training.max_steps=1000". Settings in the environment variable
-            HPCTRAIN_SETTINGS take precedence.
+        settings: texts such as "checkpoint.every_minutes=30". A script takes the step limit, as in
+            "training.max_steps=1000", and most settings of the sections `run`, `checkpoint` and `privacy`. For a
+            setting that works only in jobs, the error message lists what a script takes. Settings in the environment
+            variable HPCTRAIN_SETTINGS take precedence.
         dir: the run directory. If it has a checkpoint, the run resumes from the newest. Default: a new directory in
             runs/NAME.
         seed: the seed for the order of the samples, for their augmentation, and for the global random generators that
@@ -55,7 +57,8 @@ class Run(RunLifecycle, metaclass=PublicNamesMeta):
     Attributes:
         world: the `Group` of all ranks.
         num_steps: the number of steps so far, including the steps before a resume.
-        privacy: None, unless the run uses DP-SGD. Then `run.privacy.epsilon` is the privacy budget spent so far.
+        privacy: None, unless the run trains with differential privacy (DP-SGD). Then `run.privacy.epsilon` is the
+            privacy budget spent so far.
         final: the latest results by name, such as "train_loss". They go into the summary.
         summary: the content of summary.json. It is empty until the run ends.
 
@@ -140,7 +143,7 @@ class Run(RunLifecycle, metaclass=PublicNamesMeta):
 
     @property
     def is_catching_up(self) -> bool:
-        """Whether a resumed script is repeating the code between loops that it had already finished.
+        """Whether a resumed script has skipped a finished loop, and has not yet reached the place of its checkpoint.
 
         A resumed script skips its finished loops, such as the first folds of a cross-validation. The code between these
         loops runs again, but with the later weights of the checkpoint. So record results and write files only if this
@@ -173,16 +176,19 @@ class Run(RunLifecycle, metaclass=PublicNamesMeta):
     ) -> RunLoader:
         """Make a loader that gives each rank its part of every global batch.
 
-        It replaces torch's DataLoader and DistributedSampler. The global batches are the same on any number of ranks,
-        and a resumed run goes on with the batch after its checkpoint. Every rank must call it, with the whole data set.
+        It replaces torch's DataLoader and DistributedSampler. A global batch is the samples of one step, on all ranks
+        together. The global batches are the same on any number of ranks, and a resumed run goes on with the batch after
+        its checkpoint. Every rank must call it, with the whole data set.
 
         If a batch has no sample for this rank, the rank gets a filler: a copy of another rank's sample. `run.mean`,
         `run.sum` and `forward_backward` ignore fillers.
 
-        A tuple or dict of NumPy or CuPy arrays is a table, with a row for each sample. Its batches are arrays of the
-        same library. A rank without samples gets arrays with 0 rows, and no filler. Besides `batch_size`, a table takes
-        only `shuffle`, `drop_last` and `cost`. Other data sets give tensors if torch is installed, and otherwise
-        arrays.
+        A dict of NumPy or CuPy arrays, such as `{"x": x, "y": y}`, is a table, with a row for each sample. Its batches
+        are arrays of the same library. A rank without samples gets arrays with 0 rows, and no filler. Besides
+        `batch_size`, a table takes only `shuffle`, `drop_last` and `cost`. A tuple of arrays is also a table, unless
+        each array could be one sample, as when all arrays have the same shape: see docs/reference/scripts.md. Torch
+        tensors are not a table, so put them into a TensorDataset. The batches of a data set that is not a table are
+        tensors, or arrays if torch is not installed.
 
         Args:
             dataset: a Dataset or an IterableDataset of torch, or a table.
@@ -192,11 +198,11 @@ class Run(RunLifecycle, metaclass=PublicNamesMeta):
             sampler: the sampler that one process would use: see docs/samplers.md.
             batch_sampler: the batch sampler that one process would use. Omit `batch_size` with it.
             cost: a number for each sample, such as its length. Each batch is then divided so that the replicas have
-                about equal sums.
+                about the same total cost. A replica is one copy of the model, usually on one rank.
             collate_fn: a function that makes a batch from a list of samples, as in DataLoader.
             drop_last: whether to leave out a last batch that has fewer than `batch_size` samples.
-            divided: True if an IterableDataset gives each replica other samples: see `stream_part`. The batches then
-                depend on the numbers of replicas and workers.
+            divided: True if your IterableDataset divides the data itself, so that each replica reads different samples:
+                see `stream_part`. The batches then depend on the numbers of replicas and workers.
             options: these arguments of DataLoader: `num_workers`, `pin_memory`, `prefetch_factor`,
                 `persistent_workers`, `timeout`, `multiprocessing_context` and `worker_init_fn`.
 
@@ -278,14 +284,14 @@ class Run(RunLifecycle, metaclass=PublicNamesMeta):
                 axes, all elements are averaged.
             weights: how much each sample counts, such as its number of real tokens. The result is then the sum of all
                 values divided by the sum of all weights, or 0 if the weights add up to 0. The values are not multiplied
-                by the weights.
-            loader: the loader that the values come from. It is needed only if the loop holds batches of several
-                loaders.
+                by the weights, so for a weighted mean, pass `values * weights`.
+            loader: the loader that the values come from. It is needed only if the loop uses several loaders at once, as
+                with `zip`.
 
         Returns:
-            A tensor with one number. If torch is not installed, or the run has made a loader of a table, then values
-            that are not tensors give a NumPy scalar, or a CuPy array on their GPU. The same rule holds for `sum` and
-            `gather`.
+            A tensor with one number. In a loop without torch, NumPy values give a NumPy scalar, and CuPy values give a
+            CuPy array. A loop counts as without torch if the run has made a loader of a table, or if torch is not
+            installed. The same rule holds for `sum` and `gather`.
 
         Raises:
             ModelError: if `values` is a single number without `weights`, or if a weight is negative or not finite.
@@ -307,8 +313,8 @@ class Run(RunLifecycle, metaclass=PublicNamesMeta):
 
         Args:
             values: the values of this rank, with the samples on the first axis.
-            loader: the loader that the values come from. It is needed only if the loop holds batches of several
-                loaders.
+            loader: the loader that the values come from. It is needed only if the loop uses several loaders at once, as
+                with `zip`.
 
         Returns:
             The sum over the first axis, as 64-bit numbers and without a gradient.
@@ -330,16 +336,16 @@ class Run(RunLifecycle, metaclass=PublicNamesMeta):
 
         Args:
             values: the values of this rank, with the samples on the first axis.
-            loader: the loader that the values come from. It is needed only if the loop holds batches of several
-                loaders.
+            loader: the loader that the values come from. It is needed only if the loop uses several loaders at once, as
+                with `zip`.
 
         Returns:
             The values of all samples, in the order of the global batch, and without fillers. In a loop without a
             loader, replica `i` of `n` is taken to hold the rows `i::n` of the global batch.
 
         Raises:
-            ModelError: if the values of the ranks differ in dtype, or in shape beyond the first axis. Also with DP-SGD,
-                and inside `forward_backward`.
+            ModelError: if the values of the ranks differ in dtype, or in shape beyond the first axis. It is also raised
+                if you call `gather` in a run with differential privacy, or inside `forward_backward`.
 
         Example:
             with torch.no_grad():
@@ -381,7 +387,8 @@ class Run(RunLifecycle, metaclass=PublicNamesMeta):
             run.track(model=model, optimizer=optimizer)
             for x, y in run.loader(dataset, batch_size=16):
                 optimizer.zero_grad()
-                loss = loss_fn(model(x), y)
+                losses = torch.nn.functional.cross_entropy(model(x), y, reduction="none")
+                loss = run.mean(losses)
                 loss.backward()
                 optimizer.step()
                 run.step(loss=loss)
@@ -407,8 +414,8 @@ class Run(RunLifecycle, metaclass=PublicNamesMeta):
         """Record results at the current step, such as the results of a validation.
 
         They go to the terminal, metrics.jsonl and the summary. The numbers of rank 0 are recorded, so the other ranks
-        need not call it. If ranks of a script pass different numbers, a warning follows at the next checkpoint, or at
-        the end of the run.
+        need not call it. If the ranks of your own loop pass different numbers, a warning follows at the next
+        checkpoint, or at the end of the run.
 
         Args:
             values: single numbers by name. `loss` and `accuracy` are recorded as "test_loss" and "test_accuracy". Other
@@ -432,7 +439,7 @@ class Run(RunLifecycle, metaclass=PublicNamesMeta):
         self.step_end.record_evaluation(named, epoch=epoch, samples=0, seconds=self.timer.restart())
 
     def save(self) -> None:
-        """Ask for a checkpoint. It is written at the end of the next step, or at the end of this epoch.
+        """Ask for a checkpoint. The next `run.step` writes it, or the end of this epoch if that comes first.
 
         It is enough that one rank calls it.
 
@@ -447,8 +454,8 @@ class Run(RunLifecycle, metaclass=PublicNamesMeta):
     def stop(self) -> None:
         """Ask to end the training early, for example for early stopping. The run then counts as completed.
 
-        The loop ends after the next step, or at the end of this epoch. It is enough that one rank calls it. Unlike
-        after a stop signal, starting the script again does not train further.
+        The loop ends after the next `run.step`, or at the end of this epoch if that comes first. It is enough that one
+        rank calls it. Unlike after a stop signal, starting the script again does not train further.
 
         Example:
             for step in run.steps(1000):

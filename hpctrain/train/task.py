@@ -162,17 +162,18 @@ class Task:
         """Call the model and compute the loss of each sample, in place of `inputs` and `loss`.
 
         Define it if the loss calls the model several times, or needs derivatives of the outputs. It may use autograd in
-        a validation too. Do not call `backward()` or the optimizer. A task with `step` cannot use pipeline or domain
-        parallelism.
+        a validation too. Do not call `backward()` or the optimizer. A task with `step` cannot use a pipeline, or split
+        each sample among ranks (domain parallelism).
 
         Args:
             model: the model to call.
             batch: the samples of this rank.
 
         Returns:
-            The same as `loss`, or a pair of that and a dict of other results. In a dict of terms, a detached tensor
-            that does not have one value for each sample also counts as another result. `metrics` gets the whole return
-            value as its `outputs`.
+            The losses, in the same form as from `loss`. To pass further results to `metrics`, return a pair: the
+            losses, and a dict of these results. A dict of terms may also hold a further result, if that result is a
+            detached tensor and does not have one value for each sample. `metrics` gets the whole return value as its
+            `outputs`.
 
         Example:
             class Symmetric(Classifier):  # Classifier is in the example of Task
@@ -254,7 +255,7 @@ class Task:
         return {}
 
     def metric_inputs(self, outputs: Any, batch: Any) -> tuple[Any, ...]:
-        """Select the predictions and targets that the setting `training.metrics` and `metric_objects` compare.
+        """Select the predictions and targets for the metrics of `metric_objects` and of the setting `training.metrics`.
 
         Only some ranks call it, so it must not communicate. To name the classes in reports, give the task a list
         `class_names`. The guide is docs/metrics.md.
@@ -331,8 +332,8 @@ class Task:
             model: the model, before it is distributed.
 
         Returns:
-            A torch optimizer, or a list of several. Default: None, which selects the settings of the section
-            `optimizer`.
+            A torch optimizer, or a list of several. With the default, None, hpctrain creates the optimizer from the
+            section `optimizer` of the settings.
 
         Example:
             class WithAdamW(Classifier):  # Classifier is in the example of Task
@@ -354,8 +355,8 @@ class Task:
             total_steps: the number of steps of the whole run.
 
         Returns:
-            A torch scheduler, or a list of several. Default: None, which selects the settings of the section
-            `schedule`.
+            A torch scheduler, or a list of several. With the default, None, the learning rate follows the section
+            `schedule` of the settings.
 
         Example:
             class Cosine(Classifier):  # Classifier is in the example of Task
@@ -386,9 +387,9 @@ class Task:
         return ()
 
     def read_data(self, path: str) -> Any:
-        """Read the data that the option `--data` of `hpctrain evaluate` or `hpctrain predict` names.
+        """Read other data, for `hpctrain evaluate --data PATH` and `hpctrain predict --data PATH`.
 
-        Only that option needs this method. It is called after `datasets`.
+        Only the option `--data` needs this method. It is called after `datasets`.
 
         Args:
             path: the value of `--data`.
@@ -458,8 +459,9 @@ class Callback:
     If a callback has state, such as a counter, define `state_dict()` and `load_state_dict()`, so that each checkpoint
     saves it.
 
-    With an asynchronous strategy, each rank calls `on_step` at its own pace, with the means that this rank knows. So
-    `on_step` must not communicate. In the other methods, `consensus` then works, but `predict` does not.
+    With an asynchronous strategy, such as hogwild, the ranks do not wait for each other. Each rank then calls `on_step`
+    at its own pace, with the means that this rank knows, so `on_step` must not communicate. With such a strategy, the
+    other methods may use `consensus`, but not `predict`.
     """
 
     def on_start(self, run: Run, model: Any) -> None:
@@ -504,7 +506,7 @@ class Callback:
         """
 
     def on_evaluate(self, run: Run, model: Any, metrics: Mapping[str, float]) -> None:
-        """Called after each validation.
+        """Called after each validation. The model is in training mode again.
 
         Args:
             run: the `Run` of the job.

@@ -236,13 +236,14 @@ def load_model(
             newest run with a checkpoint. Default: the newest such run in `runs/`.
         best: whether to load the checkpoint that `checkpoint.keep_best` has kept, in place of the newest.
         ema: whether to load the moving average of the weights, if the run has one.
-        task: the task that was trained. Pass it if `task.factory` cannot create that task, for example because it was
-            defined in a notebook, or `hpctrain.fit` got it with other arguments.
+        task: the task that was trained. Pass it if `task.factory` cannot create that task, for example if you defined
+            its class in a notebook, or trained it with arguments, as in `hpctrain.fit(MyTask(width=6))`.
         key_file: the key of an encrypted run. Default: the key that the environment names, or the key file that the run
             was given.
         public_key: if given, the run directory must have been signed by the owner of this key: see `verify_signature`.
         check: whether to warn if the model does not compute what it computed when it was saved. For this check, a
-            task's `datasets()` is called. A process that is one of several ranks skips that check, and says so.
+            task's `datasets()` is called. In a launch with several ranks, the check of a task is skipped, and a message
+            says so.
 
     Returns:
         A `TrainedTask` for the run of a task, and otherwise a `TrainedModel`.

@@ -28,8 +28,8 @@ def forward_backward(
         model: a model from `distribute`.
         loss_fn: a function of the outputs and the targets. It returns the loss of each sample, with the shape (n,), or
             the sum of these losses. It must not return their mean. `loss_fn` gets each sample once, on every rank that
-            has a part of the last stage. If it computes with Python numbers that may depend on the samples, it may be
-            called again, to check that it returns a sum. See docs/pipeline.md.
+            has a part of the last stage. hpctrain may call `loss_fn` again, to check that it returns a sum. That
+            happens only if `loss_fn` computes with Python numbers that may depend on the samples. See docs/pipeline.md.
         inputs: the samples of this replica, with the shape (n, ...). All ranks of a replica must pass the same samples.
             If you divide the batch as the example of `replica` does, dropout in a pipeline is the same on every mesh.
             For a model with several arguments, pass a tuple, or a dict of the arguments by name.
@@ -41,13 +41,13 @@ def forward_backward(
             the weights add up to 0, the loss is 0. The losses are not multiplied by the weights.
 
     Returns:
-        The mean loss over the samples of all replicas, on every rank.
+        The mean loss over the samples of all replicas, as a Python float, on every rank.
 
     Raises ModelError in these cases:
 
     - The model is not distributed, or its ranks do not make each step together.
     - The stages of a replica have different numbers of samples, or the numbers of inputs and targets differ.
-    - The last step of a pipeline has ended with an exception.
+    - The previous training step of a pipeline has ended with an exception.
     - A weight is negative.
     - The loss is not a sum over samples. Every rank then raises the error, and there are no gradients for a step.
 
@@ -74,9 +74,9 @@ def forward_backward(
 def predict(model: Any, inputs: Any) -> Any:
     """Compute the outputs of a distributed model without gradients, on any mesh, also in a pipeline.
 
-    Every rank of a replica gets the whole outputs for the samples of that replica. The outputs have all classes of a
-    layer that `classes()` splits, and all rows of the images with `domain`. The model stays in its mode, so call
-    `model.eval()` first. All ranks must call this.
+    Every rank of a replica gets the whole outputs for the samples of that replica. Outputs that are split among ranks,
+    by `classes()` or by `domain`, are put together again. The model stays in its mode, so call `model.eval()` first.
+    All ranks must call this.
 
     Args:
         model: a model from `distribute`.

@@ -18,8 +18,8 @@ def stream_part() -> tuple[int, int]:
     """Tell an IterableDataset which part of the data this process should read.
 
     Call it in `__iter__`. It does not communicate. With `run.loader(..., divided=True)`, each loader worker of each
-    replica is one reader. Otherwise the result is (0, 1), except in a worker of torch's DataLoader, where the readers
-    are the workers of that loader.
+    replica is one reader. With torch's own DataLoader, each worker of that loader is one reader. In all other cases,
+    the result is (0, 1).
 
     Returns:
         The pair `(number, count)`: this process is reader `number` of `count`, and should read `files[number::count]`.

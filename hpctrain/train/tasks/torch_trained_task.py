@@ -65,9 +65,9 @@ class TrainedTask:
                 chats, records, images or their paths.
 
         Returns:
-            The outputs of the model. For the further inputs of `task.kind`, and for a task that defines
-            `prediction_columns` or `prediction_step`, it returns the column "prediction" of `hpctrain predict` instead,
-            or all columns if none has that name.
+            The outputs of the model. If your task defines `prediction_columns` or `prediction_step`, you get the result
+            of that method instead. If that result is a dict with the key "prediction", you get only that entry. A model
+            of `task.kind` returns its predictions in the same way for texts, chats, records and images.
 
         Example:
             task = Classifier()  # from the example of Task
