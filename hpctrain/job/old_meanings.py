@@ -21,8 +21,8 @@ def old_defaults(value_of: Callable[[str], Any]) -> dict[str, Any]:
     """The defaults that `run.compat` changes. `value_of` gives a setting by its name, before validation."""
     defaults: dict[str, Any] = {}
     by_release = {
-        "0.6": _defaults_of_0_6,
-        "0.5": _defaults_of_0_6,
+        "0.6": defaults_of_0_6,
+        "0.5": defaults_of_0_6,
         "0.4": _defaults_of_0_4,
         "0.3": _defaults_of_0_3,
         "0.2": _defaults_of_0_2,
@@ -35,7 +35,8 @@ def old_defaults(value_of: Callable[[str], Any]) -> dict[str, Any]:
     return {}
 
 
-def _defaults_of_0_6(value_of: Callable[[str], Any]) -> dict[str, Any]:
+def defaults_of_0_6(value_of: Callable[[str], Any]) -> dict[str, Any]:
+    """The defaults that differ between 0.6.0 and 0.7.0."""
     defaults: dict[str, Any] = {"run.kernels": "torch"}
     if value_of("data.source") in ("csv", "parquet") and not value_of("task.kind"):
         defaults["data.legacy_partition"] = True

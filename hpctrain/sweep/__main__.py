@@ -146,6 +146,8 @@ def _run(grid: Grid, record: SweepRecord, supervisors: dict[RunSlot, list[str]])
         begins_anew = is_backup_of_other_job(run, run_dir, point)
         if begins_anew:
             say(f"{run.name} begins anew: the backup of its directory is of a run with other settings")
+        if record.has_old_defaults:
+            point = point.with_old_defaults()
         words = grid.words(point, run_dir.path.absolute(), begins_anew=begins_anew)
         return shell_line([*supervisors[slot], *words])
 

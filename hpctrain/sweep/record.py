@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 SWEEP = "sweep.json"
 FORMAT = 1
+_DEFAULTS = "0.7"  # the last release that has changed a default; up to 0.6.0, sweep.json does not name one
 
 
 class SweepRun(BaseModel):
@@ -54,12 +55,18 @@ class SweepRun(BaseModel):
 
 
 class SweepRecord:
-    """The runs of all grids that a folder has had."""
+    """The runs of all grids that a folder has had.
+
+    Attributes:
+        has_old_defaults: whether 0.6.0 or an earlier release has begun the sweep. Its further runs get the defaults
+            of 0.6.0, so that they can be compared with the first ones.
+    """
 
     def __init__(self, folder: Path) -> None:
         """Read the folder, which may be new. Raises InputError if it holds something else."""
         self.folder = folder
         self.runs: list[SweepRun] = []
+        self.has_old_defaults = False
         path = afresh(folder) / SWEEP
         if not path.exists():
             if folder.is_file() or any(folder.glob("[!.]*")):
@@ -72,6 +79,7 @@ class SweepRecord:
             self.runs = [SweepRun.model_validate(entry) for entry in content["runs"]]
         except (KeyError, TypeError, ValueError):
             raise InputError(f"{path} is damaged or unreadable: restore it; the runs are in {folder}/runs") from None
+        self.has_old_defaults = "defaults" not in content
         for run in self.runs:
             self.update(run)
 
@@ -117,13 +125,21 @@ class SweepRecord:
 
     def write(self) -> None:
         """Write sweep.json. Only the holder of the folder's lock."""
-        write_json(self.folder / SWEEP, {"format": FORMAT, "runs": [run.model_dump() for run in self.runs]})
+        content = {"format": FORMAT, "runs": [run.model_dump() for run in self.runs]}
+        if not self.has_old_defaults:
+            content["defaults"] = _DEFAULTS
+        write_json(self.folder / SWEEP, content)
 
     def add(self, points: Sequence[Point]) -> list[SweepRun]:
         """The run of each point: a recorded one with its settings, or a new one. Raises InputError for another job."""
         swept = {name for point in points for name in point.swept} | {name for run in self.runs for name in run.swept}
         number = max((int(run.name.partition("-")[0]) for run in self.runs), default=0)
-        self.runs = [run for run in self.runs if self._belongs(run, points, swept)]
+        compared = [point.with_old_defaults() for point in points] if self.has_old_defaults else points
+        self.runs = [run for run in self.runs if self._belongs(run, compared, swept)]
+        if self.runs:
+            points = compared
+        else:  # nothing is left to compare with
+            self.has_old_defaults = False
 
         def key(settings: Values) -> frozenset[object]:
             return frozenset(pair for pair in settings.items() if changes_results(pair[0]) or pair[0] in swept)
