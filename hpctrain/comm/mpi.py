@@ -8,6 +8,7 @@ and one-sided operations are made piece by piece.
 from __future__ import annotations
 
 import faulthandler
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -19,6 +20,10 @@ from zlib import crc32
 import mpi4py
 import numpy as np
 
+# A script that has imported mpi4py.MPI first may have told it to leave MPI_Finalize to the script.
+IS_FINALIZED_AT_EXIT = "mpi4py.MPI" not in sys.modules or bool(
+    mpi4py.rc.initialize if mpi4py.rc.finalize is None else mpi4py.rc.finalize
+)
 mpi4py.rc.initialize = False  # `start` does it, once it is known that the library fits its launcher
 mpi4py.rc.finalize = True  # all the same, at the end of the process
 

@@ -58,6 +58,8 @@ class MpiEnd:
         for stream in (sys.stdout, sys.stderr):
             with suppress(OSError, ValueError, AttributeError):  # it is broken, closed or None
                 stream.flush()
+        if self.code is None and not mpi.IS_FINALIZED_AT_EXIT:
+            return  # the script has left out its own MPI.Finalize(), as after bad input, and the launcher ends the job
         if not mpi.prepare_finalize() or self.seconds <= 0:
             return
         if self.code is not None:  # the interpreter of a job is not finalized

@@ -111,3 +111,20 @@ def test_no_window_or_receive_is_left_open(launch, finalizes):
 def test_an_exit_under_mpi4pys_runner_still_ends_all_ranks(launch):
     script = "import hpctrain\nworld = hpctrain.init(stall_seconds=0)\nexit(3) if world.rank else world.barrier()"
     assert launch("python", "-m", "mpi4py", "-c", script, ranks=2).returncode == 3
+
+
+def test_a_rank_that_leaves_out_its_own_finalize_ends_the_job(launch, tmp_path):
+    (tmp_path / "own.py").write_text("""
+import sys
+import mpi4py
+mpi4py.rc.initialize = False
+from mpi4py import MPI
+import hpctrain
+MPI.Init_thread()
+world = hpctrain.init(stall_seconds=0)
+if world.rank == 0:
+    sys.exit(3)
+world.barrier()
+MPI.Finalize()
+""")
+    assert launch("python", "own.py", ranks=2, cwd=tmp_path).returncode == 3
