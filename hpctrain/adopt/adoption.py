@@ -47,7 +47,7 @@ class Adoption:
         self._folder = Path.cwd()
         self._pid = os.getpid()
         self._run: AdoptedRun | None = None
-        self._script_imports_hpctrain = False
+        self._may_open_own_run = False
         self._connections = BackendConnections()
         self._loop = PlainLoop(script, world, lambda: self._is_left_alone)
         self._gates = [TrainerGate(library, self.open_run) for library in LIBRARIES]
@@ -121,9 +121,10 @@ class Adoption:
             return None
         if self._run is None:
             # Each optimizer step asks, and the search reads all modules.
-            if not (self._may_import_hpctrain or self._script_imports_hpctrain):
-                self._script_imports_hpctrain = _has_imported_hpctrain()
-            if self._script_imports_hpctrain:
+            if not self._may_open_own_run:
+                modules = _modules_with_hpctrain()
+                self._may_open_own_run = any(map(_names_a_run, modules)) if self._may_import_hpctrain else bool(modules)
+            if self._may_open_own_run:
                 return None
             self._run = AdoptedRun(self._script.name)
             self._run.step_parts.sees_messages = not self._may_import_hpctrain
@@ -168,16 +169,23 @@ def _apply_thread_variables(at_start: list[int]) -> None:
             return
 
 
-def _has_imported_hpctrain() -> bool:
-    """Whether a module of the script holds the package, its `Run` or its `fit`."""
+def _names_a_run(module: ModuleType) -> bool:
+    """Whether its code takes `Run` or `fit`. The launching command cannot see a module that is found by `sys.path`."""
+    file = getattr(module, "__file__", None)
+    return bool(file and UserScript(file).entrances)
+
+
+def _modules_with_hpctrain() -> list[ModuleType]:
+    """The modules of the script that hold the package, its `Run` or its `fit`."""
     package = sys.modules["hpctrain"]
     fit = getattr(sys.modules.get("hpctrain.train.fit"), "fit", package)
     entrances = {id(package), id(package.Run), id(fit)}
     ignored = {"hpctrain"}
     if BACKEND_MODULE in sys.modules:  # its import binds the package; see `UserScript.needs_steps`
         ignored |= {"__main__", "__mp_main__"}
-    return any(
-        not entrances.isdisjoint(map(id, [*vars(module).values()]))
+    return [
+        module
         for name, module in [*sys.modules.items()]
         if type(module) is ModuleType and name.partition(".")[0] not in ignored
-    )
+        if not entrances.isdisjoint(map(id, [*vars(module).values()]))
+    ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import linecache
 import os
+import re
 import sys
 import time
 from collections.abc import Mapping
@@ -13,13 +14,15 @@ from typing import Any
 
 from hpctrain.base.printable import say
 from hpctrain.errors import InputError
-from hpctrain.launch.environment import LOCAL, detect_launcher
+from hpctrain.launch.environment import LOCAL, compat_variable, detect_launcher
 from hpctrain.launch.supervision import tell_failure
 
 _MACHINERY = ("importlib", "_frozen_importlib", "_frozen_importlib_external", "mpi4py")
 # They import MPI only to find out whether it has started the ranks.
 _ONLY_LOOKING = ("hpctrain", "lightning", "lightning_fabric", "pytorch_lightning")
 _NOT_OF_USERS = {"hpctrain", "mpi4py", *sys.stdlib_module_names} - {"__main__"}
+_MPI_WORLD = re.compile(r"\b(COMM_WORLD|MPIPoolExecutor|MPICommExecutor)\b")  # not OMPI_COMM_WORLD_RANK
+_ONLY_PLACE = re.compile(r"\bCOMM_WORLD\.(rank|size|Get_rank|Get_size)\b")
 _SECONDS_FOR_RANK_0 = 5.0  # to give the message for all ranks
 
 
@@ -33,20 +36,27 @@ def lone_mpi_text(user: str, size: int) -> str:
 
 def names_mpi_world(source: str) -> bool:
     """Whether this code takes the communicator of all ranks, or mpi4py's pool of them."""
-    return any(name in source for name in ("COMM_WORLD", "MPIPoolExecutor", "MPICommExecutor"))
+    return bool(_MPI_WORLD.search(source))
+
+
+def refuses_lone_mpi() -> bool:
+    """Releases up to 0.6.0 ran such programs, which are right if they use MPI only where it has several ranks."""
+    return not any(release <= "0.6" for release in compat_variable().values())
 
 
 def check_import(mpi: ModuleType) -> None:
     """mpi4py.MPI is loaded. In a local rank, this ends the process if the user's own code takes its COMM_WORLD.
 
-    Any other import gets a warning, because much code imports MPI without communicating.
+    Any other import gets a warning, because much code imports MPI without communicating. So does code that only asks
+    for the rank or the size, as a test of whether mpirun has started it.
     """
     launcher = detect_launcher()
     if launcher.name != LOCAL or not launcher.size or launcher.size == 1:
         return
     importer = _holder(mpi) or _importer()
     name = importer.get("__name__", "hpctrain")
-    if _is_users_code(importer) and names_mpi_world("".join(linecache.getlines(importer["__file__"]))):
+    source = "".join(linecache.getlines(importer["__file__"])) if _is_users_code(importer) else ""
+    if names_mpi_world(_ONLY_PLACE.sub("", source)) and refuses_lone_mpi():
         text = lone_mpi_text(importer["__file__"], launcher.size)
         if launcher.rank:
             time.sleep(_SECONDS_FOR_RANK_0)

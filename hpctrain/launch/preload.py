@@ -12,8 +12,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from importlib import import_module
 from importlib.machinery import PathFinder, SourceFileLoader
+from importlib.util import find_spec
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
 
 from hpctrain.base.importing import importing
 from hpctrain.launch.environment import LOCAL, Launcher, threads_for_imports
@@ -91,7 +92,7 @@ def run_program(words: Sequence[str]) -> None:
     """Continue as `python SCRIPT.py ...` or `python -m MODULE ...`."""
     if words[0] == "-m":
         sys.argv = list(words[1:])
-        runpy.run_module(words[1], run_name="__main__", alter_sys=True)
+        _run_module(words[1])
         return
     script = Path(words[0]).absolute()
     sys.argv = list(words)
@@ -100,8 +101,30 @@ def run_program(words: Sequence[str]) -> None:
         return
     if not sys.flags.safe_path:
         sys.path[0] = str(script.resolve().parent)
-    # runpy would change sys.argv[0], and remove the module before exit handlers run.
+    code = compile(script.read_bytes(), script, "exec", dont_inherit=True)
+    _run_as_main(code, __file__=str(script), __loader__=SourceFileLoader("__main__", str(script)))
+
+
+def _run_module(name: str) -> None:
+    spec = find_spec(name)
+    if spec and spec.submodule_search_locations is not None:
+        spec = find_spec(f"{name}.__main__")
+    if not (spec and isinstance(spec.loader, SourceFileLoader) and (code := spec.loader.get_code(spec.name))):
+        runpy.run_module(name, run_name="__main__", alter_sys=True)  # it knows other loaders, and explains failures
+        return
+    sys.argv[0] = str(spec.origin)
+    _run_as_main(
+        code,
+        __file__=spec.origin,
+        __cached__=spec.cached,
+        __loader__=spec.loader,
+        __package__=spec.parent,
+        __spec__=spec,
+    )
+
+
+def _run_as_main(code: CodeType, **attributes: object) -> None:
+    """Not by runpy, which changes sys.argv[0] of a script, and removes the module before exit handlers run."""
     main = sys.modules["__main__"] = ModuleType("__main__")
-    main.__file__, main.__loader__ = str(script), SourceFileLoader("__main__", str(script))
-    vars(main)["__builtins__"] = builtins  # `exec` would make it a dict
-    exec(compile(script.read_bytes(), script, "exec", dont_inherit=True), vars(main))
+    vars(main).update(attributes, __builtins__=builtins)  # `exec` would make `__builtins__` a dict
+    exec(code, vars(main))

@@ -124,7 +124,7 @@ class UserScript:
     def _has_mpi_world(self, imported: list[list[str]]) -> bool:
         """mpi4py may also be imported for its clock, or for the name of the host."""
         packages = {names[0] for names in imported}
-        if "mpi4py" in packages and any(map(names_mpi_world, map(ast.dump, self._sources.values()))):
+        if "mpi4py" in packages and any(map(names_mpi_world, map(_names_in, self._sources.values()))):
             return True
         return not packages.isdisjoint(_MPI_PACKAGES)
 
@@ -341,6 +341,11 @@ def _names_from_hpctrain(syntax: ast.Module) -> Iterator[str]:
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id in aliases:
             yield node.attr
+
+
+def _names_in(syntax: ast.Module) -> str:
+    """Its variables, attributes and imported names. Not by `ast.dump`, whose recursion fails on a long expression."""
+    return " ".join(str(getattr(node, key, "")) for node in ast.walk(syntax) for key in ("id", "attr", "name"))
 
 
 def _sets_up_world(call: ast.Call) -> bool:

@@ -6,6 +6,7 @@ A cell works, or is refused with what to do. Each is one command. Those of `QUIC
 from __future__ import annotations
 
 import csv
+import json
 import re
 import signal
 from dataclasses import dataclass, field
@@ -122,6 +123,59 @@ def test_mpi4py_is_refused_in_local_ranks(launch, tmp_path, command, script):
     done = launch("hpctrain", *command.split(), "fit.py", cwd=tmp_path, timeout=SECONDS)
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr.count("--launcher mpirun") == 1
+
+
+@pytest.mark.parametrize(
+    ("script", "compat"),
+    [
+        ("import hpctrain\nfrom mpi4py import MPI\nunder_mpirun = MPI.COMM_WORLD.size > 1", ""),
+        pytest.param("import hpctrain\nfrom mpi4py.MPI import COMM_WORLD", "0.6", marks=pytest.mark.slow),
+        pytest.param("from mpi4py.MPI import COMM_WORLD", "0.6", marks=pytest.mark.slow),
+    ],
+)
+def test_mpi4py_gets_only_a_warning_in_local_ranks(launch, tmp_path, script, compat):
+    (tmp_path / "fit.py").write_text(f"{script}\nprint('trained')")
+    done = launch("hpctrain", "local", "-n", "2", "fit.py", cwd=tmp_path, env={"HPCTRAIN_COMPAT": compat})
+    assert (done.returncode, done.stdout.count("trained")) == (0, 2)
+    assert "hpctrain: warning:" in done.stderr
+
+
+def test_exit_handlers_of_a_module_still_find_its_classes(launch, tmp_path):
+    (tmp_path / "package").mkdir()
+    (tmp_path / "package/__main__.py").write_text("""
+import atexit, pickle, sys
+import hpctrain
+class History(list): ...
+atexit.register(lambda: print("saved", type(pickle.loads(pickle.dumps(History()))).__name__))
+print(__spec__.name, __package__, sys.argv == [__file__, "--lr"])
+""")
+    done = launch("hpctrain", "supervise", "--ranks", "1", "--", "-m", "package", "--lr", cwd=tmp_path)
+    assert done.returncode == 0
+    assert "package.__main__ package True\nsaved History\n" in done.stdout
+
+
+@pytest.mark.slow
+def test_a_study_measures_the_run_of_a_module_that_it_cannot_see(launch, tmp_path):
+    (tmp_path / "lib").mkdir()
+    (tmp_path / "lib/hidden.py").write_text("""
+import hpctrain
+def train():
+    with hpctrain.Run("hidden") as run:
+        for _ in run.steps(30):
+            run.step()
+""")
+    (tmp_path / "main.py").write_text("""
+import sys
+sys.path.insert(0, "lib")
+import hpctrain, hidden, torch
+hpctrain.init()
+torch.optim.SGD([torch.zeros(1)]).step()  # which would open a run for a script that has none
+hidden.train()
+""")
+    study = ("--ranks", "1", "--steps", "20", "--repeats", "1", "--out", "study")
+    assert launch("hpctrain", "study", *study, "--", "main.py", cwd=tmp_path, timeout=SECONDS).returncode == 0
+    (summary,) = tmp_path.rglob("summary.json")
+    assert json.loads(summary.read_text())["steps"] == 20
 
 
 @pytest.mark.parametrize(

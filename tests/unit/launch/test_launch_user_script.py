@@ -126,6 +126,8 @@ def test_what_runs_a_script_in_a_rank(source: str, supervised: str, studied: str
         ("def main():\n    from mpi4py import MPI\n    MPI.COMM_WORLD", True, False),
         ("from mpi4py.MPI import COMM_WORLD", True, True),
         ("from mpi4py import MPI\nMPI.Wtime()", False, False),
+        ("from mpi4py import MPI\nos.environ['OMPI_COMM_WORLD_LOCAL_RANK']", False, False),
+        pytest.param(f"from mpi4py import MPI\nMPI.COMM_WORLD.size{' + 1' * 1200}", True, True, id="long-expression"),
         ("if flag:\n    import horovod.torch", True, False),
         ("import horovod.torch as hvd", True, True),
         ("dist.init_process_group(backend='mpi')", True, False),
