@@ -124,7 +124,10 @@ def powers_of_two(axes: Axes) -> None:
     powers = range(floor(log2(low)), ceil(log2(high)) + 1)
     axes.set_yticks([2.0**power for power in powers], [formatting.round_number(2.0**power) for power in powers])
     axes.minorticks_off()
-    axes.set_ylim(low / 2**0.25, high * 2**0.25)
+    bottom = low / 2**0.25
+    if low < 2**-0.25:  # a slowdown can only be read with a tick below it
+        bottom = min(bottom, 2.0 ** powers[0] / 1.05)
+    axes.set_ylim(bottom, high * 2**0.25)
 
 
 def decades(axes: Axes, in_words: Callable[[float], str]) -> None:
