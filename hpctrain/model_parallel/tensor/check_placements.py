@@ -40,11 +40,12 @@ def check_placements(
         assert shapes["0.weight"] == (2, 4)  # 2 of the 8 outputs
     """
     placed = own_placements(model) if placements is None else as_placements(placements)
-    if tensor < 2 or not placed or (is_torch(model) and not len(example_inputs)):
-        raise SettingsError(
-            f"tensor={tensor}: set tensor to the number of ranks for each layer, at least 2, and pass "
-            "placements and example_inputs"
-        )
+    if tensor < 2:
+        raise SettingsError(f"tensor={tensor}: set tensor to the number of ranks for each layer, at least 2")
+    if not placed:
+        raise SettingsError("the model has no placements of its own: pass placements")
+    if is_torch(model) and not len(example_inputs):
+        raise SettingsError("the check of a torch model needs a batch of its inputs: pass example_inputs")
     if is_torch(model):
         from hpctrain.model_parallel.tensor.torch_placed import PlacedLayers
         from hpctrain.model_parallel.tensor.torch_placement_check import check

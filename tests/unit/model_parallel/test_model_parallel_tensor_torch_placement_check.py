@@ -340,6 +340,8 @@ def test_samples_that_would_show_nothing_are_refused() -> None:
         check(Model(), PLACEMENTS, inputs=torch.ones(2, 7, WIDTH) * torch.arange(WIDTH))
     with pytest.raises(SettingsError, match="the number of ranks"):
         check(Model(), PLACEMENTS, tensor=1)
+    with pytest.raises(SettingsError, match="needs a batch of its inputs"):
+        check_placements(Model(), PLACEMENTS, tensor=2)
 
 
 class Replacing(torch.nn.Sequential):
