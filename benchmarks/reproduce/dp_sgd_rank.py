@@ -30,7 +30,8 @@ def main() -> None:
     parser.add_argument("--epochs", type=int, default=40)
     asked = parser.parse_args()
 
-    with hpctrain.Run("dp_sgd", *PRIVACY, "run.curves=false", "run.device=cpu", dir=asked.run_dir) as run:
+    settings = [*PRIVACY, "run.kernels=auto", "run.curves=false", "run.device=cpu"]
+    with hpctrain.Run("dp_sgd", *settings, dir=asked.run_dir) as run:
         test_data = read_fashion_mnist(asked.fashion_mnist, "t10k")
         # Without the partial batch an epoch has 29 steps, which the published noise was computed for.
         training = run.loader(read_fashion_mnist(asked.fashion_mnist, "train"), batch_size=2048, drop_last=True)

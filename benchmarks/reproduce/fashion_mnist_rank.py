@@ -31,7 +31,7 @@ def main() -> None:
     asked = parser.parse_args()
 
     # Steps are so short that several threads of a rank would mostly wait for each other on a busy machine.
-    settings = ["run.threads=1", "run.log_every=100", "run.curves=false", "run.device=cpu"]
+    settings = ["run.threads=1", "run.kernels=auto", "run.log_every=100", "run.curves=false", "run.device=cpu"]
     with hpctrain.Run("fashion_mnist", *settings, dir=asked.run_dir) as run:
         test_data = read_fashion_mnist(asked.fashion_mnist, "t10k")
         training = run.loader(read_fashion_mnist(asked.fashion_mnist, "train"), batch_size=64, shuffle=False)

@@ -52,7 +52,7 @@ def main() -> None:
     asked = parser.parse_args()
 
     # Progress lines show means over several steps, which a reader would take for the losses that are compared.
-    settings = ["run.progress=none", "run.log_every=1", "run.curves=false", "run.device=cpu"]
+    settings = ["run.progress=none", "run.kernels=auto", "run.log_every=1", "run.curves=false", "run.device=cpu"]
     settings.append(f"checkpoint.every_steps={asked.save_every}")
     hpctrain.init(device_path=asked.device_path)
     with hpctrain.Run("llm_c", *settings, dir=asked.run_dir) as run:

@@ -80,7 +80,8 @@ def main() -> None:
     training = text[:split].unfold(0, CONTEXT + 1, 1)
     validation = text[split:].unfold(0, CONTEXT + 1, 1)
 
-    with hpctrain.Run("nanogpt", "run.log_every=100", "run.curves=false", "run.device=cpu", dir=asked.run_dir) as run:
+    settings = ["run.kernels=auto", "run.log_every=100", "run.curves=false", "run.device=cpu"]
+    with hpctrain.Run("nanogpt", *settings, dir=asked.run_dir) as run:
         torch.manual_seed(1337)
         model = CharacterGPT(len(characters))
         step_windows, estimate_windows = draw_windows(training, validation)
