@@ -18,6 +18,7 @@ from hpctrain.arrays.late_read import LateRead
 from hpctrain.base.user_objects import is_generator
 from hpctrain.errors import ModelError
 from hpctrain.parallel.torch_block_arguments import BlockArguments
+from hpctrain.parallel.torch_block_guards import read_guards
 from hpctrain.torch_support.torch_model_blocks import BlockUse
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_snapshot import Stamp
@@ -78,6 +79,8 @@ class _FirstCall:
     """The state before a call: its arguments, the generators, and the modes, numbers and buffers of the layers.
 
     Frozen parameters count as buffers, because a block may update them itself, as a vector quantizer does its codebook.
+    But a call may also calibrate them once, as in `if self.std is None`. A recomputation would skip that branch, so it
+    gets the values after such a call.
     """
 
     def __init__(
@@ -89,6 +92,7 @@ class _FirstCall:
         with plain():
             self._arguments = BlockArguments(arguments)
             self._before, generators = self._read_layers()
+            self._guards = read_guards(layers) if self._frozen() else None
             self._watched = None
             if may_set_up:
                 self._watched = [*map(Stamp.of, self._weights())], self._num_hooks(), self._marks()
@@ -120,6 +124,20 @@ class _FirstCall:
                     values[layer, name] = weight.detach().clone()
         return values, generators
 
+    def _frozen(self) -> _Values:
+        """Return the copies of frozen parameters."""
+        return {(layer, name): value for (layer, name), value in self._before.items() if name in layer._parameters}
+
+    def _keep_calibration(self) -> None:
+        """If the call has changed both a guard and frozen parameters, take the state after it. This waits for a GPU."""
+        frozen = self._frozen()
+        if not frozen or self._guards == read_guards(self._layers):
+            return
+        after, _ = self._read_layers()
+        if any(key in after and not torch.equal(before, after[key]) for key, before in frozen.items()):
+            keys = frozen if self._watched is None else self._before  # as below, the flags of a set-up must stay too
+            self._before |= {key: after[key] for key in keys if key in after}
+
     def has_assigned_numbers(self) -> bool:
         """Whether the call has assigned a counter or a flag."""
         values = self._before.items()
@@ -139,6 +157,8 @@ class _FirstCall:
                 elif layer.training:
                     self._is_constant[layer, name] = True
                     del self._before[layer, name]
+
+        self._keep_calibration()
 
         # If the call has changed weights or added hooks, the flags that say so must stay, or it would do so twice.
         # Only values show a change through `.data`. The backward pass reads that result, so this one need not wait.

@@ -202,3 +202,50 @@ def test_frozen_weights_that_stay_are_recomputed_without_a_copy(num_codes, train
     for _ in range(2):
         block(torch.randn(2, 4)).sum().backward()
     assert seen == {block.codebook.weight}
+
+
+CALIBRATED = set()
+GUARDS = {
+    "None": (lambda block: block.std is None, lambda block: setattr(block, "std", torch.ones(4))),
+    "missing": (lambda block: not hasattr(block, "mean"), lambda block: setattr(block, "mean", 0.0)),
+    "empty buffer": (lambda block: block.peak is None, lambda block: setattr(block, "peak", torch.ones(4))),
+    "string": (lambda block: block.phase == "new", lambda block: setattr(block, "phase", "ready")),
+    "list": (lambda block: not block.seen, lambda block: block.seen.append(1)),
+    "object": (lambda block: not block.state.is_ready, lambda block: setattr(block.state, "is_ready", True)),
+    "global": (lambda block: True, CALIBRATED.add),
+    "flag": (lambda block: not block.is_ready, lambda block: setattr(block, "is_ready", True)),
+    "flag and None": (lambda block: not block.is_ready, lambda block: vars(block).update(is_ready=True, std=1.0)),
+}
+
+
+class Calibrated(nn.Module):
+    def __init__(self, guard, through_data):
+        super().__init__()
+        self.linear, self.scale = nn.Linear(4, 4), nn.Parameter(torch.ones(4), requires_grad=False)
+        self.std, self.phase, self.seen, self.is_ready = None, "new", [], False
+        self.state, self.guard, self.through_data = SimpleNamespace(is_ready=False), guard, through_data
+        self.register_buffer("peak", None)
+
+    def forward(self, x):
+        is_new, note = GUARDS[self.guard]
+        h = self.linear(x)
+        if is_new(self) and self not in CALIBRATED:
+            (self.scale.data if self.through_data else self.scale).div_(h.detach().std(0))
+            note(self)
+        return (h * self.scale).tanh()
+
+
+@pytest.mark.parametrize("through_data", [False, True])
+@pytest.mark.parametrize("guard", GUARDS)
+def test_a_frozen_parameter_is_calibrated_once(guard, through_data):
+    def results(recomputes):
+        torch.manual_seed(0)
+        blocks = nn.ModuleList(Calibrated(guard, through_data) for _ in range(2))
+        if recomputes:
+            recompute_activations(blocks)
+        for _ in range(3):
+            blocks[1](blocks[0](torch.randn(8, 4))).sum().backward()
+            blocks[0].std = None  # to calibrate again
+        return [(block.scale.tolist(), block.linear.weight.grad.tolist()) for block in blocks]
+
+    assert results(recomputes=True) == results(recomputes=False)
