@@ -33,7 +33,7 @@ from hpctrain.parallel.gradient_norm import (
 )
 from hpctrain.parallel.memory import why_not_standard
 from hpctrain.parallel.metric_sums import CarriedSums
-from hpctrain.parallel.optimizers.divisions import check_model_use
+from hpctrain.parallel.optimizers.divisions import warn_of_model_use
 from hpctrain.parallel.optimizers.modes import ModeHooks, has_modes
 from hpctrain.parallel.optimizers.replicas_only import (
     closure_error,
@@ -112,8 +112,8 @@ class Synchronizer:
         self._read_gradients = plan.gradient_sync.read_gradients = read_gradients
         if not plan.makes_whole_steps:
             refuse_wrappers(self.optimizers)
-        if plan.precision.sixteen_bits:
-            check_model_use(model, self.optimizers, are_sharded=False)
+        if plan.precision.sixteen_bits and plan.world.rank == 0:
+            warn_of_model_use(model, self.optimizers, warn)
         temporary = plan.gradient_sync.temporary_buffers
         self._sends_each_pass = bool(temporary and not temporary.last_for_step)
         self._allows_closures = plan.makes_whole_steps and read_gradients

@@ -15,45 +15,51 @@ if TYPE_CHECKING:
     from hpctrain.parallel.optimizers.torch_trial import TrialFailure
 
 
-def _failures(model: Any, optimizers: Any, division: str) -> Iterator[tuple[str, TrialFailure]]:
+def _failures(
+    model: Any, optimizers: Any, division: str, *, shards_gradients: bool = False
+) -> Iterator[tuple[str, TrialFailure]]:
     for optimizer in one_or_more(optimizers):
         if is_torch(model) and not is_standard(optimizer):
             from hpctrain.parallel.optimizers.torch_trial import try_division
 
-            if failure := try_division(optimizer, division):
+            if failure := try_division(optimizer, division, shards_gradients=shards_gradients):
                 yield type(optimizer).__qualname__, failure
 
 
-def why_not_divided(model: Any, optimizers: Any, division: str) -> str:
+def why_not_divided(model: Any, optimizers: Any, division: str, *, shards_gradients: bool = False) -> str:
     """The reason why ranks cannot update parts of parameters; empty if they can. `division`: shard or tensor."""
-    for name, failure in _failures(model, optimizers, division):
+    for name, failure in _failures(model, optimizers, division, shards_gradients=shards_gradients):
         return f"the optimizer {name} may not update every element independently ({failure.reason})"
     return ""
 
 
 def check_shards(model: Any, optimizers: Any, shard: str) -> None:
     """Raise SettingsError for an optimizer that cannot update flat pieces of parameters."""
-    if obstacle := why_not_divided(model, optimizers, "shard"):
+    if obstacle := why_not_divided(model, optimizers, "shard", shards_gradients=shard in ("gradients", "parameters")):
         raise SettingsError(
             f"parallel.shard={shard}: {obstacle}: use shard=none, or an optimizer such as AdamW or Lion. To treat "
             "some parameters differently, put them into a group of their own"
         )
-    if shard in ("gradients", "parameters"):
-        check_model_use(model, optimizers, are_sharded=True)
 
 
-def check_model_use(model: Any, optimizers: Any, *, are_sharded: bool) -> None:
-    """Raise SettingsError for a `step` that works on the model: with sharded gradients, or else in mixed precision."""
+def warn_of_model_use(model: Any, optimizers: Any, warn: Callable[[str], None]) -> None:
+    """For mixed precision: warn of a `step` that seems to work on the model's weights, and not on their float32 copy.
+
+    A trial could tell for sure, but its steps would move what the optimizer keeps in globals, such as a counter.
+    """
     for optimizer in one_or_more(optimizers):
         if not is_torch(model) or is_standard(optimizer):
             continue
-        from hpctrain.parallel.optimizers.torch_trial import needs_whole_model
+        from hpctrain.parallel.optimizers.torch_outside_parameters import names_parameters_of
 
-        if needs_whole_model(optimizer, are_sharded=are_sharded):
-            setting = "parallel.shard=gradients or parameters" if are_sharded else "mixed precision"
-            raise SettingsError(
-                f"step() of the optimizer {type(optimizer).__qualname__} takes parameters from the model, but with "
-                f"{setting} it updates other tensors: take them from self.param_groups. To clip, set clip_norm"
+        if names_parameters_of(model, optimizer):
+            warn(
+                warning(
+                    "optimizer-not-checked",
+                    f"the optimizer {type(optimizer).__qualname__} seems to take parameters from the model, but in "
+                    "mixed precision it updates a float32 copy of them. If its step() changes the model's gradients or "
+                    "weights, that change is lost: take the parameters from self.param_groups. To clip, set clip_norm",
+                )
             )
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext
 from copy import deepcopy
 from typing import Any, NamedTuple
 
@@ -52,6 +51,7 @@ class Miniature:
         """
         self._optimizer = optimizer
         self._view = view
+        self.has_used_model = False  # whether a step has used a parameter that it found outside of its own attributes
         self._keeps_state = keeps_state
         self._parameters = [*options_of(optimizer)]
         # All copies draw from one copy of each generator, so that a repetition shows random updates.
@@ -89,10 +89,14 @@ class Miniature:
             for number, weights in held.items():
                 if self._parameters[number] in self._optimizer.state:
                     twin.state[weights] = self._state_of(number, select)
-        is_safe = self._view is unrelated_copy and not reaches_any([twin], self._parameters)
-        modules = [] if is_safe else modules_reached_from(twin)
-        with nullcontext() if is_safe else OutsideParameters(self._parameters, stand_ins, self._view, modules):
+        if self._view is unrelated_copy and not reaches_any([twin], self._parameters):
             return MiniatureSteps(twin, self._steps(twin, held, select, reuses_gradients=as_pieces))
+        with OutsideParameters(self._parameters, stand_ins, self._viewed, modules_reached_from(twin)):
+            return MiniatureSteps(twin, self._steps(twin, held, select, reuses_gradients=as_pieces))
+
+    def _viewed(self, parameter: torch.Tensor, stand_in: torch.Tensor) -> torch.Tensor:
+        self.has_used_model = True
+        return self._view(parameter, stand_in)
 
     def _steps(
         self, twin: Any, held: dict[int, torch.Tensor], select: Selection, *, reuses_gradients: bool

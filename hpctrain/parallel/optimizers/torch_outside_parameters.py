@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from types import CodeType, FunctionType
 from typing import Any
 
 import torch
 from torch.overrides import TorchFunctionMode
 
-from hpctrain.torch_support.reachable import reached_from
+from hpctrain.torch_support.reachable import is_of_library, reached_from, references
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor
 
 OutsideView = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
@@ -18,6 +19,26 @@ OutsideView = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 def reaches_any(roots: Sequence[Any], parameters: Sequence[torch.Tensor]) -> bool:
     """Return whether the code of these objects can find one of the parameters."""
     return not {*map(id, parameters)}.isdisjoint(map(id, reached_from(roots)))
+
+
+def names_parameters_of(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether the user's code of the optimizer can find the model, and has a name such as `parameters` in it.
+
+    This only reads the code. Constructors and the methods of the model do not count.
+    """
+    attributes = [value for name, value in vars(optimizer).items() if callable(value) and name != "step"]
+    roots = [type(optimizer), *attributes]  # a model is callable too
+    if not reaches_any(roots, [*model.parameters()]):
+        return False
+    names = {"parameters", "named_parameters", *(name.rpartition(".")[2] for name, _ in model.named_parameters())}
+    found = reached_from(roots, lambda value: () if issubclass(type(value), torch.nn.Module) else references(value))
+    functions = [value for value in found if type(value) is FunctionType and not is_of_library(value)]
+    return any(_has_any(function.__code__, names) for function in functions if function.__name__ != "__init__")
+
+
+def _has_any(code: CodeType, names: set[str]) -> bool:
+    inner = (constant for constant in code.co_consts if isinstance(constant, CodeType))
+    return not names.isdisjoint(code.co_names) or any(_has_any(one, names) for one in inner)
 
 
 def modules_reached_from(root: Any) -> list[torch.nn.Module]:
@@ -39,14 +60,6 @@ def same_as_in_groups(parameter: torch.Tensor, stand_in: torch.Tensor) -> torch.
 def without_gradient(parameter: torch.Tensor, stand_in: torch.Tensor) -> torch.Tensor:
     """The step finds no gradient, as with sharded gradients."""
     return stand_in.detach().requires_grad_()
-
-
-def apart_from_master(parameter: torch.Tensor, stand_in: torch.Tensor) -> torch.Tensor:
-    """The step finds weights and a gradient that the update does not use, as in mixed precision."""
-    weights = stand_in.detach().clone().requires_grad_()
-    if stand_in.grad is not None:
-        weights.grad = stand_in.grad.clone()
-    return weights
 
 
 class OutsideParameters(TorchFunctionMode):

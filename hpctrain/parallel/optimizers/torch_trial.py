@@ -17,12 +17,7 @@ from hpctrain.optim.options import OptionsChecksum
 from hpctrain.parallel.adapters.torch_parameters import NUMBERS, options_of
 from hpctrain.parallel.optimizers.torch_custom_optimizer import with_inner
 from hpctrain.parallel.optimizers.torch_miniature import Miniature, MiniatureSteps, Selection
-from hpctrain.parallel.optimizers.torch_outside_parameters import (
-    apart_from_master,
-    reaches_any,
-    same_as_in_groups,
-    without_gradient,
-)
+from hpctrain.parallel.optimizers.torch_outside_parameters import same_as_in_groups, without_gradient
 
 _TOLERANCE = 1e-5  # of the distance that weights have moved; an optimizer may compute in float32
 
@@ -71,14 +66,15 @@ _RANKS: dict[str, tuple[Selection, ...]] = {
 }
 
 
-def try_division(optimizer: Optimizer, division: str) -> TrialFailure | None:
-    """Return None if ranks compute the updates of one process. `division`: central, pipeline, tensor or shard."""
+def try_division(optimizer: Optimizer, division: str, *, shards_gradients: bool = False) -> TrialFailure | None:
+    """Return None if ranks compute the updates of one process. `division`: central, pipeline, tensor or shard.
+
+    `shards_gradients`: the parameters of the model have no gradients during a step.
+    """
     if division in ("shard", "tensor") and len(with_inner([optimizer])) > 1:
         return TrialFailure("it wraps another optimizer")
     if division == "shard" and _keeps_ids(optimizer):
         return TrialFailure("it knows parameters by their id()")
-    if division in ("pipeline", "tensor") and (failure := _try_with_model(optimizer, division)):
-        return failure
     # State from the constructor may be needed, while that of earlier steps may not fit the stand-ins.
     for dtype, keeps_state in product((torch.float64, torch.float32), (True, False)):
         with _without_side_effects():
@@ -88,41 +84,34 @@ def try_division(optimizer: Optimizer, division: str) -> TrialFailure | None:
             except Exception as error:
                 reason = f"a trial on small tensors on the CPU raised {error!r}"
                 continue
-            return _try_parts(optimizer, miniature, whole, division)
+            failure = _try_parts(optimizer, miniature, whole, division)
+            # Each further step moves what the optimizer keeps in globals, such as the counter of a warm-up.
+            if failure or not miniature.has_used_model:
+                return failure
+            if division in ("pipeline", "tensor"):
+                return _try_with_model(optimizer, division)
+            return _try_without_gradients(optimizer) if shards_gradients else None
     return TrialFailure(reason, is_certain=False)
 
 
-def needs_whole_model(optimizer: Optimizer, *, are_sharded: bool) -> bool:
-    """Return whether its `step` gives other weights if the tensors in `param_groups` are not those of the model.
-
-    `are_sharded`: the model has no gradients. Otherwise it has the 16-bit weights and gradients of mixed precision.
-    """
-    if not _reads_model(optimizer):
-        return False
-    view = without_gradient if are_sharded else apart_from_master
-    with _without_side_effects(), suppress(Exception):  # such a trial shows nothing
+def _try_without_gradients(optimizer: Optimizer) -> TrialFailure | None:
+    """Return a failure if its `step` gives other weights when the model has no gradients."""
+    with suppress(Exception):  # such a trial shows nothing
         expected, repeated, found = (
-            Miniature(optimizer, torch.float64, keeps_state=True, view=one).run(_everything)
-            for one in (same_as_in_groups, same_as_in_groups, view)
+            Miniature(optimizer, torch.float64, keeps_state=True, view=view).run(_everything)
+            for view in (same_as_in_groups, same_as_in_groups, without_gradient)
         )
         is_random = not _has_same_weights(expected, repeated, _everything)
-        return not is_random and not _has_same_weights(expected, found, _everything)
-    return False
-
-
-def _reads_model(optimizer: Optimizer) -> bool:
-    """Whether its code can find its parameters elsewhere than in `param_groups`: in globals, closures or attributes."""
-    attributes = [value for value in vars(optimizer).values() if callable(value)]  # a model is callable too
-    scheduled_step = vars(optimizer).get("step")  # it leads back to the optimizer
-    roots = [type(optimizer), *(value for value in attributes if value is not scheduled_step)]
-    return reaches_any(roots, [*options_of(optimizer)])
+        if not is_random and not _has_same_weights(expected, found, _everything):
+            return TrialFailure(
+                "its step() takes gradients from the model, and not from self.param_groups; to clip, set clip_norm"
+            )
+    return None
 
 
 def _try_with_model(optimizer: Optimizer, division: str) -> TrialFailure | None:
     """Return a certain failure of a trial in which the model, too, has only the parts of a rank."""
-    if not _reads_model(optimizer):
-        return None
-    with _without_side_effects(), suppress(Exception):  # such as for masks with the real shapes of the weights
+    with suppress(Exception):  # such as for masks with the real shapes of the weights
         miniature = Miniature(optimizer, torch.float64, keeps_state=True, view=same_as_in_groups)
         failure = _try_parts(optimizer, miniature, miniature.run(_everything), division)
         if failure and failure.is_certain:

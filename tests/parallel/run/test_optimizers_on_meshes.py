@@ -171,11 +171,9 @@ def test_python_numbers_in_place_of_dicts(kind, mesh, group, on_ranks, folder):
     check_with_resumes(kind, plain_step, mesh, group, on_ranks, folder)
 
 
-@pytest.mark.parametrize(
-    "options", [MESHES["pipeline"], MESHES["tensor"], {"shard": "gradients"}, {"precision": "bf16_mixed"}]
-)
+@pytest.mark.parametrize("options", [MESHES["pipeline"], MESHES["tensor"], {"shard": "gradients"}])
 def test_clipping_an_enclosed_model_is_refused(options, group):
-    model, _ = create(torch.optim.SGD, torch.float32 if "precision" in options else torch.float64)
+    model, _ = create(torch.optim.SGD)
     optimizer = custom.with_enclosed_model(model, lambda model: nn.utils.clip_grad_norm_(model.parameters(), 0.1))
     with pytest.raises(InputError, match="Enclosing"):
         hpctrain.distribute(model, optimizer, group=group, **options)
@@ -204,3 +202,11 @@ def test_the_trial_of_an_optimizer_leaves_its_model_alone(group, how, is_attribu
     hpctrain.close(model)
     assert (model.temperature, int(model.count)) == (1.0, 0)
     assert torch.equal(average.weight, before)
+
+
+def test_mixed_precision_makes_no_step_of_its_own(group):
+    model, _ = create(torch.optim.SGD, torch.float32)
+    calls = []
+    optimizer = custom.with_enclosed_model(model, lambda model: calls.append(model.training))
+    hpctrain.distribute(model, optimizer, group=group, precision="bf16_mixed")
+    assert not calls

@@ -9,7 +9,8 @@ import pytest
 import torch
 from support import custom_optimizers as custom
 
-from hpctrain.parallel.optimizers.torch_trial import needs_whole_model, try_division
+from hpctrain.parallel.optimizers.divisions import warn_of_model_use
+from hpctrain.parallel.optimizers.torch_trial import try_division
 
 DIVISIONS = ["pipeline", "tensor", "shard"]
 
@@ -84,7 +85,7 @@ def prune(model):
     ("habit", "allowed"),
     [
         (clip, []),
-        (look_at_norm, ["pipeline", "tensor", "sharded gradients", "16 bits"]),
+        (look_at_norm, ["pipeline", "tensor", "sharded gradients"]),
         (add_to_gradients, ["pipeline", "tensor"]),
         (shrink, ["pipeline", "tensor", "sharded gradients"]),
     ],
@@ -92,10 +93,40 @@ def prune(model):
 def test_a_step_that_works_on_an_enclosed_model(habit, allowed):
     optimizer = custom.with_enclosed_model(torch.nn.Linear(5, 6), habit)
     found = [division for division in ("pipeline", "tensor") if try_division(optimizer, division) is None]
-    for name, are_sharded in {"sharded gradients": True, "16 bits": False}.items():
-        if not needs_whole_model(optimizer, are_sharded=are_sharded):
-            found.append(name)
+    if try_division(optimizer, "shard", shards_gradients=True) is None:
+        found.append("sharded gradients")
     assert found == allowed
+
+
+@pytest.mark.parametrize(
+    ("habit", "warns"), [(clip, True), (add_to_gradients, True), (prune, True), (lambda model: model.training, False)]
+)
+def test_mixed_precision_warns_without_a_step(habit, warns):
+    calls, warnings, model = [], [], torch.nn.Linear(5, 6)
+    optimizer = custom.with_enclosed_model(model, lambda model: calls.append(habit(model)))
+    warn_of_model_use(model, optimizer, warnings.append)
+    assert (len(warnings), calls) == (warns, [])
+
+
+@pytest.mark.parametrize("division", DIVISIONS)
+def test_a_step_that_leaves_the_parameters_of_the_model_alone_gets_no_further_trial(division):
+    calls = []
+    optimizer = custom.with_enclosed_model(torch.nn.Linear(5, 6), lambda model: calls.append(model.training))
+    assert try_division(optimizer, division, shards_gradients=division == "shard") is None
+    assert len(calls) == 12 * (4 if division == "shard" else 3)  # the whole, and each kind of rank
+
+
+@pytest.mark.parametrize("habit", [look_at_norm, lambda model: model.training])
+def test_a_warm_up_in_a_closure_is_noticed(habit):
+    model, calls = torch.nn.Linear(5, 6), []
+
+    class WarmUp(torch.optim.SGD):
+        def step(self):
+            calls.append(habit(model))
+            self.param_groups[0]["lr"] = 0.1 * min(1, len(calls) / 20)
+            super().step()
+
+    assert try_division(WarmUp(model.parameters()), "tensor") is not None
 
 
 @pytest.mark.parametrize("habit", [shrink, prune])
