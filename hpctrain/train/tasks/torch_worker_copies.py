@@ -18,9 +18,10 @@ from hpctrain.run.loading.sample_checksum import checksum
 from hpctrain.train.tasks.torch_used_objects import used_by
 
 _MOST_BYTES = 2**25  # of an array that is compared whole
-_MOST_MAPPED_BYTES = 2**20  # of one in a mapped file
+_MOST_MAPPED_BYTES = 2**20  # of one in a file that is mapped read-only or shared
 _NUM_MAPPED_ELEMENTS = 128  # of a larger one; each costs a read of the file system
 _IN_MEMORY = " /dev/", " /memfd:"  # names of shared memory
+_COPY_ON_WRITE = "rw-p", "rwxp"  # permissions of a map
 
 
 class WorkerCopies:
@@ -54,17 +55,24 @@ def _compared_part(array: Any, mapped_files: Callable[[], list[range]]) -> Any:
     address = array.data_ptr() if torch.is_tensor(array) else array.ctypes.data
     if any(address in addresses for addresses in mapped_files()):
         return excerpt(array, _NUM_MAPPED_ELEMENTS)
-    longest_axis = int(np.argmax(array.shape))  # the first may be short, as in (variables, times, points)
     stride = 1 + array.nbytes // _MOST_BYTES
+    if len(array) >= stride:
+        return array[::stride]
+    longest_axis = int(np.argmax(array.shape))  # the first is short, as in (variables, times, points)
     return array[(slice(None),) * longest_axis + (slice(None, None, stride),)]
 
 
 def _mapped_files() -> list[range]:
-    """Return their addresses in this process. Only Linux tells them, and a tensor does not know that it is mapped."""
+    """Return the addresses of files that are mapped read-only or shared, so that forked workers see the same values.
+
+    A private, writable map, as of `torch.load(mmap=True)`, is like other memory: workers do not see what this process
+    writes into it. Only Linux lists the maps, and a tensor does not know that it is mapped.
+    """
     ranges = []
     for line in system_text(Path("/proc/self/maps")).split("\n"):
         addresses, _, description = line.partition(" ")
-        if " /" in description and not any(name in description for name in _IN_MEMORY):
+        is_file = " /" in description and not any(name in description for name in _IN_MEMORY)
+        if is_file and not description.startswith(_COPY_ON_WRITE):
             start, stop = addresses.split("-")
             ranges.append(range(int(start, 16), int(stop, 16)))
     return ranges

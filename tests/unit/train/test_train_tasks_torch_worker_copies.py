@@ -83,3 +83,27 @@ def test_a_short_first_axis_does_not_make_the_compared_part_large(monkeypatch, c
     values[1, 37] = 1
     assert copies.have_changed()
     assert max(compared_bytes) <= 2**20
+
+
+@pytest.mark.parametrize("library", ["numpy", "torch"])
+def test_a_few_changed_values_of_a_private_map_are_noticed(tmp_path, library):
+    if library == "torch":
+        torch.save(torch.ones(400_000), tmp_path / "values.pt")
+        values = torch.load(tmp_path / "values.pt", mmap=True)
+    else:
+        np.save(tmp_path / "values.npy", np.ones(400_000))
+        values = np.asarray(np.load(tmp_path / "values.npy", mmap_mode="c"))
+    copies = WorkerCopies(values)
+    copies.have_changed()
+    assert not copies.have_changed()
+    values[5:21] *= -1
+    assert copies.have_changed()
+
+
+def test_a_changed_column_of_a_wide_table_is_noticed(monkeypatch):
+    monkeypatch.setattr(torch_worker_copies, "_MOST_BYTES", 2**20)
+    values = np.zeros((100, 10_000), "float32")
+    copies = WorkerCopies(values)
+    copies.have_changed()
+    values[:, -1] = 1
+    assert copies.have_changed()
