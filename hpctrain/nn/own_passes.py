@@ -98,7 +98,7 @@ class OwnPasses:
         """See `Module.backward_input`."""
         state = self._state_of(saved)
         if state.number < self._overwritten_until:
-            raise self._error(layer, "_forward writes each output into the same array, which other passes still need")
+            self._object(layer, "_forward writes each output into the same array, which other passes still need")
         if state.number != self._num_forward:
             self._check_inner_layers(layer)
         result, attributes = self._call(layer, "_backward_input", state.attributes, gradient, state.saved)
@@ -162,20 +162,20 @@ class OwnPasses:
         kind: type = type(layer)
         for name in sorted(replaced):
             if name in read_attributes(kind, method):
-                raise self._error(
+                self._object(
                     layer,
-                    f"{method} uses self.{name}, which another pass has replaced: a pipeline has several passes in "
-                    "progress. Return such arrays as the second result of _forward or _backward_input, which the next "
-                    "method gets as its last argument",
+                    f"{method} uses self.{name}, which another pass has replaced: several passes are in progress. If "
+                    "the value belongs to one pass, return it as the second result of _forward or _backward_input, "
+                    "which the next method gets as its last argument",
                 )
 
     def _check_inner_layers(self, layer: Any) -> None:
         names = getattr(getattr(layer._backward_input, "__code__", None), "co_names", ())
         if "backward" in names and any(module is not layer for module in layer.modules()):
-            raise self._error(
+            self._object(
                 layer,
-                "_backward_input calls backward() of a layer in it, which is for the last forward() only: a pipeline "
-                "has several passes in progress. Call forward_pass, backward_input and backward_weight of that layer",
+                "_backward_input calls backward() of a layer in it, which is for the last forward() only: several "
+                "passes are in progress. Call forward_pass, backward_input and backward_weight of that layer",
             )
 
     def _object(self, layer: Any, text: str) -> None:

@@ -218,6 +218,25 @@ def test_a_loop_that_makes_its_own_passes_only_gets_a_warning_for_what_need_not_
     np.testing.assert_allclose(keeping.gain.gradient, 5 * (X * X).sum(0))
 
 
+def test_a_loop_with_two_passes_may_read_a_counter_of_calls():
+    def forward(self, x):
+        self.calls += 1
+        return x, x
+
+    layer = changed(calls=0, _forward=forward, _backward_input=lambda self, g, x: (g * self.calls, (g, x)))
+    (_, first), _ = layer.forward_pass(X), layer.forward_pass(2 * X)
+    with pytest.warns(UserWarning, match="uses self.calls"):
+        np.testing.assert_array_equal(layer.backward_pass(X, first), 2 * X)
+
+
+def test_a_loop_with_two_passes_may_copy_the_output_from_a_reused_array():
+    layer = changed(_forward=lambda self, x: (np.multiply(x, self.gain.value, out=self.out), x), out=np.empty_like(X))
+    (_, first), _ = layer.forward_pass(X), layer.forward_pass(2 * X)
+    with pytest.warns(UserWarning, match="into the same array"):
+        layer.backward_pass(X, first)
+    np.testing.assert_allclose(layer.gain.gradient, (X * X).sum(0))
+
+
 def test_running_statistics_and_shapes_are_no_state_of_a_pass():
     def forward(self, x):
         self.sum, self.shape = x.sum(0), x.shape
