@@ -23,6 +23,8 @@ MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
         "hpctrain.costs.collectives",
         "hpctrain.collectives.tuning.table",
     ),
+    "hpctrain.models.initial_weights": ("hpctrain.nn.initial_weights",),
+    "hpctrain.models.torch_outputs": ("hpctrain.models.outputs",),
     "hpctrain.optim.schedule": ("hpctrain.optim.learning_rate",),
     "hpctrain.parallel.consensus": ("hpctrain.parallel.distribute",),
     "hpctrain.parallel.parallel_plan": ("hpctrain.parallel.plan",),
