@@ -70,7 +70,9 @@ class ReplacedObjects:
         replaced = {
             place: value
             for place, value in _places(variables)
-            if place in self._bindings and _may_replace(value, self._bindings[place])
+            if place in self._bindings
+            and _may_replace(value, self._bindings[place])
+            and not _was_second_name(place, self._bindings[place], variables)
         }
         held = reached_from(tracked.values(), most=MOST_NEAR) if replaced else []
         sentences: dict[str, str] = {}
@@ -114,6 +116,22 @@ def _may_replace(value: Any, binding: _Binding) -> bool:
     else:
         is_alike = type(value) is type(old) or {type(value), type(old)} == {list, tuple}
     return is_alike and (binding.digests is None or binding.digests == _digests(old))
+
+
+def _was_second_name(place: str, binding: _Binding, variables: Mapping[str, Any]) -> bool:
+    """Whether this variable was only another name of an object that its function still knows.
+
+    After `for net in (model, teacher)`, the name `net` is free, even though a frozen `teacher` never changes.
+    """
+    function, _, name = place.rpartition(":")
+    if place not in variables or name == binding.name:
+        return False
+    old = binding.get()
+    own_variables = {other: value for other, value in variables.items() if other.rpartition(":")[0] == function}
+    endings = f".{binding.name}", f"[{binding.name!r}]"
+    return any(
+        value is old and (other in own_variables or other.endswith(endings)) for other, value in _places(own_variables)
+    )
 
 
 def _is_saved(value: Any, old: Any, held: list[Any]) -> bool:

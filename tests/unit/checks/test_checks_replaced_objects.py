@@ -38,6 +38,7 @@ CASES = {
     "name used again": ("params", "params[0] -= 1; w = np.ones(3)", ""),
     "second name": ("b", "previous = b.copy(); b -= 1", ""),
     "second name of a model": ("model", "model[0].bias.data += 1; evaluated = copy.deepcopy(model)", ""),
+    "second name of a frozen model": ("model", "evaluated = copy.deepcopy(model)", ""),
     "other use": ("params", "params = 'done'", ""),
     "view": ("w", "w = w[::1]", ""),
     "detached": ("t", "t = t.detach()", ""),
@@ -57,6 +58,15 @@ def test_only_replacements_are_named_once(case):
     exec(step, variables)
     assert [advice in sentence for sentence in replaced.findings(tracked, variables)] == [True] * bool(advice)
     assert not replaced.findings(tracked, variables)
+
+
+@pytest.mark.parametrize("holder", ["frozen = net", "nets = {'teacher': net}"])
+def test_a_loop_variable_is_free_while_the_script_holds_the_object(holder):
+    replaced, variables = ReplacedObjects(), {"net": torch.nn.Linear(2, 2)}
+    tracked = {"teacher": variables["net"]}
+    exec(holder, {}, variables)
+    replaced.on_track(tracked, variables)
+    assert not replaced.findings(tracked, {**variables, "net": torch.nn.Linear(2, 2)})
 
 
 def test_an_object_that_is_tracked_again_is_not_replaced():
