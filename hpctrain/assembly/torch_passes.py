@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
@@ -167,7 +168,13 @@ class TorchChunks:
     def backward(self, forward_pass: TorchPass, gradient: Any, is_last: bool = True) -> Any:
         """Uses autograd."""
         self._add_in_place(not is_last)
+        if self._retains_graph(forward_pass.batch):
+            return self._backward(forward_pass, gradient, partial(torch.autograd.backward, retain_graph=True))
         return self._backward(forward_pass, gradient, torch.autograd.backward)
+
+    def _retains_graph(self, batch: Batch) -> bool:
+        """Whether later passes need the graph that has computed the tensors of this batch."""
+        return False
 
     def prepare_backward(self, num_passes: int, in_halves: bool) -> None:
         """From now on large layers, with halves all layers, compute the gradients of their weights themselves."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from dataclasses import is_dataclass
 from functools import cache
@@ -18,20 +19,27 @@ from hpctrain.torch_support.reachable import MOST_NEAR, reached_from
 from hpctrain.train.task import Task
 
 
-def copied(batch: Any) -> Any:
+def copied(batch: Any, *, keeps_graph: bool = True) -> Any:
     """Return it with new arrays and containers. Other objects, such as a tokenizer, stay the same ones.
 
-    So do the tensors of a graph, such as positions and their descriptors: copies would not depend on each other.
+    With `keeps_graph`, the copy shares the autograd graph of the batch, so that descriptors still depend on their
+    positions. A backward pass through such a copy must retain the graph, or else no later copy allows one.
     """
     copies: dict[int, Any] = {}
     own_dicts: list[Any] = []
-    has_graph = cache(lambda: _has_graph(batch))
+    has_graph = cache(lambda: keeps_graph and _has_graph(batch))
+    earlier_nodes = cache(lambda: walk([node for last in _last_nodes(batch) for node in _before(last)], _before))
 
     def follow(value: Any) -> Iterable[Any]:
-        if torch.is_tensor(value) and value.requires_grad and has_graph():
-            copies[id(value)] = value
-        elif torch.is_tensor(value):  # `deepcopy` would copy all that a view lies in
-            tensor = copies[id(value)] = value.detach().clone().requires_grad_(value.requires_grad)
+        if torch.is_tensor(value):  # `deepcopy` would copy all that a view lies in
+            if not (value.requires_grad and has_graph()):
+                tensor = value.detach().clone().requires_grad_(value.requires_grad)
+            elif value.is_leaf or value.grad_fn in earlier_nodes():
+                tensor = value  # the other tensors would not depend on a copy
+            else:
+                with torch.enable_grad():
+                    tensor = value.clone()
+            copies[id(value)] = tensor
             for name, attribute in vars(value).items():
                 vars(tensor).setdefault(name, attribute)
         elif isinstance(value, CONTAINERS) or _is_record(value, batch):
@@ -52,17 +60,35 @@ def copied(batch: Any) -> Any:
         return batch
 
 
+@contextmanager
+def derivatives_through(batch: Any) -> Iterator[list[None]]:
+    """Context with a list that gets an entry whenever a derivative is taken through the graph of the batch."""
+    calls: list[None] = []
+    with ExitStack() as hooks:
+        for node in _last_nodes(batch):
+            hooks.enter_context(node.register_prehook(lambda _: calls.append(None)))
+        yield calls
+
+
 def _has_graph(batch: Any) -> bool:
     """Whether a tensor was computed from an input that requires a gradient.
 
     A graph of weights alone does not count, as that of an encoder in `collate`. Without it, several backward passes can
     use copies of one batch.
     """
-    tensors = [value for value in reached_from([batch], most=MOST_NEAR) if issubclass(type(value), torch.Tensor)]
-    last_nodes = [tensor.grad_fn for tensor in tensors if tensor.grad_fn]
-    nodes = walk(last_nodes, lambda node: [earlier for earlier, _ in node.next_functions if earlier])
+    nodes = walk(_last_nodes(batch), _before)
     leaves = [node.variable for node in nodes if hasattr(node, "variable")]
     return not all(isinstance(leaf, torch.nn.Parameter) for leaf in leaves)
+
+
+def _last_nodes(batch: Any) -> list[Any]:
+    """Return the nodes of autograd that have computed the tensors of the batch."""
+    tensors = [value for value in reached_from([batch], most=MOST_NEAR) if issubclass(type(value), torch.Tensor)]
+    return [tensor.grad_fn for tensor in tensors if tensor.grad_fn]
+
+
+def _before(node: Any) -> list[Any]:
+    return [earlier for earlier, _ in node.next_functions if earlier]
 
 
 def _is_record(value: Any, batch: Any) -> bool:

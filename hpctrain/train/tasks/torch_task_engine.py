@@ -80,6 +80,7 @@ class TaskEngine(LoopChunks, EngineDefaults):
     """Implements `Engine`."""
 
     _stage_draws = DrawsByLayer
+    repeats_batch = False  # in a trial, which times several steps with one batch
 
     def __init__(self, task: Task, model: TaskModel, *, seed: int, has_own_schedule: bool = False) -> None:
         """`has_own_schedule`: a scheduler sets the learning rates."""
@@ -88,7 +89,7 @@ class TaskEngine(LoopChunks, EngineDefaults):
         self._has_step = overrides(task, "step")
         self._inputs_may_draw = overrides(task, "inputs") or terms.has_weights
         whole = partial(task.step if self._has_step else call_with, module)
-        self.changes_data = terms.changes_data
+        self.changes_data, self.needs_batch_graph = terms.changes_data, terms.needs_batch_graph
         if terms.graph:
             whole = partial(terms.graph.step, task, whole)
         loss = Loss(lambda *_: (), terms.names)
@@ -191,6 +192,11 @@ class TaskEngine(LoopChunks, EngineDefaults):
     def _collated(self, batch: Batch) -> CollatedBatch:
         return cast(CollatedBatch, batch)
 
+    def _cloned(self, batch: Batch) -> CollatedBatch:
+        """The task may change a batch in place, and placeholders and samples of private steps are computed again."""
+        batch = self._collated(batch)
+        return replace(batch, collated=copied(batch.collated, keeps_graph=self.needs_batch_graph))
+
     def _with_inputs(self, batch: CollatedBatch) -> CollatedBatch:
         if self._inputs_may_draw or self._stage:
             self._seed_generators(batch, 0)
@@ -219,7 +225,7 @@ class TaskEngine(LoopChunks, EngineDefaults):
 
     def forward(self, batch: Batch, chunk: int = 0, inputs: torch.Tensor | None = None) -> TorchPass:
         """With `Task.step`, its result is that of the pass."""
-        batch = self._prepared.get(id(batch)) or self._with_inputs(_cloned(self._collated(batch)))
+        batch = self._prepared.get(id(batch)) or self._with_inputs(self._cloned(batch))
         if self._stage:
             # Chunks that all run the model's forward() must agree on what it draws; others must not repeat each other.
             chunk_key = 0 if self._stage.needs_inputs else chunk
@@ -249,6 +255,9 @@ class TaskEngine(LoopChunks, EngineDefaults):
     def _all_dropouts(self) -> list[KeyedDropout]:
         """A stage also runs the code before its layers."""
         return [layer for layer in self.module.modules() if isinstance(layer, KeyedDropout)]
+
+    def _retains_graph(self, batch: Batch) -> bool:
+        return self.needs_batch_graph and (batch.is_placeholder or self.repeats_batch)
 
     def _backward(
         self, forward_pass: TorchPass, gradient: torch.Tensor | float, run: Callable[[torch.Tensor], None]
@@ -370,11 +379,6 @@ def on_device(batch: Any, device: torch.device, *, in_float64: bool) -> Any:
         return value if device.type == "cpu" else value.to(device)
 
     return map_arrays(batch, prepare, lambda x: hasattr(x, "to") and not isinstance(x, tuple | list | Mapping))
-
-
-def _cloned(batch: CollatedBatch) -> CollatedBatch:
-    """The task may change a batch in place, and placeholders and the samples of private steps are computed again."""
-    return replace(batch, collated=copied(batch.collated))
 
 
 def _per_weight(num_samples: Any, weight: Any) -> Any:

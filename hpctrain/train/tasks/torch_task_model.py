@@ -42,7 +42,7 @@ from hpctrain.torch_support.tracing.torch_pytree import call_with
 from hpctrain.train.engines.build_engine import check_rates
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.task_kind import kind_of
-from hpctrain.train.tasks.torch_batch_copy import copied
+from hpctrain.train.tasks.torch_batch_copy import copied, derivatives_through
 from hpctrain.train.tasks.torch_factory_task import FactoryTask
 from hpctrain.train.tasks.torch_step_graph import StepGraph, counters_undone_on_error
 from hpctrain.train.tasks.torch_task_engine import evaluation_mode, upcast
@@ -161,12 +161,13 @@ def try_out(
     datasets = [*filter(_is_users_dataset, reached_from([task, module]))]
     copies = WorkerCopies(*datasets, *map(dict_of, datasets))  # also attributes that their own code does not name
     copies.have_changed()
-    with trial_pass(module, training.precision):
+    with trial_pass(module, training.precision), derivatives_through(example) as derivatives:
         if overrides(task, "step"):
             terms = _try_step(task, module, example, training, num_samples, training_data)
         else:
             terms = LossTerms(task, upcast(call_with(module, task.inputs(example))), example, num_samples)
     terms.changes_data = copies.have_changed()
+    terms.needs_batch_graph = bool(derivatives)
     return terms
 
 

@@ -196,12 +196,12 @@ class TaskLoader(Loader):
         """It is the loader of the training data. All ranks."""
         return self
 
-    def trial_batch(self) -> TaskBatch:
+    def trial_batch(self, *, keeps_graph: bool) -> TaskBatch:
         """The first samples, as many as this rank has of a full batch. No worker is started."""
         own, global_size = self.full_batch()
         place = BatchPlace(np.arange(own), global_size, 0, 0)
         parts = [self._samples.batch(ids, global_size) for ids in self._parts_of(place)]
-        parts = [replace(part, collated=copied(part.collated)) for part in parts]
+        parts = [replace(part, collated=copied(part.collated, keeps_graph=keeps_graph)) for part in parts]
         return TaskBatch(None, None, place.ids, global_size, 0, 0, samples=self._samples, parts=parts)
 
     def without_samples(self) -> Self:

@@ -139,8 +139,8 @@ class TaskWorkload:
         self._undo.callback(lent.restore)
         return lent
 
-    def _prepare(self, batch: Any, device: torch.device) -> Any:
-        return on_device(copied(batch), device, in_float64=self.training.dtype == "float64")
+    def _prepare(self, batch: Any, device: torch.device, keeps_graph: bool = True) -> Any:
+        return on_device(copied(batch, keeps_graph=keeps_graph), device, in_float64=self.training.dtype == "float64")
 
     def open_blocks(self, job: Job, axes: ModelAxes | None = None, size_check: SizeCheck | None = None) -> Blocks:
         """See `Workload`."""
@@ -169,7 +169,7 @@ class TaskWorkload:
         optimizers = one_or_more(optimizer_of(self._task, stage.module, self._job.optimizer, self.training.dtype)[0])
         keep_own(optimizers, stage.model)
         allocate_initial_state(optimizers)
-        prepare = partial(self._prepare, device=self._device)
+        prepare = partial(self._prepare, device=self._device, keeps_graph=self._model.terms.needs_batch_graph)
         sixteen_bits = Precision(self.training.precision).sixteen_bits
         return _TimedTaskEngine(self._task, stage, optimizers, self._model.terms, prepare, sixteen_bits)
 
@@ -367,6 +367,9 @@ class _TimedTaskEngine(LoopChunks, TorchEngine):
             )
         forward_pass.result = loss
         return loss.detach(), *others
+
+    def _retains_graph(self, batch: Batch) -> bool:
+        return self._terms.needs_batch_graph
 
     def _backward(
         self, forward_pass: TorchPass, gradient: torch.Tensor | float, run: Callable[[torch.Tensor], None]

@@ -45,6 +45,7 @@ class LossTerms:
     constant_terms: Sequence[str] = ()  # of `step`, without a gradient: they may be meant as results
     changes_data = False  # whether the trial has changed a Dataset
     has_begun_twice = False  # the trial, because `step` takes a derivative
+    needs_batch_graph = False  # whether the trial has taken a derivative through a graph that `collate` has made
     graph: StepGraph | None = None  # of `step`, with what its trial has shown
 
     def __init__(self, task: Task, outputs: Any, batch: Any, num_samples: int) -> None:

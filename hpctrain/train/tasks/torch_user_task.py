@@ -147,7 +147,9 @@ class UserTask:
             other = copy(self)
             other._task = task
             part = other.divide(job, data, mesh, expected, is_trial=True)
-            yield part, self._ranks.each(cast(TaskLoader, part.train_loader).trial_batch)
+            engine, loader = cast(TaskEngine, part.engine), cast(TaskLoader, part.train_loader)
+            engine.repeats_batch = True
+            yield part, self._ranks.each(lambda: loader.trial_batch(keeps_graph=engine.needs_batch_graph))
             close(part.engine.module)
 
     def divide(

@@ -56,3 +56,21 @@ def test_features_of_an_encoder_allow_several_backward_passes():
         features = copied(batch)["features"]
         features.sum().backward()
         assert features.grad.tolist() == [1, 1]
+
+
+def test_a_result_of_the_graph_may_be_changed_in_place():
+    x = torch.ones(2, requires_grad=True)
+    batch = {"x": x, "source": 2 * x}
+    with torch.no_grad():
+        other = copied(batch)
+    other["source"] *= 3
+    assert torch.autograd.grad(other["source"].sum(), other["x"])[0].tolist() == [6, 6]
+    assert batch["source"].tolist() == [2, 2]
+
+
+def test_copies_without_the_graph_leave_the_gradients_of_its_leaves_alone():
+    codes = torch.ones(2, requires_grad=True)
+    batch = {"codes": codes.sin()}
+    for _ in range(2):
+        copied(batch, keeps_graph=False)["codes"].sum().backward()
+    assert codes.grad is None
