@@ -9,12 +9,14 @@ from itertools import islice
 from types import FunctionType, ModuleType
 from typing import Any
 
+import numpy as np
 import torch
 
 from hpctrain.base.user_objects import closure_of, dict_of, globals_of
 from hpctrain.torch_support.reachable import is_of_library, is_of_run
 
 _MOST_ENTRIES = 100  # of a dict or an object in which a flag is looked for
+_DEEPEST = 3  # levels of containers and objects
 _TORCH_ATTRIBUTES = {*vars(torch.nn.Module())}
 
 
@@ -33,6 +35,34 @@ def read_guards(layers: Sequence[torch.nn.Module]) -> list[Any]:
         if type(forward) is FunctionType and not is_of_library(forward):
             guards += map(_with_entries, [*globals_of(forward).values(), *closure_of(forward).values()])
     return guards
+
+
+def read_traces(layers: Sequence[torch.nn.Module]) -> list[Any]:
+    """Like `read_guards`, but any change of an attribute or a hook shows, also a stored statistic. It is slower."""
+    traces: list[Any] = []
+    for layer in layers:
+        traces.append([*layer._forward_pre_hooks, *layer._forward_hooks])
+        for name, value in vars(layer).items():
+            if name not in _TORCH_ATTRIBUTES and type(value) not in (bool, int, float):  # numbers are restored
+                traces.append(_trace(value, _DEEPEST))
+    return traces
+
+
+def _trace(value: Any, depth: int) -> Any:
+    kind = type(value)
+    if kind in (bool, int, float, str):
+        return value
+    if kind is torch.Tensor:
+        return id(value), 0 if value.is_inference() else value._version
+    if kind is np.ndarray:
+        return id(value), value.flat[:_MOST_ENTRIES].tobytes()
+    if not depth or is_of_run(kind) or issubclass(kind, ModuleType | torch.Tensor | torch.nn.Module):
+        return id(value)
+    if kind in (list, tuple, deque, set):
+        entries = value
+    else:
+        entries = dict.values(value if issubclass(kind, dict) else dict_of(value))
+    return id(value), len(entries), [_trace(entry, depth - 1) for entry in islice(entries, _MOST_ENTRIES)]
 
 
 def _with_entries(value: Any) -> Any:

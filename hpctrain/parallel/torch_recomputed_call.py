@@ -6,6 +6,7 @@ a model that was not written for it: its blocks may draw from other generators, 
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -18,7 +19,7 @@ from hpctrain.arrays.late_read import LateRead
 from hpctrain.base.user_objects import is_generator
 from hpctrain.errors import ModelError
 from hpctrain.parallel.torch_block_arguments import BlockArguments
-from hpctrain.parallel.torch_block_guards import read_guards
+from hpctrain.parallel.torch_block_guards import read_guards, read_traces
 from hpctrain.torch_support.torch_model_blocks import BlockUse
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_snapshot import Stamp
@@ -26,6 +27,11 @@ from hpctrain.torch_support.tracing.torch_snapshot import Stamp
 _LARGE_BYTES = 2**20  # of a buffer that may be a table or a mask
 _NUMBERS = bool, int, float
 _TORCH_ATTRIBUTES = {*vars(torch.nn.Module())}  # mostly tables of hooks
+_NO_CALIBRATION = (
+    "training.checkpoint_activations=true: a block updates a frozen parameter in each call, and also stores other "
+    "values. Its first call was taken for a calibration, so the gradients of that one step are wrong. To avoid this, "
+    "make the parameter a buffer"
+)
 _Values = dict[tuple[torch.nn.Module, str], Any]  # by the layer and the name of an attribute, a buffer or a parameter
 
 
@@ -40,6 +46,7 @@ class RecomputedForward:
     _is_constant: dict[tuple[Any, ...], bool] = field(default_factory=dict)  # by large buffer or frozen parameter
     _seen_modes: set[str] = field(default_factory=set)
     _has_assigned_numbers: bool = False
+    _has_just_calibrated: bool = False
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         """`checkpoint` gets nothing by name, because it would take an argument such as `debug` for its own."""
@@ -69,6 +76,9 @@ class RecomputedForward:
             self._has_assigned_numbers |= first.has_assigned_numbers()  # before `end`, which may forget the old ones
             with plain():
                 first.end(is_new_mode=mode not in self._seen_modes)
+                if self._has_just_calibrated and not first.is_calibration and first.has_changed_frozen():
+                    warnings.warn(_NO_CALIBRATION, stacklevel=1)
+            self._has_just_calibrated = first.is_calibration
             self._seen_modes.add(mode)
             return outputs
 
@@ -89,10 +99,12 @@ class _FirstCall:
         self._layers, self._is_constant = layers, is_constant
         self._weight_changes: list[LateRead] = []
         self._after: _Values = {}
+        self.is_calibration = False
         with plain():
             self._arguments = BlockArguments(arguments)
             self._before, generators = self._read_layers()
             self._guards = read_guards(layers) if self._frozen() else None
+            self._traces = read_traces(layers) if may_set_up and self._frozen() else None
             self._watched = None
             if may_set_up:
                 self._watched = [*map(Stamp.of, self._weights())], self._num_hooks(), self._marks()
@@ -128,13 +140,23 @@ class _FirstCall:
         """Return the copies of frozen parameters."""
         return {(layer, name): value for (layer, name), value in self._before.items() if name in layer._parameters}
 
-    def _keep_calibration(self) -> None:
-        """If the call has changed both a guard and frozen parameters, take the state after it. This waits for a GPU."""
+    def has_changed_frozen(self) -> bool:
+        """Whether a frozen parameter differs from its copy. This waits for a GPU."""
+        pairs = [(before, layer._parameters[name]) for (layer, name), before in self._frozen().items()]
+        return any(type(now) is torch.nn.Parameter and not torch.equal(before, now) for before, now in pairs)
+
+    def _keep_calibration(self, *, is_new_mode: bool) -> None:
+        """If the call has changed both a guard and frozen parameters, take the state after it.
+
+        Most calibrations are in the first call, so there any changed attribute counts as a guard.
+        """
         frozen = self._frozen()
-        if not frozen or self._guards == read_guards(self._layers):
+        if not frozen:
             return
-        after, _ = self._read_layers()
-        if any(key in after and not torch.equal(before, after[key]) for key, before in frozen.items()):
+        has_new_trace = is_new_mode and self._traces is not None and self._traces != read_traces(self._layers)
+        if (has_new_trace or self._guards != read_guards(self._layers)) and self.has_changed_frozen():
+            self.is_calibration = True
+            after, _ = self._read_layers()
             keys = frozen if self._watched is None else self._before  # as below, the flags of a set-up must stay too
             self._before |= {key: after[key] for key in keys if key in after}
 
@@ -158,7 +180,7 @@ class _FirstCall:
                     self._is_constant[layer, name] = True
                     del self._before[layer, name]
 
-        self._keep_calibration()
+        self._keep_calibration(is_new_mode=is_new_mode)
 
         # If the call has changed weights or added hooks, the flags that say so must stay, or it would do so twice.
         # Only values show a change through `.data`. The backward pass reads that result, so this one need not wait.

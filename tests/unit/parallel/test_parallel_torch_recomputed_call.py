@@ -249,3 +249,68 @@ def test_a_frozen_parameter_is_calibrated_once(guard, through_data):
         return [(block.scale.tolist(), block.linear.weight.grad.tolist()) for block in blocks]
 
     assert results(recomputes=True) == results(recomputes=False)
+
+
+FIRST_CALL_GUARDS = {
+    "tensor": (lambda block: not block.tensor.any(), lambda block: setattr(block, "tensor", torch.ones(4))),
+    "tensor in place": (lambda block: not block.tensor.any(), lambda block: block.tensor.fill_(1)),
+    "array": (lambda block: np.isnan(block.array).all(), lambda block: block.array.fill(1)),
+    "item": (lambda block: not block.done[0], lambda block: block.done.__setitem__(0, True)),
+    "shorter list": (lambda block: "scale" in block.to_do, lambda block: block.to_do.remove("scale")),
+    "nested": (lambda block: not block.config["scale"]["done"], lambda block: block.config["scale"].update(done=1)),
+    "hook": (lambda block: False, None),
+}
+
+
+class CalibratedAtFirst(nn.Module):
+    def __init__(self, guard):
+        super().__init__()
+        self.linear, self.scale = nn.Linear(4, 4), nn.Parameter(torch.ones(4), requires_grad=False)
+        self.tensor, self.array, self.guard = torch.zeros(4), np.full(4, np.nan), guard
+        self.done, self.to_do, self.config = [False], ["scale", "shift"], {"scale": {"done": 0}}
+        if guard == "hook":
+
+            def calibrate(_, inputs):
+                self.scale.div_(inputs[0].detach().std(0))
+                hook.remove()
+
+            hook = self.linear.register_forward_pre_hook(calibrate)
+
+    def forward(self, x):
+        is_new, note = FIRST_CALL_GUARDS[self.guard]
+        h = self.linear(x)
+        if is_new(self):
+            self.scale.div_(h.detach().std(0))
+            note(self)
+        return (h * self.scale).tanh()
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("guard", FIRST_CALL_GUARDS)
+def test_any_change_of_a_block_shows_a_calibration_in_its_first_call(guard):
+    def results(recomputes):
+        torch.manual_seed(0)
+        block = CalibratedAtFirst(guard)
+        if recomputes:
+            recompute_activations(nn.ModuleList([block]))
+        for _ in range(2):
+            block(torch.randn(8, 4)).sum().backward()
+        return block.scale.tolist(), block.linear.weight.grad.tolist()
+
+    assert results(recomputes=True) == results(recomputes=False)
+
+
+def test_an_update_in_each_call_that_was_taken_for_a_calibration_warns():
+    class Averaging(CalibratedAtFirst):
+        def forward(self, x):
+            h = self.linear(x) * self.scale.clone()
+            self.scale.mul_(0.9)
+            self.tensor = h.detach().mean(0)
+            return h.tanh()
+
+    block = Averaging("tensor")
+    recompute_activations(nn.ModuleList([block]))
+    block(torch.randn(8, 4)).sum().backward()
+    with pytest.warns(UserWarning, match="gradients of that one step are wrong"):
+        block(torch.randn(8, 4)).sum().backward()
+    assert block.scale.tolist() == pytest.approx([0.81] * 4)
