@@ -75,6 +75,8 @@ def _check_mpi(words: Sequence[str], size: int) -> None:
 
     try:
         script = UserScript.of(words)
+        if script.is_module and script.target == "mpi4py":  # python -m mpi4py SCRIPT.py
+            script = UserScript.of(script.arguments)
     except InputError:  # such as python -c
         return
     if script.imports_hpctrain:

@@ -344,8 +344,9 @@ def _names_from_hpctrain(syntax: ast.Module) -> Iterator[str]:
 
 
 def _names_in(syntax: ast.Module) -> str:
-    """Its variables, attributes and imported names. Not by `ast.dump`, whose recursion fails on a long expression."""
-    return " ".join(str(getattr(node, key, "")) for node in ast.walk(syntax) for key in ("id", "attr", "name"))
+    """Its variables, attributes, imported names and strings. The recursion of `ast.dump` fails on a long expression."""
+    fields = (getattr(node, key, None) for node in ast.walk(syntax) for key in ("id", "attr", "name", "value"))
+    return " ".join(field for field in fields if isinstance(field, str))
 
 
 def _sets_up_world(call: ast.Call) -> bool:

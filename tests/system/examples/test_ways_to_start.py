@@ -114,6 +114,7 @@ def test_a_cell(launch, request, repository, project, name, way):
     [
         ("supervise --ranks 2 --launcher local --", "from mpi4py.MPI import COMM_WORLD"),
         ("local -n 2", "from mpi4py.MPI import COMM_WORLD"),
+        ("local -n 2 -m mpi4py", "from mpi4py import MPI\ngetattr(MPI, 'COMM_WORLD')"),
         pytest.param("supervise --ranks 2 --", "__import__('mpi4py.MPI').MPI.COMM_WORLD", marks=pytest.mark.slow),
         pytest.param("local -n 2", "from mpi4py.MPI import COMM_WORLD\nimport hpctrain", marks=pytest.mark.slow),
     ],
