@@ -95,6 +95,7 @@ class RenamedAttribute:
 
     def __init__(self, new: str) -> None:
         self._old = self._new = new
+        self.__doc__ = f"Internal: the deprecated name of `{new}`."
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._old = f"{owner.__name__}.{name}"

@@ -63,8 +63,22 @@ TOPICS = {
 LAYERS, OPTIMIZERS = "Layers for NumPy and CuPy", "Optimizers for NumPy and CuPy"
 # Classes whose objects users get from the names above, and need not import.
 RESULTS = (RunLoader, FitResult, TrainedModel, TrainedTask, EncryptedFolder, GroupRequest)
-# help() shows these although they are internal. Users derive their layers and optimizers from these classes, so
-# `PublicNamesMeta` could conflict with the metaclass of another base.
+_OPERATIONS = "all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broadcast", "send", "recv", "barrier"
+# The other methods of these classes are internal. They have no underscore, because releases have offered them. A
+# metaclass could hide them from help(), but it would conflict with that of a protocol in a user's subclass.
+PUBLIC_METHODS = {
+    hpctrain.Run: [
+        *("loader", "track", "epochs", "steps", "mean", "sum", "gather", "step", "log", "save", "stop", "note", "warn"),
+        *("is_catching_up", "name", "dir", "seed", "device"),
+    ],
+    hpctrain.Group: [
+        *(name + form for form in ("", "_async") for name in _OPERATIONS),
+        *("split", "create_group", "shared_array", "device", "own_gpu", "describe_path", "check_calls", "close"),
+    ],
+    hpctrain.Plan: ["build"],
+    hpctrain.Job: [],
+}
+# The same for the subclasses of these.
 INTERNAL_IN_HELP = {
     nn.Module: {"own_passes", "part", "key", "num_gates"},
     Optimizer: {"slots", "set_updated_parameters", "move_state", "over", "alone"},
@@ -94,8 +108,8 @@ def members(value: Any) -> dict[str, Any]:
     """The methods and properties that the page shows for a class. Those of a base class stand only at the base."""
     if not isinstance(value, type):
         return {}
-    if "_public_names" in vars(value):
-        names = value._public_names
+    if value in PUBLIC_METHODS:
+        names = PUBLIC_METHODS[value]
     else:
         inherited = {name for base in value.__bases__ for name in dir(base)}
         in_help = set(dir(value)) - inherited  # the methods of an Enum are not among them

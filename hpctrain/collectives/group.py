@@ -12,7 +12,6 @@ from weakref import ref
 import numpy as np
 
 from hpctrain.arrays.library import bits_of, dtype_name, host_buffer, library_of, on_host
-from hpctrain.base.public_names import PublicNamesMeta
 from hpctrain.collectives import array_steps
 from hpctrain.collectives.agreement import SHORT_BYTES, fingerprint, require_same_call
 from hpctrain.collectives.all_reduce import agreed_thresholds
@@ -60,7 +59,7 @@ USER_TAGS = 1024
 """Smaller tags are reserved for algorithms, so a message of the user is never mistaken for part of a collective."""
 
 
-class Group(metaclass=PublicNamesMeta):
+class Group:
     """A group of ranks with its collectives and point-to-point messages, like an MPI communicator.
 
     `hpctrain.init()` returns the group of all ranks, and `split` and `create_group` return smaller groups. Do not call
@@ -97,13 +96,6 @@ class Group(metaclass=PublicNamesMeta):
         world.all_reduce(counts)  # the sum over all ranks, in place
         assert counts.tolist() == [world.size, sum(range(world.size))]
     """
-
-    _public_names = (
-        *("all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broadcast", "send", "recv", "barrier"),
-        *("all_reduce_async", "reduce_scatter_async", "all_gather_async", "all_to_all_async", "broadcast_async"),
-        *("send_async", "recv_async", "barrier_async"),
-        *("split", "create_group", "shared_array", "device", "own_gpu", "describe_path", "check_calls", "close"),
-    )
 
     comm: Communicator  # point-to-point messages for NumPy buffers, which all collectives use
     nodes: Nodes  # the ranks by node, i.e. by shared memory
@@ -210,12 +202,12 @@ class Group(metaclass=PublicNamesMeta):
 
     @property
     def rank_group(self) -> RankGroup:
-        """For work that all ranks fail together."""
+        """Internal: the same ranks, for work that all ranks fail together."""
         return RankGroup(self.rank, self.size, self.comm.gather_objects)
 
     @property
     def device_path(self) -> str:
-        """The setting for arrays on GPUs; `describe_path` tells what "auto" has chosen."""
+        """Internal: the setting for arrays on GPUs; `describe_path` tells what "auto" has chosen."""
         return self._device_paths.chosen
 
     def all_reduce(self, array: Any, op: str | Op = Op.SUM, algorithm: str = "auto", out: Any = None) -> Any:
@@ -624,7 +616,7 @@ class Group(metaclass=PublicNamesMeta):
         return self._started(call, "recv", array, steps, source)
 
     def run_in_background(self, name: str, steps: Steps[T]) -> BackgroundTask[T]:
-        """Run an algorithm while this rank computes, with a channel of `nodes`; a wait for it is recorded as `name`."""
+        """Internal: run an algorithm on a channel of `nodes` in the background. A wait is recorded as `name`."""
         return self.worker.start(steps, partial(self.calls.piece, name))
 
     def split(self, color: int, key: int = 0) -> Group:
@@ -653,7 +645,7 @@ class Group(metaclass=PublicNamesMeta):
             return self._part(self.comm.split(int(color), int(key)))
 
     def cached_split(self, name: str, color: int, key: int = 0) -> Group:
-        """`split`, made once for each `name`, and closed with this group: models share its communicators."""
+        """Internal: `split`, made once for each `name` and closed with this group, so that models share it."""
         kind = name, self.device_path
         if kind not in self._splits:
             self._splits[kind] = self.split(color, key)
@@ -682,19 +674,19 @@ class Group(metaclass=PublicNamesMeta):
             return self._part(self.comm.create_group(ranks))
 
     def alone(self) -> Group:
-        """The group of this rank only, which sends nothing. Any rank may call this."""
+        """Internal: the group of this rank only, which sends nothing. Any rank may call this."""
         path = "staged" if self.device_path == "cuda_aware" else self.device_path  # which needs MPI
         return Group(Solo(), self.tuning, self.calls.recorder, device_path=path, parent=self)
 
     def all_equal(self, *numbers: int) -> list[bool]:
-        """For each of these 64-bit integers, such as checksums, whether all ranks have the same. All ranks."""
+        """Internal: for each of these 64-bit integers, such as checksums, whether all ranks have the same. All ranks."""
         own = np.array(numbers, np.int64)
         largest, inverted_smallest = self.all_reduce(np.stack([own, ~own]), Op.MAX)
         equal: list[bool] = (largest == ~inverted_smallest).tolist()
         return equal
 
     def gather_by_world_rank(self, value: T) -> dict[int, T]:
-        """The `value` of every rank by its rank in the world, on every rank; for messages to the user. All ranks."""
+        """Internal: the `value` of every rank by its rank in the world, for messages to the user. All ranks."""
         return dict(zip(self.calls.world_ranks, self.comm.gather_objects(value), strict=True))
 
     def check_calls(self) -> None:
@@ -758,7 +750,7 @@ class Group(metaclass=PublicNamesMeta):
         return self._device_paths.describe(array)
 
     def transport(self, array: Any, channel: str = "") -> DeviceTransport | None:
-        """The transport for arrays of this library and device; None if they go over MPI.
+        """Internal: the transport for arrays of this library and device; None if they go over MPI.
 
         All ranks make the first call for a library and `channel`. Each channel is a communicator with its own stream,
         and takes memory of the GPU. Raises EnvironmentProblem on all ranks if the chosen path does not work.
@@ -766,11 +758,11 @@ class Group(metaclass=PublicNamesMeta):
         return self._device_paths.transport(array, channel)
 
     def agree_on_path(self, array: Any) -> None:
-        """If only some ranks have this array on a GPU, this group and later parts of it are "staged". All ranks."""
+        """Internal: if only some ranks have it on a GPU, the group and later parts use "staged". All ranks."""
         self._device_paths.agree(array)
 
     def may_transport(self, array: Any) -> bool:
-        """False if `transport` is known to return None. Any rank may ask."""
+        """Internal: False if `transport` is known to return None. Any rank may ask."""
         return self._device_paths.may_transport(array)
 
     def close(self) -> None:

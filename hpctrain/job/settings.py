@@ -8,11 +8,10 @@ is a dump of `Job` (`record.py`). This module imports neither MPI nor NumPy nor 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, ClassVar
+from typing import Any
 
 from pydantic import model_validator
 
-from hpctrain.base.public_names import PublicNamesMeta
 from hpctrain.job.sections.checkpoint import Checkpoint
 from hpctrain.job.sections.comm import Comm
 from hpctrain.job.sections.data import Data
@@ -43,21 +42,15 @@ __all__ = [
 ]
 
 
-class _JobMeta(PublicNamesMeta, type(Section)):  # type: ignore[misc] # pydantic does not export its metaclass
-    """Keeps the properties, which are for the package itself, out of `help(Job)`."""
-
-
-class Job(Section, metaclass=_JobMeta):  # type: ignore[metaclass] # mypy does not follow `type(Section)`
+class Job(Section):
     """All settings of one run, as `load_job` returns them. They cannot be changed.
 
-    A job is a pydantic model, so `job.model_dump()` gives a dict.
+    A job is a pydantic model, so `job.model_dump()` gives a dict. Its properties are internal.
 
     Attributes:
         run, task, data, model, training, optimizer, schedule, parallel, comm, checkpoint, privacy: the sections. Each
             has its settings as attributes, as in `job.optimizer.lr`: see docs/reference/settings.md.
     """
-
-    _public_names: ClassVar[tuple[str, ...]] = ()
 
     run: Run = Run()
     task: Task = Task()

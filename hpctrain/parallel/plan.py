@@ -12,7 +12,6 @@ from zlib import crc32
 
 import numpy as np
 
-from hpctrain.base.public_names import PublicNamesMeta
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import named
@@ -55,12 +54,12 @@ _MICRO_BATCHES_PER_STAGE = 4  # then stages wait for a fifth of a step, and micr
 
 @renamed_arguments(group="world", pace="execution_mode")
 @dataclass(frozen=True)
-class Plan(metaclass=PublicNamesMeta):
+class Plan:
     """The components with which ranks train one model together, such as the way in which they average gradients.
 
     Most programs need no plan, because `distribute` builds one from its keywords. To replace a component, create a plan
     with `Plan.build`, change it with `dataclasses.replace`, and pass it to `distribute` as the `strategy`. See
-    docs/architecture.md.
+    docs/architecture.md. All methods and properties except `build` are internal.
 
     Attributes:
         world: the `Group` of all ranks that train the model.
@@ -81,8 +80,6 @@ class Plan(metaclass=PublicNamesMeta):
         plan = replace(hpctrain.Plan.build(world, model, optimizer), verify_every=100)
         model, optimizer = hpctrain.distribute(model, optimizer, plan)
     """
-
-    _public_names = ("build",)
 
     world: Group
     axes: Mapping[str, Group]

@@ -267,7 +267,7 @@ class RunLifecycle(RunState):
         return torch.device(use_torch_device(self.settings.run.device, self.world))
 
     def compute_with(self, engine: str) -> None:
-        """If this library computes on a GPU, make that the current one, and report its times and memory."""
+        """Internal: if this library computes on a GPU, make that the current one, and report its times and memory."""
         self.reports.engine = engine
         if self.reports.gpu is None and (gpu := use_gpu(engine, self.settings.run.device, self.world)):
             self._report_gpu(gpu)
@@ -278,7 +278,7 @@ class RunLifecycle(RunState):
         self._until_the_end.enter_context(self.timer.following(gpu))
 
     def use_kernels(self, *, is_reproducible: bool = False) -> None:
-        """Apply `run.kernels` until the `with` block ends."""
+        """Internal: apply `run.kernels` until the `with` block ends."""
         self._until_the_end.enter_context(kernels.using(self.settings.run.kernels, is_reproducible=is_reproducible))
 
     def note(self, message: str) -> None:
@@ -300,5 +300,5 @@ class RunLifecycle(RunState):
         self.reports.report(lambda reporter: reporter.on_note(message))
 
     def at_end(self, clean_up: Callable[[], None]) -> None:
-        """Call this when the `with` block ends."""
+        """Internal: register a function that is called when the `with` block ends."""
         self._until_the_end.callback(clean_up)

@@ -67,7 +67,7 @@ class RunReports:
         self._device_path = ""
 
     def find_device_path(self, synchronizer: Synchronizer) -> None:
-        """For the header: how the arrays of a model on GPUs travel, on its longest axis. All ranks."""
+        """Internal: find out for the header how a model's GPU arrays travel on its longest axis. All ranks."""
         on_gpu = self.gpu and all(gpu_arrays_of(bucket.weights) for bucket in synchronizer.trainable.buckets)
         axis = max(synchronizer.plan.axes.values(), key=lambda group: group.size)
         if all(self._run.world.comm.gather_objects(bool(on_gpu))) and self.gpu and axis.size > 1:
@@ -77,7 +77,7 @@ class RunReports:
     def describe(
         self, record: Mapping[str, Any], preparation: Mapping[str, np.ndarray] | None = None, survey: bytes = b""
     ) -> None:
-        """The content of job.json, preparation.npz and survey.json.gz, written with environment.json. All ranks."""
+        """Internal: set the content of job.json, preparation.npz and survey.json.gz for the run's files. All ranks."""
         run = self._run
         facts = environment_facts(run.world.comm, run.session.world.launcher)
         self.record, run.session.owns_summary = record, run.loaded.start.is_first
@@ -95,7 +95,7 @@ class RunReports:
         run.startup.end("run_dir")
 
     def begin(self, info: RunInfo) -> None:
-        """Show the header, unless that is done. Any rank."""
+        """Internal: show the header, unless that is done. Any rank."""
         run = self._run
         if run.info:
             return
@@ -133,12 +133,12 @@ class RunReports:
         log.info("%s", info)
 
     def report(self, event: Callable[[Reporter], None]) -> None:
-        """Tell all reporters, which only rank 0 has."""
+        """Internal: pass an event to all reporters, which only rank 0 has."""
         for reporter in self._run.reporters:
             self._transaction.report(event, reporter)
 
     def end(self, status: str, more: Mapping[str, Any], last: Callable[[], None] = lambda: None) -> None:
-        """Write summary.json with `more` entries, and show the result; rank 0 then calls `last`. All ranks."""
+        """Internal: write summary.json with `more` entries, and show the result. Rank 0 calls `last`. All ranks."""
         run = self._run
         group, info = run.world, run.info
         assert info, "begin comes first"
@@ -260,7 +260,7 @@ class RunReports:
             write_whole(run.run_dir.steps, _npz_bytes(run.run_dir.steps, steps, None))
 
     def fail(self, error: BaseException) -> None:
-        """Write to the run directory that the run failed, and restore the terminal. Any rank."""
+        """Internal: write to the run directory that the run failed, and restore the terminal. Any rank."""
         run = self._run
         if run.summary or not hasattr(run, "session"):
             return

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.arrays.host_transfers import as_scalar, read_scalars
-from hpctrain.base.public_names import PublicNamesMeta
 from hpctrain.deprecated import moved_method
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job.describe import written
@@ -35,13 +34,13 @@ _RECORDED = ("step", "epoch")  # in every line anyway
 _RESERVED = ("seconds", "samples_per_second", "bytes_sent")
 
 
-class Run(RunLifecycle, metaclass=PublicNamesMeta):
+class Run(RunLifecycle):
     """Gives your own training loop a run directory, logs, checkpoints and an exact resume.
 
     Use it in a `with` block, which calls `hpctrain.init()` and opens the run directory. Every rank must make the same
     calls, unless a method says otherwise. The guide is docs/own_loop.md, and docs/reference/glossary.md explains words
     such as replica and mesh. A callback of a task gets a run too, but must not call `loader`, `epochs`, `steps`,
-    `mean`, `sum`, `gather` or `step`.
+    `mean`, `sum`, `gather` or `step`. Methods that are marked "Internal" are not for your scripts.
 
     Args:
         name: the name of the run.
@@ -78,11 +77,6 @@ class Run(RunLifecycle, metaclass=PublicNamesMeta):
                     run.step(loss=loss)
     """
 
-    _public_names = (
-        *("loader", "track", "epochs", "steps", "mean", "sum", "gather", "step", "log", "save", "stop", "note", "warn"),
-        *("is_catching_up", "name", "dir", "seed", "device"),
-    )
-
     def __init__(
         self, name: str = "run", *settings: str, dir: str | PathLike[str] | None = None, seed: int | None = None
     ) -> None:
@@ -95,7 +89,7 @@ class Run(RunLifecycle, metaclass=PublicNamesMeta):
 
     @classmethod
     def of_job(cls, world: World, settings: RunSettings) -> Run:
-        """For the trainer. Outside of a `with` block it writes nothing but checkpoints, to `run.dir`."""
+        """Internal: the run of a job. Outside of a `with` block it writes nothing but checkpoints, to `run.dir`."""
         run = cls()
         run._is_script = False
         run._join(world, settings)

@@ -107,22 +107,22 @@ class RunState(ABC):
 
     @property
     def startup(self) -> Startup:
-        """The time to the first step."""
+        """Internal: the time to the first step."""
         return self.session.world.startup
 
     @property
     def device_name(self) -> str:
-        """For the header."""
+        """Internal: the name of the device, for the header."""
         return describe_device(vars(self).get("device", "cpu"))
 
     @property
     def learning_rate(self) -> float:
-        """That of the last step of the first tracked optimizer; nan if there is none."""
+        """Internal: the rate in the last step of the first tracked optimizer; nan if there is none."""
         return float(self.timer.learning_rate)
 
     @property
     def is_observed(self) -> bool:
-        """Whether a service `observes_steps`."""
+        """Internal: whether a service `observes_steps`."""
         return any(service.observes_steps for service in self.services)
 
     @abstractmethod
@@ -147,6 +147,6 @@ class RunState(ABC):
             say(f"hpctrain: rank {self.world.rank}: {note.labelled}", file=sys.stderr)
 
     def record_note(self, note: Note) -> bool:
-        """Keep it for the summary. Returns whether the terminal may show it."""
+        """Internal: keep a note for the summary. Returns whether the terminal may show it."""
         self.session.notes.add([note])
         return note.id not in self.settings.run.silence

@@ -147,7 +147,7 @@ class StepEnd:
         return record
 
     def add_step(self, seconds: Mapping[str, float], samples: int) -> None:
-        """For the summary: the seconds of the sections of a step, and this rank's samples."""
+        """Internal: record the seconds of the sections of a step, and this rank's samples, for the summary."""
         run = self._run
         self._transaction.commit(run)
         run.statistics.add(seconds, samples)
@@ -186,7 +186,7 @@ class StepEnd:
     # The best checkpoint
 
     def watch_best(self, best: BestCheckpoint) -> None:
-        """From the loaded checkpoint on. All ranks."""
+        """Internal: begin to keep the best checkpoint, from the loaded checkpoint on. All ranks."""
         run = self._run
         run.best, best.is_held = best, self._transaction.is_pending
         if self._transaction.is_pending and run.checkpoint and run.loaded.start.keeps_history:
@@ -255,13 +255,13 @@ class StepEnd:
             raise
 
     def agree_on_saves(self) -> None:
-        """After a vote for it: see `CheckpointSaver`. All ranks."""
+        """Internal: agree on the next saves, after a rank has voted for that (`CheckpointSaver`). All ranks."""
         run = self._run
         run.saver.agree(run.wants_checkpoint)
         run.timer.restart()
 
     def write_checkpoint(self, state: CheckpointState, *more: Snapshots, is_periodic: bool = False) -> None:
-        """Write one of the current step, with this `state`, the tracked objects and `more` arrays. All ranks.
+        """Internal: save the current step, with this `state`, the tracked objects and `more` arrays. All ranks.
 
         One that `is_periodic` may be completed in the background.
         """
@@ -277,7 +277,7 @@ class StepEnd:
         run.timer.restart()  # time of the checkpoint does not belong to the next step
 
     def write_snapshot(self, state: CheckpointState, *more: Snapshots) -> None:
-        """The same in the memory of the nodes, when one is due. All ranks."""
+        """Internal: like `write_checkpoint`, but into the memory of the nodes, if that is due. All ranks."""
         run = self._run
         if run.saver.save_snapshot(run.num_steps, lambda: self._collect(state, more)):
             for service in run.services:
@@ -329,7 +329,7 @@ class StepEnd:
             )
 
     def note_stop(self) -> None:
-        """Say which ranks were asked to stop, after the last checkpoint. All ranks."""
+        """Internal: say which ranks were asked to stop, after the last checkpoint. All ranks."""
         run = self._run
         signal = run.stop_request.signal
         names = run.world.comm.gather_objects(signal.name if signal else None)

@@ -12,7 +12,6 @@ from typing import Any, Protocol
 
 import hpctrain
 from hpctrain import nn, optim
-from hpctrain.base.public_names import PublicNamesMeta
 from scripts.api_page import called_function, errors, internal_in_help, members, sections
 
 PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "api.md").read_text()
@@ -69,30 +68,25 @@ def test_docstrings_explain_exactly_the_arguments() -> None:
     assert wrong == {}
 
 
-def test_help_shows_no_name_that_the_reference_lacks() -> None:
+def test_help_marks_each_method_that_the_reference_lacks_as_internal() -> None:
+    """`Plan` and `Job` say so once, for all their methods."""
     lacking = {}
     classes = {name: value for name, value in TOP_LEVEL.items() if isinstance(value, type)}
     for name, cls in classes.items():
-        if names := shown_by_help(cls) - shown_by_reference(cls) - internal_in_help(cls):
-            lacking[name] = names
-    assert lacking == {}, "document them, or leave them out of _public_names: see PublicNamesMeta"
+        others = shown_by_help(cls) - shown_by_reference(cls) - internal_in_help(cls)
+        others -= {key for base in cls.__mro__ for key in inspect.get_annotations(base)}  # defaults of attributes
+        others = {key for key in others if not isinstance(getattr(cls, key), bool | str)}
+        unmarked = {key for key in others if not (getattr(cls, key).__doc__ or "").startswith("Internal")}
+        if unmarked and cls not in (hpctrain.Plan, hpctrain.Job):
+            lacking[name] = unmarked
+    assert lacking == {}
 
 
-def test_an_internal_name_leaves_help_and_still_works() -> None:
-    class OwnRun(hpctrain.Run):
-        def report_all(self) -> None: ...
-
-    assert isinstance(hpctrain.Run, PublicNamesMeta)
-    assert {"loader", "report_all"} <= set(dir(OwnRun))
-    assert "at_end" not in dir(OwnRun)
-    assert callable(OwnRun().at_end)
-
-
-def test_a_layer_or_optimizer_of_a_user_may_have_a_base_with_another_metaclass() -> None:
+def test_a_subclass_may_have_a_base_with_another_metaclass() -> None:
     class HasName(Protocol):
         def name(self) -> str: ...
 
-    for base in nn.Linear, optim.Sgd:
+    for base in hpctrain.Run, hpctrain.Group, hpctrain.Plan, nn.Linear, optim.Sgd:
 
         class Own(base, HasName): ...
 
