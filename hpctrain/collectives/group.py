@@ -679,7 +679,7 @@ class Group:
         return Group(Solo(), self.tuning, self.calls.recorder, device_path=path, parent=self)
 
     def all_equal(self, *numbers: int) -> list[bool]:
-        """Internal: for each of these 64-bit integers, such as checksums, whether all ranks have the same. All ranks."""
+        """Internal: for each of these 64-bit integers, such as checksums, whether all ranks agree. All ranks."""
         own = np.array(numbers, np.int64)
         largest, inverted_smallest = self.all_reduce(np.stack([own, ~own]), Op.MAX)
         equal: list[bool] = (largest == ~inverted_smallest).tolist()
