@@ -17,7 +17,8 @@ from hpctrain.torch_support.reachable import is_of_library, is_of_run
 
 _MOST_ENTRIES = 100  # of a dict or an object in which a flag is looked for
 _DEEPEST = 3  # levels of containers and objects
-_TORCH_ATTRIBUTES = {*vars(torch.nn.Module())}
+RESTORED_NUMBERS = bool, int, float  # a recomputation gets the earlier values of such attributes
+TORCH_ATTRIBUTES = {*vars(torch.nn.Module())}  # mostly tables of hooks
 
 
 def read_guards(layers: Sequence[torch.nn.Module]) -> list[Any]:
@@ -28,8 +29,8 @@ def read_guards(layers: Sequence[torch.nn.Module]) -> list[Any]:
     guards = []
     for layer in layers:
         for name, value in (*vars(layer).items(), *layer._buffers.items()):
-            if name not in _TORCH_ATTRIBUTES:
-                is_restored = type(value) in (bool, int, float)
+            if name not in TORCH_ATTRIBUTES:
+                is_restored = type(value) in RESTORED_NUMBERS
                 guards.append("number" if is_restored else _with_entries(value))
     for forward in dict.fromkeys(type(layer).forward for layer in layers):
         if type(forward) is FunctionType and not is_of_library(forward):
@@ -43,7 +44,7 @@ def read_traces(layers: Sequence[torch.nn.Module]) -> list[Any]:
     for layer in layers:
         traces.append([*layer._forward_pre_hooks, *layer._forward_hooks])
         for name, value in vars(layer).items():
-            if name not in _TORCH_ATTRIBUTES and type(value) not in (bool, int, float):  # numbers are restored
+            if name not in TORCH_ATTRIBUTES and type(value) not in RESTORED_NUMBERS:
                 traces.append(_trace(value, _DEEPEST))
     return traces
 

@@ -19,14 +19,12 @@ from hpctrain.arrays.late_read import LateRead
 from hpctrain.base.user_objects import is_generator
 from hpctrain.errors import ModelError
 from hpctrain.parallel.torch_block_arguments import BlockArguments
-from hpctrain.parallel.torch_block_guards import read_guards, read_traces
+from hpctrain.parallel.torch_block_guards import RESTORED_NUMBERS, TORCH_ATTRIBUTES, read_guards, read_traces
 from hpctrain.torch_support.torch_model_blocks import BlockUse
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_snapshot import Stamp
 
 _LARGE_BYTES = 2**20  # of a buffer that may be a table or a mask
-_NUMBERS = bool, int, float
-_TORCH_ATTRIBUTES = {*vars(torch.nn.Module())}  # mostly tables of hooks
 _NO_CALIBRATION = (
     "training.checkpoint_activations=true: a block updates a frozen parameter in each call, and also stores other "
     "values. Its first call was taken for a calibration, so the gradients of that one step are wrong. To avoid this, "
@@ -117,11 +115,11 @@ class _FirstCall:
         generators = []
         for layer in self._layers:
             for name, value in vars(layer).items():
-                if type(value) in _NUMBERS:
+                if type(value) in RESTORED_NUMBERS:
                     values[layer, name] = value
                 elif type(value) is torch.Tensor and value.numel() == 1 and not value.requires_grad:
                     values[layer, name] = value.clone()
-                elif name not in _TORCH_ATTRIBUTES and is_generator(value):
+                elif name not in TORCH_ATTRIBUTES and is_generator(value):
                     generators.append(value)
             for name, buffer in layer._buffers.items():
                 is_dense = type(buffer) is torch.Tensor and buffer.layout == torch.strided and not buffer.is_meta
@@ -163,7 +161,9 @@ class _FirstCall:
     def has_assigned_numbers(self) -> bool:
         """Whether the call has assigned a counter or a flag."""
         values = self._before.items()
-        return any(type(value) in _NUMBERS and vars(layer).get(name) is not value for (layer, name), value in values)
+        return any(
+            type(value) in RESTORED_NUMBERS and vars(layer).get(name) is not value for (layer, name), value in values
+        )
 
     def end(self, *, is_new_mode: bool) -> None:
         """Find out what the call has changed."""
@@ -227,7 +227,7 @@ class _FirstCall:
         """What the host knows without a wait: the numbers, and how often torch has seen each tensor change."""
         values: list[Any] = [vars(layer).get(name, layer._buffers.get(name)) for layer, name in self._before]
         tensors = [value for value in values if type(value) is torch.Tensor and not value.is_inference()]
-        numbers = [value for value in values if type(value) in _NUMBERS]
+        numbers = [value for value in values if type(value) in RESTORED_NUMBERS]
         numbers += [tensor.item() for tensor in tensors if tensor.is_cpu and tensor.numel() == 1]
         return numbers + [(id(tensor), tensor._version) for tensor in tensors]
 
@@ -262,7 +262,7 @@ class _FirstCall:
 
 def _copy_for(layer: torch.nn.Module, name: str, value: Any) -> Any:
     """Return what a recomputation may change in place of that attribute."""
-    if type(value) in _NUMBERS:
+    if type(value) in RESTORED_NUMBERS:
         return value
     weight = layer._parameters.get(name)
     if weight is None:
