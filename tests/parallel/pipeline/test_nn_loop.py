@@ -73,7 +73,7 @@ def check(group, settings, kind=optim.Adam, **options):
         {},
         {"algorithm": "ring", "gradient_sync": "replicated"},
         {"accumulate_batches": 3},
-        {"shard": "gradients"},
+        {"shard": "gradients", "read_gradients": False},
     ],
     ids=str,
 )
