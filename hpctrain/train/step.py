@@ -51,7 +51,7 @@ def train_step(
             engine.zero_grad()
             if synchronizer.privacy:
                 synchronizer.privacy.begin_batch(len(batch))
-            with engine.computing(step.micro_batches, trains=True):
+            with engine.computing(batch, step.micro_batches, trains=True):
                 step.compute_gradients(synchronizer, timer.passes.timed)
             if synchronizer.privacy:
                 synchronizer.privacy.end_batch()
@@ -98,7 +98,7 @@ def _evaluate(
             observer(outputs)
 
     step = StepPasses(engine, plan, batch, num_micro_batches)
-    with engine.evaluating(), engine.computing(step.micro_batches, trains=False):
+    with engine.evaluating(), engine.computing(batch, step.micro_batches, trains=False):
         step.evaluate(on_outputs if observer else None, computes_loss=computes_loss)
     return step
 

@@ -62,8 +62,11 @@ class Engine(Chunks, EngineDefaults, Protocol):
     def device(self) -> str:
         """A description of the device, e.g. "cpu"."""
 
-    def computing(self, micro_batches: Sequence[Batch], *, trains: bool) -> AbstractContextManager[None]:
-        """Context for all passes of one batch. All ranks of a replica; if it `trains`, all that step together."""
+    def computing(self, batch: Batch, micro_batches: Sequence[Batch], *, trains: bool) -> AbstractContextManager[None]:
+        """Context for all passes of one batch. All ranks of a replica; if it `trains`, all that step together.
+
+        `micro_batches`: the parts of `batch`. With reproducible sums, a rank may have none.
+        """
 
     def sample_outputs(self, forward_pass: Any, axes: Mapping[str, Group]) -> SampleOutputs | None:
         """The whole outputs of a pass of the last chunk, before its `loss`; None if other ranks get them all.

@@ -54,7 +54,7 @@ class NnEngine(NnChunks, EngineDefaults):
         """The blocks of this rank."""
         return self.model
 
-    def computing(self, micro_batches: Sequence[Batch], *, trains: bool) -> AbstractContextManager[None]:
+    def computing(self, batch: Batch, micro_batches: Sequence[Batch], *, trains: bool) -> AbstractContextManager[None]:
         """Nothing needs to be done."""
         return nullcontext()
 

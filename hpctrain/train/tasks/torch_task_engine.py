@@ -142,7 +142,7 @@ class TaskEngine(LoopChunks, EngineDefaults):
         return self._terms.means(sums.metrics, sums.samples)
 
     @contextmanager
-    def computing(self, micro_batches: Sequence[Batch], *, trains: bool) -> Iterator[None]:
+    def computing(self, batch: Batch, micro_batches: Sequence[Batch], *, trains: bool) -> Iterator[None]:
         """The divisor of each term is known before the first backward pass."""
         synchronizer, plan, stage = self.synchronizer, self.synchronizer.plan, self._stage
         self._seeded, self._prepared = {}, {}
@@ -150,8 +150,8 @@ class TaskEngine(LoopChunks, EngineDefaults):
             self._prepared = {id(part): self._with_inputs(self._collated(part)) for part in micro_batches if len(part)}
         if trains:
             synchronizer.before_batch()
-            self._last_trained = micro_batches[0].epoch, micro_batches[0].index
-            self._factors = self._factors_of([*self._prepared.values()], micro_batches[0].global_size)
+            self._last_trained = batch.epoch, batch.index
+            self._factors = self._factors_of([*self._prepared.values()], batch.global_size)
         if stage:
             stage.check_modes()
             kinds = {_kind(part.inputs) for part in self._prepared.values()}

@@ -158,6 +158,13 @@ def test_a_task_equals_one_process(group, folder, settings):
     assert_same(fit(Words(), folder, "training.clip_norm=0.5", *on(group.size, *settings)), plain(Words()))
 
 
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("setting", ["data.workers=1", "training.checkpoint_activations=true", "parallel.pipeline=2"])
+def test_reproducible_steps_on_more_ranks_than_micro_batches(group, folder, setting):
+    settings = "training.reproducible=true", "training.micro_batches=1", *on(group.size, setting)
+    assert_same(fit(Words(), folder, "training.clip_norm=0.5", *settings), plain(Words()))
+
+
 @pytest.mark.many_cases
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
