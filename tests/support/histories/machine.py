@@ -71,6 +71,13 @@ def files_below(folder):
     return [Path(root, name) for root, _, names in os.walk(folder) for name in names]
 
 
+def result_in(path):
+    """A start without a step makes up for a backup that was cut short, and then removes the summary's note of that."""
+    if path.name != "summary.json":
+        return path.read_bytes()
+    return json.dumps({name: value for name, value in json.loads(path.read_text()).items() if name != "backup_error"})
+
+
 def best_step(line):
     file = line.dir / "checkpoints/best.json"
     return json.loads(file.read_text())["step"] if file.exists() else 0
@@ -125,7 +132,7 @@ class Operator(RuleBasedStateMachine):
 
     def results(self):
         whole = {path for line in self.lines for path in checkpoints_in(line.dir).values()}
-        return {path: path.read_bytes() for path in files_below("work") if path.name in RESULTS or path.parent in whole}
+        return {path: result_in(path) for path in files_below("work") if path.name in RESULTS or path.parent in whole}
 
     def saved_work(self):
         folders = {path.parents[2] for path in files_below("work") if path.name == "manifest.json"}
