@@ -170,6 +170,12 @@ class Operator(RuleBasedStateMachine):
             may_change = {"summary.json", "metrics.jsonl", "best.json", "identity.json"} if may_finish else ()
             now = self.results()
             changed = [path for path in results if now.get(path) != results[path] and path.name not in may_change]
+            for line in lines.values():
+                # An extension that was killed before its first save gives way to the job of the newest checkpoint.
+                is_job_of_checkpoint = len(line.rates) == length and line.rates[-1] == rate
+                if is_job_of_checkpoint and not line.is_finished and line.dir / "job.json" in changed:
+                    changed.remove(line.dir / "job.json")
+                    line.recorded_rate = rate
             assert not changed, f"1: a start without a step has changed {changed}\n{done.output}"
         for visit in done.visits:
             line = lines[visit.fold]
