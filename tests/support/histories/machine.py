@@ -78,6 +78,11 @@ def result_in(path):
     return json.dumps({name: value for name, value in json.loads(path.read_text()).items() if name != "backup_error"})
 
 
+def backup_errors():
+    summaries = [path for path in files_below("work") if path.name == "summary.json"]
+    return {path for path in summaries if "backup_error" in json.loads(path.read_text())}
+
+
 def best_step(line):
     file = line.dir / "checkpoints/best.json"
     return json.loads(file.read_text())["step"] if file.exists() else 0
@@ -159,7 +164,7 @@ class Operator(RuleBasedStateMachine):
         reachable = {fold: self.reachable_step(line) for fold, line in lines.items()}
         is_lost = not source and any(line.rates and not reachable[fold] for fold, line in lines.items())
         may_finish = not is_wrong and not all(line.is_finished for line in lines.values())
-        results, work = self.results(), self.saved_work()
+        results, work, errors = self.results(), self.saved_work(), backup_errors()
 
         done = self.commands.run([*settings, *more], script, **dict(launch))
 
@@ -177,6 +182,8 @@ class Operator(RuleBasedStateMachine):
                     changed.remove(line.dir / "job.json")
                     line.recorded_rate = rate
             assert not changed, f"1: a start without a step has changed {changed}\n{done.output}"
+            if self.is_mounted and not any(visit.run.stop_request.signal for visit in done.visits):
+                assert backup_errors() <= errors, f"1: a backup that could be made is noted as failed\n{done.output}"
         for visit in done.visits:
             line = lines[visit.fold]
             if source:
