@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import signal
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -90,9 +91,14 @@ class TwoHosts:
     def train(self, *settings: str) -> Finished:
         return self._run(*self.launcher, "-n", "4", "python", "-m", "hpctrain.train", *settings)
 
-    def supervise(self, *settings: str, stop_at: str = "") -> Finished:
-        """`stop_at`: the checkpoint during which the supervisor gets SIGUSR1; the ranks wait there until they hear."""
-        command = "python", "-m", "hpctrain.supervise", "--ranks=4", f"--launcher={shlex.join(self.launcher)}"
+    def supervise(self, *settings: str, stop_at: str = "", wrapper: Path | None = None) -> Finished:
+        """`stop_at`: the checkpoint during which the supervisor gets SIGUSR1; the ranks wait there until they hear.
+
+        `wrapper`: a program that is started in place of mpirun.
+        """
+        mpirun, *options = self.launcher
+        launcher = shlex.join([str(wrapper or mpirun), *options])
+        command = "python", "-m", "hpctrain.supervise", "--ranks=4", f"--launcher={launcher}"
         waiting = (f"PYTHONPATH={SUPPORT / 'bad_moments'}", f"BAD_MOMENTS=0:{stop_at}") if stop_at else ()
         return self._run(*waiting, *command, "--restarts=0", *settings, flag=f"run.at-0:{stop_at}")
 
@@ -164,5 +170,19 @@ def test_a_stopped_job_saves_and_goes_on(two_hosts: TwoHosts, alone: dict) -> No
 
 def test_bad_input_ends_with_its_exit_code(two_hosts: TwoHosts) -> None:
     done = two_hosts.train(*JOB, "parallel.pipeline=3")
+    assert "pipeline" in done.stderr
+    if two_hosts.mpi.library == "Intel":
+        # After MPI_Abort, its mpirun sometimes dies of SIGPIPE. It does so with any program.
+        assert "MPI_Abort(MPI_COMM_WORLD, 2)" in done.stderr
+        assert done.returncode in (2, 128 + signal.SIGPIPE)
+    else:
+        assert done.returncode == 2
+
+
+def test_the_supervisor_knows_bad_input_although_the_launcher_loses_its_exit_code(two_hosts: TwoHosts) -> None:
+    dying = two_hosts.folder / "dying"
+    dying.write_text(f'#!/bin/sh\n{shlex.quote(two_hosts.launcher[0])} "$@"\nkill -s PIPE $$\n')
+    dying.chmod(0o755)
+    done = two_hosts.supervise(*JOB, "parallel.pipeline=3", wrapper=dying)
     assert done.returncode == 2
     assert "pipeline" in done.stderr
