@@ -6,6 +6,7 @@ import random
 import subprocess
 import sys
 from contextlib import contextmanager
+from copy import deepcopy
 
 import pytest
 import torch
@@ -81,7 +82,7 @@ def facts(result):
 
 
 @pytest.mark.parametrize("limits", [{}, {"_TEMPORARY": 1}, {"_LONG": 100, "_TERMS_OF_LONG": 70}], ids=str)
-def test_any_shapes_strides_and_factors_give_the_result_of_float64(calls, monkeypatch, limits):
+def test_any_shapes_strides_and_factors_give_the_result_of_float64_or_the_bits_of_torch(calls, monkeypatch, limits):
     for name, limit in limits.items():
         monkeypatch.setattr(torch_onednn, name, limit)
     draw, num_by_onednn = random.Random(0), 0
@@ -89,13 +90,15 @@ def test_any_shapes_strides_and_factors_give_the_result_of_float64(calls, monkey
         call, *tensors = random_call(draw)
         exact = call(*(tensor.double() for tensor in tensors))
         with torch_alone():
-            expected = call(*(tensor.clone() for tensor in tensors))
+            expected = call(*deepcopy(tensors))  # unlike clone, this keeps all strides and offsets
         calls.clear()
-        assert facts(call(*(tensor.clone() for tensor in tensors))) == facts(expected)
-        found = call(*tensors)
-        num_by_onednn += bool(calls)
-        if found.numel():
+        found = call(*deepcopy(tensors))
+        assert facts(found) == facts(expected)
+        if calls:
+            num_by_onednn += 1
             assert_rounded(found, exact)
+        else:
+            assert torch.equal(found, expected)  # torch's own rounding can exceed ROUNDING on Intel's processors
     assert num_by_onednn > 40
 
 
