@@ -23,6 +23,7 @@ REPOSITORY = Path(__file__).resolve().parents[1]
 TRAIN = "-m hpctrain.train"
 OTHER_COMMANDS = {
     "own_model.py": f"{TRAIN} model.factory=own_model:network training.max_steps=30",
+    "finetune.py": "finetune.py finetune.py --model distilbert/distilgpt2 --length 64 --batch 8",  # any text will do
     "optuna_search.py": "optuna_search.py model.engine=numpy training.max_steps=30 --rounds 1",
     "tune_gpt2.toml": f"{TRAIN} tune_gpt2.toml training.max_steps=2",
     # The cut would be timed, and it changes the rounding.
