@@ -7,6 +7,7 @@ import warnings
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
+from copy import copy
 from functools import cache, partial
 from glob import glob
 from importlib.util import find_spec
@@ -111,9 +112,10 @@ def open_file(file: Path, selection: Opening | None = None) -> Any:
     engine = "zarr" if file.is_dir() else "netcdf4"
     with reading_values(file), warnings.catch_warnings(), nullcontext() if file.is_dir() else _small_cache():
         warnings.simplefilter("ignore")  # such as for a store without consolidated metadata
+        options: dict[str, Any] = {"engine": engine, "cache": False, "decode_cf": False}
         if engine == "netcdf4":
             _add_plugins()
-        options: dict[str, Any] = {"engine": engine, "cache": False, "decode_cf": False}
+            options["lock"] = _lock_for_own_handle()
         try:
             stored = xarray.open_dataset(file, **options)
         except AttributeError as error:  # how netCDF4 fails for such a file
@@ -138,6 +140,16 @@ def open_file(file: Path, selection: Opening | None = None) -> Any:
     dataset.encoding[_AS_STORED] = stored.variables
     dataset.encoding[_IN_GROUPS] = [name for name in variables_by_path(groups) if "/" in name]
     return dataset
+
+
+def _lock_for_own_handle() -> Any:
+    """Another object for xarray's usual locks.
+
+    With the usual object, xarray reuses a handle that is open under the same path, even if the file was replaced since.
+    """
+    from xarray.backends.netCDF4_ import NETCDF4_PYTHON_LOCK
+
+    return copy(NETCDF4_PYTHON_LOCK)
 
 
 def _close(groups: list[Any]) -> None:

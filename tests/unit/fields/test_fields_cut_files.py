@@ -67,3 +67,12 @@ def test_fields_refuse_a_file_wherever_it_is_cut(file_format, unlimited, tmp_pat
         cut.write_bytes(file.read_bytes()[:length])
         with pytest.raises(DataError, match=rf"{length}\.nc (is incomplete|cannot be read)"):
             FieldWindows.split(str(cut), "t2m", decoded_copy="none")
+
+
+def test_a_replaced_file_is_read_anew_although_the_old_one_is_open(tmp_path):
+    for name, value in {"a.nc": 1.0, "b.nc": 2.0}.items():
+        xarray.Dataset({"z": ("time", [value])}).to_netcdf(tmp_path / name)
+    with open_file(tmp_path / "a.nc"), xarray.open_dataset(tmp_path / "a.nc"):
+        (tmp_path / "b.nc").replace(tmp_path / "a.nc")
+        with open_file(tmp_path / "a.nc") as dataset:
+            assert dataset["z"].values == [2.0]
