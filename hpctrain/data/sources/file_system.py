@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from inspect import signature
 from typing import Any, TypeVar
 
 from hpctrain.base.url import secret_words, without_credentials
@@ -92,14 +93,18 @@ def _file_system(url: str, timeout_seconds: float) -> tuple[Any, str]:
 
     store = url.rpartition("::")[2]
     _forget_instances(store)  # an earlier run of this process may have left one with an expired key
-    protocol, options = store.partition("://")[0], {}
+    protocol = store.partition("://")[0]
+    options: dict[str, dict[str, Any]] = {}
     if protocol in ("http", "https"):
-        fsspec.get_filesystem_class(protocol)  # names a missing package
+        kind = fsspec.get_filesystem_class(protocol)  # names a missing package
         import aiohttp
 
         # By default aiohttp ends every request after 5 minutes, however well it goes.
         timeout = aiohttp.ClientTimeout(sock_connect=timeout_seconds, sock_read=timeout_seconds)
-        options = {protocol: {"timeout": timeout}}
+        options[protocol] = {"timeout": timeout}
+        # Its own retries would multiply those of `Retries`, and it logs the URL of each with the credentials.
+        if "retries" in signature(kind.__init__).parameters:
+            options[protocol]["retries"] = 0
     elif protocol.lower() == "webhdfs":
         session = fsspec.url_to_fs(store)[0].session  # fsspec uses this instance again, also in a chain
         session.request = partial(type(session).request, session, timeout=timeout_seconds)

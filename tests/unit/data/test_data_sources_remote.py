@@ -219,7 +219,7 @@ def test_a_server_that_sends_whole_files_alone_is_named(tmp_path: Path) -> None:
         assert len(open_source("csv", SourceOptions(f"{url}/x.csv")).read(np.arange(2))[0]) == 2
         for source, name in {"parquet": "x.parquet", "npy": "x.npz", "text": "x.csv"}.items():
             with pytest.raises((DataError, OSError), match="its server does not support HTTP range requests"):
-                open_source(source, SourceOptions(f"{url}/{name}", context=4)).read(np.arange(2))
+                open_source(source, SourceOptions(f"{url}/{name}", context=4)).read(np.array([1]))
 
 
 @pytest.fixture
