@@ -70,6 +70,11 @@ def globals_of(function: FunctionType) -> dict[str, Any]:
     return {name: namespace[name] for name in _global_names(function.__code__) if name in namespace}
 
 
+def constants_of(code: CodeType) -> tuple[Any, ...]:
+    """The literals of the code. From Python 3.14, `co_consts` lacks the small integers."""
+    return *code.co_consts, *_small_integers(code.co_code)
+
+
 def closure_of(function: FunctionType) -> dict[str, Any]:
     """Return the variables of outer functions that it uses."""
     variables = {}
@@ -154,6 +159,12 @@ def _global_names(code: CodeType) -> tuple[str, ...]:
         if isinstance(constant, CodeType):
             names += _global_names(constant)
     return tuple(dict.fromkeys(names))
+
+
+@cache
+def _small_integers(bytecode: bytes) -> tuple[int, ...]:
+    instructions = zip(bytecode[::2], bytecode[1::2], strict=True)
+    return tuple(argument for opcode, argument in instructions if dis.opname[opcode] == "LOAD_SMALL_INT")
 
 
 def _refill(container: Any, content: list[Any]) -> None:

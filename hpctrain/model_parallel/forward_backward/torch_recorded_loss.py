@@ -16,6 +16,7 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 from hpctrain.arrays.nest import arrays_in, map_arrays
+from hpctrain.base.user_objects import constants_of
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import name_of
 from hpctrain.torch_support.tracing.torch_pytree import is_tensor, tensors_in
@@ -156,9 +157,8 @@ class LossRecorder(TorchFunctionMode):
         frame: Any = sys._getframe()
         while numbers and frame.f_back and frame.f_globals.get("__name__", "").startswith(("torch.", __name__)):
             frame = frame.f_back
-        code = frame.f_code
         for number in numbers:
-            is_literal = any(number is constant for constant in code.co_consts)
+            is_literal = any(number is constant for constant in constants_of(frame.f_code))
             if isinstance(number, int) and any(number % count == 0 for count in self._read or ()):
                 is_literal = internals.is_literal_operand(frame, number)
             if not is_literal:
