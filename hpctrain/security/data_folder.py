@@ -15,6 +15,7 @@ from functools import cached_property
 from pathlib import Path, PurePosixPath
 from typing import Any
 
+from hpctrain.base.small_reads import open_for_small_reads
 from hpctrain.base.whole_file import write_whole
 from hpctrain.errors import AuthenticationError, DataError
 from hpctrain.security.cipher import EncryptingWriter, SecretKey
@@ -99,7 +100,7 @@ class EncryptedFolder:
         name = str(PurePosixPath(name))
         path = self.root / name
         try:
-            return self._key.reader(path.open("rb"), ("data", name), path)
+            return self._key.reader(open_for_small_reads(path), ("data", name), path)
         except FileNotFoundError:
             if name not in self.sizes:
                 raise

@@ -206,7 +206,7 @@ def _ends_outside_quotes(content: np.ndarray, delimiter: str) -> np.ndarray:
         return ends
     quotes = np.flatnonzero(block == _QUOTE)
     ends = ends[quotes.searchsorted(ends) % 2 == 0]
-    return ends if len(ends) and _are_around_values(block, quotes[quotes < ends[-1]], delimiter) else ends[:0]  # type: ignore[no-any-return]
+    return ends if len(ends) and _are_around_values(block, quotes[quotes < ends[-1]], delimiter) else ends[:0]  # type: ignore[no-any-return,unused-ignore]
 
 
 def _are_blank(content: np.ndarray, starts: np.ndarray, stops: np.ndarray, delimiter: str) -> np.ndarray:

@@ -23,6 +23,7 @@ from typing import TypeAlias
 import numpy as np
 
 from hpctrain.base.fresh_files import afresh
+from hpctrain.base.small_reads import open_for_small_reads
 from hpctrain.base.system_calls import FileMapping
 from hpctrain.base.url import is_url
 from hpctrain.data.sources.catalog import PackedList, note_progress
@@ -310,7 +311,7 @@ def unpacked(path: Place, content: np.ndarray) -> tuple[np.ndarray, bool]:
 
 def mapped_copy(path: Place) -> np.ndarray:
     """The bytes of a file, mapped. One that is remote or compressed by gzip is first copied to a temporary file."""
-    with reading(str(path)), path.open("rb") as stored:
+    with reading(str(path)), open_for_small_reads(path) as stored:
         is_compressed = stored.peek(2)[:2] == _GZIP
         if isinstance(path, Path) and not is_compressed:
             return mapped(path)

@@ -31,7 +31,8 @@ class ContiguousRows:
         first, stop = int(rows.min()), int(rows.max()) + 1
         span_bytes = max(min(len(rows) * _CALL_BYTES, _MOST_SPAN_BYTES), len(rows) * _PAGE_BYTES)
         if len(rows) < stop - first <= span_bytes // self._row_bytes:
-            return self._read([first], [0, stop - first]).take(rows - first, axis=0)
+            taken: np.ndarray = self._read([first], [0, stop - first]).take(rows - first, axis=0)
+            return taken
         starts = [0, *(np.flatnonzero(rows[1:] != rows[:-1] + 1) + 1).tolist()]
         return self._read(rows[starts].tolist(), [*starts, len(rows)])
 

@@ -16,6 +16,7 @@ from typing import IO, cast
 
 import numpy as np
 
+from hpctrain.base.small_reads import open_for_small_reads
 from hpctrain.data.order import Indices
 from hpctrain.data.sources.arrays import rows_at
 from hpctrain.data.sources.compressed_rows import LEAST_SHARED_BYTES, CompressedRows
@@ -82,7 +83,7 @@ def read_idx(path: Place) -> RowArray:
     content = decompressed(str(path), mapped(path)) if path.suffix == ".gz" else None
     if content is None:
         size = num_bytes(path)
-        with path.open("rb") as file:
+        with open_for_small_reads(path) as file:
             head = file.read(_MOST_HEADER_BYTES)
     else:
         size, head = len(content), content[:_MOST_HEADER_BYTES].tobytes()
@@ -114,7 +115,7 @@ def _large_compressed(path: Place) -> CompressedRows | None:
     dtype, begin = np.dtype(_TYPES[head[2]]), 4 + 4 * head[3]
     shape = tuple(np.frombuffer(head[4:begin], ">u4").tolist())
     size = begin + math.prod(shape) * dtype.itemsize
-    with reading(str(path)), path.open("rb") as file:
+    with reading(str(path)), open_for_small_reads(path) as file:
         file.seek(-4, os.SEEK_END)
         stated_size = int.from_bytes(file.read(4), "little")  # gzip keeps 32 bits of it
     if size < LEAST_SHARED_BYTES or size % 2**32 != stated_size:

@@ -12,6 +12,7 @@ from typing import Any, Literal
 
 import numpy as np
 
+from hpctrain.base.small_reads import open_for_small_reads
 from hpctrain.data.sources.files import HIDDEN, FolderListing, Place, list_folder, parts_below, reading
 from hpctrain.data.sources.names import shown
 from hpctrain.data.sources.remote import RemotePath
@@ -195,7 +196,7 @@ def _opened(file: Any) -> Iterator[Any]:
         elif isinstance(file, RemotePath):
             yield pillow.open(io.BytesIO(file.read().data))  # one request, in place of many small ones
         else:
-            with Path(file).expanduser().open("rb") as stored:
+            with open_for_small_reads(Path(file).expanduser()) as stored:
                 yield pillow.open(stored)
 
 

@@ -121,7 +121,8 @@ def decode_image(file: Any, shape: tuple[int, ...], legacy: LegacyReader = "", p
         )
     if channels == 1 and image.mode != "L":
         raise DataError(f"{file} is in colour ({image.mode}), but {pattern} is greyscale")
-    return np.moveaxis(np.atleast_3d(image), -1, 0)
+    channels_first: np.ndarray = np.moveaxis(np.atleast_3d(image), -1, 0)
+    return channels_first
 
 
 def open_source(options: SourceOptions) -> Images:

@@ -10,6 +10,7 @@ from functools import cache, partial
 
 import numpy as np
 
+from hpctrain.base.small_reads import open_for_small_reads
 from hpctrain.base.url import without_credentials
 from hpctrain.data.sources.catalog import Catalog
 from hpctrain.data.sources.files import check_format, place_of
@@ -78,5 +79,5 @@ def _name_format(kind: str, path: str) -> None:
                 'for data.source = "hdf5" with xarray.open_zarr(path).to_netcdf("data.nc")'
             )
         if place.is_file():
-            with place.open("rb") as file:
+            with open_for_small_reads(place) as file:
                 check_format(place, np.frombuffer(file.read(HEAD_BYTES), np.uint8), kind)

@@ -16,6 +16,7 @@ from typing import IO, Literal
 
 import numpy as np
 
+from hpctrain.base.small_reads import open_for_small_reads
 from hpctrain.data.sources.arrays import ArraySource, array_source, choose_arrays, name_for, rows_at
 from hpctrain.data.sources.catalog import Catalog
 from hpctrain.data.sources.compressed_rows import LEAST_SHARED_BYTES, CompressedRows
@@ -113,7 +114,7 @@ def _target_beside(options: SourceOptions, path: Place, beside: list[str]) -> st
 
 
 def _open_archive(options: SourceOptions, path: Place) -> ArraySource:
-    with reading(str(path)), zipfile.ZipFile(opened(path)) as archive:
+    with reading(str(path)), open_for_small_reads(path) as file, zipfile.ZipFile(file) as archive:
         members = {info.filename.removesuffix(".npy"): info for info in archive.infolist()}
     names, map_once = Names(sorted(members), "array", path), cache(mapped)
     with ExitStack() as stack:
@@ -158,7 +159,7 @@ def _compressed_note(names: list[str]) -> str:
 
 def _offset(path: Place, member: zipfile.ZipInfo) -> int:
     """The position of an uncompressed archive member in the file."""
-    with path.open("rb") as file:
+    with open_for_small_reads(path) as file:
         file.seek(member.header_offset)
         name_bytes, extra_bytes = _LOCAL_HEADER.unpack(file.read(_LOCAL_HEADER.size))
     return member.header_offset + _LOCAL_HEADER.size + int(name_bytes) + int(extra_bytes)
@@ -167,7 +168,7 @@ def _offset(path: Place, member: zipfile.ZipInfo) -> int:
 def _map(path: Place, offset: int = 0, map_file: Callable[[Place], np.ndarray] = mapped) -> RowArray:
     """The array whose .npy header begins at `offset`, mapped read-only, or read by rows from a URL."""
     with reading(str(path)):
-        with path.open("rb") as file:
+        with open_for_small_reads(path) as file:
             file.seek(offset)
             shape, order, dtype = _read_header(file)
             offset = file.tell()

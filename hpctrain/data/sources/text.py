@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
+from hpctrain.base.small_reads import open_for_small_reads
 from hpctrain.base.text import marked_encoding
 from hpctrain.data.order import Indices
 from hpctrain.data.sources.catalog import Catalog, PackedList, changed_file, note_progress
@@ -124,7 +125,7 @@ def _list_texts(path: Place) -> tuple[PackedList, np.ndarray, list[int], tuple[s
     if not files:
         raise DataError(f"{path} holds no files to read; {listing.describe()}")
     for file in (files[0], *(file for file in files if file.name == INDEX)):  # a model would learn any bytes
-        with file.open("rb") as opened:
+        with open_for_small_reads(file) as opened:
             if opened.read(len(MAGIC)) == MAGIC:
                 raise DataError(f"{file} is {ENCRYPTED}")
     sizes, to_check = np.empty(len(files), np.int64), []
