@@ -12,7 +12,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import deepcopy
 from functools import partial
 from itertools import chain, islice
@@ -289,7 +289,7 @@ def _generators_in(part: Any, depth: int = 6) -> Iterator[Any]:
                 yield from _generators_in(child, depth - 1)
 
 
-def sheltered_iter(loader: Any) -> Iterator[Any]:
+def sheltered_iter(loader: Iterable[Any]) -> Iterator[Any]:
     """Return `iter(loader)`, with workers that outlive a stop request: Slurm signals every process of a job."""
     if not (isinstance(loader, DataLoader) and loader.num_workers):
         return iter(loader)

@@ -277,6 +277,7 @@ def _like(saved: Any, present: Any, device: Any) -> Any:
 def _named_tuple(module: str, name: str) -> Any:
     """Return the class, which the script must have loaded. Raises KeyError."""
     variables = vars(sys.modules[module])
+    kind: Any
     for kind in (variables.get(name), *variables.values()):
         if is_named_tuple(kind) and kind.__name__ == name:
             return kind

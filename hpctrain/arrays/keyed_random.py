@@ -157,7 +157,8 @@ def _row_words(states: np.ndarray) -> np.ndarray:
 
 def _column_words(elements: np.ndarray) -> np.ndarray:
     """The hash of the elements without its last step, as uint32."""
-    words = (elements >> 16).astype(np.uint32)  # shifted in 64 bits, because a split sample can exceed 2**32 elements
+    # Shifted in 64 bits, because a split sample can exceed 2**32 elements.
+    words: np.ndarray = (elements >> 16).astype(np.uint32)
     words ^= elements.astype(np.uint32)
     words ^= np.uint32(_START ^ (_START >> 16))
     _multiply_twice(words)

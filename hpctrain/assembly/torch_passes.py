@@ -145,7 +145,7 @@ class TorchChunks:
         if inputs is None:
             return TorchPass(batch, ids, None, compute(self._model_inputs(batch)))
         inputs = inputs.detach().requires_grad_(inputs.is_floating_point() or inputs.is_complex())
-        return TorchPass(batch, ids, inputs, compute(_Take.apply(inputs)), chunk)  # type: ignore[no-untyped-call]
+        return TorchPass(batch, ids, inputs, compute(_Take.apply(inputs)), chunk)  # type: ignore[no-untyped-call,unused-ignore]
 
     def loss(self, forward_pass: TorchPass) -> Sequence[torch.Tensor | float]:
         """Returns tensors: on a GPU, backward starts without waiting for them."""
@@ -217,7 +217,7 @@ class TorchChunks:
                 )
             run(forward_pass.result * gradient)
         elif gradient is not None and forward_pass.result.requires_grad:
-            run(_BeginWith.apply(forward_pass.result, gradient))  # type: ignore[no-untyped-call]
+            run(_BeginWith.apply(forward_pass.result, gradient))  # type: ignore[no-untyped-call,unused-ignore]
         inputs = forward_pass.inputs
         if inputs is None:
             return None

@@ -50,10 +50,10 @@ class WeightHalf:
     def backward(self) -> None:
         """Add the gradients of the parameters, by one backward pass of autograd. Only once."""
         # Autograd runs the last created node first: so layers are in the same order as in a whole pass.
-        nodes = [_Later.apply(make, *parameters) for parameters, make in reversed(self.layers)]  # type: ignore[no-untyped-call]
+        nodes = [_Later.apply(make, *parameters) for parameters, make in reversed(self.layers)]  # type: ignore[no-untyped-call,unused-ignore]
         if self.made:
             parameters, gradients = zip(*self.made, strict=True)
-            nodes.append(_Later.apply(lambda wanted: gradients, *parameters))  # type: ignore[no-untyped-call]
+            nodes.append(_Later.apply(lambda wanted: gradients, *parameters))  # type: ignore[no-untyped-call,unused-ignore]
         if nodes:
             torch.autograd.backward(nodes)
 
@@ -102,7 +102,7 @@ class WeightGradients:
         is_plain = are_leaves and not torch.is_autocast_enabled(input.device.type)
         rows = getattr(input, "_rows", None)  # see `torch_slabs`; the formulas know no neighbouring rows
         if torch.is_grad_enabled() and is_plain and not rows:
-            return _Call.apply(self, layer, input, weight, bias)  # type: ignore[no-any-return,no-untyped-call]
+            return _Call.apply(self, layer, input, weight, bias)  # type: ignore[no-any-return,no-untyped-call,unused-ignore]
         return type(layer).forward(layer, input)  # type: ignore[no-any-return]
 
     def backward_input(self, result: torch.Tensor, inputs: torch.Tensor | None) -> WeightHalf:

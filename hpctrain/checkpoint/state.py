@@ -117,7 +117,7 @@ def upgraded(stored: Mapping[str, Any]) -> CheckpointState:
     # Format 1 has digests of samples that were read, which nothing can be compared with: lengths and indices remain.
     # The second data set of a task is its validation data.
     if state.get("sample_digests", {}).get("format") == 1:
-        trainings = {
+        trainings: dict[str, list[Any]] = {
             number: [[length, indices, {}] for length, indices, _ in digests]
             for number, digests in state["sample_digests"]["trainings"].items()
         }

@@ -75,7 +75,7 @@ class NodeMessages:
 
         Raises CommunicationError if that rank has cancelled it.
         """
-        note = np.empty(1, _NOTE)
+        note: np.ndarray = np.empty(1, _NOTE)
         self._comm.recv(note.view(np.uint8), source, tag)
         path, identity, offset, num_bytes, message = note[0].tolist()
         if offset == _CANCELLED:

@@ -101,7 +101,7 @@ class MeshOnNodes:
     def _ways(self, source: int, dest: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         sources, dests = self.holders[[source, dest]].reshape(2, -1) // self.ranks_per_node
         pairs, numbers = np.unique(sources * self._num_nodes + dests, return_counts=True)
-        return *np.divmod(pairs, self._num_nodes), numbers
+        return pairs // self._num_nodes, pairs % self._num_nodes, numbers
 
     @cached_property
     def ranks_of_stages(self) -> np.ndarray:

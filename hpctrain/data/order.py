@@ -127,7 +127,7 @@ def _sorting_order(keys: np.ndarray) -> Indices:
     packed.sort()
     has_ties = (packed[1:] ^ packed[:-1] <= low_bits).any()
     packed &= low_bits
-    order = packed.view(np.int64)
+    order: np.ndarray = packed.view(np.int64)
     return order[keys[order].argsort(kind="stable")] if has_ties else order
 
 

@@ -201,7 +201,7 @@ class PreparedSamples:
 
     def _empty_batch(self, ids: Indices, allocate: Allocate, dtype: np.dtype) -> np.ndarray:
         shape, axes = (len(ids), *self._inputs.shape[1:]), self._axes_in_memory(ids)
-        return allocate([shape[axis] for axis in axes], dtype).transpose(np.argsort(axes))
+        return allocate([shape[axis] for axis in axes], dtype).transpose(np.argsort(axes).tolist())
 
     def _read_into(self, ids: Indices, inputs: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         if self._is_kept is None:

@@ -63,7 +63,7 @@ def _by_group(words: np.ndarray, settings: Data) -> tuple[np.ndarray, str]:
         comes_closer = sizes[group] < 2 * num_lacking
         if comes_closer and len(chosen) < len(sizes) - 1:
             chosen.append(group)
-            num_lacking -= sizes[group]
+            num_lacking -= int(sizes[group])
     chosen = chosen or [int(sizes.argmin())]
     return np.isin(groups, chosen), f'{len(chosen):,} of the {len(sizes):,} groups of "{settings.split_column}"'
 

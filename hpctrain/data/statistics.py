@@ -11,6 +11,7 @@ import functools
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
@@ -67,7 +68,7 @@ class Moments:
         def without_gaps(array: np.ndarray) -> np.ndarray:
             return np.where(seen, array, 0.0) if has_gaps else array
 
-        count = np.full(values.shape[1:], len(values), np.int64)
+        count: Any = np.full(values.shape[1:], len(values), np.int64)
         if has_gaps:
             values = without_gaps(values)
             count, total = seen.sum(axis=0), values.sum(axis=0)

@@ -66,7 +66,7 @@ def time_order(words: Sequence[str], settings: Data) -> Indices:
     for order in orders[1:]:
         if (differs := order != orders[0]).any():
             raise DataError(
-                f'{column} has dates such as "{words[differs.argmax()]}", whose day is ambiguous: {_ADVICE}'
+                f'{column} has dates such as "{words[int(differs.argmax())]}", whose day is ambiguous: {_ADVICE}'
             )
     return orders[0]
 

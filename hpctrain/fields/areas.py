@@ -41,7 +41,7 @@ def _stored_areas(dataset: Any, name: str, schema: FieldSchema) -> np.ndarray | 
     for dim in schema.grid.keys() & schema.coordinates.keys() & dataset.variables.keys():
         if not np.allclose(dataset.variables[dim].values, schema.coordinates[dim][1], atol=1e-4):
             return None
-    areas = dataset.variables[name].squeeze().transpose(*schema.grid).values.astype(np.float64)
+    areas: np.ndarray = dataset.variables[name].squeeze().transpose(*schema.grid).values.astype(np.float64)
     return np.where((areas > 0) & (areas < 1e30), areas, 0)  # netCDF's default fill value is larger
 
 
@@ -90,4 +90,5 @@ def _of_curvilinear(schema: FieldSchema) -> np.ndarray:
 def _slope(angles: np.ndarray, axis: int) -> np.ndarray:
     steps = (np.diff(np.moveaxis(angles, axis, 0), axis=0) + np.pi) % (2 * np.pi) - np.pi
     steps = np.concatenate([steps[:1], steps, steps[-1:]])
-    return np.moveaxis((steps[:-1] + steps[1:]) / 2, 0, axis)
+    slope: np.ndarray = np.moveaxis((steps[:-1] + steps[1:]) / 2, 0, axis)
+    return slope

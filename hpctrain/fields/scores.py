@@ -39,7 +39,9 @@ def error_sums(
     offsets = batch["climatology"].reshape(-1, *state.shape) if trained.anomalous else np.zeros(len(phases))
 
     def usual_at(lead: int) -> np.ndarray:
-        return trained.mean_field + (climatology.departures(phases[[lead]])[0].astype(np.float64) if climatology else 0)
+        departures = climatology.departures(phases[[lead]])[0].astype(np.float64) if climatology else 0
+        usual: np.ndarray = trained.mean_field + departures
+        return usual
 
     start = scaling.in_units(state + offsets[0])
     remaining = start - usual_at(0)

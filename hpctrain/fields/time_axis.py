@@ -193,7 +193,8 @@ def _matched(positions: np.ndarray, times: FieldTimes, rows: np.ndarray, step: T
     """The stored row for each position. A variable may have further times between these."""
     stored = step.positions(times)
     nearest = np.searchsorted((stored[1:] + stored[:-1]) / 2, positions)
-    return np.where(abs(stored[nearest] - positions) <= TOLERANCE, rows[nearest], ABSENT)
+    matched: np.ndarray = np.where(abs(stored[nearest] - positions) <= TOLERANCE, rows[nearest], ABSENT)
+    return matched
 
 
 def _rows_of_constant(

@@ -156,7 +156,9 @@ class TimeStep:
 
     def positions(self, times: FieldTimes) -> np.ndarray:
         """The times in units of this step."""
-        return (_months(times) if self.has_dates and self.units == "months" else times.values) / self.size
+        values = _months(times) if self.has_dates and self.units == "months" else times.values
+        positions: np.ndarray = values / self.size
+        return positions
 
     def equals(self, other: TimeStep) -> bool:
         """Whether a model of one step serves for the other."""

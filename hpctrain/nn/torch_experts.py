@@ -58,7 +58,7 @@ class Experts(torch.nn.Module):
         answers = apply_operator(from_experts, answers)
         answers = answers.view(num_experts, samples, places, width).transpose(0, 1).flatten(1, 2)
         balance = (chosen.mean(1) * probabilities.mean(1)).sum() * (BALANCE * num_experts)
-        return _AddLoss.apply(best * (sent @ answers), balance, self)  # type: ignore[no-any-return,no-untyped-call]
+        return _AddLoss.apply(best * (sent @ answers), balance, self)  # type: ignore[no-any-return,no-untyped-call,unused-ignore]
 
 
 class _AddLoss(torch.autograd.Function):

@@ -67,7 +67,7 @@ class Linear(torch.nn.Linear):
         """From (..., inputs) to (..., outputs)."""
         if not _is_for_numpy(input, self.out_features) or is_transformed():
             return super().forward(input)
-        return _Linear.apply(input, self.weight, self.bias)  # type: ignore[no-any-return,no-untyped-call]
+        return _Linear.apply(input, self.weight, self.bias)  # type: ignore[no-any-return,no-untyped-call,unused-ignore]
 
 
 class _Linear(torch.autograd.Function):

@@ -34,7 +34,7 @@ def apply_operator(operator: Operator, x: torch.Tensor) -> torch.Tensor:
         return x
     if operator.traced and is_traced(operator):
         axis, change, transposed = operator.traced
-        return TracedOperator.apply(x, axis.number, axis.size, change, transposed)  # type: ignore[no-any-return,no-untyped-call]
+        return TracedOperator.apply(x, axis.number, axis.size, change, transposed)  # type: ignore[no-any-return,no-untyped-call,unused-ignore]
     return _apply_eagerly(operator, x)
 
 
@@ -45,7 +45,7 @@ def _apply_eagerly(operator: Operator, x: torch.Tensor) -> torch.Tensor:
     if internals.is_legacy_batchedtensor(x):
         return _apply_to_batched_gradients(operator, x)
     function = _Transformable if is_transformed() else _Operated
-    return function.apply(x, operator)  # type: ignore[no-any-return,no-untyped-call]
+    return function.apply(x, operator)  # type: ignore[no-any-return,no-untyped-call,unused-ignore]
 
 
 class _Operated(torch.autograd.Function):

@@ -51,7 +51,7 @@ class GELU(torch.nn.GELU):
             return super().forward(input)
         if is_transformed() or (input.requires_grad and not self.training):  # derivatives of a trained model
             return super().forward(input)
-        return _GELU.apply(input)  # type: ignore[no-any-return,no-untyped-call]
+        return _GELU.apply(input)  # type: ignore[no-any-return,no-untyped-call,unused-ignore]
 
 
 class _GELU(torch.autograd.Function):

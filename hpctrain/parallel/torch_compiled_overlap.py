@@ -96,7 +96,7 @@ class _CallInPieces:
         with torch.inference_mode(False):
             self._ddp = torch.nn.parallel.DistributedDataParallel(
                 _Caller(),
-                process_group=torch.distributed.ProcessGroup(0, 1),  # type: ignore[call-arg]
+                process_group=torch.distributed.ProcessGroup(0, 1),  # type: ignore[call-arg,unused-ignore]
                 bucket_cap_mb=max(piece_bytes // _MIB, 1),  # torch's first piece has 1 MiB, and none may be smaller
                 init_sync=False,
             )

@@ -55,7 +55,7 @@ class _RecordMasks:
 
         masks = []
         for length in self.layout.record_lengths:
-            alone = {**self._options, "attention_mask": None, "q_length": length, "kv_length": length}
+            alone: dict[str, Any] = {**self._options, "attention_mask": None, "q_length": length, "kv_length": length}
             if "cache_position" in alone:  # transformers 4 has it in place of q_length
                 alone["cache_position"] = alone["cache_position"][:length]
             masks.append(sdpa_mask(**alone))

@@ -15,7 +15,7 @@ _ROWS_ON_GPU = 1024
 
 def token_losses(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     """For (..., vocabulary) logits the loss of each target, (...); 0 for a negative one."""
-    losses: torch.Tensor = TokenLosses.apply(logits.flatten(0, -2), targets.flatten())  # type: ignore[no-untyped-call]
+    losses: torch.Tensor = TokenLosses.apply(logits.flatten(0, -2), targets.flatten())  # type: ignore[no-untyped-call,unused-ignore]
     return losses.view(targets.shape)
 
 

@@ -161,6 +161,7 @@ class Ledger:
             stored = None
         new = {"format": FORMAT, "id": saved.get("id", secrets.token_hex(8)), "sampling": saved.get("sampling")}
         new |= {"fingerprint": {}, "secrets": [], "starts": [], "spent": []}
+        self._entries: np.ndarray
         self.content, self._entries = stored or (new, np.empty(0, ENTRY))
         self.is_new = not stored
         self.num_entries = len(self._entries)

@@ -331,4 +331,4 @@ def _copy(batch: Batch) -> Batch:
 
 
 def _with_gradients(value: torch.Tensor, compute: Callable[[torch.Tensor], Any], weights: Any) -> Any:
-    return WithGradients.apply(value, compute, *weights)  # type: ignore[no-untyped-call]
+    return WithGradients.apply(value, compute, *weights)  # type: ignore[no-untyped-call,unused-ignore]

@@ -209,7 +209,7 @@ def _differing_gradients(
     arrays, other_arrays = reference.steps[place].arrays, other.steps[place].arrays
     names = [name for name in arrays if name not in ignored and len(other_arrays.get(name, ())) == len(arrays[name])]
     names = [name for name in names if _is_of_optimizer(name)] or names
-    sizes = {name: np.median(abs(_update(reference, place, name))) for name in names}
+    sizes = {name: float(np.median(abs(_update(reference, place, name)))) for name in names}
     largest: dict[str, float] = {}
     for name, size in sizes.items():
         largest[_object_of(name)] = max(size, largest.get(_object_of(name), 0.0))

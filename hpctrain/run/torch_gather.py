@@ -25,7 +25,7 @@ def global_values(
         raise no_numbers_error(values) from None
     has_gradient = rows.requires_grad and torch.is_grad_enabled()
     order, start, num_local, num_copies = agree_on_rows(world, rows, batch, place, note, has_gradient=has_gradient)
-    by_rank: torch.Tensor = _GatherRows.apply(rows[:num_local], world, place.is_first, start, num_copies)  # type: ignore[no-untyped-call]
+    by_rank: torch.Tensor = _GatherRows.apply(rows[:num_local], world, place.is_first, start, num_copies)  # type: ignore[no-untyped-call,unused-ignore]
     return by_rank[to_device(torch.from_numpy(order), by_rank.device)]
 
 
@@ -43,7 +43,7 @@ class _GatherRows(torch.autograd.Function):
     def backward(ctx: Any, gradient: torch.Tensor) -> Any:
         # Gradients of weights are averaged, so training minimises the mean of the replicas' losses. A row has a part in
         # each of these losses, whether they are all the same or not.
-        total = _SumOfRanks.apply(gradient / ctx.num_copies, ctx.world)  # type: ignore[no-untyped-call]
+        total = _SumOfRanks.apply(gradient / ctx.num_copies, ctx.world)  # type: ignore[no-untyped-call,unused-ignore]
         return total[ctx.local_rows], None, None, None, None
 
 
@@ -57,4 +57,4 @@ class _SumOfRanks(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, gradient: torch.Tensor) -> Any:
-        return _SumOfRanks.apply(gradient, ctx.world), None  # type: ignore[no-untyped-call]
+        return _SumOfRanks.apply(gradient, ctx.world), None  # type: ignore[no-untyped-call,unused-ignore]

@@ -39,9 +39,13 @@ _RESHAPING = frozenset({"flatten", "ravel", "reshape", "squeeze", "unsqueeze", "
 _NORMS = frozenset({"norm", "linalg_norm", "linalg_vector_norm", "_foreach_norm"})
 # the result for no elements, and how the results of ranks are combined
 _REDUCTIONS: Mapping[str, tuple[float, Function]] = {
-    **dict.fromkeys(("sum", "mean", "count_nonzero"), (0.0, torch.sum)),
-    **dict.fromkeys(("max", "amax"), (-inf, torch.amax)),
-    **dict.fromkeys(("min", "amin"), (inf, torch.amin)),
+    "sum": (0.0, torch.sum),
+    "mean": (0.0, torch.sum),
+    "count_nonzero": (0.0, torch.sum),
+    "max": (-inf, torch.amax),
+    "amax": (-inf, torch.amax),
+    "min": (inf, torch.amin),
+    "amin": (inf, torch.amin),
     "any": (0.0, torch.amax),
     "all": (1.0, torch.amin),
 }

@@ -60,7 +60,8 @@ class Scaling(enum.Enum):
     def efficiency(self, first: np.ndarray, seconds: np.ndarray, growth: float) -> np.ndarray:
         """Deprecated: of steps of `seconds` in a world `growth` times as large as one in which they take `first`."""
         warn("Scaling.efficiency", "the function growth")
-        return first / (seconds * growth) if self is Scaling.STRONG else first / seconds
+        efficiency: np.ndarray = first / (seconds * growth) if self is Scaling.STRONG else first / seconds
+        return efficiency
 
 
 def growth(first: tuple[int, float], larger: tuple[int, float]) -> float:

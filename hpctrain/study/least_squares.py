@@ -20,7 +20,8 @@ def nonnegative(rows: np.ndarray, targets: np.ndarray) -> np.ndarray:
     while True:
         gradient = np.where(used, -np.inf, scaled.T @ (targets - scaled @ solution))
         if not (gradient > tolerance).any():
-            return solution / np.where(lengths > 0, lengths, 1.0)
+            unscaled: np.ndarray = solution / np.where(lengths > 0, lengths, 1.0)
+            return unscaled
         used[gradient.argmax()] = True
         while True:
             trial = np.zeros_like(solution)

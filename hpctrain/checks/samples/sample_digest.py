@@ -142,7 +142,7 @@ def _reduced(numbers: np.ndarray) -> list[float]:
 def _indices_checksum(dataset: Any) -> int:
     """Return a checksum of up to 1,024 indices of each `Subset` in a data set."""
     subset_class = from_torch("utils.data.Subset")
-    sequences = (list, tuple, range, np.ndarray, *from_torch("Tensor"))
+    sequences: tuple[Any, ...] = (list, tuple, range, np.ndarray, *from_torch("Tensor"))
     if isinstance(dataset, from_torch("utils.data.ConcatDataset")):
         return checksum([_indices_checksum(part) for part in dataset.datasets])
     if isinstance(dataset, subset_class) and isinstance(dataset.indices, sequences):

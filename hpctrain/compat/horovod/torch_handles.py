@@ -144,7 +144,7 @@ def with_gradient(compute: Callable[..., Any], gradient: Callable[..., Tensors],
     """`compute(*tensors)`, with `gradient` as the function that maps gradients of the results to those of the
     tensors.
     """
-    return _Differentiable.apply(compute, gradient, *tensors)  # type: ignore[no-untyped-call]
+    return _Differentiable.apply(compute, gradient, *tensors)  # type: ignore[no-untyped-call,unused-ignore]
 
 
 def _check_sendable(tensor: torch.Tensor) -> None:

@@ -53,7 +53,7 @@ def row_convolution(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | 
     if is_transformed():
         exchange, sides, padding = _halo_exchange(weight, axis)
         return _CONVOLUTIONS[x.dim()](pad(apply_operator(exchange, x), sides), weight, bias, padding=padding)
-    return _Convolution.apply(x, weight, bias, axis)  # type: ignore[no-any-return,no-untyped-call]
+    return _Convolution.apply(x, weight, bias, axis)  # type: ignore[no-any-return,no-untyped-call,unused-ignore]
 
 
 def _halo_exchange(weight: torch.Tensor, axis: DomainAxis) -> tuple[Operator, list[int], list[int]]:
@@ -174,7 +174,7 @@ def normalise(x: torch.Tensor, mean: Change, eps: float = EPS) -> torch.Tensor:
     if is_transformed():
         centred = _wide(x) - _spread(mean, _wide(x))
         return (centred * (_spread(mean, centred * centred) + eps).rsqrt()).to(x.dtype)
-    return _Normalised.apply(x, mean, eps)[0]  # type: ignore[no-any-return,no-untyped-call]
+    return _Normalised.apply(x, mean, eps)[0]  # type: ignore[no-any-return,no-untyped-call,unused-ignore]
 
 
 def _spread(mean: Change, x: torch.Tensor) -> torch.Tensor:

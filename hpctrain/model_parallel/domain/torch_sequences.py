@@ -238,6 +238,7 @@ OF_SEQUENCES: Mapping[Any, Handler] = {
     functional.scaled_dot_product_attention: attention,
     attend: attention_with_weights,
     functional.multi_head_attention_forward: multi_head_attention,
-    **dict.fromkeys([torch.cumsum, torch.Tensor.cumsum], cumsum),
+    torch.cumsum: cumsum,
+    torch.Tensor.cumsum: cumsum,
 }
 """Handlers by function of torch."""

@@ -194,7 +194,7 @@ class Loans:
                 gradients.append(gradient.to(roots[-1].device))
         if roots:
             with plain():
-                _WithGradients.apply(gradients, *roots).backward()  # type: ignore[no-untyped-call]
+                _WithGradients.apply(gradients, *roots).backward()  # type: ignore[no-untyped-call,unused-ignore]
 
     def _transfer(self, sends: Sequence[Message], receives: Sequence[Message]) -> None:
         if on_device := self._plan.stage_messages.on_device:

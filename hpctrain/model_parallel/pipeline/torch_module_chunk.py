@@ -157,7 +157,7 @@ def _compiler_of(function: Any) -> Any:
     return cells["self"].cell_contents if "self" in cells else torch.compile
 
 
-def _with_stance(stance: str, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def _with_stance(stance: Any, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     with torch.compiler.set_stance(stance):
         return function(*args, **kwargs)
 

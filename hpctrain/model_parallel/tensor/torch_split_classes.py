@@ -72,7 +72,7 @@ def split_cross_entropy(
     """
     positions = targets.numel() // max(len(targets), 1) or 1
     flat = outputs.reshape(-1, outputs.shape[-1])
-    loss, num_right, _ = _SplitCrossEntropy.apply(  # type: ignore[no-untyped-call]
+    loss, num_right, _ = _SplitCrossEntropy.apply(  # type: ignore[no-untyped-call,unused-ignore]
         flat if weights is None else flat.detach(), targets.reshape(-1), classes, label_smoothing
     )
     if weights is not None:
@@ -209,7 +209,7 @@ def cross_entropy(
         )
     rows = logits[counted]
     rows = rows.float() if rows.itemsize == 2 else rows
-    loss, *_ = _SplitCrossEntropy.apply(rows, wanted, classes, label_smoothing)  # type: ignore[no-untyped-call]
+    loss, *_ = _SplitCrossEntropy.apply(rows, wanted, classes, label_smoothing)  # type: ignore[no-untyped-call,unused-ignore]
     return loss / len(wanted) if reduction == "mean" else loss  # type: ignore[no-any-return]
 
 

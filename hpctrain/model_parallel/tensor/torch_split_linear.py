@@ -144,7 +144,7 @@ def split_linear(x: torch.Tensor, weight: torch.Tensor, before: Operator) -> tor
         return handle_torch_function(split_linear, (x,), x, weight, before)
     if is_transformed():
         return torch.nn.functional.linear(apply_operator(before, x), weight)
-    return _Product.apply(x, weight, before)  # type: ignore[no-any-return,no-untyped-call]
+    return _Product.apply(x, weight, before)  # type: ignore[no-any-return,no-untyped-call,unused-ignore]
 
 
 class _Product(torch.autograd.Function):

@@ -213,7 +213,8 @@ class StreamReader(IterableDataset[ReadBatch | Failure]):
             self.dataset.load_state_dict(deepcopy(state))
         if hasattr(self.dataset, "set_epoch"):
             self.dataset.set_epoch(self.epoch % _LARGEST_EPOCH)
-        return iter(self.dataset)
+        samples: Iterator[Any] = iter(self.dataset)
+        return samples
 
     @contextmanager
     def _keyed(self, number: int) -> Iterator[None]:

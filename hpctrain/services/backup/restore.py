@@ -7,7 +7,9 @@ import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from io import BufferedIOBase
 from pathlib import Path
+from typing import cast
 
 from hpctrain.base.whole_file import read_json_object, write_whole
 from hpctrain.checkpoint import best, manifest
@@ -166,7 +168,7 @@ def _is_same(run_dir: RunDir, copy: BackupCopy) -> bool:
 
     def sha256(file: str) -> str:
         with run_dir.storage.open(copy.name, file) as opened:
-            return hashlib.file_digest(opened, "sha256").hexdigest()  # type: ignore[arg-type]
+            return hashlib.file_digest(cast(BufferedIOBase, opened), "sha256").hexdigest()
 
     with suppress(OSError):
         return all(sha256(file) == listed for file, listed in copy.files.items())

@@ -102,7 +102,7 @@ def forecast(title: str, curves: Sequence[ForecastCurve]) -> tuple[Figure, Axes]
             name = "measured" if len(curves) == 1 else None
             axes.plot(curve.ranks[:num_measured], curve.values[:num_measured], label=name, **look)
         axes.fill_between(curve.ranks, curve.low, curve.high, color=look["color"], alpha=0.16, linewidth=0)
-        dashed = look | {"marker": "none", "linestyle": (0, (3, 2))}
+        dashed: dict[str, Any] = look | {"marker": "none", "linestyle": (0, (3, 2))}
         axes.plot(curve.ranks[start:], curve.values[start:], label=label(curve.name), **dashed)
         if end in curve.ranks[:-1]:
             at = curve.values[list(curve.ranks).index(end)]

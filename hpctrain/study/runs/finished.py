@@ -218,9 +218,10 @@ class FinishedRun:
         length = len(rows["compute"])
         kept = np.linspace(0, length - 1, min(length, _MOST_SAMPLES)).astype(int)
         rows = {name: seconds[kept] for name, seconds in rows.items()}
+        totals: np.ndarray = sum(rows.values(), np.zeros(1))
         return Measurement(
             self.case,
-            sum(rows.values(), np.zeros(1)).max(axis=1),
+            totals.max(axis=1),
             rows["compute"] + rows["optimizer"],
             rows["communication"],
             np.zeros_like(rows["communication"]),

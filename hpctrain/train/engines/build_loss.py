@@ -66,7 +66,7 @@ class ClassWeights:
         counts = np.bincount(targets.reshape(-1), minlength=len(self._weights))
         if group is not None:  # whole numbers, so any mesh gets the same bits; ranks of a replica count alike
             group.all_reduce(counts, Op.SUM)
-        mean = float((counts / max(counts.sum(), 1) * self._weights).sum())
+        mean = float((counts / max(int(counts.sum()), 1) * self._weights).sum())
         self.scale = 1 / mean if mean else 0.0
 
     def __call__(self, *arguments: Any) -> Sequence[Any]:

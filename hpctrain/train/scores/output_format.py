@@ -61,7 +61,7 @@ class OutputFormat:
             classes = targets.ravel().astype(np.int64)
             is_counted = (classes >= 0) & (classes != self.ignored)
             classes = classes[is_counted]
-            if (largest := classes[classes != VOID].max(initial=0)) >= self.width:
+            if (largest := int(classes[classes != VOID].max(initial=0))) >= self.width:
                 raise ValueError(f"a target is {largest}, but there are only {self.width} classes{_advice(largest)}")
             return outputs[is_counted], classes
         targets = self._columns(targets.reshape(outputs.shape))

@@ -25,7 +25,7 @@ def attach_graphs(
     trained = {*averaged}
     others = [leaf for leaf in _leaves([*own.values()]) if leaf not in trained]
     with torch.enable_grad():
-        means = _Mean.apply(replicas, [own.get(parameter) for parameter in averaged], *averaged, *others)  # type: ignore[no-untyped-call]
+        means = _Mean.apply(replicas, [own.get(parameter) for parameter in averaged], *averaged, *others)  # type: ignore[no-untyped-call,unused-ignore]
     for parameter, mean in zip(averaged, means, strict=True):
         parameter.grad = mean
 
