@@ -18,8 +18,9 @@ EXTRAS ?= mpi,torch,report
 GPU_EXTRAS ?= mpi,torch,cupy-cuda13x
 GPU_PYTHON ?= python3
 DEBIAN ?= trixie
-PINNED_PYTHONS := 3.14 3.13 3.12 3.11
-PYTHON ?= python3 $(addprefix python,$(PINNED_PYTHONS))
+PINNED_PYTHONS := 3.15 3.14 3.13 3.12 3.11
+# The first choice is the newest Python for which all extras have wheels: h5py and crypt4gh have none for 3.15.
+PYTHON ?= python$(shell cat .python-version) python3 $(addprefix python,$(PINNED_PYTHONS))
 
 # Open MPI refuses root, and more ranks than cores, unless told otherwise.
 export OMPI_ALLOW_RUN_AS_ROOT := 1
@@ -48,7 +49,7 @@ INTEL_READY := $(if $(filter x86_64,$(shell uname -m)),.venv-impi/.ready)
 PACKAGE := setup.py MANIFEST.in pyproject.toml constraints.txt
 
 .PHONY: help train check test test-features test-all test-gpu test-oldest test-newest test-system-mpi check-pins soak fuzz
-.PHONY: test-new-slurm format hooks docs pictures bench bench-gpu gpu-report reproduce campaign tune clean
+.PHONY: test-older-torch test-new-slurm format hooks docs pictures bench bench-gpu gpu-report reproduce campaign tune clean
 .NOTPARALLEL:
 
 help:  ## list these commands
@@ -70,6 +71,9 @@ test: $(CORE_READY)  ## the core, after a small installation: five to eight minu
 
 test-features: $(ALL_READY)  ## the quick tests and a story of every feature; or all tests of one: FEATURE=pipeline
 	$(IN_VENV) python -m scripts.tiers features $(FEATURE) $(if $(AFTER_CORE),--after-core)
+
+test-older-torch: .venv-older-torch/.ready  ## the quick tests that need emulated GPUs or TorchScript; needs Python 3.11
+	$(call IN,$(<D)) python -m scripts.tiers older-torch
 
 test-all: $(ALL_READY) $(INTEL_READY)  ## the parts that have not passed on these files yet, in some hours; or one part: PART=slurm
 	$(IN_VENV) python -m scripts.tiers all $(PART)
@@ -168,17 +172,21 @@ clean:  ## remove the created files, except runs/
 	find . -name __pycache__ -prune -exec rm -rf {} +
 
 # An old Python includes an old pip: that of 3.11 takes a minute longer to select the packages.
-.venv/.made .venv-mpich/.made .venv-impi/.made:
+.venv/.made .venv-mpich/.made .venv-impi/.made .venv-older-torch/.made:
 	@sh scripts/make_venv.sh $(@D) $(PYTHON)
 	-$(@D)/bin/python -m pip install -c constraints.txt --upgrade pip
 	@touch $@
 
+# constraints.txt gives this Python an older torch.
+.venv-older-torch/.made: override PYTHON := python3.11
+
 # pip would compile every module on one core, which takes longer than the rest of an installation with torch. Tests of
 # packages are left out, as are large folders of which little is used. Some packages bring files that do not compile.
 # With PYTHONDONTWRITEBYTECODE, which containers often set, each rank would compile at each start what is left out here.
+COMPILE = $(1)/bin/python -m compileall -qq -j 0 -x '/(tests?|moto|transformers/models|torch/testing/_internal)/' $(1)/lib hpctrain || true
 .venv/.ready-%: .venv/.made $(PACKAGE)
 	.venv/bin/python -m pip install --no-compile -c constraints.txt -e '.[$*]'
-	.venv/bin/python -m compileall -qq -j 0 -x '/(tests?|moto|transformers/models|torch/testing/_internal)/' .venv/lib hpctrain || true
+	$(call COMPILE,.venv)
 	@touch $@
 
 # The real CuPy and its compiler, which tests run on the host. In a folder of its own, where `import cupy` does not find it.
@@ -189,6 +197,11 @@ clean:  ## remove the created files, except runs/
 
 .peers/.ready: constraints.txt $(wildcard benchmarks/peers/*.py)
 	$(IN_VENV) python -m benchmarks.peers
+	@touch $@
+
+.venv-older-torch/.ready: .venv-older-torch/.made $(PACKAGE)
+	$(@D)/bin/python -m pip install --no-compile -c constraints.txt -e '.[mpi,torch,report,data,live,pretrained,test,test-slow]'
+	$(call COMPILE,$(@D))
 	@touch $@
 
 # For system tests under MPICH: without torch.

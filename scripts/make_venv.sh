@@ -9,7 +9,7 @@ check='
 import sys
 if sys.version_info < (3, 11):
     sys.exit("Python %d.%d is too old" % sys.version_info[:2])
-if sys.version_info >= (3, 15):
+if sys.version_info >= (3, 16):
     sys.exit("Python %d.%d is too new for constraints.txt; without make, see docs/install.md" % sys.version_info[:2])
 try:
     import ensurepip, venv
@@ -31,7 +31,7 @@ for python in "$@"; do
 done
 
 cat >&2 <<END
-make needs Python 3.11 to 3.14 with its venv module, and there is none here.${tried:-
+make needs Python 3.11 to 3.15 with its venv module, and there is none here.${tried:-
   (looked for: $*)}
 Debian, Ubuntu: apt install python3 python3-venv; a cluster: module load python;
 elsewhere: make train PYTHON=/path/to/python3

@@ -9,14 +9,14 @@ import sys
 from collections.abc import Sequence
 
 from scripts.tiers.features import CORE, FEATURES, TESTS
-from scripts.tiers.parts import EMULATOR, core_parts, feature_parts, parts_of, slow_parts
+from scripts.tiers.parts import EMULATOR, core_parts, feature_parts, older_torch_parts, parts_of, slow_parts
 from scripts.tiers.record import Record
 from scripts.tiers.runner import run_parts
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m scripts.tiers", description=__doc__)
-    parser.add_argument("tier", choices=["core", "features", "all"])
+    parser.add_argument("tier", choices=["core", "features", "older-torch", "all"])
     parser.add_argument("names", nargs="*", help="features to test whole, or parts of all to run again")
     parser.add_argument("--after-core", action="store_true", help="of the quick tests, leave out what `core` runs")
     asked = parser.parse_args(arguments)
@@ -32,6 +32,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             parser.error(f"there is no part {min(unknown)}. The parts: {', '.join(parts)}")
         parts = {name: parts[name] for name in asked.names or parts}
         record = Record(TESTS.parent)
+    elif asked.tier == "older-torch":
+        parts = older_torch_parts()
     elif asked.names:
         features = {"core": CORE, **FEATURES}
         if unknown := set(asked.names) - set(features):

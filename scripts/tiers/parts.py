@@ -84,7 +84,7 @@ def feature_parts(has_emulator: bool, after_core: bool = False) -> Parts:
     return {
         "quick-unit": [
             Command(f"{UNIT} {QUICK} {selection} --hypothesis-profile few tests/unit"),
-            Command(f"{_stand_ins(has_emulator)} python -m pytest -rfEs -m 'gpu and not slow' tests/gpu"),
+            Command(_on_stand_ins(has_emulator)),
             Command(f"{REAL_CUPY} {_paths(OF_REAL_CUPY)}"),
         ],
         "quick-parallel": [
@@ -94,6 +94,19 @@ def feature_parts(has_emulator: bool, after_core: bool = False) -> Parts:
         "quick-emulated": [_emulated(f"{_paths(ON_GPUS)} --share=quick")],
         # In one launch, so that tests which wait for Slurm do so while the others compute.
         "quick-system": [Command(f"{SYSTEM} {selection} --quick-and-stories tests/system")],
+    }
+
+
+def older_torch_parts() -> Parts:
+    """`make test-older-torch`: what `make test-features` skips without TorchScript, or without a CPU build of torch."""
+    of_features = feature_parts(has_emulator=True)
+    return {
+        "older-unit": [
+            Command(f"{ONE_THREAD} python -m pytest --no-skips -m 'torchscript and not slow' tests/unit"),
+            Command(_on_stand_ins(has_emulator=True), needs_emulator=True),
+        ],
+        "older-emulated": of_features["quick-emulated"],
+        "older-system": [Command(f"{of_features['quick-system'][0].line} --only-older-torch")],
     }
 
 
@@ -156,6 +169,10 @@ def parts_of(feature: Feature, has_emulator: bool) -> Parts:
 
 def _on_both_launchers(arguments: str) -> list[Command]:
     return [Command(f"{WITH_MPI} {arguments}"), Command(f"{WITHOUT_MPI} {arguments}")]
+
+
+def _on_stand_ins(has_emulator: bool) -> str:
+    return f"{_stand_ins(has_emulator)} python -m pytest -rfEs -m 'gpu and not slow' tests/gpu"
 
 
 def _emulated(arguments: str, variables: str = "") -> Command:

@@ -38,7 +38,7 @@ def run_parts(parts: Parts, has_emulator: bool, record: Record | None = None, re
         is_whole = True
         for command in commands:
             if command.needs_emulator and not has_emulator:
-                summary.append(f"{name:<18} NOT RUN: the emulator needs a CPU build of torch")
+                summary.append(f"{name:<18} NOT RUN: it needs a CPU build of torch; see make test-older-torch")
                 is_whole = False
                 continue
             print(f"\n[{name}] {textwrap.shorten(command.line, 300)}", flush=True)

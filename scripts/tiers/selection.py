@@ -13,6 +13,7 @@ from scripts.tiers.features import CORE, TESTS, all_stories, files_of
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--quick-and-stories", action="store_true", help="of the slow tests, run only the stories")
     parser.addoption("--after-core", action="store_true", help="leave out what `make test` runs")
+    parser.addoption("--only-older-torch", action="store_true", help="run only tests with emulated GPUs or TorchScript")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -22,6 +23,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         left_out += [item for item in items if item.get_closest_marker("slow") and not _names(item) & stories]
     if config.getoption("--after-core"):
         left_out += [item for item in items if _runs_in_core(item)]
+    if config.getoption("--only-older-torch"):
+        left_out += [item for item in items if not _needs_older_torch(item)]
     unwanted = dict.fromkeys(left_out)
     items[:] = [item for item in items if item not in unwanted]
     config.hook.pytest_deselected(items=[*unwanted])
@@ -38,6 +41,10 @@ def _runs_in_core(item: pytest.Item) -> bool:
     if item.path.is_relative_to(TESTS / "system"):
         return bool(_names(item) & {*CORE.stories})
     return item.path.is_relative_to(TESTS / "unit") and belongs_to_core(item)
+
+
+def _needs_older_torch(item: pytest.Item) -> bool:
+    return "emulated_gpus" in getattr(item, "fixturenames", ()) or bool(item.get_closest_marker("torchscript"))
 
 
 def _names(item: pytest.Item) -> set[str]:

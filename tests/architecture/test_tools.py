@@ -43,7 +43,8 @@ def test_the_package_says_that_it_is_typed() -> None:
 def test_constraints_name_exact_versions_and_nothing_else() -> None:
     lines = (ROOT / "constraints.txt").read_text().splitlines()
     pins = [line for line in lines if line and not line.startswith("#")]
-    wrong = [pin for pin in pins if not re.fullmatch(r"[A-Za-z0-9._-]+==[0-9][A-Za-z0-9.]*", pin)]
+    exact = r'[A-Za-z0-9._-]+==[0-9][A-Za-z0-9.]*(; python_version (<|>=) "3\.\d+")?'
+    wrong = [pin for pin in pins if not re.fullmatch(exact, pin)]
     assert pins
     assert not wrong, f"neither a local version, a range, a host nor a path may stand in constraints.txt: {wrong}"
 

@@ -39,15 +39,22 @@ def test_installed_pins_accept_every_supported_python() -> None:
     """`make check-pins` also finds missing wheels, but needs the package index."""
     pythons = re.findall(r"^PINNED_PYTHONS := (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)[0].split()
     assert f'python_requires=">={pythons[-1]}"' in (ROOT / "setup.py").read_text()
-    lines = re.findall(r"^(\S+)==(\S+)", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
-    pins = {canonicalize_name(name): version for name, version in lines}
-    accepted = {}
-    for package in metadata.distributions():
-        fields = package.metadata
-        if pins.get(canonicalize_name(fields["Name"])) == fields["Version"].partition("+")[0]:
-            accepted[fields["Name"]] = SpecifierSet(fields.get("Requires-Python", ""))
-    assert accepted
-    assert [(name, python) for name in accepted for python in pythons if python not in accepted[name]] == []
+    installed = {canonicalize_name(package.name): package.metadata for package in metadata.distributions()}
+    is_accepted = {}
+    for pin in map(Requirement, re.findall(r"^\w.*", (ROOT / "constraints.txt").read_text(), re.MULTILINE)):
+        fields = installed.get(canonicalize_name(pin.name))
+        if fields is None or fields["Version"] not in pin.specifier:
+            continue
+        for python in pythons:
+            if pin.marker is None or pin.marker.evaluate({"python_version": python}):
+                is_accepted[pin.name, python] = python in SpecifierSet(fields.get("Requires-Python", ""))
+    assert is_accepted
+    assert [pair for pair in is_accepted if not is_accepted[pair]] == []
+
+
+def test_the_preferred_python_has_pins() -> None:
+    preferred = (ROOT / ".python-version").read_text().strip()
+    assert preferred in re.findall(r"^PINNED_PYTHONS := (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)[0].split()
 
 
 @pytest.mark.parametrize("selection", ["unit.txt", "parallel.txt"])

@@ -12,7 +12,7 @@ import pytest
 
 from scripts.tiers.__main__ import main
 from scripts.tiers.features import FEATURES, TESTS, all_files
-from scripts.tiers.parts import Command, Parts, core_parts, feature_parts, parts_of, slow_parts
+from scripts.tiers.parts import Command, Parts, core_parts, feature_parts, older_torch_parts, parts_of, slow_parts
 from scripts.tiers.record import Record, tree_of
 from scripts.tiers.runner import run_parts
 
@@ -125,7 +125,8 @@ def test_an_unknown_name_lists_the_names(tier: str, listed: str, capsys: pytest.
 
 
 def test_the_parts_name_paths_that_exist() -> None:
-    tiers = [core_parts(), feature_parts(True), slow_parts(True), *(parts_of(each, True) for each in FEATURES.values())]
+    tiers = [core_parts(), feature_parts(True), older_torch_parts(), slow_parts(True)]
+    tiers += [parts_of(each, True) for each in FEATURES.values()]
     words = {word for parts in tiers for part in parts.values() for one in part for word in shlex.split(one.line)}
     paths = {word.partition("::")[0] for word in words if word.startswith("tests/")}
     assert len(paths) > 100
@@ -175,3 +176,10 @@ def test_of_the_slow_system_tests_only_stories_are_selected() -> None:
     assert {name.removeprefix("tests/system/") for name in names} >= {*FEATURES["scripts"].stories}
     assert "tests/system/adopt/test_plain_scripts.py::test_a_script_is_a_run[-m loop]" in names
     assert not [name for name in names if "test_pipeline.py" in name or "begins_again" in name]
+
+
+def test_the_older_torch_gets_only_the_system_tests_that_need_it() -> None:
+    line = older_torch_parts()["older-system"][0].line
+    names = collected(line, "tests/system/commands/test_on_emulated_gpus.py tests/system/adopt/test_plain_scripts.py")
+    assert {name.removeprefix("tests/system/") for name in names} >= {*FEATURES["gpu"].stories}
+    assert not [name for name in names if "test_plain_scripts.py" in name]

@@ -6,7 +6,16 @@ from architectures.comparison import MESHES, outcome, recorded
 from architectures.models import ARCHITECTURES
 
 QUICK = {"Llama", "Mixtral", "BERT", "Swin"}
-NAMES = [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in ARCHITECTURES]
+
+
+def marks_of(name):
+    marks = [] if name in QUICK else [pytest.mark.slow]
+    if ARCHITECTURES[name].library == "MONAI":
+        marks.append(pytest.mark.torchscript)
+    return marks
+
+
+NAMES = [pytest.param(name, marks=marks_of(name)) for name in ARCHITECTURES]
 
 
 @pytest.mark.mpi(min_size=2)

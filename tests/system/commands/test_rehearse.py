@@ -406,7 +406,14 @@ def test_a_task_whose_loss_couples_the_samples_of_a_rank_is_found(rehearse, repo
 
 @pytest.mark.parametrize(
     "script",
-    ["templates/my_loop.py", "pinn.py", "fields.py", "graphs.py", "webdataset_loop.py", "webdataset_loop.py --divided"],
+    [
+        "templates/my_loop.py",
+        "pinn.py",
+        "fields.py",
+        pytest.param("graphs.py", marks=pytest.mark.torchscript),
+        "webdataset_loop.py",
+        "webdataset_loop.py --divided",
+    ],
 )
 def test_an_example_agrees(rehearse, repository, script):
     file, *arguments = script.split()

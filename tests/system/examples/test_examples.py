@@ -169,6 +169,7 @@ def test_fields_with_averaged_weights_and_early_stopping(stop_and_continue: Call
 
 
 @pytest.mark.slow
+@pytest.mark.torchscript
 def test_graphs(stop_and_continue: Callable) -> None:
     """The last batch has one graph, for three ranks."""
     graphs = example("graphs")

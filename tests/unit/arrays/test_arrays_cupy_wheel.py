@@ -47,6 +47,8 @@ def signature(function: Any) -> inspect.Signature | None:
     """Cython writes it into the first line of the docstring, with C types. None for ufuncs, which take any."""
     if type(function).__name__ == "ufunc":
         return None
+    if inspect.isbuiltin(function) and function.__text_signature__ == "($self, /)":
+        return inspect.Signature()  # from Python 3.13, this stands for a C function without arguments
     try:
         return inspect.signature(function)
     except ValueError:

@@ -6,6 +6,7 @@ import torch
 from hpctrain.train.tasks.torch_task_engine import on_device
 
 
+@pytest.mark.torchscript
 @pytest.mark.parametrize(("device", "dtype"), [("cpu", torch.float64), ("meta", torch.float32)])
 def test_graphs_inside_a_batch_get_device_and_dtype(device, dtype):
     from torch_geometric.data import Batch, Data

@@ -21,6 +21,10 @@ def destroy(handle):
     pass
 
 
+def getVersion(handle):
+    return 130400
+
+
 def gemmEx(handle, ta, tb, m, n, k, one, a, kind, lda, b, kind_b, ldb, zero, c, kind_c, ldc, *options):
     _multiply(_DTYPES[kind], (ta, tb), (m, n, k), (lda, ldb, ldc), [(a, b, c)])
 
