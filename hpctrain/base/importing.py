@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -18,3 +20,11 @@ def importing() -> Iterator[None]:
         gc.freeze()  # each full collection would visit all these objects, and after a fork copy their pages
         if was_enabled:
             gc.enable()
+        atexit.unregister(_unfreeze_for_triton)
+        atexit.register(_unfreeze_for_triton)
+
+
+def _unfreeze_for_triton() -> None:
+    """Triton, which comes with torch for GPUs, prints its objects as leaks if the exit does not collect them."""
+    if "triton" in sys.modules:
+        gc.unfreeze()
