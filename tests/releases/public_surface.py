@@ -111,6 +111,8 @@ def parameters(value: Any) -> str | None:
     """As in a definition, with "=" after those that have a default, and "old|new" for those that were renamed."""
     if not callable(value) or not getattr(value, "__module__", "").startswith("hpctrain"):
         return None
+    if isinstance(value, EnumType):  # those of `Enum.__init__`, which newer Pythons lack
+        return "self *args **kwds"
     function = value.__init__ if inspect.isclass(value) else value
     if not inspect.isroutine(value) and not inspect.isfunction(function):
         return None
