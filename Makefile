@@ -112,11 +112,11 @@ test-new-slurm: $(ALL_READY)  ## the Slurm tests on Debian 13's Slurm 24.11: ARG
 	    python -m pytest -n 3 --dist loadgroup -rfEs tests/system/slurm $(ARGS)
 
 # Unlike pip, uv resolves for another Python without downloading the wheels. Only make fuzz needs atheris. The
-# version of ANTLR that Hydra needs has no wheel, but is pure Python.
+# version of ANTLR that Hydra needs has no wheel, but is pure Python. cupy-cuda12x needs an older NumPy.
 check-pins: .venv/.made  ## whether constraints.txt has consistent wheels for each supported Python; asks the package index
 	.venv/bin/python -m pip install -c constraints.txt uv
 	for python in $(PINNED_PYTHONS); do \
-	    grep -v ^atheris constraints.txt | .venv/bin/uv pip compile - -q --python-version $$python.0 \
+	    grep -Ev '^(atheris|cupy-cuda12x)' constraints.txt | .venv/bin/uv pip compile - -q --python-version $$python.0 \
 	        --only-binary :all: --no-binary antlr4-python3-runtime >/dev/null || exit; \
 	done
 
@@ -185,7 +185,8 @@ clean:  ## remove the created files, except runs/
 # With PYTHONDONTWRITEBYTECODE, which containers often set, each rank would compile at each start what is left out here.
 COMPILE = $(1)/bin/python -m compileall -qq -j 0 -x '/(tests?|moto|transformers/models|torch/testing/_internal)/' $(1)/lib hpctrain || true
 .venv/.ready-%: .venv/.made $(PACKAGE)
-	.venv/bin/python -m pip install --no-compile -c constraints.txt -e '.[$*]'
+	$(if $(findstring cupy-cuda12x,$*),grep -v ^numpy=,cat) constraints.txt >.venv/constraints.txt
+	.venv/bin/python -m pip install --no-compile -c .venv/constraints.txt -e '.[$*]'
 	$(call COMPILE,.venv)
 	@touch $@
 
