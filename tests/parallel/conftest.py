@@ -18,6 +18,7 @@ their next collective for ever. A skipped test is a failure here, since nobody w
 from __future__ import annotations
 
 import faulthandler
+import multiprocessing
 import os
 import re
 import sys
@@ -178,6 +179,15 @@ def nodes(group: Group, request: pytest.FixtureRequest) -> Iterator[Group]:
 def apart(group: Group) -> Iterator[Group]:
     """Each rank on a node of its own: with shard=parameters a weight is there only while it is used."""
     yield from _on_nodes(group, group.size)
+
+
+@pytest.fixture
+def forked_workers() -> Iterator[None]:
+    """From Python 3.14, workers get a pickled copy by default, which a class that is local to a test cannot have."""
+    before = multiprocessing.get_start_method(allow_none=True)
+    multiprocessing.set_start_method("fork", force=True)
+    yield
+    multiprocessing.set_start_method(before, force=True)
 
 
 @pytest.fixture
