@@ -143,6 +143,12 @@ def no_stall_watch() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def forked_workers() -> None:
+    """Python 3.14's default would pickle the tests' local classes. System tests start workers in the other ways."""
+    multiprocessing.set_start_method("fork", force=True)
+
+
 @pytest.fixture(scope="module", autouse=True)
 def torchmetrics_restored() -> Iterator[None]:
     """A task wraps its classes until the run closes, and `trainer_of` builds trainers whose run is never opened."""
@@ -179,15 +185,6 @@ def nodes(group: Group, request: pytest.FixtureRequest) -> Iterator[Group]:
 def apart(group: Group) -> Iterator[Group]:
     """Each rank on a node of its own: with shard=parameters a weight is there only while it is used."""
     yield from _on_nodes(group, group.size)
-
-
-@pytest.fixture
-def forked_workers() -> Iterator[None]:
-    """From Python 3.14, workers get a pickled copy by default, which a class that is local to a test cannot have."""
-    before = multiprocessing.get_start_method(allow_none=True)
-    multiprocessing.set_start_method("fork", force=True)
-    yield
-    multiprocessing.set_start_method(before, force=True)
 
 
 @pytest.fixture

@@ -258,7 +258,6 @@ def curriculum(folder, change, *settings, epochs=2, base=Points):
 
 
 @pytest.mark.parametrize("change", [lambda data: setattr(data, "level", 1.0), lambda data: data.offsets.add_(1)])
-@pytest.mark.usefixtures("forked_workers")
 def test_the_workers_of_a_task_start_again_only_after_a_change(folder, change):
     final = curriculum(folder, lambda training, _: change(training), "data.workers=1")
     assert final["train_level"] == 1
@@ -266,7 +265,6 @@ def test_the_workers_of_a_task_start_again_only_after_a_change(folder, change):
 
 
 @pytest.mark.parametrize("attribute", ["shift", "num_evaluations"])
-@pytest.mark.usefixtures("forked_workers")
 def test_workers_start_again_only_for_what_collate_uses(folder, attribute):
     class Collating(Points):
         shift = num_evaluations = 0
@@ -282,7 +280,6 @@ def test_workers_start_again_only_for_what_collate_uses(folder, attribute):
 
 
 @pytest.mark.parametrize("attribute", ["shift", "num_evaluations"])
-@pytest.mark.usefixtures("forked_workers")
 def test_so_do_they_for_a_configuration_that_collate_passes_on(folder, attribute):
     class Configuration:
         def __init__(self):
