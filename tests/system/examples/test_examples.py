@@ -246,7 +246,7 @@ def test_webdataset_divided(stop_and_continue: Callable, monkeypatch: pytest.Mon
         of_ranks = []
         for rank in "01":
             monkeypatch.setenv("RANK", rank)
-            of_ranks.append([*torch.utils.data.DataLoader(dataset, 8, num_workers=2)])
+            of_ranks.append([*torch.utils.data.DataLoader(dataset, 8, num_workers=2, multiprocessing_context="fork")])
         for parts in zip_longest(*of_ranks):
             inputs, labels = map(torch.cat, zip(*filter(None, parts), strict=True))
             losses.append(descend(optimizer, nn.functional.cross_entropy(model(inputs), labels)))
