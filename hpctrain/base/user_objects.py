@@ -72,7 +72,7 @@ def globals_of(function: FunctionType) -> dict[str, Any]:
 
 def constants_of(code: CodeType) -> tuple[Any, ...]:
     """The literals of the code. From Python 3.14, `co_consts` lacks the small integers."""
-    return *code.co_consts, *_small_integers(code.co_code)
+    return *code.co_consts, *_small_integers(code)
 
 
 def closure_of(function: FunctionType) -> dict[str, Any]:
@@ -162,9 +162,8 @@ def _global_names(code: CodeType) -> tuple[str, ...]:
 
 
 @cache
-def _small_integers(bytecode: bytes) -> tuple[int, ...]:
-    instructions = zip(bytecode[::2], bytecode[1::2], strict=True)
-    return tuple(argument for opcode, argument in instructions if dis.opname[opcode] == "LOAD_SMALL_INT")
+def _small_integers(code: CodeType) -> tuple[int, ...]:
+    return tuple(step.argval for step in dis.get_instructions(code) if step.opname == "LOAD_SMALL_INT")
 
 
 def _refill(container: Any, content: list[Any]) -> None:
