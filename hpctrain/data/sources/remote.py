@@ -14,7 +14,6 @@ from typing import Any, Literal, TypeVar
 
 import numpy as np
 
-from hpctrain.base.small_reads import BUFFER_BYTES
 from hpctrain.base.url import without_credentials
 from hpctrain.data.sources.file_system import NO_RANGES, StoreClient
 from hpctrain.data.sources.retries import Retries
@@ -24,6 +23,7 @@ from hpctrain.data.sources.transient import CutShortError, as_transient
 T = TypeVar("T")
 
 _AHEAD_BYTES = 16 * 2**10  # additional bytes of each request, because headers are read in small pieces
+_BUFFER_BYTES = 8 * 2**10  # from Python 3.14 the default is 128 KiB, which each small read would fetch
 _GAP_BYTES = 64 * 2**10  # ranges closer than this are read together: a request costs more than these bytes
 _MOST_BYTES = 64 * 2**20  # maximum size of a request, so that several run in parallel
 
@@ -149,7 +149,7 @@ class RemotePath:
 
     def open(self, mode: Literal["rb"] = "rb", ahead_bytes: int = _AHEAD_BYTES) -> io.BufferedReader:
         """The file, readable from any position; each request fetches this many additional bytes."""
-        return io.BufferedReader(_RemoteFile(self, ahead_bytes), BUFFER_BYTES)
+        return io.BufferedReader(_RemoteFile(self, ahead_bytes), _BUFFER_BYTES)
 
     def read(self) -> np.ndarray:
         """The whole file, (n,) uint8."""
