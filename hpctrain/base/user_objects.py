@@ -21,6 +21,8 @@ from typing import Any
 CONTAINERS = OrderedDict, dict, list, deque, set, tuple
 _GENERATORS = {("torch", "Generator"), ("numpy", "Generator"), ("numpy", "RandomState"), ("random", "Random")}
 
+_COMMON_LITERALS = ("None", "True", "False", "-1", "''")  # the compiler's other common constants are built-ins
+
 
 def walk(roots: Iterable[Any], follow: Callable[[Any], Iterable[Any]], depth: int = sys.maxsize) -> list[Any]:
     """Return all that they lead to, nearest first, and as often as it is referred to. `follow` gets each once."""
@@ -71,8 +73,19 @@ def globals_of(function: FunctionType) -> dict[str, Any]:
 
 
 def constants_of(code: CodeType) -> tuple[Any, ...]:
-    """The literals of the code. From Python 3.14, `co_consts` lacks the small integers."""
-    return *code.co_consts, *_small_integers(code)
+    """The literals of the code. `co_consts` lacks small integers from Python 3.14, and -1 or True from 3.15."""
+    return *code.co_consts, *loaded_constants(code)
+
+
+@cache
+def loaded_constants(code: CodeType) -> tuple[Any, ...]:
+    """The literals that the instructions load, in their order."""
+    constants = []
+    for step in dis.get_instructions(code):
+        is_common_literal = step.opname == "LOAD_COMMON_CONSTANT" and step.argrepr in _COMMON_LITERALS
+        if is_common_literal or step.opname in ("LOAD_CONST", "LOAD_SMALL_INT"):
+            constants.append(step.argval)
+    return tuple(constants)
 
 
 def closure_of(function: FunctionType) -> dict[str, Any]:
@@ -159,11 +172,6 @@ def _global_names(code: CodeType) -> tuple[str, ...]:
         if isinstance(constant, CodeType):
             names += _global_names(constant)
     return tuple(dict.fromkeys(names))
-
-
-@cache
-def _small_integers(code: CodeType) -> tuple[int, ...]:
-    return tuple(step.argval for step in dis.get_instructions(code) if step.opname == "LOAD_SMALL_INT")
 
 
 def _refill(container: Any, content: list[Any]) -> None:

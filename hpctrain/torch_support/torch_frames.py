@@ -35,4 +35,4 @@ def is_literal_operand(frame: FrameType, number: int) -> bool:
     loads = dis.opname[code.co_code[frame.f_lasti - 2]]
     if loads == "LOAD_CONST":
         return any(number is constant for constant in code.co_consts)
-    return loads == "LOAD_SMALL_INT"
+    return loads in ("LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")

@@ -122,7 +122,7 @@ def sees_literals(is_literal: Callable[..., bool]) -> bool:
             return is_literal(sys._getframe(1), number)
 
     x, count = Operand(), 3
-    return [x / 3, x / 3000, x / count, x / int("3")] == [True, True, False, False]
+    return [x / 3, x / -1, x / 3000, x / count, x / int("3")] == [True, True, True, False, False]
 
 
 def sees_assignments(get_instructions: Callable[..., Any]) -> bool:

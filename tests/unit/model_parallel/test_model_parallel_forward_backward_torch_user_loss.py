@@ -61,6 +61,7 @@ SUMS = {
     "mean within each sample": lambda x, t: of_tokens(x, t, "none").view(t.shape).sum(1) / (t >= 0).sum(1),
     "masked": lambda x, t: cross_entropy(x[t >= 0], t[t >= 0], reduction="sum"),
     "literal factors": lambda x, t: 0.5 * (1 - x).square().sum() / 2,
+    "literal sign": lambda x, t: 0.5 * x.square().sum() * -1,
     "mean times length": lambda x, t: mse_loss(x, torch.zeros_like(x)) * len(x),
     "indexed": lambda x, t: -x[:, 0].log_softmax(1)[torch.arange(len(x)), t[:, 0]].sum(),
     "in place": added_in_place,
