@@ -22,6 +22,9 @@ FORMAT = 1
 NO_STEP = -1
 """In place of the step of a checkpoint, if there is none. A script without `run.step` saves step 0."""
 
+PYTHON = " python "
+"""Where an argument of a task holds a lambda: before the version of Python, and the digest of the bytecode."""
+
 
 class Statement(BaseModel):
     """What a script says about one of its runs, whatever a launcher overrides. A job's is empty.
@@ -46,7 +49,22 @@ class Statement(BaseModel):
 
     def other_arguments(self, earlier: Statement) -> list[str]:
         """The names of the arguments that both have, with different values."""
-        return [name for name, value in self.arguments.items() if earlier.arguments.get(name, value) != value]
+        return differing_arguments(self.arguments, earlier.arguments)
+
+
+def differing_arguments(present: Mapping[str, str], earlier: Mapping[str, str]) -> list[str]:
+    """The names that two results of `describe_arguments` both have, with different values."""
+    return [name for name, value in present.items() if not _is_same_argument(value, earlier.get(name, value))]
+
+
+def _is_same_argument(present: str, earlier: str) -> bool:
+    digests, _, bytecode = present.partition(PYTHON)
+    earlier_digests, _, earlier_bytecode = earlier.partition(PYTHON)
+    python, earlier_python = bytecode.partition(" ")[0], earlier_bytecode.partition(" ")[0]
+    if python == earlier_python:  # also if neither holds a lambda
+        return present == earlier
+    # The bytecode cannot be compared. Of the other digests, the last one depends least on the version of Python.
+    return earlier_digests.split()[-1] in digests.split()
 
 
 class Parent(BaseModel):

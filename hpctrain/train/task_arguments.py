@@ -6,23 +6,27 @@ import hashlib
 import inspect
 import re
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Enum
 from functools import partial
 from itertools import islice
 from numbers import Number
+from operator import attrgetter
 from pathlib import PurePath
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import Any
 
 import numpy as np
 
 from hpctrain.arrays.excerpts import excerpt, spread
-from hpctrain.base.user_objects import closure_of
+from hpctrain.base.user_objects import closure_of, loaded_constants
 from hpctrain.run.start.request import DATA, digest
+from hpctrain.run_dir.identity import PYTHON
 
 # An argument may be a whole data set, so only a part of it counts.
 _MOST_ELEMENTS, _MOST_ENTRIES, _MOST_PARTS, _MOST_DEPTH = 4096, 256, 20_000, 5
+
+_ReadLambda = Callable[[CodeType], tuple[Any, ...]]
 
 
 def constructor_signature(kind: type) -> inspect.Signature:
@@ -65,10 +69,50 @@ def _described(value: Any) -> str:
         return str(value)
     if isinstance(value, str | PurePath | Enum):
         return f"text {digest(str(value))}"
-    return DATA + digest([*islice(_parts(value, _MOST_DEPTH), _MOST_PARTS)])
+
+    def parts(read_lambda: _ReadLambda) -> list[object]:
+        return [*islice(_parts(value, _MOST_DEPTH, read_lambda), _MOST_PARTS)]
+
+    as_released = parts(attrgetter("co_consts"))
+    if "<lambda>" not in as_released:
+        return DATA + digest(as_released)
+    # Only the bytecode tells `x * 2` from `x + 2`, and from Python 3.14 also `x[0] * 2` from `x[0] * 3`. The first two
+    # digests are for runs that were recorded by an earlier release, or under another version of Python.
+    python = f"{PYTHON}{sys.version_info.major}.{sys.version_info.minor}"
+    return f"{DATA}{digest(as_released)} {digest(parts(_literals))}{python} {digest(parts(_bytecode))}"
 
 
-def _parts(value: Any, depth: int) -> Iterator[object]:
+def _bytecode(code: CodeType) -> tuple[Any, ...]:
+    """With the constants, and with the code of the generator expressions and lambdas inside."""
+    entries: list[Any] = [code.co_code, code.co_names]
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            entries += _bytecode(constant)
+        else:
+            entries.append(constant)
+    return tuple(entries)
+
+
+def _literals(code: CodeType) -> tuple[Any, ...]:
+    """The `co_consts` that Python 3.11 gives most lambdas, also on later Pythons."""
+    if sys.version_info < (3, 14):
+        return code.co_consts
+    literals = [None]
+    for constant in loaded_constants(code):
+        literals += _without_slices(constant)
+    return tuple({repr(literal): literal for literal in literals}.values())  # as keys, 1, 1.0 and True would be equal
+
+
+def _without_slices(constant: Any) -> list[Any]:
+    """Only from Python 3.14 is an index with slices, as in `x[:, 0]`, one constant."""
+    if isinstance(constant, slice):
+        return [constant.start, constant.stop, constant.step]
+    if isinstance(constant, tuple) and any(isinstance(entry, slice) for entry in constant):
+        return [literal for entry in constant for literal in _without_slices(entry)]
+    return [constant]
+
+
+def _parts(value: Any, depth: int, read_lambda: _ReadLambda) -> Iterator[object]:
     """What tells this value from others, and is the same in the next process."""
     torch = sys.modules.get("torch")
     if value is None or isinstance(value, Number | str | bytes | PurePath | Enum | range | slice):
@@ -86,22 +130,23 @@ def _parts(value: Any, depth: int) -> Iterator[object]:
     elif isinstance(value, np.ndarray):
         some = excerpt(value, _MOST_ELEMENTS)
         yield value.shape
-        yield from (
-            _parts(some.tolist(), depth - 1) if some.dtype.hasobject else [hashlib.sha256(some.tobytes()).digest()]
-        )
+        if some.dtype.hasobject:
+            yield from _parts(some.tolist(), depth - 1, read_lambda)
+        else:
+            yield hashlib.sha256(some.tobytes()).digest()
     else:
         yield type(value).__name__
-        for entry in _entries(value):
-            yield from _parts(entry, depth - 1)
+        for entry in _entries(value, read_lambda):
+            yield from _parts(entry, depth - 1, read_lambda)
 
 
-def _entries(value: Any) -> list[Any]:
+def _entries(value: Any, read_lambda: _ReadLambda) -> list[Any]:
     if isinstance(value, partial):
         return [value.func, value.args, value.keywords]
     if inspect.ismethod(value):
         return [value.__name__, value.__self__]
     if inspect.isfunction(value):
-        return _entries_of_function(value)
+        return _entries_of_function(value, read_lambda)
     if isinstance(value, set | frozenset):
         value = sorted(value, key=str)
     if isinstance(value, list | tuple):
@@ -113,9 +158,9 @@ def _entries(value: Any) -> list[Any]:
     return [part for pair in islice(value.items(), _MOST_ENTRIES) for part in pair]
 
 
-def _entries_of_function(function: FunctionType) -> list[Any]:
+def _entries_of_function(function: FunctionType, read_lambda: _ReadLambda) -> list[Any]:
     """A function with a name stays the same when it is edited."""
     entries: list[Any] = [function.__name__, function.__defaults__]
     if function.__name__ == "<lambda>":
-        entries += [function.__code__.co_names, function.__code__.co_consts]
+        entries += [function.__code__.co_names, read_lambda(function.__code__)]
     return [*entries, *closure_of(function).values()]

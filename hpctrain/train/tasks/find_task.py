@@ -14,6 +14,7 @@ from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job import settings as job
 from hpctrain.layout.rank_group import ALONE, RankGroup
 from hpctrain.models.factory import find_function
+from hpctrain.run_dir.identity import differing_arguments
 from hpctrain.train.task import Task, arguments_of, overrides
 from hpctrain.train.task_arguments import constructor_signature, inherited_signature
 from hpctrain.train.tasks.kinds import task_class
@@ -75,9 +76,7 @@ def check_arguments(task: Task, whole: job.Job, state: CheckpointState, settings
     notes = []
     identity = state.get("run", {}).get("identity", {})
     trained = identity.get("statement", {}).get("arguments", {})
-    for name, value in arguments_of(task).items():
-        if trained.get(name, value) == value:
-            continue
+    for name in differing_arguments(arguments_of(task), trained):
         if name in whole.task.options:
             notes.append(f'task.options.{name} differs from the "{name}" with which the task was trained')
         else:

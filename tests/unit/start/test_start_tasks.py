@@ -1,5 +1,6 @@
 """The run of a task is known by the task's arguments."""
 
+import sys
 from argparse import Namespace
 from dataclasses import dataclass
 from functools import partial
@@ -11,6 +12,7 @@ import torch
 from torch.utils.data import Subset, TensorDataset
 
 import hpctrain
+from hpctrain.run_dir.identity import differing_arguments
 from hpctrain.train.task import arguments_of
 
 X = torch.linspace(-1, 1, 24).reshape(12, 2)
@@ -85,6 +87,48 @@ def test_a_restart_has_the_job_file_of_its_first_launch(commands):
 )
 def test_arguments_count_by_their_content(make):
     assert arguments_of(Line(make(0))) == arguments_of(Line(fold=make(0))) != arguments_of(Line(make(1)))
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (lambda x: x[0] * 2, lambda x: x[0] * 3),
+        (lambda x: x * 2, lambda x: x**2),
+        (lambda x: x[1:], lambda x: x[:1]),
+        (lambda x: sum(y > 0 for y in x), lambda x: sum(y < 0 for y in x)),
+        (lambda x: x[None], lambda x: x[None] * 2),
+        (lambda x: x.sum(0, keepdim=True), lambda x: x.sum(0, keepdim=False)),
+    ],
+)
+def test_lambdas_count_by_their_code(commands, first, second):
+    visits = [fit(commands, Line(note=[function]), steps).visits[0] for function, steps in [(first, 1), (second, 2)]]
+    assert [visit.first_step for visit in visits] == [0, 0]
+    assert fit(commands, Line(note=[first]), 2).visits[0].dir == visits[0].dir
+
+
+@pytest.mark.parametrize(
+    ("function", "on_python_311", "on_python_314"),
+    [
+        (lambda x: x[0] * 2, "ea7e3ffebf9e0856", "7dc9588bc94a0967"),
+        (lambda x: x[1:-1] + x[::2], "d008033cf2dd5ceb", "07a4f6772d26fc17"),
+        (lambda x: x.sum(dim=1, keepdim=True), "0393d64852d3ed6d", "2de2df8fc02c7784"),
+        (lambda x: x.view(-1, 28 * 28), "b721cd0ef5b680bc", "d80ce8588c0e09ca"),
+        ({"scale": [lambda x: x / 255]}, "0e7de086fc7802a1", "5de5f95f8f873221"),
+    ],
+)
+def test_a_lambda_that_an_earlier_release_has_recorded_is_known_again(function, on_python_311, on_python_314):
+    """The digests are those of 0.6.0."""
+    present = arguments_of(Line(function))
+    assert differing_arguments(present, {"fold": f"data {on_python_311}"}) == []
+    if sys.version_info[:2] == (3, 14):
+        assert differing_arguments(present, {"fold": f"data {on_python_314}"}) == []
+    assert differing_arguments(present, {"fold": "data 6a5bc45242418006"}) == ["fold"]  # of `lambda x: x`
+
+
+def test_a_lambda_that_another_python_has_recorded_is_compared_by_its_literals():
+    recorded = {"fold": "data 7dc9588bc94a0967 ea7e3ffebf9e0856 python 3.99 0123456789abcdef"}
+    assert differing_arguments(arguments_of(Line(lambda x: x[0] * 2)), recorded) == []
+    assert differing_arguments(arguments_of(Line(lambda x: x[0] * 3)), recorded) == ["fold"]
 
 
 def test_weights_of_nan_are_not_saved_although_they_are_not_distributed(commands):
