@@ -239,12 +239,15 @@ def with_latency() -> str:
 
 
 def machine() -> str:
-    text = f"Unless a table says otherwise, it was measured at {usual_place()}."
-    if WITHOUT_ONEDNN in usual_place():
-        text += (
-            " At that commit, neither hpctrain nor the baselines use"
-            " [oneDNN for matrix products](fast_steps.md#matrix-products-on-cpus)."
-        )
+    place = usual_place()
+    text = f"Unless a table says otherwise, it was measured at {place}."
+    without_onednn = (
+        "neither hpctrain nor the baselines use [oneDNN for matrix products](fast_steps.md#matrix-products-on-cpus)"
+    )
+    if WITHOUT_ONEDNN in place:
+        return f"{text} At that commit, {without_onednn}."
+    if not ("AMD" in place and "AVX-512" in place):
+        return f"{text} On that processor, {without_onednn}."
     return text
 
 
@@ -276,6 +279,8 @@ def readme_reproduced() -> str:
 def measured_on(result: str) -> str:
     facts = read_environment(KEPT / f"{result}.jsonl")
     processor = re.sub(r"\(R\)| Processor", "", str(facts["CPU"]))
+    if "SIMD" in facts:
+        processor += f" ({facts['SIMD']})"
     return (
         f"commit `{facts['git']}`, on {facts['cores']} cores of an {processor}, "
         f"with torch {facts['torch']} and {facts['MPI']}"

@@ -13,12 +13,14 @@ from pathlib import Path
 
 PACKAGES = ("numpy", "torch", "mpi4py")
 ROOT = Path(__file__).parents[2]
+CPUINFO = Path("/proc/cpuinfo")
 
 
 def describe_machine() -> Mapping[str, str | int]:
     """The environment block of a result. Loads MPI in a process of its own, and torch not at all."""
     return {
-        "CPU": _first(r"^model name\s*:\s*(.+)$", Path("/proc/cpuinfo")) or platform.processor() or platform.machine(),
+        "CPU": _first(r"^model name\s*:\s*(.+)$", CPUINFO) or platform.processor() or platform.machine(),
+        "SIMD": simd(CPUINFO),
         "cores": len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 0,
         "memory": f"{os.sysconf('SC_PAGE_SIZE') * os.sysconf('SC_PHYS_PAGES') / 2**30:.0f} GiB",
         "kernel": f"{platform.system()} {platform.release()}",
@@ -27,6 +29,18 @@ def describe_machine() -> Mapping[str, str | int]:
         "MPI": mpi(Path(sys.executable)),
         "git": commit_of(ROOT),
     }
+
+
+def simd(cpuinfo: Path) -> str:
+    """The widest vector instructions of the processor. They decide which library multiplies matrices.
+
+    The name of the processor does not tell them: a virtual machine may call every generation "AMD EPYC".
+    """
+    flags = (_first(r"^(?:flags|Features)\s*:\s*(.+)$", cpuinfo) or "").split()
+    for flag, name in {"avx512f": "AVX-512", "avx2": "AVX2", "sve": "SVE", "asimd": "Neon"}.items():
+        if flag in flags:
+            return name
+    return "unknown"
 
 
 def mpi(python: Path) -> str:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from benchmarks.campaign.parts import PARTS
-from benchmarks.harness.machine import ROOT
+from benchmarks.harness.machine import ROOT, simd
 from benchmarks.harness.samples import Sample, append_samples
 from benchmarks.harness.verdict import verdict
 from scripts.tally import Kind, rows_of, tally
@@ -21,6 +21,24 @@ TIMES = "\N{MULTIPLICATION SIGN}"
 @pytest.mark.parametrize("name", PAGES)
 def test_the_page_is_current(name):
     assert SCRIPT["filled"](PAGES[name]) == PAGES[name], "run make docs"
+
+
+@pytest.mark.parametrize(
+    ("processor", "flags", "shown", "has_onednn"),
+    [
+        ("AMD EPYC", "flags\t: sse avx2 vaes", "AMD EPYC (AVX2)", False),
+        ("AMD EPYC", "flags\t: sse avx2 avx512f", "AMD EPYC (AVX-512)", True),
+        ("Intel(R) Xeon(R) Processor", "flags\t: avx2 avx512f", "Intel Xeon (AVX-512)", False),
+        ("aarch64", "Features\t: fp asimd sve", "aarch64 (SVE)", False),
+    ],
+)
+def test_the_page_says_if_the_processor_got_no_onednn(processor, flags, shown, has_onednn, tmp_path, monkeypatch):
+    (tmp_path / "cpuinfo").write_text(f"processor\t: 0\n{flags}\n")
+    facts = {"CPU": processor, "SIMD": simd(tmp_path / "cpuinfo"), "git": "abc", "cores": 2, "torch": "2", "MPI": "5"}
+    monkeypatch.setitem(SCRIPT["machine"].__globals__, "read_environment", lambda _: facts)
+    text = SCRIPT["machine"]()
+    assert f"2 cores of an {shown}," in text
+    assert ("neither hpctrain nor the baselines use" not in text) == has_onednn
 
 
 def test_every_table_and_every_part_of_the_campaign_is_shown():
