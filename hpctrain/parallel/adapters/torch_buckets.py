@@ -43,6 +43,7 @@ class TorchBuckets:
         names, parameters, places: of the trained parameters, in the order of the module.
         cuts: the slots of each bucket.
         parts: for each bucket, what this rank updates.
+        seen: for each bucket, the weights of which the parameters are views.
         frozen: the frozen parameters that every rank keeps in its own memory.
         untrained: converts what is not trained to the precision of the plan.
         gradients: those of the trained parameters, in the gradient buffers.
@@ -90,6 +91,7 @@ class TorchBuckets:
 
         # The memory, and the initial weights.
         readers = readers_in_turn([[self.parameters[slot.index] for slot in slots] for slots in cuts], self._group)
+        self.seen: list[torch.Tensor] = []
         filled = [self._fill_bucket(slots, plan, kept_as, next(readers)) for slots in joined]
         self.buckets = [bucket for bucket, _ in filled]
         self.parts = [part for _, part in filled]
@@ -141,6 +143,7 @@ class TorchBuckets:
             # Weights gathered on demand free the storage of their bucket, which must be that of the parameters.
             parameter.data = view if self._on_demand else in_own_storage(view)
         self._recurrent.share_storage(joined, seen)
+        self.seen.append(seen)
         if self._on_demand:  # before the next bucket gets memory
             weights.untyped_storage().resize_(0)
         names, orders = [self.names[slot.index] for slot in slots], [self.places[slot.index].order for slot in slots]

@@ -266,14 +266,23 @@ class ParameterViews:
     """Parameters as views of their buckets: if a loop assigns other memory to one, its values are copied back.
 
     `p.data = p.data * 0.99` gives a parameter new memory, which other ranks would not see, and which an optimizer of a
-    part would not update.
+    part would not update. So does torch when it pickles a parameter on the CPU for another process, such as a worker of
+    a DataLoader that is not forked: it moves the storage itself to shared memory, and with it the view that is kept here.
     """
 
-    def __init__(self, names: Sequence[str], parameters: Sequence[torch.nn.Parameter]) -> None:
-        self._views = [(name, its, its.data) for name, its in zip(names, parameters, strict=True)]
+    def __init__(self, names: Sequence[str], places: Sequence[ParameterPlace], buckets: Sequence[torch.Tensor]) -> None:
+        """`buckets`: the weights of each bucket, as the model sees them."""
+        self._places, self._buckets = places, buckets
+        self._views = [(name, place.parameter, place.parameter.data) for name, place in zip(names, places, strict=True)]
+        self._addresses = {index: view.data_ptr() for index, (_, _, view) in enumerate(self._views) if view.is_cpu}
 
     def restore(self) -> None:
         """Make each parameter that view again, with its current values. Raises ModelError if they do not fit."""
+        for index, address in self._addresses.items():
+            name, parameter, view = self._views[index]
+            if view.data_ptr() != address:
+                place = self._places[index]
+                self._views[index] = name, parameter, in_own_storage(place.view(self._buckets[place.bucket]))
         changed = [(name, its, view) for name, its, view in self._views if not its.is_set_to(view)]
         if changed:
             self._copy_back(changed)

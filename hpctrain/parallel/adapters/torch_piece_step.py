@@ -146,6 +146,7 @@ class PieceStep:
         self._flat: dict[_Key, torch.Tensor] = {}  # kept also while unused
         self._kept: set[Name] = set()  # states stored there
         self._shown: dict[Name, torch.Tensor] = {}  # states shown in the optimizer outside of steps
+        self._shown_at: dict[torch.UntypedStorage, int] = {}  # the addresses of those on the CPU
         self._hidden: dict[torch.Tensor, dict[str, Any]] = {}  # what is shown if not all of the state is here
         self._known: set[object] = set()  # situations in which the resulting state is known
         self._addresses = [0] * len(parts)  # addresses of the pieces' gradients
@@ -168,7 +169,9 @@ class PieceStep:
             return True
         replaced = [hidden for parameter, hidden in self._hidden.items() if by_id.get(id(parameter)) is not hidden]
         changed = [kind for (index, kind), value in self._shown.items() if states[index].get(kind) is not value]
-        return bool(replaced or changed)
+        # torch moves a storage to shared memory when it pickles the optimizer for another process.
+        moved = [storage for storage, address in self._shown_at.items() if storage.data_ptr() != address]
+        return bool(replaced or changed or moved)
 
     def begin(self, gradients: Sequence[torch.Tensor], state_changed: bool) -> None:
         """Replace the optimizer's parameters by the pieces of those with a gradient, including changes that the loop
@@ -365,7 +368,7 @@ class PieceStep:
     def _forget(self, keep: Collection[int] = ()) -> None:
         """Delete the state, except that of the parameters with these numbers."""
         self._hide_state()
-        for its in (self._shown, self._hidden, self._known):
+        for its in (self._shown, self._shown_at, self._hidden, self._known):
             its.clear()
         self._kept = {name for name in self._kept if name[0] in keep}
         for piece in (piece for index, pieces in enumerate(self.pieces) if index not in keep for piece in pieces):
@@ -395,8 +398,10 @@ class PieceStep:
             flat, offset = self._room(index, kind, like)
             if self._memory.is_whole:
                 seen = self._memory.views.view_of(flat)
-                view = seen[index] if is_number else place.view(seen)
-                self._optimizer.state[place.parameter][kind] = self._shown[index, kind] = in_own_storage(view)
+                view = in_own_storage(seen[index] if is_number else place.view(seen))
+                self._optimizer.state[place.parameter][kind] = self._shown[index, kind] = view
+                if view.is_cpu:
+                    self._shown_at[view.untyped_storage()] = view.untyped_storage().data_ptr()
             for piece in pieces:
                 value = value_of(index, kind, piece)
                 if not is_number:

@@ -109,7 +109,7 @@ class TorchTrainable:
         self._state_changed = [False] * len(optimizers)
 
         # The state of the model: its buffers, and what checkpoints hold.
-        self._views = ParameterViews(self._names, self._parameters)
+        self._views = ParameterViews(self._names, self._places, weights.seen)
         self._shares_buffers = plan.execution_mode.together and not plan.weight_sync.has_replicas
         self._statistics, self._buffers = self._make_buffers(plan)
         places, buckets, parts = self._weights.with_frozen()

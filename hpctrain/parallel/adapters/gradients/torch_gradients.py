@@ -91,6 +91,10 @@ class _GradientSlot:
         is_own = self.view.data_ptr() == self._address and self.view.stride() == self._strides
         if is_own and self._num_uses() == self._num_own_uses:
             return False
+        if self._storage.data_ptr() != self._address:  # torch has moved it to shared memory, for another process
+            self.view = self._new_view()
+            self._storage = self.view.untyped_storage()
+            return True
         copy = self._new_view().clone()
         if internals.has("swap_data_ptr"):
             internals.swap_data_ptr(self._storage, copy.untyped_storage())
