@@ -45,6 +45,7 @@ FORMAT = 1
 _MOST_FINGERPRINTS = 2000  # of one save
 _MOST_NAMES = 8  # in a message
 _MOST_RESUMES = 20  # in the summary
+_PYTHON = sys.implementation.cache_tag  # such as "cpython-314"
 _MONTH = 30 * 24 * 3600
 _CPU_ROUNDING, _GPU_ROUNDING = 1e-4, 2e-2  # of a loss
 
@@ -196,7 +197,7 @@ class ResumeCheck(Service):
             changed = {path: digests for path, digests in changed.items() if path.endswith(" .last_epoch")}
         name = secrets.token_hex(8) if has_next_step else ""
         kept = {path: changed[path] for path in sorted(changed, key=len)[:_MOST_FINGERPRINTS]}
-        facts.update(name=name, step=self.run.num_steps, setting=self._setting(), variables=kept)
+        facts.update(name=name, step=self.run.num_steps, setting=self._setting(), variables=kept, python=_PYTHON)
         self._trainings[self._number] = {**facts, "switches": self._switches.switched()}
         new = {path for path, (digest, first) in kept.items() if digest != first} - self._judged
         if new and not (self.run.is_adopted or self._resumes):  # else `OutsideState` or the resume names them
@@ -404,6 +405,8 @@ class ResumeCheck(Service):
             is_as_made = digest == first or (may_be_random and digest == self._baseline.get(path))
             if not (is_as_made or (is_strict and is_same_place)):
                 continue
+            if type(value) is FunctionType and not is_as_made and self.saved.get("python") != _PYTHON:
+                continue  # its digest is that of its bytecode, which each version of Python compiles differently
             if (
                 self.run.is_adopted
                 and not uses_data

@@ -257,6 +257,15 @@ def test_what_is_lost_is_named_once(group, start, capfd, case):
     assert (verdict in resumed.run.run_dir.rank_log(0).read_text()) or group.rank
 
 
+def test_a_function_that_another_python_has_compiled_is_no_lost_state(start, monkeypatch):
+    edits = {"# epoch begins": "scale = lambda v: v * (epoch + 1)", "(x)": "(scale(x))"}
+    with monkeypatch.context() as other_python:
+        other_python.setattr(resume_check, "_PYTHON", "cpython-399")
+        other_python.setattr("hpctrain.run.following.fingerprints._code_of", lambda thing: callable(thing) and "other")
+        start(edits, stop=6)
+    assert start(edits).names == []
+
+
 @pytest.mark.parametrize("case", few(EXACT, "scheduler after the step", "clocks", "overwritten", "reports"))
 def test_stops_and_kills_of_an_exact_loop_raise_no_alarm(start, capfd, case):
     expected = start(EXACT[case], name="whole").result
