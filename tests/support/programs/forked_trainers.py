@@ -53,6 +53,7 @@ def serve():
         print(code, flush=True)
 
 
+multiprocessing.set_start_method("fork")  # workers too are spared the slow imports
 os.environ.update(HF_HUB_OFFLINE="1", OMP_NUM_THREADS="1")
 preload_for_fork(["torch", "hpctrain.adopt.adoption"], 2, threads=1)
 for module in ("transformers.trainer", "transformers.models.bert.modeling_bert", "hpctrain.train.run"):

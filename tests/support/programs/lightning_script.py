@@ -271,4 +271,5 @@ def main():
 
 
 os.environ["TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD"] = "1"  # Lightning's own files hold the classes above
-main()
+if __name__ == "__main__":
+    main()

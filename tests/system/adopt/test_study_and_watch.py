@@ -111,7 +111,7 @@ def test_a_study_times_the_wait_for_a_loader(launch, tmp_path):
 BEFORE_EPOCHS = """
 import time, torch
 data = [{"input": torch.ones(3)}] * 12
-loader = torch.utils.data.DataLoader(data, 2, num_workers=1, persistent_workers=True)
+loader = torch.utils.data.DataLoader(data, 2, num_workers=1, persistent_workers=True, multiprocessing_context="fork")
 model = torch.nn.Linear(3, 1)
 optimizer = torch.optim.SGD(model.parameters())
 """
