@@ -7,16 +7,12 @@ takes minutes, only the indices of the used batches are drawn again.
 
 from __future__ import annotations
 
-import multiprocessing
-import os
 import signal
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import deepcopy
 from functools import partial
 from itertools import chain, islice
-from multiprocessing import resource_tracker
 from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
@@ -26,6 +22,7 @@ from hpctrain.base.notes import warning
 from hpctrain.errors import SettingsError
 from hpctrain.run.following.fingerprints import Fingerprints, digest_of_batch
 from hpctrain.run.loading.torch_sampler_state import SamplerState, same
+from hpctrain.run.loading.torch_worker_start import ignore_stop_requests, signals_blocked_in_new_workers
 from hpctrain.torch_support.torch_user_state import GENERATORS
 
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
@@ -293,25 +290,16 @@ def sheltered_iter(loader: Iterable[Any]) -> Iterator[Any]:
     """Return `iter(loader)`, with workers that outlive a stop request: Slurm signals every process of a job."""
     if not (isinstance(loader, DataLoader) and loader.num_workers):
         return iter(loader)
-    if (loader.multiprocessing_context or multiprocessing).get_start_method() != "fork":
-        resource_tracker.ensure_running()  # its start would unblock the signals
     init_of_script = loader.worker_init_fn
-    loader.worker_init_fn = partial(_start_worker, init_of_script, os.getpid())
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
+    loader.worker_init_fn = partial(_start_worker, init_of_script)
     try:
-        return iter(loader)
+        with signals_blocked_in_new_workers(loader, _STOP_SIGNALS):
+            return iter(loader)
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         loader.worker_init_fn = init_of_script
 
 
-def _start_worker(init_of_script: Callable[[int], None] | None, rank_pid: int, number: int) -> None:
-    def end_when_rank_asks() -> None:
-        while signal.sigwaitinfo([signal.SIGTERM]).si_pid != rank_pid:
-            pass
-        os._exit(0)
-
-    signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
-    threading.Thread(target=end_when_rank_asks, daemon=True).start()
+def _start_worker(init_of_script: Callable[[int], None] | None, number: int) -> None:
+    ignore_stop_requests(_STOP_SIGNALS)
     if init_of_script:
         init_of_script(number)

@@ -23,7 +23,7 @@ from hpctrain.run.run import Run
 from hpctrain.train.canary.torch_step_check import check_default_prediction
 from hpctrain.train.canary.verdicts import CanaryVerdict
 from hpctrain.train.task import Task
-from hpctrain.train.task_kind import IncludedTask
+from hpctrain.train.task_kind import IncludedTask, kind_of
 from hpctrain.train.tasks.find_task import check_arguments, create_task, saved_of_kind
 from hpctrain.train.tasks.torch_task_data import TaskData, task_samples
 from hpctrain.train.tasks.torch_task_engine import on_device
@@ -57,6 +57,8 @@ class RestoredTask:
         self.samples = partial(
             task_samples, seed=run.seed, rank=run.world.rank, workers=job.data.workers, prefetch=job.data.prefetch
         )
+        if job.data.workers:
+            self.samples = partial(self.samples, start_method=kind_of(self.task).start_method())
 
     def load_state(self) -> None:
         """Give the task the state that it had in the checkpoint."""

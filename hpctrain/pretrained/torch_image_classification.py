@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import multiprocessing
 from collections.abc import Iterator, Mapping
 from functools import cached_property, partial
 from pathlib import Path
@@ -164,7 +163,7 @@ class ImageClassification(Classifier):
         """Decode the images of `datasets` once for each node; return notes. All ranks, before workers start."""
         if self._data.decoded_copy == "none":
             return ()
-        if self._data.workers and multiprocessing.get_start_method() != "fork":
+        if self._data.workers and self.start_method() != "fork":
             return ('images are decoded in each epoch: only workers that start by "fork" share a decoded copy',)
         arrays = []
         for side in filter(None, self._sides):

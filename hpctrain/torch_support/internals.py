@@ -285,6 +285,10 @@ NAMES = {
         "hpctrain.torch_support.torch_frames:is_literal_operand", (LOSS_CHECK,), probe="sees_literals"
     ),
     "get_instructions": PrivateName("dis:get_instructions", (PIPELINE,), probe="sees_assignments"),
+    "preloaded_modules": _attribute(
+        "multiprocessing.forkserver:_forkserver._preload_modules",
+        effect="a loader's workers import the modules of `set_forkserver_preload` themselves",
+    ),
 }
 
 NOT_RISKY = {

@@ -196,6 +196,12 @@ WORKER_INFO = TorchPatch(
     "worker processes of `Run.loader`",
     Undone.NEVER,
 )
+FORK_SERVER = TorchPatch(
+    ("multiprocessing.forkserver:connect_to_new_process",),
+    "Workers must outlive a stop request, so they come from a second fork server, which blocks those signals.",
+    "loaders of a run whose workers start by `forkserver`, as on Python 3.14",
+    Undone.AT_ONCE,
+)
 UNCOMPILED_METHODS = _of_jobs(
     tuple(
         f"torch.optim:Optimizer.{name}" for name in ("add_param_group", "zero_grad", "state_dict", "load_state_dict")

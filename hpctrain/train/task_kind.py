@@ -5,6 +5,8 @@ Only the tasks of `task.kind` answer themselves. A user's task gets the defaults
 
 from __future__ import annotations
 
+import multiprocessing
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
@@ -45,6 +47,10 @@ class TaskKind:
     tags_words = False
     reads_in_thread = False
     model_notes: Sequence[str] = ()
+
+    def start_method(self) -> str:
+        """How the workers of its loaders start."""
+        return multiprocessing.get_start_method()
 
     @property
     def model_name(self) -> str:
@@ -142,6 +148,13 @@ class IncludedTask(TaskKind, Task):
         self.fingerprint: dict[str, int] = {}
         self.test_fingerprint = ""
         self.canary_facts: dict[str, Any] = {}
+
+    def start_method(self) -> str:
+        """Its data are in memory that the ranks of a node share, which only a forked worker gets without a copy."""
+        method = super().start_method()
+        if method == "forkserver" and sys.version_info >= (3, 14):  # the default of those Pythons
+            return "fork"
+        return method
 
     @classmethod
     def of_job(cls, job: Job, group: Group, saved: Mapping[str, Any], *, is_resumed: bool) -> Self:

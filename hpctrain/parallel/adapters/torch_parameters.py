@@ -266,8 +266,8 @@ class ParameterViews:
     """Parameters as views of their buckets: if a loop assigns other memory to one, its values are copied back.
 
     `p.data = p.data * 0.99` gives a parameter new memory, which other ranks would not see, and which an optimizer of a
-    part would not update. So does torch when it pickles a parameter on the CPU for another process, such as a worker of
-    a DataLoader that is not forked: it moves the storage itself to shared memory, and with it the view that is kept here.
+    part would not update. The same happens when torch pickles a parameter on the CPU for another process, such as a
+    worker that is not forked. torch then moves the storage itself to shared memory, and so the view in this class too.
     """
 
     def __init__(self, names: Sequence[str], places: Sequence[ParameterPlace], buckets: Sequence[torch.Tensor]) -> None:

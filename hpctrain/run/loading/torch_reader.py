@@ -2,25 +2,28 @@
 
 from __future__ import annotations
 
-import multiprocessing
-import os
-import signal
-import threading
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from multiprocessing import resource_tracker
+from traceback import walk_tb
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, Subset, default_collate
 
-from hpctrain.errors import SettingsError
+from hpctrain.errors import DataError, SettingsError
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.run.loading.inherited_files import reopen_inherited_files
 from hpctrain.run.loading.local_reader import OPTIONS, Collate, LocalReader, RequestedBatches, SampleRequest
+from hpctrain.run.loading.torch_worker_start import ignore_stop_requests, signals_blocked_in_new_workers, start_method
 from hpctrain.torch_support import internals, patches
+
+_WORKERS_NOT_STARTED = (
+    'the workers of the loader could not start by "{}": {}: {}. Such a worker imports your script again, and gets a '
+    "pickled copy of the data set, of the collate function, and of your task if that has the method collate. To fork "
+    'the workers instead, call multiprocessing.set_start_method("fork") at the top of your script'
+)
 
 
 class SampleReader(LocalReader):
@@ -33,6 +36,11 @@ class SampleReader(LocalReader):
         self._seed = seed
         self._loader = data_loader(self._batches, options, self._requests)
         self._options, self._is_reading = options, False
+
+    @property
+    def forks_workers(self) -> bool:
+        """Otherwise they get a pickled copy of the data set."""
+        return start_method(self._loader) == "fork"
 
     def read(self, requests: Iterable[SampleRequest], worker_key: Sequence[int] = ()) -> Generator[list[Any]]:
         """See `LocalReader`."""
@@ -87,23 +95,25 @@ def data_loader(source: Any, options: Mapping[str, Any], sampler: Any = None) ->
 
 
 def items_of(loader: DataLoader[Any], worker_key: tuple[int, ...]) -> Generator[Any]:
-    """One pass of a `data_loader`. The seeds of its workers follow from `worker_key`.
-
-    They begin with the stop signals blocked: a spawned one takes seconds to reach `_start_worker`.
-    """
+    """One pass of a `data_loader`. The seeds of its workers follow from `worker_key`. Raises DataError."""
     if not loader.num_workers:
         yield from loader
         return
     loader.generator = torch.Generator().manual_seed(hash(worker_key) % 2**63)
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     try:
-        if (loader.multiprocessing_context or multiprocessing).get_start_method() != "fork":
-            resource_tracker.ensure_running()  # which unblocks some of them
-            signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
-        items = iter(loader)
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        with signals_blocked_in_new_workers(loader, SIGNALS):
+            items = iter(loader)
+    except Exception as error:
+        if start_method(loader) == "fork" or not _is_from_start_of_process(error):
+            raise
+        raise DataError(_WORKERS_NOT_STARTED.format(start_method(loader), type(error).__name__, error)) from error
     yield from items
+
+
+def _is_from_start_of_process(error: Exception) -> bool:
+    """`iter(loader)` also runs the user's sampler, whose errors have nothing to do with workers."""
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__))
+    return any(module.startswith("multiprocessing.popen_") for module in modules)
 
 
 def _same(value: Any) -> Any:
@@ -111,10 +121,7 @@ def _same(value: Any) -> Any:
 
 
 def _start_worker(of_user: Callable[[int], None] | None, number: int) -> None:
-    """Slurm signals every process of a job, and a rank needs its workers until it has saved."""
-    signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
-    rank: Any = multiprocessing.parent_process()  # with forkserver it is not the parent of the system
-    threading.Thread(target=_end_when_parent_asks, args=(rank.pid,), daemon=True).start()
+    ignore_stop_requests(SIGNALS)
     info: Any = torch.utils.data.get_worker_info()
     values = {**{key: getattr(info, key) for key in ("id", "num_workers", "seed")}, "dataset": info.dataset.dataset}
     patches.set_worker_info(replace(info, **values) if hasattr(info, "__dataclass_fields__") else type(info)(**values))
@@ -122,12 +129,6 @@ def _start_worker(of_user: Callable[[int], None] | None, number: int) -> None:
         reopen_inherited_files()
     if of_user:
         of_user(number)
-
-
-def _end_when_parent_asks(parent: int) -> None:
-    while signal.sigwaitinfo([signal.SIGTERM]).si_pid != parent:
-        pass
-    os._exit(0)
 
 
 class _Requests:

@@ -65,7 +65,9 @@ class TaskData:
             )
         collate = task.collate if overrides(task, "collate") else None
         samples = partial(task_samples, collate=collate, seed=seed, rank=rank, workers=workers, prefetch=prefetch)
-        if kind_of(task).reads_in_thread and not workers:
+        if workers:
+            samples = partial(samples, start_method=kind_of(task).start_method())
+        elif kind_of(task).reads_in_thread:
             samples = partial(samples, in_thread=True)
         train, test = samples(found[0]), None if found[1] is None else samples(found[1])
         if not train:
@@ -78,13 +80,24 @@ class TaskData:
 
 
 def task_samples(
-    dataset: Any, collate: Collate | None, *, seed: int, rank: int, workers: int, prefetch: int, in_thread: bool = False
+    dataset: Any,
+    collate: Collate | None,
+    *,
+    seed: int,
+    rank: int,
+    workers: int,
+    prefetch: int,
+    in_thread: bool = False,
+    start_method: str | None = None,
 ) -> TaskSamples:
     """Prepare the reading of a map-style data set or a stream. Raises DataError.
 
-    `in_thread`: see `TaskKind.reads_in_thread`.
+    `in_thread`: see `TaskKind.reads_in_thread`. `start_method`: of the workers; by default Python's.
     """
-    options = {"num_workers": workers, "prefetch_factor": prefetch or 1, "persistent_workers": True} if workers else {}
+    options: dict[str, Any] = {}
+    if workers:
+        options = {"num_workers": workers, "prefetch_factor": prefetch or 1, "persistent_workers": True}
+        options["multiprocessing_context"] = start_method
     if is_stream(dataset):
         return TaskStream.of(dataset, collate, seed=seed, rank=rank, **options)
     reader = SampleReader(dataset, collate, seed=seed, rank=rank, **options)

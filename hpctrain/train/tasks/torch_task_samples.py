@@ -12,6 +12,7 @@ from typing import Any, Protocol, Self
 import numpy as np
 
 from hpctrain.arrays.nest import map_arrays
+from hpctrain.base.notes import warn_caller, warning
 from hpctrain.data.batch import Batch
 from hpctrain.data.chunks import SampleChunks
 from hpctrain.data.lanes import Lanes
@@ -29,6 +30,13 @@ from hpctrain.train.forecast.workload import SampleSizes
 from hpctrain.train.tasks.token_batches import TokenBatches
 from hpctrain.train.tasks.torch_batch_copy import copied
 from hpctrain.train.tasks.torch_worker_copies import WorkerCopies
+
+_GLOBALS_NOT_SEEN = warning(
+    "workers-miss-globals",
+    "a global variable or an attribute of a class has changed that your data set or collate() uses. The workers do not "
+    "see that, because they are not forked. Keep the value in an attribute of the data set, or call "
+    'multiprocessing.set_start_method("fork") at the top of your script',
+)
 
 
 class FirstSamples(SampleSizes, Protocol):
@@ -220,10 +228,19 @@ class TaskLoader(Loader):
         return order[batch.start + batch.step * np.array(places, np.int64)]
 
     def _read_all(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
-        if self._samples.in_workers and self._samples.in_workers.have_changed():
-            self._samples.reader.restart_workers()
+        if self._samples.in_workers:
+            self._renew_workers(self._samples.in_workers)
         batches = self._read_in_turn(places)
         return ahead(batches, self._prefetch) if self.has_thread else batches
+
+    def _renew_workers(self, copies: WorkerCopies) -> None:
+        """Start them again if something has changed that they use."""
+        reader = self._samples.reader
+        would_miss_it = not reader.forks_workers and copies.have_globals_changed()
+        if copies.have_changed():
+            reader.restart_workers()
+            if would_miss_it:
+                warn_caller(_GLOBALS_NOT_SEEN)
 
     def _read_in_turn(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
         asked, current = tee(map(self._unread, places))  # workers read ahead

@@ -6,15 +6,18 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
+from types import FunctionType
 from typing import Any
 
 import numpy as np
 import torch
 
 from hpctrain.arrays.excerpts import excerpt
+from hpctrain.base.own_modules import is_library
 from hpctrain.base.text import system_text
 from hpctrain.base.user_objects import CONTAINERS, content_of
 from hpctrain.run.loading.sample_checksum import checksum
+from hpctrain.torch_support.reachable import is_of_library
 from hpctrain.train.tasks.torch_used_objects import used_by
 
 _MOST_BYTES = 2**25  # of an array that is compared whole
@@ -29,12 +32,30 @@ class WorkerCopies:
 
     def __init__(self, *roots: Any) -> None:
         self._roots = roots
-        self._reached: list[Any] = []  # kept, so that no other object gets one of their ids
-        self._marks: list[int] = []
+        self._copied, self._of_modules = _Changes(), _Changes()
 
     def have_changed(self) -> bool:
         """Return whether anything that they use has changed since the last call."""
-        reached = [value for root in self._roots for value in used_by(root)]
+        return self._copied.has_changed(self._used())
+
+    def have_globals_changed(self) -> bool:
+        """The same for global variables and attributes of classes, which a pickled copy does not include."""
+        used = self._used()
+        code = [*dict.fromkeys(filter(_is_code_of_user, [*used, *map(type, used)]))]
+        return self._of_modules.has_changed(used_by(code)[1:])  # the first is that new list
+
+    def _used(self) -> list[Any]:
+        return [value for root in self._roots for value in used_by(root)]
+
+
+class _Changes:
+    """Compares objects with those of the last call: arrays by their values, and all others by their identity."""
+
+    def __init__(self) -> None:
+        self._reached: list[Any] = []  # kept, so that no other object gets one of their ids
+        self._marks: list[int] = []
+
+    def has_changed(self, reached: list[Any]) -> bool:
         marks = []
         mapped_files = cache(_mapped_files)
         for value in {id(value): value for value in reached}.values():
@@ -46,6 +67,12 @@ class WorkerCopies:
         marks += map(id, reached)
         before, self._marks, self._reached = self._marks, marks, reached
         return bool(before) and before != marks
+
+
+def _is_code_of_user(value: Any) -> bool:
+    if type(value) is FunctionType:
+        return not is_of_library(value)
+    return issubclass(type(value), type) and not is_library(str(value.__module__))
 
 
 def _compared_part(array: Any, mapped_files: Callable[[], list[range]]) -> Any:

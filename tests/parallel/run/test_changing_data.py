@@ -299,6 +299,32 @@ def test_so_do_they_for_a_configuration_that_collate_passes_on(folder, attribute
     assert (final["train_level"], final["train_reads"] > 3) == ((1, False) if attribute == "shift" else (0, True))
 
 
+class Shifted:
+    shift = 0
+
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        return POINTS[index] + self.shift
+
+
+@pytest.mark.slow
+@pytest.mark.most_ranks(1)
+@pytest.mark.parametrize("is_of_class", [False, True])
+def test_workers_that_are_not_forked_warn_of_a_changed_class(folder, monkeypatch, is_of_class):
+    class Shifting(Points):
+        def callbacks(self):
+            return [self]
+
+        def on_evaluate(self, run, model, metrics):
+            monkeypatch.setattr(Shifted if is_of_class else self.data[0], "shift", 1)
+
+    monkeypatch.setattr(multiprocessing, "get_start_method", lambda: "forkserver")
+    summary = as_task(folder, (Shifted(), POINTS), 2, "data.workers=1", kind=Shifting)
+    assert ("workers-miss-globals" in [note["id"] for note in summary["notes"]]) == is_of_class
+
+
 @pytest.mark.parametrize("train", [as_loop, as_task])
 def test_workers_end_with_their_run(folder, train):
     others = {*multiprocessing.active_children()}

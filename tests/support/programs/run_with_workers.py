@@ -12,6 +12,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import torch
@@ -46,6 +47,17 @@ def die_before_publishing(event, arguments):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
+def terminate_own_process():
+    process = multiprocessing.get_context("forkserver").Process(target=time.sleep, args=(30,))
+    process.start()
+    process.terminate()
+    process.join()
+    print(f"exit code {process.exitcode}")
+
+
+if FAULT == "top":
+    hpctrain.init()
+
 if __name__ == "__main__":
     leave_compiler_unloaded()
     if os.getpgid(0) != os.getpid():  # not the launcher's
@@ -60,7 +72,9 @@ if __name__ == "__main__":
         torch.nn.init.zeros_(model.weight)
         model, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters(), 1.0, maximize=True))
         options = {"multiprocessing_context": sys.argv[3], "persistent_workers": True} if sys.argv[3:] else {}
-        loader = run.loader(Numbers(), 6, shuffle=False, num_workers=1, **options)
+        numbers = Numbers()
+        numbers.model = model  # so workers that are not forked get a pickled copy of it
+        loader = run.loader(numbers, 6, shuffle=False, num_workers=1, **options)
         run.track(model=model, optimizer=optimizer)
         for _ in run.epochs(1):
             for batch in loader:
@@ -72,3 +86,5 @@ if __name__ == "__main__":
                 run.step()
         if run.world.rank == 0:
             print(f"weight {model.weight.item():.6f}")
+    if FAULT == "own-process":
+        terminate_own_process()

@@ -69,6 +69,27 @@ def test_a_signal_to_ranks_and_workers_saves(
     assert "leaked" not in done.stderr
 
 
+def test_workers_of_a_fork_server_disturb_neither_the_model_nor_other_processes(script: Callable) -> None:
+    done = script("run_with_workers", "own-process", "forkserver", ranks=1, local=True)
+    assert WEIGHT in done.stdout
+    assert "exit code -15" in done.stdout
+
+
+@slow
+def test_workers_of_a_fork_server_end_with_their_killed_rank(script: Callable, tmp_path: Path) -> None:
+    assert script("run_with_workers", "save", "forkserver", ranks=1, local=True).returncode not in (0, 75)
+    assert steps_saved(tmp_path) == [3]
+
+
+@slow
+@pytest.mark.parametrize("local", [False, True])
+def test_a_worker_that_imports_the_script_again_does_not_join_the_ranks(script: Callable, local: bool) -> None:
+    done = script("run_with_workers", "top", "forkserver", local=local)
+    assert done.returncode not in (0, 75)
+    assert 'Move that line below `if __name__ == "__main__":`' in done.stderr
+    assert "Segmentation fault" not in done.stderr
+
+
 @slow
 def test_a_kill_during_a_save_keeps_the_checkpoint_before(script: Callable, tmp_path: Path) -> None:
     assert script("run_with_workers", "save").returncode not in (0, 75)

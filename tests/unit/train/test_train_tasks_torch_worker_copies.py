@@ -54,6 +54,28 @@ def test_an_attribute_that_is_not_used_does_not_count():
     assert not copies.have_changed()
 
 
+SETTINGS = Plain()
+
+
+class Scaled:
+    factor = 1.0
+
+    def __init__(self):
+        self.offset = 0.0
+
+    def __getitem__(self, index):
+        return index * self.factor * SETTINGS.scale + self.offset
+
+
+@pytest.mark.parametrize("name", ["offset", "factor", "scale"])
+def test_a_pickled_copy_has_only_the_changes_of_its_own_attributes(name, monkeypatch):
+    dataset = Scaled()
+    copies = WorkerCopies(dataset)
+    assert [copies.have_globals_changed(), copies.have_globals_changed()] == [False, False]
+    monkeypatch.setattr({"offset": dataset, "factor": Scaled, "scale": SETTINGS}[name], name, 0.5)
+    assert copies.have_globals_changed() == (name != "offset")
+
+
 @pytest.fixture
 def compared_bytes(monkeypatch):
     sizes, checksum = [], torch_worker_copies.checksum
