@@ -24,6 +24,7 @@ _LOCKS = type(threading.Lock()), type(threading.RLock())
 MOST_OBJECTS = 200_000
 MOST_NEAR = 20_000  # objects, for a search of what a data set holds besides its samples
 _MOST_ITEMS = 100  # the further items of a container are taken for data
+_CACHES_OF_PYTHON = "__slotnames__", "__annotations_cache__"  # a class gets the first when an instance is pickled
 
 
 def references(value: Any) -> Sequence[Any]:
@@ -40,7 +41,10 @@ def references(value: Any) -> Sequence[Any]:
         return wrapped_by(value)
     if issubclass(kind, type | ModuleType):
         module = value.__name__ if issubclass(kind, ModuleType) else value.__module__
-        return () if is_library(str(module)) else [*vars(value).values(), *getattr(value, "__bases__", ())]
+        if is_library(str(module)):
+            return ()
+        members = [member for name, member in [*vars(value).items()] if name not in _CACHES_OF_PYTHON]
+        return [*members, *getattr(value, "__bases__", ())]
     if is_of_run(kind) or is_opaque(value):
         return ()
     return [kind, *dict.values(dict_of(value)), *content_of(value, _MOST_ITEMS)]

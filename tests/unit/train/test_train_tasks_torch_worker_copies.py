@@ -1,3 +1,4 @@
+import pickle
 import sys
 from operator import attrgetter
 
@@ -72,6 +73,7 @@ def test_a_pickled_copy_has_only_the_changes_of_its_own_attributes(name, monkeyp
     dataset = Scaled()
     copies = WorkerCopies(dataset)
     assert [copies.have_globals_changed(), copies.have_globals_changed()] == [False, False]
+    pickle.dumps(dataset)
     monkeypatch.setattr({"offset": dataset, "factor": Scaled, "scale": SETTINGS}[name], name, 0.5)
     assert copies.have_globals_changed() == (name != "offset")
 
