@@ -88,6 +88,12 @@ def loaded_constants(code: CodeType) -> tuple[Any, ...]:
     return tuple(constants)
 
 
+def operators_of(code: CodeType) -> list[tuple[str, int | None]]:
+    """Its operators, such as `*` and `<`, in their order. Their codes may change with the version of Python."""
+    steps = dis.get_instructions(code)
+    return [(step.opname, step.arg) for step in steps if step.opname.endswith("_OP") or "UNARY_" in step.opname]
+
+
 def closure_of(function: FunctionType) -> dict[str, Any]:
     """Return the variables of outer functions that it uses."""
     variables = {}

@@ -23,7 +23,7 @@ NO_STEP = -1
 """In place of the step of a checkpoint, if there is none. A script without `run.step` saves step 0."""
 
 PYTHON = " python "
-"""Where an argument of a task holds a lambda: before the version of Python, and the digest of the bytecode."""
+"""Where an argument of a task holds a lambda: before the version of Python, and the digest that depends on it."""
 
 
 class Statement(BaseModel):
@@ -58,12 +58,12 @@ def differing_arguments(present: Mapping[str, str], earlier: Mapping[str, str]) 
 
 
 def _is_same_argument(present: str, earlier: str) -> bool:
-    digests, _, bytecode = present.partition(PYTHON)
-    earlier_digests, _, earlier_bytecode = earlier.partition(PYTHON)
-    python, earlier_python = bytecode.partition(" ")[0], earlier_bytecode.partition(" ")[0]
+    digests, _, rest = present.partition(PYTHON)
+    earlier_digests, _, earlier_rest = earlier.partition(PYTHON)
+    python, earlier_python = rest.partition(" ")[0], earlier_rest.partition(" ")[0]
     if python == earlier_python:  # also if neither holds a lambda
         return present == earlier
-    # The bytecode cannot be compared. Of the other digests, the last one depends least on the version of Python.
+    # Of the digests before the version, the last one depends least on the version.
     return earlier_digests.split()[-1] in digests.split()
 
 

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.excerpts import excerpt, spread
-from hpctrain.base.user_objects import closure_of, loaded_constants
+from hpctrain.base.user_objects import closure_of, loaded_constants, operators_of
 from hpctrain.run.start.request import DATA, digest
 from hpctrain.run_dir.identity import PYTHON
 
@@ -76,18 +76,21 @@ def _described(value: Any) -> str:
     as_released = parts(attrgetter("co_consts"))
     if "<lambda>" not in as_released:
         return DATA + digest(as_released)
-    # Only the bytecode tells `x * 2` from `x + 2`, and from Python 3.14 also `x[0] * 2` from `x[0] * 3`. The first two
-    # digests are for runs that were recorded by an earlier release, or under another version of Python.
+    # `co_consts` is the same for `x * 2` and `x + 2`, and from Python 3.14 also for `x[0] * 2` and `x[0] * 3`. Only the
+    # last digest tells them apart. The first two are for runs of an earlier release, or of another version of Python.
     python = f"{PYTHON}{sys.version_info.major}.{sys.version_info.minor}"
-    return f"{DATA}{digest(as_released)} {digest(parts(_literals))}{python} {digest(parts(_bytecode))}"
+    return f"{DATA}{digest(as_released)} {digest(parts(_literals))}{python} {digest(parts(_formula))}"
 
 
-def _bytecode(code: CodeType) -> tuple[Any, ...]:
-    """With the constants, and with the code of the generator expressions and lambdas inside."""
-    entries: list[Any] = [code.co_code, code.co_names]
-    for constant in code.co_consts:
+def _formula(code: CodeType) -> tuple[Any, ...]:
+    """The operators and literals, also of the generator expressions and lambdas inside.
+
+    The whole bytecode would not do: it depends on line breaks, and on which names the file imports.
+    """
+    entries: list[Any] = [code.co_names, str(operators_of(code))]
+    for constant in loaded_constants(code):
         if isinstance(constant, CodeType):
-            entries += _bytecode(constant)
+            entries += _formula(constant)
         else:
             entries.append(constant)
     return tuple(entries)

@@ -125,6 +125,15 @@ def test_a_lambda_that_an_earlier_release_has_recorded_is_known_again(function, 
     assert differing_arguments(present, {"fold": "data 6a5bc45242418006"}) == ["fold"]  # of `lambda x: x`
 
 
+def test_the_code_around_a_lambda_does_not_count():
+    def described(source):
+        exec(source, variables := {"torch": torch})
+        return arguments_of(Line(variables["function"]))
+
+    in_a_cell = described("function = lambda a, b: torch.abs(a - b)")
+    assert described("import torch\nfunction = lambda x, y: torch.abs(\n    x\n    - y\n)") == in_a_cell
+
+
 def test_a_lambda_that_another_python_has_recorded_is_compared_by_its_literals():
     recorded = {"fold": "data 7dc9588bc94a0967 ea7e3ffebf9e0856 python 3.99 0123456789abcdef"}
     assert differing_arguments(arguments_of(Line(lambda x: x[0] * 2)), recorded) == []
