@@ -40,7 +40,8 @@ from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
-from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, in_own_storage, take_over_changes
+from hpctrain.parallel.adapters.torch_movable_views import in_own_storage
+from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, take_over_changes
 from hpctrain.parallel.data.weight_partition import DisjointPartition
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
 from hpctrain.sharding.device_reduce_scatter import DeviceReduceScatterBetweenGathers

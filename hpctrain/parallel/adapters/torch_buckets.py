@@ -16,12 +16,12 @@ from hpctrain.parallel.adapters.gradients.torch_gradients import (
     GradientsInBuffers,
     GradientsOfPasses,
 )
+from hpctrain.parallel.adapters.torch_movable_views import in_own_storage
 from hpctrain.parallel.adapters.torch_parameters import (
     OwnedPart,
     ParameterPlace,
     channels_last_order,
     fill_shared_bucket,
-    in_own_storage,
     initial_bucket,
     take_over_changes,
     widest_dtype,
@@ -43,7 +43,7 @@ class TorchBuckets:
         names, parameters, places: of the trained parameters, in the order of the module.
         cuts: the slots of each bucket.
         parts: for each bucket, what this rank updates.
-        seen: for each bucket, the weights of which the parameters are views.
+        seen: for each bucket, the weights of which the parameters are views; empty if these are gathered for each use.
         frozen: the frozen parameters that every rank keeps in its own memory.
         untrained: converts what is not trained to the precision of the plan.
         gradients: those of the trained parameters, in the gradient buffers.
@@ -143,9 +143,10 @@ class TorchBuckets:
             # Weights gathered on demand free the storage of their bucket, which must be that of the parameters.
             parameter.data = view if self._on_demand else in_own_storage(view)
         self._recurrent.share_storage(joined, seen)
-        self.seen.append(seen)
         if self._on_demand:  # before the next bucket gets memory
             weights.untyped_storage().resize_(0)
+        else:
+            self.seen.append(seen)
         names, orders = [self.names[slot.index] for slot in slots], [self.places[slot.index].order for slot in slots]
         return Bucket(weights, gradient_buffer, places, names, orders), part
 

@@ -20,6 +20,7 @@ from hpctrain.arrays.library import bits_of, dtype_name, library_of
 from hpctrain.collectives.broadcast.hierarchical import from_first_node
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
+from hpctrain.parallel.adapters.torch_movable_views import MovableViews
 from hpctrain.torch_support.tracing.torch_deferred_init import (
     future_dtype,
     is_deferred,
@@ -266,23 +267,20 @@ class ParameterViews:
     """Parameters as views of their buckets: if a loop assigns other memory to one, its values are copied back.
 
     `p.data = p.data * 0.99` gives a parameter new memory, which other ranks would not see, and which an optimizer of a
-    part would not update. The same happens when torch pickles a parameter on the CPU for another process, such as a
-    worker that is not forked. torch then moves the storage itself to shared memory, and so the view in this class too.
+    part would not update.
     """
 
     def __init__(self, names: Sequence[str], places: Sequence[ParameterPlace], buckets: Sequence[torch.Tensor]) -> None:
-        """`buckets`: the weights of each bucket, as the model sees them."""
-        self._places, self._buckets = places, buckets
+        """`buckets`: the weights of each bucket, as the model sees them; empty if they are gathered for each use."""
         self._views = [(name, place.parameter, place.parameter.data) for name, place in zip(names, places, strict=True)]
-        self._addresses = {index: view.data_ptr() for index, (_, _, view) in enumerate(self._views) if view.is_cpu}
+        self._movable = MovableViews()
+        if buckets:
+            for (_, _, view), place in zip(self._views, places, strict=True):
+                self._movable.add(view, place.view(buckets[place.bucket]))
 
     def restore(self) -> None:
         """Make each parameter that view again, with its current values. Raises ModelError if they do not fit."""
-        for index, address in self._addresses.items():
-            name, parameter, view = self._views[index]
-            if view.data_ptr() != address:
-                place = self._places[index]
-                self._views[index] = name, parameter, in_own_storage(place.view(self._buckets[place.bucket]))
+        self._movable.move_back()
         changed = [(name, its, view) for name, its, view in self._views if not its.is_set_to(view)]
         if changed:
             self._copy_back(changed)
@@ -311,15 +309,3 @@ class ParameterViews:
 
 def _kind(tensor: torch.Tensor) -> str:
     return f"{dtype_name(tensor.dtype)} {tuple(tensor.shape)} on {tensor.device}"
-
-
-@torch.no_grad()
-def in_own_storage(view: torch.Tensor) -> torch.Tensor:
-    """The same memory, in a storage that begins and ends with this dense view of a bucket.
-
-    `torch.save` writes complete storages, and safetensors refuses tensors that share one: without this, that would be
-    the whole bucket.
-    """
-    start = view.storage_offset() * view.itemsize
-    storage = view.untyped_storage()[start : start + view.nbytes]
-    return torch.empty(0, dtype=view.dtype, device=view.device).set_(storage, 0, view.shape, view.stride())

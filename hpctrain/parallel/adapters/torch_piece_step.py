@@ -26,6 +26,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.errors import CommunicationError
 from hpctrain.layout.blocks import merged
 from hpctrain.parallel.adapters.torch_hidden_state import WholeOptimizerState, visible
+from hpctrain.parallel.adapters.torch_movable_views import MovableViews, in_own_storage
 from hpctrain.parallel.adapters.torch_parameters import (
     NUMBERS,
     Name,
@@ -33,7 +34,6 @@ from hpctrain.parallel.adapters.torch_parameters import (
     ParameterPiece,
     ParameterPlace,
     from_host,
-    in_own_storage,
     options_of,
     read_into,
     take_over_changes,
@@ -146,7 +146,7 @@ class PieceStep:
         self._flat: dict[_Key, torch.Tensor] = {}  # kept also while unused
         self._kept: set[Name] = set()  # states stored there
         self._shown: dict[Name, torch.Tensor] = {}  # states shown in the optimizer outside of steps
-        self._shown_at: dict[torch.UntypedStorage, int] = {}  # the addresses of those on the CPU
+        self._movable = MovableViews()
         self._hidden: dict[torch.Tensor, dict[str, Any]] = {}  # what is shown if not all of the state is here
         self._known: set[object] = set()  # situations in which the resulting state is known
         self._addresses = [0] * len(parts)  # addresses of the pieces' gradients
@@ -169,9 +169,7 @@ class PieceStep:
             return True
         replaced = [hidden for parameter, hidden in self._hidden.items() if by_id.get(id(parameter)) is not hidden]
         changed = [kind for (index, kind), value in self._shown.items() if states[index].get(kind) is not value]
-        # torch moves a storage to shared memory when it pickles the optimizer for another process.
-        moved = [storage for storage, address in self._shown_at.items() if storage.data_ptr() != address]
-        return bool(replaced or changed or moved)
+        return bool(replaced or changed)
 
     def begin(self, gradients: Sequence[torch.Tensor], state_changed: bool) -> None:
         """Replace the optimizer's parameters by the pieces of those with a gradient, including changes that the loop
@@ -208,7 +206,8 @@ class PieceStep:
         self._optimizer.state = self._piece_state
 
     def take_assigned(self) -> None:
-        """Does nothing: the optimizers of torch update in place."""
+        """The optimizers of torch update in place, so only the shown state can have left its memory."""
+        self._movable.move_back()
 
     def end(self, raised: bool) -> None:
         """Restore the model's parameters in the optimizer, show the new state, and update copies of weights."""
@@ -368,7 +367,7 @@ class PieceStep:
     def _forget(self, keep: Collection[int] = ()) -> None:
         """Delete the state, except that of the parameters with these numbers."""
         self._hide_state()
-        for its in (self._shown, self._shown_at, self._hidden, self._known):
+        for its in (self._shown, self._movable, self._hidden, self._known):
             its.clear()
         self._kept = {name for name in self._kept if name[0] in keep}
         for piece in (piece for index, pieces in enumerate(self.pieces) if index not in keep for piece in pieces):
@@ -398,10 +397,9 @@ class PieceStep:
             flat, offset = self._room(index, kind, like)
             if self._memory.is_whole:
                 seen = self._memory.views.view_of(flat)
-                view = in_own_storage(seen[index] if is_number else place.view(seen))
-                self._optimizer.state[place.parameter][kind] = self._shown[index, kind] = view
-                if view.is_cpu:
-                    self._shown_at[view.untyped_storage()] = view.untyped_storage().data_ptr()
+                view = seen[index] if is_number else place.view(seen)
+                self._optimizer.state[place.parameter][kind] = self._shown[index, kind] = in_own_storage(view)
+                self._movable.add(self._shown[index, kind], view)
             for piece in pieces:
                 value = value_of(index, kind, piece)
                 if not is_number:

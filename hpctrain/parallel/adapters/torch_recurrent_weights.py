@@ -13,7 +13,7 @@ from typing import NamedTuple
 import torch
 
 from hpctrain.layout.buckets import BucketParameter, Slot
-from hpctrain.parallel.adapters.torch_parameters import in_own_storage
+from hpctrain.parallel.adapters.torch_movable_views import in_own_storage
 from hpctrain.parallel.plan import Plan
 from hpctrain.torch_support.tracing.torch_deferred_init import is_deferred
 

@@ -13,12 +13,12 @@ import torch
 from hpctrain.arrays.library import on_host
 from hpctrain.errors import CheckpointError, CheckpointMismatchError
 from hpctrain.parallel.adapters.torch_custom_pieces import CustomPieceStep
+from hpctrain.parallel.adapters.torch_movable_views import in_own_storage
 from hpctrain.parallel.adapters.torch_parameters import (
     OwnedPart,
     ParameterPlace,
     dtypes_of,
     from_host,
-    in_own_storage,
     persistent_tensors,
     read_into,
     take_over_changes,

@@ -14,6 +14,13 @@ SETTINGS = [
 ]
 
 
+def move(model, optimizer):
+    model.share_memory()
+    for state in optimizer.state.values():
+        for value in dict.values(state):
+            value.share_memory_()
+
+
 def train(group, settings, moving_ranks):
     """Returns the weights, and the optimizer's state. Every rank has the same samples."""
     torch.manual_seed(0)
@@ -21,19 +28,19 @@ def train(group, settings, moving_ranks):
     optimizer = torch.optim.Adam(model.parameters(), lr=1e-2)
     hpctrain.distribute(model, optimizer, group=group, **settings)
     inputs = torch.linspace(-1, 1, 240).reshape(6, 40)
-    for step in range(5):
+    for step in range(6):
         if step in (0, 2) and group.rank in moving_ranks:
-            model.share_memory()
-            for state in optimizer.state.values():
-                for value in dict.values(state):
-                    value.share_memory_()
+            move(model, optimizer)
         optimizer.zero_grad()
         model(inputs).float().square().mean().backward()
+        if step == 4 and group.rank in moving_ranks:
+            move(model, optimizer)
         optimizer.step()
     hpctrain.close(model)
     return model.state_dict(), optimizer.state_dict()["state"]
 
 
+@pytest.mark.filterwarnings("error:this step ignores")
 @pytest.mark.parametrize("who", ["rank 0", "every rank"])
 @pytest.mark.parametrize("settings", SETTINGS, ids=lambda its: "-".join(map(str, its.values())) or "default")
 def test_training_goes_on_after_torch_has_moved_its_tensors(nodes, settings, who):

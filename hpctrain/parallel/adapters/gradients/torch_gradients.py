@@ -12,7 +12,8 @@ from hpctrain.base.notes import warn_caller, warning
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.gradients.torch_sparse import densified
-from hpctrain.parallel.adapters.torch_parameters import ParameterPlace, in_own_storage
+from hpctrain.parallel.adapters.torch_movable_views import in_own_storage
+from hpctrain.parallel.adapters.torch_parameters import ParameterPlace
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_lost_hooks import guard_prehooks
 
