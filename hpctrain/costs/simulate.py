@@ -104,7 +104,9 @@ def replay(schedule: Iterable[Step], network: Network, ready: np.ndarray | None 
         at = np.where(left.any(axis=1), (left > 0).argmax(axis=1), len(steps))  # the step that each rank is in
         begin = np.flatnonzero(waiting & (at[sources] == number) & (at[dests] == number))
         waiting[begin] = False
-        flows.start(begin, np.maximum(free[sources[begin]], free[dests[begin]]) + latency[begin])
+        senders, receivers = sources[begin], dests[begin]
+        both_free = np.maximum(free[senders], free[receivers])
+        flows.start(begin, both_free + latency[begin])
         if not flows.under_way:
             return free
         ended = flows.advance()

@@ -81,7 +81,8 @@ class Rounds:
 
     def _size_of(self, steps: Indices) -> Indices:
         """A short last batch is spread over the slots, so that ranks find most of its samples in their own chunks."""
-        return np.asarray(np.minimum(self.bounds[-1] - steps * self._batch_size, self._batch_size))
+        num_left = self.bounds[-1] - steps * self._batch_size
+        return np.asarray(np.minimum(num_left, self._batch_size))
 
     def _count(self, stops: Indices, limits: Indices) -> Indices:
         """How many positions before `stops` have a slot below `limits`."""

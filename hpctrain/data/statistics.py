@@ -121,7 +121,9 @@ class Moments:
 
     @property
     def _deviation(self) -> np.ndarray:
-        return np.asarray(np.sqrt(self.m2 / np.maximum(self.count, 1)))
+        count = np.maximum(self.count, 1)
+        variance = self.m2 / count
+        return np.asarray(np.sqrt(variance))
 
     @property
     def _arrays(self) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:

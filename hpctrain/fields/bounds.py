@@ -51,8 +51,9 @@ def chosen_bounds(
     bounds = reached.copy()
     for variable, channels in schema.channels(TARGET):
         declared = np.reshape(given.get(variable.name, valid[variable.name]), (2, 1))
-        is_declared = np.isinf(reached[:, channels]) | (variable.name in given)
-        bounds[:, channels] = np.where(is_declared, declared, reached[:, channels])
+        in_data = reached[:, channels]
+        is_declared = np.isinf(in_data) | (variable.name in given)
+        bounds[:, channels] = np.where(is_declared, declared, in_data)
     return bounds
 
 

@@ -109,7 +109,8 @@ def _fit_waves(
     bins = np.searchsorted(cycles.seen, cycles.bins(clock.phases(rows)))
     weights = np.sqrt(np.bincount(bins))
     of_bins = np.stack([terms[bins == number].mean(0) for number in range(len(weights))])
-    fit = np.linalg.pinv(of_bins * weights[:, None], rcond=1e-3) * weights  # from the means of the bins
+    weighted = of_bins * weights[:, None]
+    fit = np.linalg.pinv(weighted, rcond=1e-3) * weights  # from the means of the bins
 
     def sums_of(numbers: np.ndarray) -> np.ndarray:
         sums = np.zeros((2, len(numbers), *mean_field.shape))
@@ -157,7 +158,8 @@ def _anomaly_sums(
     has_previous = series.axis.follows & period.has_targets & np.roll(period.has_targets, 1)
 
     def sums_of(own: np.ndarray) -> _AnomalySums:
-        rows = np.union1d(own, own[has_previous[own]] - 1)
+        previous = own[has_previous[own]] - 1
+        rows = np.union1d(own, previous)
         values, is_own = series.read(TARGET, rows), np.isin(rows, own)
         about_mean = values - mean_field
         anomalies = about_mean - _departures(cycles, coefficients, clock.phases(rows))

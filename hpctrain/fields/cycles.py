@@ -77,7 +77,8 @@ class Cycles:
         """(times, terms): 1, and the cosine and the sine of each wave. All are 0 in a bin that was not seen."""
         angles = 2 * np.pi * phases @ np.reshape(self.waves, (-1, 2)).T
         terms = np.column_stack([np.ones(len(phases)), np.cos(angles), np.sin(angles)])
-        return np.asarray(terms * np.isin(self.bins(phases), self.seen)[:, None])
+        is_seen = np.isin(self.bins(phases), self.seen)[:, None]
+        return np.asarray(terms * is_seen)
 
     def in_words(self) -> str:
         """Empty if there are none."""

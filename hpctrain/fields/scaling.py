@@ -61,12 +61,14 @@ class ChannelSums:
     @property
     def mean(self) -> np.ndarray:
         """0 without values."""
-        return np.asarray(self.total / np.maximum(self.num_finite, 1))
+        count = np.maximum(self.num_finite, 1)
+        return np.asarray(self.total / count)
 
     @property
     def mean_square(self) -> np.ndarray:
         """0 without values."""
-        return np.asarray(self.squares / np.maximum(self.num_finite, 1))
+        count = np.maximum(self.num_finite, 1)
+        return np.asarray(self.squares / count)
 
     @property
     def deviation(self) -> np.ndarray:

@@ -185,9 +185,10 @@ class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
         weights = (is_known[history:] & mask) * self._areas
         if not is_known.all():
             # An earlier value that is missing takes that of the start, so that it is not seen as a change.
-            targets[: history - 1] = np.where(
-                is_known[: history - 1] & mask, targets[: history - 1], targets[history - 1]
-            )
+            earlier, at_start = targets[: history - 1], targets[history - 1]
+            is_kept = is_known[: history - 1] & mask
+            filled = np.where(is_kept, earlier, at_start)
+            targets[: history - 1] = filled
         sample = {
             "states": _without_nan(targets)[:history],
             "future": targets[history:],

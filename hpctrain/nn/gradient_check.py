@@ -111,7 +111,8 @@ class _Comparison:
         host = on_host(array).astype("float64")
         shifts = shift * _size(host) * self._random.uniform(0.1, 1, host.shape)
         signs = np.sign(host) if host.any() else self._random.choice([-1, 1], host.shape)
-        return self._xp.asarray(np.array(host + np.where(signs < 0, -shifts, shifts)))
+        signed_shifts = np.where(signs < 0, -shifts, shifts)
+        return self._xp.asarray(np.array(host + signed_shifts))
 
     def _gradients(self) -> tuple[Array, dict[str, Array]]:
         """Those of one pass, while a second one is in progress, whose gradients are 0."""

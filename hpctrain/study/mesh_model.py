@@ -122,7 +122,8 @@ def _blocks(models: Sequence[TimedModel], num_samples: float) -> list[BlockCost]
             taken = np.array([getattr(its, name) for its in timings])
             least = taken.max() * 1e-6 or 1.0  # used for a block without work in this pass
             weights = 1 / np.maximum(taken, least)
-            of_pass, of_sample = nonnegative(rows * weights[:, None], taken * weights)
+            row_weights = weights[:, None]
+            of_pass, of_sample = nonnegative(rows * row_weights, taken * weights)
             seconds[name] = float(of_pass + of_sample * num_samples)
         found.append(
             replace(
