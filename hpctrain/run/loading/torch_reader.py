@@ -21,8 +21,8 @@ from hpctrain.torch_support import internals, patches
 
 _WORKERS_NOT_STARTED = (
     'the workers of the loader could not start by "{}": {}: {}. Such a worker imports your script again, and gets a '
-    "pickled copy of the data set, of the collate function, and of your task if that has the method collate. To fork "
-    'the workers instead, call multiprocessing.set_start_method("fork") at the top of your script'
+    "pickled copy of the data set, of collate_fn and worker_init_fn, and of your task if that has the method collate. "
+    'To fork the workers instead, call multiprocessing.set_start_method("fork") at the top of your script'
 )
 
 
