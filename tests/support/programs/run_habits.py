@@ -56,6 +56,10 @@ def plain(habit):
     return model.state_dict()
 
 
+def seed_worker(number):
+    torch.manual_seed(number)  # which cannot be pickled itself, once torch's compiler has wrapped it
+
+
 def script(habit, folder, stop_at=0):
     with hpctrain.Run(habit, "run.curves=false", "run.progress=none", dir=folder) as run:
         model, optimizer = parts(habit)
@@ -66,7 +70,7 @@ def script(habit, folder, stop_at=0):
             "num_workers": 2,
             "persistent_workers": True,
             "pin_memory": True,
-            "worker_init_fn": torch.manual_seed,
+            "worker_init_fn": seed_worker,
         }
         loader = run.loader(DATA, BATCH, **(workers if habit == "workers" else {}))
         run.track(model=model, optimizer=optimizer, scaler=scaler)

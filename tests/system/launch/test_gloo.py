@@ -15,11 +15,12 @@ TORCHRUN = ("torchrun", "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "-
 SECONDS = 180.0  # on a very busy machine
 
 ENDINGS = """
-import os, signal, sys, time
+import os, signal, sys, time, warnings
 from hpctrain.errors import SettingsError
 from hpctrain.launch.world import join
 
 comm = join().comm  # unlike `init` without the peer watch, so as if each rank were alone on its node
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # from Python 3.12
 if (child := os.fork()) == 0:
     sys.exit()
 assert os.waitpid(child, 0)[1] == 0
