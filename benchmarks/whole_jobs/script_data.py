@@ -69,7 +69,9 @@ class Jpegs:
         self.labels = torch.tensor([int(file.parent.name) for file in self._files])
         self.shape = self[0].shape
         self._order: list[list[int]] = []
-        self._loader = DataLoader(self, batch_sampler=self._order, num_workers=workers, persistent_workers=workers > 0)
+        # With Python 3.14's default, the workers would import torch again, which costs seconds and memory.
+        options = {"persistent_workers": True, "multiprocessing_context": "fork"} if workers else {}
+        self._loader = DataLoader(self, batch_sampler=self._order, num_workers=workers, **options)
 
     def __getitem__(self, row: int) -> Tensor:
         from PIL import Image
