@@ -71,6 +71,13 @@ class CallNumbers:
         self._is_repeatable |= isinstance(stored, dict) and not _differences(label, stored)
         if isinstance(stored, str):  # it holds absolute paths, and would not survive a further move
             records[number]["label"] = label
+        elif stored and stored["data"] != label["data"] and label["items"]:
+            text = (
+                f"training {number} has other data than at an earlier start, and its loop has only a counter. "
+                "If the loop now counts other folds, this one continues from the weights of another fold. Seed your "
+                "split, and loop over the names or numbers of all folds"
+            )
+            self._note(warning("training-may-be-another", text))
         elif stored and stored["data"] != label["data"]:
             self._note(f"training {number} has other data than at an earlier start, or other paths to them")
         elif stored and stored["hyperparameters"] != label["hyperparameters"]:

@@ -1,7 +1,8 @@
 """An operator of an unchanged script with several calls, `programs/unchanged_folds.py`.
 
 Each fold ends with the result of its own data, or the start is refused. A script that names its folds is never refused
-before its end, and repeats no saved step.
+before its end, and repeats no saved step. One case cannot be told from a right resume, and must get a warning: a script
+with unseeded data counts the folds that are left, and the operator changes which these are.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from hpctrain.adopt.call_labels import train_label
 from hpctrain.adopt.call_numbers import CallNumbers
+from hpctrain.base.notes import as_note
 from hpctrain.errors import SettingsError
 
 SCRIPT = Path(__file__).parents[1] / "programs" / "unchanged_folds.py"
@@ -56,7 +58,8 @@ class StandIn:
         run.loaded.has_other_arguments = run.settings.run.match_by_order = False
         run.world.size = 1
         run.was_completed = self._state["code"] == 0
-        self._numbers = CallNumbers(run, run.note)
+        self.notes = []
+        self._numbers = CallNumbers(run, self.notes.append)
 
     def launch(self, script):
         StandIn.present = self
@@ -108,7 +111,7 @@ class ScriptOperator(RuleBasedStateMachine):
         self.run_name = "run"
         self.begun = set()
         self.num_names = self.num_kills = 0
-        self.is_completed = self.is_edited = False
+        self.is_completed = self.is_edited = self.has_lost_files = self.is_warned_of_swap = False
 
     def teardown(self):
         self.patch.undo()
@@ -119,7 +122,11 @@ class ScriptOperator(RuleBasedStateMachine):
         self.patch.chdir(self.working_directory)
         linecache.clearcache()  # as in a new process
         self.patch.setattr(sys, "argv", [str(script)])
-        return StandIn(run_dir, self.plan).launch(script)
+        stand_in = StandIn(run_dir, self.plan)
+        code = stand_in.launch(script)
+        if self.has_lost_files and self.plan["loop"] == "counter_of_those_left" and self.plan["is_unseeded"]:
+            self.is_warned_of_swap |= any(as_note(note).id == "training-may-be-another" for note in stand_in.notes)
+        return code
 
     def new_name(self):
         self.num_names += 1
@@ -185,10 +192,13 @@ class ScriptOperator(RuleBasedStateMachine):
     def remove_the_files_of_a_fold(self, fate, name):
         for file in self.project.glob(f"{name}.*"):
             file.unlink()
+            self.has_lost_files = True
         self.start(fate)
 
     @invariant()
     def each_fold_has_the_result_of_its_data(self):
+        if self.is_warned_of_swap:
+            return
         for file in self.project.glob("*.result"):
             assert float(file.read_text()) == RESULTS[file.stem], f"5: fold {file.stem} has the steps of another"
 

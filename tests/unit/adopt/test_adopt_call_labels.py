@@ -22,6 +22,19 @@ def test_each_fold_ends_with_the_result_of_its_data(number, histories):
     assert check_histories(ScriptOperator, number, histories, 5) >= histories
 
 
+def test_a_fold_that_may_have_taken_the_place_of_another_gets_a_warning():
+    plan = {"skips": "begun", "is_unseeded": True, "folders": "shared", "loop": "counter_of_those_left"}
+    operator = ScriptOperator()
+    try:
+        operator.begin(plan=plan, fate={"signal": "SIGKILL", "after": 2})
+        operator.start_again(fate={"signal": "SIGUSR1", "after": 1})  # only b is left, and saves a step
+        assert not operator.is_warned_of_swap
+        operator.remove_the_files_of_a_fold(fate={"signal": "SIGUSR1", "after": 1}, name="a")  # only a is left
+        assert operator.is_warned_of_swap
+    finally:
+        operator.teardown()
+
+
 def test_a_label_of_format_1_is_known_in_place_and_after_a_move():
     run = Mock(start_folder=Path("/moved"), dir=Path("/moved/run"))
     run.session.world.ranks.once = lambda work: work()
