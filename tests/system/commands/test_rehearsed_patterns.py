@@ -1,8 +1,10 @@
 """`hpctrain rehearse` finds each pattern that gives wrong numbers on a mesh, and accepts its correction."""
 
 import re
+from importlib import metadata
 
 import pytest
+from packaging.version import Version
 from support.rehearsal_server import rehearsal_server
 
 FIRST, ONE = "undisturbed", "on one rank"
@@ -72,6 +74,9 @@ def rehearse(ask_server, repository, tmp_path):
 def test_a_pattern_is_found(rehearse, name):
     code, report = rehearse(name, "wrong")
     text = " ".join(report.split())
+    if name == "FunctionInTransform" and Version(metadata.version("torch")).release >= (2, 16):  # where it is right
+        assert (code, f"{ONE} same" in text) == (0, True)
+        return
     assert code == 1
     if name in ERRORS:
         assert f"{FIRST} FAILED" in text

@@ -123,7 +123,8 @@ def test_every_row_of_the_table_of_features_learns(train_all: Callable, tmp_path
 def test_the_output_of_the_main_job_is_real(launch: Callable, tmp_path: Path) -> None:
     ((command, shown),) = re.findall(r"```console\n\$ (.*?)\n(.*?)```", README.read_text(), re.DOTALL)
     printed = launch("sh", "-c", command, cwd=tmp_path, timeout=SECONDS).stdout
-    without_figures = partial(re.sub, r"\d[\d,.]*", "0")  # times differ, and other processors round otherwise
+    # Times differ, even in their unit, and other processors round otherwise.
+    without_figures = partial(re.sub, r"(\d+ min )?\d[\d,.]*", "0")
     assert {*without_figures(shown).splitlines()} <= {*without_figures(printed).splitlines()}
     assert float(re.findall(r"test loss ([\d.]+)", printed)[-1]) == pytest.approx(loss(shown), rel=0.05)
 
