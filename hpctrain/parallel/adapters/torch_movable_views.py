@@ -24,7 +24,7 @@ def in_own_storage(view: torch.Tensor) -> torch.Tensor:
 
 
 @dataclass(slots=True)
-class _View:
+class _MovableView:
     tensor: torch.Tensor
     in_bucket: torch.Tensor
     storage: torch.UntypedStorage
@@ -35,13 +35,13 @@ class MovableViews:
     """Notices such moves, and undoes them."""
 
     def __init__(self) -> None:
-        self._views: list[_View] = []
+        self._views: list[_MovableView] = []
 
     def add(self, tensor: torch.Tensor, in_bucket: torch.Tensor) -> None:
         """`tensor` has the memory of `in_bucket`, but in another storage."""
         if tensor.is_cpu:
             storage = tensor.untyped_storage()
-            self._views.append(_View(tensor, in_bucket, storage, storage.data_ptr()))
+            self._views.append(_MovableView(tensor, in_bucket, storage, storage.data_ptr()))
 
     def clear(self) -> None:
         """Forget all tensors."""
