@@ -161,7 +161,8 @@ class Bf16(Half):
         odd.
         """
         if package_of(values) == "torch":
-            return reinterpret(values.bfloat16(), "uint16")
+            # Through float32, as for other arrays: torch 2.16 would round a float64 directly, to other bits.
+            return reinterpret(values.float().bfloat16(), "uint16")
         narrow = values.astype(np.float32, copy=False)
         bits = narrow.view(np.uint32)
         rounded = bits >> 16

@@ -82,3 +82,8 @@ def test_the_mean_of_numbers_that_have_16_bits_is_exact() -> None:
     means, residuals, _ = averages(lambda: build("bf16", 101), [step])
     np.testing.assert_array_equal(means[0, 0], step.mean(axis=0))
     assert not residuals.any()
+
+
+def test_a_float64_gets_the_same_bfloat16_from_torch_as_from_numpy():
+    values = np.array([1 + 2**-8 + 2**-40])  # just above a tie, but exactly one as a float32
+    assert Bf16().words(torch.from_numpy(values)).tolist() == Bf16().words(values).tolist() == [0x3F80]
