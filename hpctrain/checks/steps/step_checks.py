@@ -18,6 +18,7 @@ from hpctrain.arrays.late_read import LateRead
 from hpctrain.arrays.library import gpu_arrays_of
 from hpctrain.base.notes import Note, warning
 from hpctrain.parallel.memory import is_torch
+from hpctrain.parallel.registry import distributed_models
 from hpctrain.parallel.trainable import GRADIENT_OBSERVERS
 from hpctrain.run.run_state import RunState
 
@@ -84,7 +85,7 @@ class StepChecks:
         """Watch the backward passes of distributed models, if the step is checked."""
         if self.is_due and not self._run.privacy:
             GRADIENT_OBSERVERS.add(self._add_gradient)
-            if self._watches_inputs:
+            if self._watches_inputs and not _has_model_compiled_in_place():
                 from hpctrain.checks.steps.torch_model_inputs import ModelInputs
 
                 self._inputs = ModelInputs()
@@ -184,3 +185,8 @@ def sampled_sum(tensor: Any) -> Any:
 
 def _are_close(first: Sequence[float], second: Sequence[float]) -> bool:
     return all(isfinite(a) and isclose(a, b, rel_tol=_ROUNDING) for a, b in zip(first, second, strict=False))
+
+
+def _has_model_compiled_in_place() -> bool:
+    """After `model.compile()`, a global hook sees no inputs, and makes torch 2.16 compile the model again."""
+    return any(getattr(model, "_compiled_call_impl", None) for model, _ in distributed_models())
