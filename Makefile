@@ -157,7 +157,6 @@ reproduce: $(TEST_READY)  ## published results beside ours: SHAKESPEARE=input.tx
 	$(IN_VENV) python -m benchmarks.reproduce $(ARGS) $(if $(SHAKESPEARE),--shakespeare "$(SHAKESPEARE)")
 
 campaign: $(TEST_READY),test-slow,benchmarks .peers/.ready  ## measure all figures of the manual: SHAKESPEARE=input.txt; needs root
-	$(IN_VENV) python tests/without_gpu/cuda_emulator/build.py
 	$(IN_VENV) python -m benchmarks.campaign $(if $(SHAKESPEARE),--shakespeare "$(SHAKESPEARE)") $(ARGS)
 	$(IN_VENV) python -m scripts.make_performance
 	$(IN_VENV) python -m scripts.pictures tools

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import os
+import runpy
 import shutil
 from collections.abc import Collection
 from importlib.util import find_spec
 
 from benchmarks.harness import delay
+from benchmarks.harness.machine import ROOT
 from benchmarks.harness.namespaces import PROGRAMS
 from benchmarks.harness.peers import MPIS, TITLES, pythons
 
+EMULATOR_BUILD = ROOT / "tests" / "without_gpu" / "cuda_emulator" / "build.py"
 WITH_HOSTS = ("drop_ins", "hosts_all_reduce", "hosts_step_time", "latency", "pipeline", "tensor")
 PACKAGE_OF = {
     "finetune": "trl",
@@ -39,4 +42,14 @@ def missing(benchmarks: Collection[str]) -> list[str]:
     peers = {peer for benchmark in benchmarks for peer in PEERS_OF.get(benchmark, ())}
     if len(pythons(peers, ())) < len(peers):
         lacking.append("the other MPIs and trainers, which `make campaign` installs")
+    if "gpu_memory" in benchmarks and not _can_emulate_gpus():
+        lacking.append('g++ and a CPU build of torch, to emulate GPUs: see "The campaign" in benchmarks/README.md')
     return lacking
+
+
+def _can_emulate_gpus() -> bool:
+    try:
+        runpy.run_path(str(EMULATOR_BUILD))["torch_folder"]()
+    except ImportError:
+        return False
+    return shutil.which("g++") is not None

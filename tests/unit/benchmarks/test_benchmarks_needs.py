@@ -26,13 +26,23 @@ def bare_machine(monkeypatch, tmp_path):
         (["finetune"], ["trl"]),
         (["all_reduce"], ["other MPIs"]),
         (["tensor"], ["root", "iproute2"]),
-        (BENCHMARKS, ["root", "iproute2", "vde-switch", "lightning, opacus, trl", "other MPIs"]),
+        (BENCHMARKS, ["root", "iproute2", "vde-switch", "lightning, opacus, trl", "other MPIs", "emulate GPUs"]),
     ],
 )
 def test_a_selection_needs_only_what_it_uses(benchmarks, expected):
     lacking = needs.missing(benchmarks)
     assert len(lacking) == len(expected)
     assert all(words in message for words, message in zip(expected, lacking, strict=True))
+
+
+@pytest.mark.parametrize(("library", "num_lacking"), [("libtorch_cpu.so", 0), ("libtorch_cuda.so", 1)])
+def test_emulated_gpus_need_a_torch_for_cpus(monkeypatch, tmp_path, library, num_lacking):
+    (tmp_path / "torch" / "lib").mkdir(parents=True)
+    (tmp_path / "torch" / "lib" / library).touch()
+    (tmp_path / "torch" / "__init__.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(needs.shutil, "which", lambda name: name)
+    assert len(needs.missing(["gpu_memory"])) == num_lacking
 
 
 def test_every_benchmark_that_makes_hosts_asks_for_them():
