@@ -4,7 +4,7 @@
 
 Jobs make their first 30 steps, and scripts run to their end, on two ranks. The exit code is 1 if a result differs in
 any bit. Releases up to 0.6.0 had torch's kernels and other rows on each rank, so beside them the checkout runs with
-HPCTRAIN_COMPAT=0.6. Needs the git history and the environment of `make test-all`, and downloads distilgpt2.
+HPCTRAIN_COMPAT=0.6. Needs the git history and the environment of `make test-older-torch`, and downloads distilgpt2.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ from zlib import crc32
 
 import pytest
 from hypothesis import settings
+from support.torchscript import has_torchscript
 
 # A busy machine must not fail a test: how long something takes is a question for benchmarks/.
 settings.register_profile("hpctrain", deadline=None)
@@ -26,11 +27,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    if item.get_closest_marker("torchscript"):
-        import torch
-
-        if not hasattr(torch.jit, "script"):
-            pytest.skip("its library needs TorchScript, which this torch lacks; see make test-older-torch")
+    if item.get_closest_marker("torchscript") and not has_torchscript():
+        pytest.skip("its library needs TorchScript, which this torch lacks; see make test-older-torch")
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:

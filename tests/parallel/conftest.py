@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, TypeVar
 import pytest
 from hypothesis import Phase, settings
 from pytest_mpi import MPIPlugin
+from support.torchscript import has_torchscript
 from support.worlds import LARGEST_WORLD, Case, Place, both_shares, core_share, further_share, quick_share
 
 from hpctrain.launch.world import World, join
@@ -350,6 +351,8 @@ def _case(item: pytest.Item, launched: int) -> Case:
     launchers = [True] if "needs_mpi" in marks or IS_EMULATED else [True, False]
     places = [Place(has_mpi, size) for size in range(fewest, most + 1) for has_mpi in launchers]
     if ("not_emulated" if IS_EMULATED else "emulated") in marks:
+        places = []
+    if "torchscript" in marks and not has_torchscript():
         places = []
     values = [_key(value) for name, value in item.callspec.params.items() if name != "world"]
     return Case(_name(item), tuple(values), tuple(places), "slow" in marks, "many_cases" in marks)

@@ -149,7 +149,8 @@ def test_the_slow_tests_of_each_system_file_are_in_one_part() -> None:
 def test_a_skip_fails_the_core(tmp_path: Path, option: str, code: int) -> None:
     (tmp_path / "conftest.py").write_text((TESTS / "conftest.py").read_text())
     (tmp_path / "test_it.py").write_text("import pytest\ndef test_it():\n    pytest.skip()")
-    done = subprocess.run([sys.executable, "-m", "pytest", option], cwd=tmp_path, capture_output=True, text=True)
+    command = [sys.executable, "-m", "pytest", "-o", f"pythonpath={shlex.quote(str(TESTS))}", option]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert "1 skipped" in done.stdout
     assert done.returncode == code
 
