@@ -34,6 +34,7 @@ import xarray
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 FIRST, SECOND, THIRD, FOURTH, FIFTH = "3835b1a", "ef529ebf", "161c021c", "bd6942ca", "54b92e8f"
+SIXTH, SEVENTH, EIGHTH = "176fc6ff", "2f1b8018", "5b276a6c"
 SMALL = "model.engine=numpy training.dtype=float64 training.batch_size=8 schedule.warmup_steps=2 optimizer.lr=0.05"
 MLP = f"{SMALL} model.kind=mlp model.hidden=[3]"
 HOUSES = "data.source=csv data.path=houses.csv"
@@ -73,6 +74,11 @@ SINCE_SIXTH = {
     "anomalies": f"{TORCH} task.kind=field_forecast data.path=seasons.nc data.target=[height] "
     "data.features=[height,wind] data.anomalies=true data.future_forcings=true data.bounds=auto model.wrap=true "
     "model.channels=[2,2]",
+}
+SINCE_NINTH = {
+    "numpy-factory": f"{SMALL} {HOUSES} model.factory=own_numpy_code:network",
+    # BatchNorm makes its weights depend on which rank gets a row.
+    "mixed-rows": f"{TORCH} {HOUSES} model.factory=own_code:network run.local_ranks=2",
 }
 STUDY_JOB = """\
 [data]
@@ -187,6 +193,8 @@ def make(commit: str, work: Path) -> None:
     if commit not in (FIRST, SECOND, THIRD, FOURTH, FIFTH):
         write_seasons(project)
         jobs = SINCE_SIXTH | jobs
+    if commit not in (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH):
+        jobs = SINCE_NINTH | jobs
     for name, settings in jobs.items():
         train = ["-m", "hpctrain.train", *settings.split(), *([] if commit == FIRST else ["run.curves=false"])]
         python(*train, f"run.dir=run-{name}", "training.max_steps=4")
