@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import tarfile
 import tempfile
 from pathlib import Path
 
@@ -28,8 +27,8 @@ def build_horovod(python: Path) -> None:
         download = ["download", "--no-deps", "--no-build-isolation", "--dest", folder, f"horovod=={VERSION}"]
         subprocess.run([*pip, *download], env=environment, check=True)
         source = Path(folder) / f"horovod-{VERSION}"
-        with tarfile.open(f"{source}.tar.gz") as archive:
-            archive.extractall(folder, filter="data")
+        # The tarfile of Debian's Python 3.11.2 has no filter that keeps files inside the folder.
+        subprocess.run(["tar", "xf", f"{source}.tar.gz"], cwd=folder, check=True)
         for name, old, new in EDITS:
             (source / name).write_text((source / name).read_text().replace(old, new))
         subprocess.run([*pip, "install", "--no-build-isolation", str(source)], env=environment, check=True)
