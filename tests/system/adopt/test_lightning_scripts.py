@@ -10,6 +10,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from support.archives import unpack
 from support.lightning_launches import forked_launches
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("lightning"), reason="needs Lightning")]
@@ -236,7 +237,7 @@ def test_format_1_resumes(adopted, undisturbed, tmp_path):
 @pytest.mark.parametrize("number", [2, 3])
 def test_a_later_format_resumes(adopted, undisturbed, tmp_path, number):
     archive = Path(__file__).with_name(f"lightning_format_{number}.tar.xz")
-    shutil.unpack_archive(archive, tmp_path / "run", filter="data")
+    unpack(archive, tmp_path / "run")
     assert adopted("teacher", ranks=1).count(BATCH) == 14
     assert_same_losses(results(tmp_path), undisturbed("teacher", ranks=1))
 

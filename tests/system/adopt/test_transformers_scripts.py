@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.archives import unpack
 
 pytestmark = pytest.mark.slow
 TESTS = Path(__file__).parents[2]
@@ -213,7 +214,7 @@ def test_the_curves_get_losses_logs_and_evaluations(adopted):
 
 
 def test_a_checkpoint_of_format_1_is_resumed(plain, adopted):
-    shutil.unpack_archive(Path(__file__).with_name("transformers_format_1.tar.xz"), adopted.path / "run", filter="data")
+    unpack(Path(__file__).with_name("transformers_format_1.tar.xz"), adopted.path / "run")
     assert adopted.start() == plain.start() == 0
     assert adopted.seen() == [line for line in plain.seen() if int(line.split()[0]) >= 1]
     assert adopted.read()[0]["loss"] == pytest.approx(plain.read()[0]["loss"], rel=1e-4)  # processors round differently
@@ -223,7 +224,7 @@ def test_a_checkpoint_of_format_1_is_resumed(plain, adopted):
 def test_a_checkpoint_of_a_later_format_is_resumed(plain, adopted, number, features):
     """That of format 2 has a folder of the Trainer, and that of 3 a teacher outside the model."""
     archive = Path(__file__).with_name(f"transformers_format_{number}.tar.xz")
-    shutil.unpack_archive(archive, adopted.path / "run", filter="data")
+    unpack(archive, adopted.path / "run")
     case = {**CASES["one_rank"], "features": features}
     assert adopted.start(**case) == plain.start(**case) == 0
     assert adopted.seen() == [line for line in plain.seen() if int(line.split()[0]) >= 1]
@@ -231,7 +232,7 @@ def test_a_checkpoint_of_a_later_format_is_resumed(plain, adopted, number, featu
 
 
 def test_a_subclass_resumes_from_format_1_and_then_saves_itself(adopted):
-    shutil.unpack_archive(Path(__file__).with_name("transformers_format_1.tar.xz"), adopted.path / "run", filter="data")
+    unpack(Path(__file__).with_name("transformers_format_1.tar.xz"), adopted.path / "run")
     assert adopted.start(features="own_state") == 0
     assert min(adopted.seen()).startswith("1 ")
     assert (adopted.path / "run/checkpoints/step-00000006/transformers-1-last/checkpoint-6/scale.json").exists()

@@ -9,13 +9,13 @@ import re
 import shutil
 import subprocess
 import sys
-import tarfile
 import venv
 import zipfile
 from importlib import metadata
 from pathlib import Path
 
 import pytest
+from support.archives import unpack
 from support.run_files import summary
 
 from hpctrain.version import __version__
@@ -59,9 +59,7 @@ def wheel(source, tmp_path_factory):
     dist = tmp_path_factory.mktemp("dist")
     call(sys.executable, "-m", "build", "--sdist", "--no-isolation", "--outdir", dist, source)
     (sdist,) = dist.glob("*.tar.gz")
-    with tarfile.open(sdist) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
-        archive.extractall(dist)
+    unpack(sdist, dist)
     call(sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", dist, dist / f"hpctrain-{__version__}")
     (wheel,) = dist.glob("*.whl")
     return wheel
