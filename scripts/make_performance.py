@@ -28,6 +28,7 @@ PAGES = [
     ROOT / page for page in ("README.md", "docs/performance.md", "docs/reproduced.md", "docs/reference/parallelism.md")
 ]
 BLOCK = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+ALL_REDUCE_PAGE = "docs/performance.md#collectives"
 HEADER = ["case", "hpctrain", "baseline", "kind", "verdict"]
 # How the pages call the cases and peers of the results.
 NAMES = {
@@ -256,8 +257,10 @@ def readme_all_reduce() -> str:
     sizes, *times = zip(*(line[:3] for line in SHOWN_ALL_REDUCE.lines()), strict=True)
     ours, peers = ([re.sub(r".*: | \(.*", "", text) for text in cells] for cells in times)
     lines = [["all-reduce on 2 ranks", *sizes], ["hpctrain", *ours], ["fastest of 3 MPIs and Gloo", *peers]]
-    machines = dict.fromkeys(measured_on(result).partition(", ")[2] for result in (*OF_TOOLS, ALL_REDUCE.result))
-    return f"{markdown(lines)}\n\nThe chart and the table were measured {', and '.join(machines)}."
+    of_chart, of_table = (measured_on(result).partition(", ")[2] for result in (OF_TOOLS[0], ALL_REDUCE.result))
+    if of_chart == of_table:
+        return f"{markdown(lines)}\n\nThe chart and the table were measured {of_chart}."
+    return f"{markdown(lines)}\n\nThe chart was measured {of_chart}, and the table [separately]({ALL_REDUCE_PAGE})."
 
 
 def usual_place() -> str:
