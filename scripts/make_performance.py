@@ -105,8 +105,6 @@ NAMES = {
 NAMES |= {f"{mpi} {form}": mpi for mpi in MPIS.values() for form in all_reduce.PEER_FORMS.values()}
 # Results, with their commits, whose peers lacked one of our optimisations. A new measurement ends the mark.
 WITH_WEAKER_PEER: dict[tuple[str, str], str] = {}
-# A commit from before `run.kernels`. The page says so while most of its tables are of that commit.
-WITHOUT_ONEDNN = "5b276a6c282b"
 
 
 @dataclass(frozen=True)
@@ -242,13 +240,9 @@ def with_latency() -> str:
 def machine() -> str:
     place = usual_place()
     text = f"Unless a table says otherwise, it was measured at {place}."
-    without_onednn = (
-        "neither hpctrain nor the baselines use [oneDNN for matrix products](fast_steps.md#matrix-products-on-cpus)"
-    )
-    if WITHOUT_ONEDNN in place:
-        return f"{text} At that commit, {without_onednn}."
     if not ("AMD" in place and "AVX-512" in place):
-        return f"{text} On that processor, {without_onednn}."
+        onednn = "[oneDNN for matrix products](fast_steps.md#matrix-products-on-cpus)"
+        return f"{text} On that processor, neither hpctrain nor the baselines use {onednn}."
     return text
 
 
