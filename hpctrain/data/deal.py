@@ -21,8 +21,8 @@ from functools import partial
 import numpy as np
 
 from hpctrain.data.order import Indices
-from hpctrain.data.partition import by_deal, ranks_in_deal
-from hpctrain.data.rows import Rows
+from hpctrain.data.partition import ranks_in_deal
+from hpctrain.data.rows import DealtRows, Rows
 from hpctrain.layout.rank_group import RankGroup
 
 _SEED = 0  # stored runs depend on it
@@ -31,9 +31,9 @@ Piece = tuple[np.ndarray, ...]
 """The ids of some samples, followed by arrays with a row for each of them."""
 
 
-def dealt_ids(length: int, ranks: RankGroup) -> Indices:
-    """Those of `length` samples that this rank holds after the deal, ascending."""
-    return by_deal(length, ranks.size, ranks.rank, _SEED)
+def dealt_ids(length: int, ranks: RankGroup) -> DealtRows:
+    """Those of `length` samples that this rank holds after the deal. Not an array, which each batch would search."""
+    return DealtRows(length, ranks.size, ranks.rank, _SEED)
 
 
 def deal_samples(

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from hpctrain.data.order import Indices, Purpose, SampleOrder, is_sorted, keyed_order
-from hpctrain.data.rows import RowRange, hashed
+from hpctrain.data.rows import DealtRows, RowRange, hashed
 from hpctrain.layout.blocks import block
 
 
@@ -38,14 +38,9 @@ def by_hash(length: int, ranks: int, rank: int, seed: int, order: SampleOrder = 
 
 
 def by_deal(length: int, ranks: int, rank: int, seed: int) -> Indices:
-    """Each `ranks` consecutive ids are dealt to all ranks, so that a rank finds its own without a look at the others.
-
-    A hash says at which rank each deal begins. Otherwise the parts could coincide with a period of the data.
-    """
+    """Each `ranks` consecutive ids are dealt to all ranks, so a rank finds its own without a look at the others."""
     block(length, ranks, rank)  # checks the arguments
-    deals = np.arange(-(-length // ranks))
-    ids = deals * ranks + (hashed(deals, seed, ranks) + rank) % ranks
-    return np.asarray(ids[ids < length])
+    return DealtRows(length, ranks, rank, seed)[:]
 
 
 def ranks_in_deal(ids: Indices, ranks: int, seed: int) -> Indices:

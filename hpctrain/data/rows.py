@@ -137,6 +137,32 @@ class TiledRows(LazyRows):
         return hashed(tiles, self.seed, self.period)
 
 
+@dataclass(frozen=True)
+class DealtRows(LazyRows):
+    """What `rank` gets of `range(length)`, if each `ranks` consecutive numbers are one deal to all ranks.
+
+    A hash says at which rank each deal begins. Otherwise the parts could coincide with a period of the data.
+    """
+
+    length: int
+    ranks: int
+    rank: int
+    seed: int
+
+    def __len__(self) -> int:
+        return int(self.searchsorted(np.array([self.length]))[0])
+
+    def _at(self, positions: np.ndarray) -> np.ndarray:
+        turns = (hashed(positions, self.seed, self.ranks) + self.rank) % self.ranks
+        return np.asarray(positions * self.ranks + turns)
+
+    def searchsorted(self, rows: np.ndarray, /) -> np.ndarray:
+        """See `LazyRows`."""
+        limits = np.minimum(rows, self.length)
+        deals = limits // self.ranks
+        return np.asarray(deals + (self._at(deals) < limits))
+
+
 def positions_in(rows: Rows, others: Rows) -> Rows:
     """The positions in `rows` of those that are among `others`; an array unless these are a `RowRange`."""
     if isinstance(others, RowRange):

@@ -11,7 +11,7 @@ import pytest
 
 from hpctrain.data import look_through
 from hpctrain.data.deal import deal_samples, dealt_ids
-from hpctrain.data.partition import by_range
+from hpctrain.data.partition import by_range, ranks_in_deal
 from hpctrain.data.sources.csv_file import Csv
 from hpctrain.errors import DataError
 from hpctrain.job.load import load_job
@@ -52,13 +52,28 @@ def test_each_sample_is_read_once_and_reaches_its_rank_in_a_few_hops(run_ranks: 
 
         ranks, local_ids = RankGroup(rank, size, gather, shift=shift), by_range(length, size, rank)
         pieces = [*deal_samples(lambda ids: read.extend(ids) or (ids * 10,), local_ids, 16, ranks)]
-        assert sorted(number for ids, _ in pieces for number in ids) == dealt_ids(length, ranks).tolist()
+        assert sorted(number for ids, _ in pieces for number in ids) == dealt_ids(length, ranks)[:].tolist()
         assert all(np.array_equal(values, ids * 10) for ids, values in pieces)
         assert len(partners) <= (size - 1).bit_length()
         assert max(sent, default=0) <= 2 * 16
         return read
 
     assert [number for read in run_ranks(size, work) for number in read] == [*range(length)]
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 7, 512])
+@pytest.mark.parametrize("length", [0, 1, 5, 6, 511, 512, 1543])
+def test_the_place_of_a_dealt_sample_is_that_in_an_array(size: int, length: int) -> None:
+    owners, asked = ranks_in_deal(np.arange(length), size, 0), np.arange(length + 2 * size)
+    for rank in range(size):
+        ids, stored = dealt_ids(length, RankGroup(rank, size, list)), np.flatnonzero(owners == rank)
+        np.testing.assert_array_equal(ids[:], stored)
+        np.testing.assert_array_equal(ids.searchsorted(asked), stored.searchsorted(asked))
+
+
+def test_the_place_of_a_dealt_sample_needs_no_array_of_all() -> None:
+    ids, places = dealt_ids(10**15, RankGroup(5, 512, list)), np.array([10**12, 0, 77])
+    np.testing.assert_array_equal(ids.searchsorted(ids[places]), places)
 
 
 def test_an_error_in_one_piece_is_raised_on_all_ranks(run_ranks: Open) -> None:
