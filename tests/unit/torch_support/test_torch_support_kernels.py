@@ -36,8 +36,10 @@ def torch_alone():
         yield
 
 
-def assert_rounded(found, exact):
-    assert (found.double() - exact).abs().max() <= ROUNDING * exact.abs().max()
+def assert_rounded(found, exact, num_terms=1):
+    # On some Intel processors, oneDNN adds the terms one after another. Their roundings add up like a random walk.
+    rounding = max(ROUNDING, num_terms**0.5 * 2**-24)
+    assert (found.double() - exact).abs().max() <= rounding * exact.abs().max()
 
 
 def matrix(draw, rows, columns):
@@ -96,7 +98,7 @@ def test_any_shapes_strides_and_factors_give_the_result_of_float64_or_the_bits_o
         assert facts(found) == facts(expected)
         if calls:
             num_by_onednn += 1
-            assert_rounded(found, exact)
+            assert_rounded(found, exact, max(num_terms for _, num_terms, _ in calls))
         else:
             assert torch.equal(found, expected)  # torch's own rounding can exceed ROUNDING on Intel's processors
     assert num_by_onednn > 40
