@@ -5,13 +5,16 @@ from __future__ import annotations
 import gc
 import os
 from collections import defaultdict
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from pathlib import Path
+from unittest import mock
 from zlib import crc32
 
 import pytest
 from hypothesis import settings
 from support.torchscript import has_torchscript
+
+from hpctrain.base.importing import importing
 
 # A busy machine must not fail a test: how long something takes is a question for benchmarks/.
 settings.register_profile("hpctrain", deadline=None)
@@ -41,12 +44,18 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Keep what is imported and collected out of garbage collection: torch alone is a sixth of a second each time."""
-    gc.disable()
-    try:
+    with importing():
         return (yield)
-    finally:
-        gc.freeze()
-        gc.enable()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def freezes_counted() -> Iterator[None]:
+    """Each `fit` asks twice whether more objects are frozen. After many tests, Python needs seconds to count them."""
+    with (
+        mock.patch("gc.freeze", wraps=gc.freeze) as freeze,
+        mock.patch("gc.get_freeze_count", side_effect=lambda: freeze.call_count),
+    ):
+        yield
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -15,6 +15,13 @@ from hpctrain.run_dir.code_record import CodeRecord
 from hpctrain.run_dir.run_dir import RunDir
 
 
+@pytest.fixture(autouse=True)
+def script_of_two_modules(monkeypatch):
+    """All collected tests would count as the script, and the search of their variables takes minutes."""
+    script = {__name__, cases.__name__}
+    monkeypatch.setattr("hpctrain.adopt.torch_trainer_variables.is_of_script", lambda name: name in script)
+
+
 def differences(folder, hooks, step):
     """Of a script that is stopped after this step."""
     saved = checkpoint = None
