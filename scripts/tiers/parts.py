@@ -85,7 +85,7 @@ def feature_parts(has_emulator: bool, after_core: bool = False) -> Parts:
         "quick-unit": [
             Command(f"{UNIT} {QUICK} {selection} --hypothesis-profile few tests/unit"),
             Command(_on_stand_ins(has_emulator)),
-            Command(f"{REAL_CUPY} {_paths(OF_REAL_CUPY)}"),
+            Command(f"{REAL_CUPY} -n 2 --dist loadfile {_paths(OF_REAL_CUPY)}"),
         ],
         "quick-parallel": [
             *_on_both_launchers(f"{selection} tests/parallel --share=quick"),
