@@ -48,7 +48,7 @@ CORE = Feature(
 )
 
 EVERY_COMMAND = "package/test_installed.py::test_the_main_job_and_every_command[wheel]"
-EVERY_STRATEGY = "parallel/test_composition.py::test_a_run_in_two_parts_is_the_whole_run"
+IN_TWO_PARTS = "parallel/test_composition.py::test_a_run_in_two_parts_is_the_whole_run"
 FAILURE_ON_AN_AXIS = "resilience/test_divided_failures.py::test_all_ranks_end_and_the_message_names_the_rank"
 TENSOR, DOMAIN = f"{FAILURE_ON_AN_AXIS}[tensor-forward-raise]", f"{FAILURE_ON_AN_AXIS}[domain-hook-raise]"
 RIGHT_PROGRAMS = "checks/test_right_programs.py::test_calls_batches_and_weights_are_those_of_plain_torch"
@@ -85,7 +85,7 @@ FEATURES = {
     ),
     "checks": Feature(
         "system/checks/*",
-        tuple(f"{RIGHT_PROGRAMS}[{way}-{ranks}]" for way in ("loop", "task", "lightning") for ranks in (1, 2)),
+        (f"{RIGHT_PROGRAMS}[loop-2]", f"{RIGHT_PROGRAMS}[task-1]"),
     ),
     "compat": Feature(
         "*/compat/* *horovod* *torch_distributed*",
@@ -127,18 +127,21 @@ FEATURES = {
     "tensor": Feature("*/tensor/* *parallel_tensor* *_tensor.py */test_*axes*", (TENSOR,)),
     "domain": Feature("*domain* */test_*axes*", (DOMAIN,)),
     "experts": Feature("*experts*", ("parallel/test_experts_job.py::test_experts_on_two_ranks_resume_on_one",)),
-    "sharding": Feature("*sharding* *sharded* *device_shard* *whole_matrices*", (EVERY_STRATEGY,)),
+    "sharding": Feature(
+        "*sharding* *sharded* *device_shard* *whole_matrices*",
+        (f"{IN_TWO_PARTS}[sharded parameters, fp16]", f"{IN_TWO_PARTS}[sharded gradients, numpy]"),
+    ),
     "strategies": Feature(
         "*/strategies/* *gossip* *hogwild* *local_sgd* *local_steps* *parameter_server* *asynchronous* "
         "*device_strategies*",
         (
-            EVERY_STRATEGY,
+            f"{IN_TWO_PARTS}[overlapped diloco]",
             "parallel/test_composition.py::test_strategies_that_mean_the_same_step_come_to_the_same_loss",
             "parallel/test_asynchronous.py::test_a_rank_that_is_suspended_holds_up_nobody_and_catches_up[hogwild]",
             "parallel/test_local_steps.py::test_a_run_goes_on_with_an_average_under_way",
         ),
     ),
-    "compression": Feature("*compress*", (EVERY_STRATEGY,)),
+    "compression": Feature("*compress*", (f"{IN_TWO_PARTS}[powersgd]", f"{IN_TWO_PARTS}[compressed gossip]")),
     "reproducible": Feature(
         "*reproducible*", ("parallel/test_reproducible.py::test_nor_with_processes_of_their_own_and_without_mpi",)
     ),
@@ -165,7 +168,6 @@ FEATURES = {
         (
             "slurm/test_submit.py::test_a_job_that_is_followed_gives_its_exit_code",
             "slurm/test_submit_script.py::test_a_script_runs_from_a_snapshot",
-            "slurm/test_edited_project.py::test_a_hydra_project_is_edited_requeued_and_submitted_again",
             "slurm/test_submit_sweep.py::test_a_job_is_swept_on_one_node",
             "slurm/test_step_gpus.py::test_each_rank_has_a_gpu_of_its_own[gpus-srun]",
             f"{FIRST_DAY}::test_the_host_has_no_torch_and_nobody_has_mpi",
@@ -257,7 +259,6 @@ FEATURES = {
         "unit/test_docs* system/examples/* system/package/*",
         (
             "package/test_readme.py::test_the_commands_work_as_printed",
-            "examples/test_ways_to_start.py::test_a_cell[distributed_loop-submit]",
             "examples/test_ways_to_start.py::test_a_cell[mpi4py_loop-supervise]",
         ),
     ),
@@ -265,14 +266,7 @@ FEATURES = {
         "*own_layers* */test_nn_factory.py */test_nn_loop.py */test_numpy_examples.py",
         ("examples/test_numpy_examples.py::test_the_commands_of_the_page_work_without_torch",),
     ),
-    "benchmarks": Feature(
-        "*benchmarks*",
-        (
-            "test_benchmarks.py::test_it_runs_at_a_tiny_size[all_reduce]",
-            "test_benchmarks.py::test_it_runs_at_a_tiny_size[manifest]",
-            "test_benchmarks.py::test_it_runs_at_a_tiny_size[run_overhead]",
-        ),
-    ),
+    "benchmarks": Feature("*benchmarks*", ("test_benchmarks.py::test_it_runs_at_a_tiny_size[all_reduce]",)),
     "testing": Feature(
         "unit/test_support_* unit/test_tiers.py system/test_system_habits.py",
         ("test_system_habits.py::test_a_failure_on_one_rank_ends_the_world",),
@@ -283,6 +277,7 @@ FEATURES = {
 FURTHER_STORIES = ("test_lost_names.py::test_closing_the_last_model_restores_torch",)
 
 NOT_IN_CI = {
+    "adopt/test_lightning_memory.py": "starts a server for Lightning of its own; CI has Lightning's saves and resumes",
     "adopt/test_study_parts.py": "a story of studies splits the steps of DDP, and unit tests profile a loop",
     "adopt/test_scripts_on_emulated_gpus.py": "each test has three launches, which import a trainer on every rank",
     "commands/test_report.py": "needs Chromium",
@@ -293,6 +288,7 @@ NOT_IN_CI = {
     "parallel/test_habit_survey.py": "tests the tool that surveys the habits, whose cells CI runs as parallel tests",
     "parallel/test_model_larger_than_a_rank.py": "its tests launch up to 7 ranks for minutes",
     "parallel/test_three_axes.py": "launches 8 ranks with torch; CI has pairs of these axes as parallel tests",
+    "slurm/test_edited_project.py": "runs several jobs with torch; CI submits a snapshot in test_submit_script.py",
     "slurm/test_intel_mpi.py": "needs Intel MPI; CI stops a job behind a wrapper in test_supervise_wrappers.py",
     "slurm/test_lost_nodes.py": "runs 13 jobs on 17 hosts; CI loses nodes in test_preemption.py",
     "slurm/test_slurm_allocations.py": "needs a Slurm with its own defaults; CI checks the requests in unit tests",

@@ -308,6 +308,7 @@ def convolution(in_channels, out_channels):
     return torch.nn.Conv2d(in_channels, out_channels, 3, padding=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "model",
     [

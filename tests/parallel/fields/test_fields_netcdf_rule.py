@@ -93,6 +93,7 @@ def test_a_job(run, folder, expected):
 FIELDS = "task.kind=field_forecast", f"data.target=[{','.join(NAMES)}]", "model.channels=[2]", "training.batch_size=4"
 
 
+@pytest.mark.slow
 def test_fields(run, folder, expected):
     series = hpctrain.FieldWindows.split(folder / "a.nc", NAMES)[0].period.series
     np.testing.assert_allclose(series.read("target", np.arange(24)), expected, rtol=1e-7)

@@ -369,6 +369,7 @@ def assert_resumes(folder, main, body, stops=range(99), may_report=False, **opti
     torch.testing.assert_close(result, expected, rtol=0, atol=1e-12, msg=lambda text: f"{text}\n{options}\n{body}")
 
 
+@pytest.mark.many_cases
 @pytest.mark.parametrize("name", LOOPS)
 def test_each_loop_resumes_exactly(folder, as_function, name, capfd):
     body = compose(random.Random(name), [name])
@@ -508,9 +509,8 @@ def test_one_step_with_each_batch_stops_at_the_step_of_the_request(folder, as_fu
     assert "several steps" not in "".join(capfd.readouterr())
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=[] if seed in (103, 129) else [pytest.mark.slow]) for seed in range(150)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(150))
 def test_composed_scripts_resume_exactly_or_say_so(folder, as_function, seed):
     draw = random.Random(seed)
     body = compose(draw, draw.choices([*LOOPS], k=draw.choice([1, 2])))

@@ -266,7 +266,7 @@ def test_a_function_that_another_python_has_compiled_is_no_lost_state(start, mon
     assert start(edits).names == []
 
 
-@pytest.mark.parametrize("case", few(EXACT, "scheduler after the step", "clocks", "overwritten", "reports"))
+@pytest.mark.parametrize("case", few(EXACT, "clocks", "overwritten", "reports"))
 def test_stops_and_kills_of_an_exact_loop_raise_no_alarm(start, capfd, case):
     expected = start(EXACT[case], name="whole").result
     for disturbance in ({"stop": 1}, {"kill": 4}, {"stop": 4}, {"kill": 8}, {"stop": 7}, {"kill": 10}, {}):

@@ -28,6 +28,7 @@ def launch(forked, folder, steps, *features):
     return most, output
 
 
+@pytest.mark.slow
 def test_nothing_is_copied(forked, tmp_path):
     assert launch(forked, tmp_path, 1)[0] == {"save": WITH_ADAMW}
     most, output = launch(forked, tmp_path, 9)

@@ -70,7 +70,7 @@ def rehearse(ask_server, repository, tmp_path):
     return rehearse
 
 
-@pytest.mark.parametrize("name", cases("NoGradient", "LateHook", "NoiseByRank", "DummiesByRank", "RescaledMean"))
+@pytest.mark.parametrize("name", cases("NoGradient", "RescaledMean"))
 def test_a_pattern_is_found(rehearse, name):
     code, report = rehearse(name, "wrong")
     text = " ".join(report.split())

@@ -47,6 +47,7 @@ def test_the_commands_of_the_page_work_without_torch(run):
         assert logged(f"runs/{name}", "test_accuracy")[-1] > 0.8
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("script", "first"), [("numpy_loop.py", ()), ("numpy_stages.py", ("--stages", "2"))])
 def test_a_script_that_is_stopped_on_four_ranks_ends_on_three_as_one_process_does(run, script, first):
     command, run = (script, "--epochs", "2"), partial(run, env={"HPCTRAIN_SETTINGS": "run.log_every=1"})

@@ -131,14 +131,12 @@ def test_strategies_that_mean_the_same_step_come_to_the_same_loss(train: Callabl
 
 
 @pytest.mark.slow
-def test_a_run_in_two_parts_is_the_whole_run(train_all: Callable, tmp_path: Path) -> None:
-    runs = []
-    for name, overrides in (ALONE | CONTINUED).items():
-        if name not in BY_CHANCE:
-            runs.append(job(tmp_path / name / "whole", STEPS, overrides))
-        runs.append(job(tmp_path / name / "parts", STEPS // 2, overrides))
-        runs.append(job(tmp_path / name / "parts", STEPS, [*overrides, "run.resume=auto"]))
-    train_all(runs, ranks=3, timeout=600)
-    for name in (ALONE | CONTINUED).keys() - BY_CHANCE:
-        whole, parts = (summary(tmp_path / name / part)["weights_sha256"] for part in ("whole", "parts"))
-        assert parts == whole, name
+@pytest.mark.parametrize("name", ALONE | CONTINUED)
+def test_a_run_in_two_parts_is_the_whole_run(train_all: Callable, tmp_path: Path, name: str) -> None:
+    overrides = (ALONE | CONTINUED)[name]
+    whole, parts = tmp_path / "whole", tmp_path / "parts"
+    train_all([job(parts, STEPS // 2, overrides), job(parts, STEPS, [*overrides, "run.resume=auto"])], ranks=3)
+    assert (summary(parts)["status"], summary(parts)["steps"]) == ("completed", STEPS)
+    if name not in BY_CHANCE:
+        train_all([job(whole, STEPS, overrides)], ranks=3)
+        assert summary(parts)["weights_sha256"] == summary(whole)["weights_sha256"]

@@ -27,6 +27,7 @@ for name in sys.argv[1:]:
 """
 
 
+@pytest.mark.slow
 def test_every_module_can_be_imported() -> None:
     pytest.importorskip("torch")
     pytest.importorskip("mpi4py")

@@ -114,6 +114,7 @@ print(json.dumps([graphs, len(rules), weights.tolist()]))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "module", ["torch._dynamo", pytest.param("torch._inductor.compile_fx", marks=pytest.mark.slow)]
 )

@@ -232,6 +232,7 @@ def run_job(script, recipe):
     return calls
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("name", RECIPES)
 def test_the_batch_script_follows_the_recipe_of_the_centre(name, capsys):
     recipe = RECIPES[name]

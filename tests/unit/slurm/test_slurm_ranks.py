@@ -65,6 +65,7 @@ def status():
     return json.loads(Path("run/summary.json").read_text())["status"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("words", "code", "message"),
     [
@@ -169,6 +170,7 @@ def test_a_requeued_job_without_a_checkpoint_says_so_and_one_with_it_resumes():
     assert ["[WARNING began-again]" in output for output in outputs] == [True, False]  # each end repeats the text
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("action", "code", "end"),
     [("pass", 0, "completed"), ("sys.exit(255)", 255, "preempted"), ("sys.exit()", 0, "preempted")],
@@ -204,6 +206,7 @@ train(warn)
     assert told()[1:] == ["called", "after SIGUSR2", "after SIGUSR2", "called", "after SIGTERM"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", [signal.SIGUSR2.name, signal.SIGUSR1.name])
 def test_submitit_requeues_a_run_that_has_saved(name):
     Path("loop.py").write_text(f"""{LOOP}

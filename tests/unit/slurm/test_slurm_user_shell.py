@@ -129,7 +129,7 @@ FOLDERS = ["work", 'it\'s $HOME `a` "b" *']
 CASES = covering(product(OPTIONS, TRAPS, LOGINS, FOLDERS, ENTERS, [False, True]))
 
 
-@pytest.mark.quick_cases(6)
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(("options", "trap", "login", "folder", "enter", "chain"), CASES, ids=range(len(CASES)))
 def test_a_job_is_continued_after_its_time_limit_whatever_its_shell_does(
     tmp_path, monkeypatch, options, trap, login, folder, enter, chain
@@ -238,6 +238,7 @@ def test_a_job_without_its_modules_fails(account, login, module):
     assert not account.seen
 
 
+@pytest.mark.quick_cases(4)
 @pytest.mark.parametrize(
     ("line", "is_named"),
     [

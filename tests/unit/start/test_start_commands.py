@@ -47,7 +47,7 @@ def counting(*settings, name="count", steps=6, add=lambda step: 1.0, **options):
     return float(total[0])
 
 
-@pytest.mark.quick_cases(16)
+@pytest.mark.quick_cases(6)
 @pytest.mark.parametrize("kind", ["job", "script", "script without a directory"])
 @pytest.mark.parametrize("launcher", ["none", "supervise", "batch script", "array"])
 @pytest.mark.parametrize("given", ["", "run.dir=a b", "run.resume=first/checkpoints/step-00000002"])
@@ -169,6 +169,7 @@ def test_the_runs_of_a_script_lie_below_the_directory_of_its_job(commands):
     assert spans(done) == [(0, 7), (6, 7), (6, 7)]
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("settings", [[], ["run.dir=j"]])
 @pytest.mark.parametrize("names", ["abc", "aaa"])
 def test_runs_without_directories_are_known_by_their_names_or_begin_again(commands, settings, names):

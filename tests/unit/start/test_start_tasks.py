@@ -89,6 +89,7 @@ def test_arguments_count_by_their_content(make):
     assert arguments_of(Line(make(0))) == arguments_of(Line(fold=make(0))) != arguments_of(Line(make(1)))
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("first", "second"),
     [

@@ -61,6 +61,7 @@ def test_each_published_series_gets_the_forecast_that_was_graded(without_report,
         assert (point["step_seconds"], point["low"], point["high"]) == pytest.approx(tuple(question.forecast()))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("mode", Scaling)
 def test_a_forecast_quotes_the_coverage_of_its_mode(ask, mode):
     batches = {ranks: mode.global_batch(1024, ranks) for ranks in (4, 8, 16)}

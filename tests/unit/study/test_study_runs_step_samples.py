@@ -85,6 +85,7 @@ def requested_hours(options):
         return float(next(csv.DictReader(file))["hours per run"].replace(",", ""))
 
 
+@pytest.mark.quick_cases(4)
 @pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("batch_size", BATCHES)
 def test_rates_and_hours_count_the_samples_that_were_computed(study, batch_size, is_old):
@@ -96,6 +97,7 @@ def test_rates_and_hours_count_the_samples_that_were_computed(study, batch_size,
     assert requested_hours("--ranks-per-node 2 --samples 3.6e8") == pytest.approx(50, rel=0.01)
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("steps", [40, 41, 42])
 @pytest.mark.parametrize("batch_size", [359, 512, 1024])
 def test_an_epoch_is_charged_its_steps_and_one_restart_wherever_the_study_stops(study, batch_size, steps):

@@ -83,6 +83,7 @@ def facts(result):
     return result.shape, result.stride(), result.dtype, storage, result._version
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("limits", [{}, {"_TEMPORARY": 1}, {"_LONG": 100, "_TERMS_OF_LONG": 70}], ids=str)
 def test_any_shapes_strides_and_factors_give_the_result_of_float64_or_the_bits_of_torch(calls, monkeypatch, limits):
     for name, limit in limits.items():
