@@ -5,9 +5,8 @@ from __future__ import annotations
 import gc
 import os
 from collections import defaultdict
-from collections.abc import Generator, Iterator
+from collections.abc import Generator
 from pathlib import Path
-from unittest import mock
 from zlib import crc32
 
 import pytest
@@ -46,16 +45,6 @@ def pytest_collection() -> Generator[None, object, object]:
     """Keep what is imported and collected out of garbage collection: torch alone is a sixth of a second each time."""
     with importing():
         return (yield)
-
-
-@pytest.fixture(scope="session", autouse=True)
-def freezes_counted() -> Iterator[None]:
-    """Each `fit` asks twice whether more objects are frozen. After many tests, Python needs seconds to count them."""
-    with (
-        mock.patch("gc.freeze", wraps=gc.freeze) as freeze,
-        mock.patch("gc.get_freeze_count", side_effect=lambda: freeze.call_count),
-    ):
-        yield
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -150,6 +150,15 @@ def forked_workers() -> None:
     multiprocessing.set_start_method("fork", force=True)
 
 
+@pytest.fixture(autouse=True)
+def freezing_ignored() -> Iterator[pytest.MonkeyPatch]:
+    """A `fit` that has frozen objects unfreezes all, and the next would search those of pytest for seconds."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("gc.freeze", lambda: None)
+        patch.setattr("gc.get_freeze_count", lambda: 1)
+        yield patch
+
+
 @pytest.fixture(scope="module", autouse=True)
 def torchmetrics_restored() -> Iterator[None]:
     """A task wraps its classes until the run closes, and `trainer_of` builds trainers whose run is never opened."""

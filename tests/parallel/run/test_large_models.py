@@ -170,7 +170,8 @@ def test_ranks_that_share_weights_read_each_one_once(world, folder, monkeypatch,
     assert sum(world.comm.gather_objects(sum(sizes))) == first.synchronizer.state.num_weights()
 
 
-def test_the_model_of_a_fit_is_freed_in_a_process_with_frozen_objects(world, folder):
+def test_the_model_of_a_fit_is_freed_in_a_process_with_frozen_objects(world, folder, freezing_ignored):
+    freezing_ignored.undo()
     gc.freeze()  # as in the ranks of hpctrain.local
     settings = f"run.dir={folder}", "run.curves=false", "training.max_steps=1", SHARDED
     model = weakref.ref(hpctrain.fit(Wide(width=8, depth=2), *settings).model)

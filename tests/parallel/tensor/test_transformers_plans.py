@@ -63,10 +63,11 @@ def compare(model, group, inputs=TEXT):
 
 
 @pytest.mark.parametrize("part", range(8))
-def test_all_architectures_with_a_plan(group, request, part):
+def test_all_architectures_with_a_plan(group, request, freezing_ignored, part):
     from support.tiny_transformers import inputs_of, planned_architectures
 
     problems = []
+    freezing_ignored.undo()
     request.addfinalizer(gc.unfreeze)
     for name in planned_architectures()[part::8]:
         gc.freeze()  # close() searches all objects, which takes long after these imports
