@@ -89,10 +89,7 @@ FEATURES = {
     ),
     "compat": Feature(
         "*/compat/* *horovod* *torch_distributed*",
-        (
-            "compat/test_from_others.py::test_the_loops_learn_the_same",
-            "compat/test_torch_suite.py::test_all_that_apply_pass[2]",
-        ),
+        ("compat/test_from_others.py::test_the_loops_learn_the_same",),
     ),
     # Models and data.
     "models": Feature(
@@ -283,6 +280,7 @@ NOT_IN_CI = {
     "commands/test_report.py": "needs Chromium",
     "compat/test_horovod_suite.py": "needs a clone of Horovod, or Horovod itself",
     "compat/test_tensorflow.py": "needs TensorFlow",
+    "compat/test_torch_suite.py": "takes minutes; CI has torch.distributed's calls as parallel tests",
     "launch/test_mpis.py": "needs Intel MPI, and has 15 tests on two hosts; CI has Open MPI and MPICH on one",
     "launch/test_over_2_gib.py": "needs about 18 GB of memory",
     "parallel/test_habit_survey.py": "tests the tool that surveys the habits, whose cells CI runs as parallel tests",

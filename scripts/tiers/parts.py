@@ -42,7 +42,7 @@ WITHOUT_MPI = f"{ONE_THREAD} PYTHONPATH=tests/without_mpi python -m hpctrain.loc
 OVER_GLOO = f"{ONE_THREAD} PYTHONPATH=tests/without_mpi mpirun"
 # No permission fails for root. In a namespace it is an ordinary user who owns root's files.
 WITHOUT_ROOT = "unshare --map-user=1000 --map-group=1000 " if os.geteuid() == 0 else ""
-REAL_CUPY = f"{ONE_THREAD} PYTHONPATH={shlex.quote(str(CUPY_ON_HOST))} python -m pytest -m gpu --no-skips"
+REAL_CUPY = f"{ONE_THREAD} PYTHONPATH={shlex.quote(str(CUPY_ON_HOST))} python -m pytest --no-skips"
 OF_REAL_CUPY = [f"gpu/test_gpu_cupy_{name}.py" for name in ("kernels", "engine", "loop", "own_layers", "ranks")]
 
 QUICK = "-m 'not gpu and not slow'"
@@ -85,7 +85,7 @@ def feature_parts(has_emulator: bool, after_core: bool = False) -> Parts:
         "quick-unit": [
             Command(f"{UNIT} {QUICK} {selection} --hypothesis-profile few tests/unit"),
             Command(_on_stand_ins(has_emulator)),
-            Command(f"{REAL_CUPY} -n 2 --dist loadfile {_paths(OF_REAL_CUPY)}"),
+            Command(f"{REAL_CUPY} -m 'gpu and not slow' -n 2 --dist loadfile {_paths(OF_REAL_CUPY)}"),
         ],
         "quick-parallel": [
             *_on_both_launchers(f"{selection} tests/parallel --share=quick"),
@@ -129,6 +129,7 @@ def slow_parts(has_emulator: bool) -> Parts:
         "habits": [Command(f"{WITH_MPI} tests/parallel/habits --share=further")],
         "emulated": [
             Command(f"{_stand_ins(has_emulator)} python -m pytest -rfEs -m 'gpu and slow' tests/gpu"),
+            Command(f"{REAL_CUPY} -m gpu {_paths(OF_REAL_CUPY)}"),
             _emulated(f"{on_gpus} {compositions} --share=further -k 'not every_kind_of_mesh'"),
         ],
         "emulated-blocking": [
@@ -155,7 +156,7 @@ def parts_of(feature: Feature, has_emulator: bool) -> Parts:
     if gpu := _below("gpu", files):
         parts["stand-ins"] = [Command(f"{_stand_ins(has_emulator)} python -m pytest -m gpu {gpu}", may_be_empty=True)]
     if real := _paths(file for file in OF_REAL_CUPY if file in files):
-        parts["real-cupy"] = [Command(f"{REAL_CUPY} {real}")]
+        parts["real-cupy"] = [Command(f"{REAL_CUPY} -m gpu {real}")]
     if parallel := _below("parallel", files):
         # Some files have only tests for MPI, or only for the emulator.
         launchers = WITH_MPI, WITHOUT_MPI

@@ -218,6 +218,7 @@ def test_other_dtypes_get_the_formula(cupy_library):
     assert layer.backward(cupy.ones(3, "float64")).dtype == "float64"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("architecture", ["sm_80", "sm_90"])
 def test_every_kernel_was_tested_and_compiles_for_gpus(cupy_library, request, architecture):
     """It comes last, and needs the tests above. A real GPU has compiled the kernels for itself."""

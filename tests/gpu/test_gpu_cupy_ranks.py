@@ -11,6 +11,7 @@ pytestmark = [pytest.mark.gpu, pytest.mark.no_stand_in]
 COMMON = "training.dtype=float64 training.batch_size=8 training.clip_norm=0.5 data.test_fraction=0 run.curves=false"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "settings",
     [

@@ -98,6 +98,7 @@ def test_any_mesh_trains_the_recommended_model_as_one_process(train, world, fold
     torch.testing.assert_close(trained.module.state_dict(), weights)
 
 
+@pytest.mark.slow
 def test_a_longer_roll_out_begins_gently_and_keeps_the_checkpoint_before_it(train, folder):
     def rates(name):
         lines = map(json.loads, (folder / name / "metrics.jsonl").read_text().splitlines())
@@ -234,6 +235,7 @@ def test_scores_and_forecasts_agree_with_xarray(train, world, folder, out, mesh,
     assert (folder / "scores-maps.png").exists()
 
 
+@pytest.mark.slow
 def test_it_names_the_best_baseline_that_the_model_does_not_beat(train, world, folder, capsys):
     train("optimizer.lr=1e-30", "training.max_steps=1")
     capsys.readouterr()

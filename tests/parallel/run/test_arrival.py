@@ -123,6 +123,7 @@ def until_complete(folder, shape, loop, **mesh):
     raise AssertionError("the script makes no progress")
 
 
+@pytest.mark.many_cases
 @pytest.mark.parametrize("loop", ["epochs", "steps"])
 @pytest.mark.parametrize("shape", [folds, warm_up, phases, aliases])
 def test_repeated_set_up_does_no_harm(folder, shape, loop):

@@ -274,6 +274,7 @@ def test_edits_of_a_tokenizer_and_of_settings_are_refused(world, project, capsys
         assert export(world, "data.changed=accept") == 0
 
 
+@pytest.mark.slow
 def test_a_run_keeps_the_template_and_the_config_of_its_base(world, project):
     chats = [[{"role": "user", "content": text}, {"role": "assistant", "content": "w1 w2"}] for text in tiny.texts(16)]
     loss = tune(world, project, "llama", [{"messages": chat} for chat in chats]).summary["final"]["test_loss"]
@@ -321,6 +322,7 @@ STEP = TASK.replace(
 )
 
 
+@pytest.mark.many_cases
 @pytest.mark.parametrize(
     ("call", "is_refused"),
     [

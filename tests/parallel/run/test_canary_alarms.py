@@ -71,6 +71,7 @@ def test_all_examples_are_covered():
     assert {*EXAMPLES, "tune_gpt2", "field_forecast"} == {path.stem for path in ROOT.glob("jobs/*.toml")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [name if name == "digits_cnn" else pytest.param(name, marks=slow) for name in EXAMPLES]
 )

@@ -76,6 +76,7 @@ BY_START = {
 }
 
 
+@pytest.mark.many_cases
 @pytest.mark.parametrize("train", [as_loop, as_task])
 @pytest.mark.parametrize("change", BY_START)
 def test_a_resume_warns_of_other_samples(group, folder, train, change):
@@ -366,6 +367,7 @@ def seed_worker(_):
     info.dataset.random.seed(info.seed)
 
 
+@pytest.mark.many_cases
 @pytest.mark.parametrize("is_task", [False, True])
 @pytest.mark.parametrize("use", ["shared", "without workers", "unused", "seeded by sample", "seeded by worker"])
 def test_copies_of_a_generator_that_draw_alike_get_a_warning(group, folder, use, is_task):

@@ -146,6 +146,7 @@ def folder(group, tmp_path):
     return group.comm.gather_objects(str(tmp_path / "run"))[0]
 
 
+@pytest.mark.many_cases
 @pytest.mark.parametrize(("create", "shard"), CASES)
 def test_a_run_resumes(group, create, shard, folder):
     for steps in (2, 4):

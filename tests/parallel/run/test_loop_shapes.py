@@ -415,6 +415,7 @@ def epoch_of(*lines):
     return loops + indent("\n".join(lines), " " * 8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "lines",
     [
@@ -572,6 +573,7 @@ class Noisy(torch.optim.SGD):
             weights.data += torch.randn_like(weights) / 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_epochs", [True, False])
 def test_random_splits_factors_and_updates_are_those_of_an_undisturbed_run(folder, has_epochs):
     def main(run, script):

@@ -234,6 +234,7 @@ def test_samples_may_lie_beside_inputs_that_all_ranks_share(world, folder, place
     assert (run.num_steps, warning_ids(run.summary)) == (5, set())
 
 
+@pytest.mark.slow
 @pytest.mark.outside_core
 def test_doubtful_and_changed_inputs_of_runs_are_named(world, folder, monkeypatch):
     monkeypatch.syspath_prepend(folder)

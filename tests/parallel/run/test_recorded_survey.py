@@ -32,6 +32,7 @@ def start(folder, steps, *settings):
     return "count as unchanged" in once((folder / "run/run.json").read_text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_encrypted", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_the_record_follows_the_run(tmp_path, monkeypatch, is_encrypted):
     folder = once(lambda: tmp_path)

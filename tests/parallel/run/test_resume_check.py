@@ -241,6 +241,7 @@ def few(cases, *quick):
     return [pytest.param(name, marks=[] if name in quick else [pytest.mark.slow]) for name in cases]
 
 
+@pytest.mark.many_cases
 @pytest.mark.parametrize("case", few(LOST, "scheduler", "average", "best score", "gradients", "freezing", "function"))
 def test_what_is_lost_is_named_once(group, start, capfd, case):
     edits, name = LOST[case]
@@ -278,6 +279,7 @@ def test_stops_and_kills_of_an_exact_loop_raise_no_alarm(start, capfd, case):
     assert "cannot restore" not in output
 
 
+@pytest.mark.slow
 def test_a_higher_limit_of_steps_finds_the_code_after_the_last_one_done(start):
     edits = EXACT["scheduler after the step"]
     for limit in (3, 4, 12):
@@ -406,6 +408,7 @@ def test_options_that_the_checkpoint_overrides_are_named_at_each_resume(printed,
         assert printed(edits, stop=stop).count("note: the script has changed lr and weight_decay of SGD, but") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["# set-up", "# epoch begins"])
 def test_options_that_the_script_also_sets_itself_get_no_note(printed, place):
     printed({}, stop=4)
@@ -465,6 +468,7 @@ def test_a_completed_loop_in_mixed_precision_starts_again_without_an_alarm(start
     assert start(edits).names == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "names"), [("last_epoch + 1", []), ("_step_count", ["schedule"])])
 def test_a_scheduler_that_is_made_again_at_its_step_is_exact_unless_it_counts_its_calls(start, count, names):
     edits = SCHEDULED | {
@@ -504,6 +508,7 @@ def scheduled(scheduler):
 WARM_UP = "SequentialLR(optimizer, [LinearLR(optimizer), CosineAnnealingLR(optimizer, 24)], [5])"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheduler", ["LambdaLR(optimizer, lambda step: 1 / (1 + step))", WARM_UP])
 def test_the_advice_on_a_rate_under_a_scheduler_works(start, printed, scheduler):
     edits = scheduled(scheduler)
@@ -534,6 +539,7 @@ def test_the_notes_on_a_rate_that_is_set_after_tracking_are_true(group, start, c
     assert "undoes" not in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheduler", ["CosineAnnealingLR(optimizer, 24)", WARM_UP])
 def test_an_edited_option_of_a_scheduler_is_named_until_the_script_sets_it(start, printed, scheduler):
     start(scheduled(scheduler), stop=2)

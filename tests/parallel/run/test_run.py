@@ -205,6 +205,7 @@ def test_means_with_weights_have_the_gradient_of_the_global_batch(group, folder)
     assert model.weight.grad.item() == pytest.approx(22 / 9, rel=1e-14)
 
 
+@pytest.mark.many_cases
 @pytest.mark.most_ranks(2)
 @pytest.mark.parametrize("shape", ["steps", "one step in each epoch", "endless", "two loaders", "two phases"])
 @pytest.mark.parametrize("stop_at", [2, 5])

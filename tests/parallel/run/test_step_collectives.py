@@ -127,6 +127,7 @@ def collectives_of_a_job(world, folder, monkeypatch, settings, task=None, group=
     return callers[steps[STEADY] : steps[STEADY + 1]]
 
 
+@pytest.mark.many_cases
 @pytest.mark.most_ranks(2)
 @pytest.mark.parametrize("mesh", COUNTS)
 @pytest.mark.parametrize(

@@ -184,6 +184,7 @@ def test_a_divided_pass_begins_again_on_other_ranks(on_ranks, folder):
         assert "among 2 replicas, and now among 1 replica: its pass begins again" in notes_of(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.most_ranks(2)
 @pytest.mark.parametrize("options", [{}, {"divided": True, "num_workers": 2}])
 def test_an_endless_stream_is_continued(folder, options):

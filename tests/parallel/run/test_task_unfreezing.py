@@ -103,6 +103,7 @@ def fit(task, folder, stops, settings=""):
     return weights, warning_ids(result.summary)
 
 
+@pytest.mark.many_cases
 @pytest.mark.parametrize(
     ("task", "settings"),
     [

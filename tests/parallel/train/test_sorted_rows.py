@@ -35,6 +35,7 @@ def write_tables(folder: Path) -> None:
         np.savetxt(folder / f"{name}.csv", rows, ["%.3f"] * 4 + ["%d"], ",", header="a,b,c,d,label", comments="")
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("size", ["small", "large"])
 @pytest.mark.parametrize("job", JOBS)

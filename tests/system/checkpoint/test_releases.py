@@ -64,6 +64,7 @@ def test_a_run_continues_as_with_its_release(release: str, name: str, train_all:
     assert json.loads((run / "identity.json").read_text())["id"]
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("release", IN_ORDER[2:])
 def test_a_script_continues_as_with_its_release(release: str, launch: Callable, tmp_path: Path) -> None:
     project = copied(release, tmp_path)

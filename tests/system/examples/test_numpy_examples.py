@@ -60,6 +60,7 @@ def test_a_script_that_is_stopped_on_four_ranks_ends_on_three_as_one_process_doe
     assert not warning_ids(summary(Path("stopped")))
 
 
+@pytest.mark.slow
 def test_later_commands_rebuild_the_model_of_a_job_and_notice_an_edit(run):
     assert run(*JOB, "parallel.pipeline=2", "training.epochs=1", "run.dir=own", ranks=2).returncode == 0
     assert f"{logged('own', 'test_loss')[-1]:.4f}" in run("hpctrain", "evaluate", "own").stdout
