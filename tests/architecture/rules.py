@@ -109,6 +109,7 @@ NAMING_STRATEGIES = {f"hpctrain.{name}" for name in ("job.strategies", "costs.st
 KINDS = {*get_args(Task.model_fields["kind"].annotation)} - {""}
 TABLE_OF_KINDS = "hpctrain.train.tasks.kinds"
 OTHER_MEANINGS = {"all_reduce", "central", "gossip"}  # that these names have too
+OWN_GPUS = "hpctrain.collectives.device.own_gpus"  # reads what NCCL reads, also for a group without a launch
 SNAPSHOT_HOOK = "hpctrain.slurm.snapshot_hook"  # runs before hpctrain can be imported
 WITHOUT_TEXT_OF_USERS = {
     SNAPSHOT_HOOK,
@@ -227,7 +228,7 @@ def environment_is_read_in_one_file(codebase: Codebase) -> Iterator[str]:
     """Environment variables are read and set in `launch/environment.py` alone."""
     names = {"environ", "environb", "getenv", "putenv", "unsetenv"}
     for module in codebase.modules:
-        if module.name in (ENVIRONMENT_FILE, SNAPSHOT_HOOK):
+        if module.name in (ENVIRONMENT_FILE, OWN_GPUS, SNAPSHOT_HOOK):
             continue
         yield from (
             f"{module.name}:{found.line}: {found.target} belongs in {ENVIRONMENT_FILE}"

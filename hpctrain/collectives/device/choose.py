@@ -17,6 +17,7 @@ from hpctrain.arrays.library import device_arrays_of, gpu_arrays_of, package_of
 from hpctrain.collectives.calls import Calls
 from hpctrain.collectives.device import operations
 from hpctrain.collectives.device.backend import Backend, connect
+from hpctrain.collectives.device.own_gpus import check_own_gpus
 from hpctrain.collectives.device.path import DevicePath, HostAllReduce, Prove, agreed
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.nodes import Nodes
@@ -120,8 +121,7 @@ class DevicePaths:
         comm, path = self._nodes.comm, "gloo" if self.chosen == "gloo" else "nccl"
         backend = agreed(comm, path, lambda: self._backend(like))
         if comm.size > 1:
-            places = comm.gather_objects(agreed(comm, path, backend.place))
-            _check_own_gpus(list(zip(self._nodes.topology.nodes, places, strict=True)))
+            check_own_gpus(comm, self._nodes.topology.nodes, agreed(comm, path, backend.place))
             connect(backend, comm, path)
         return DeviceTransport(backend, comm.rank, self._calls)
 
@@ -160,14 +160,3 @@ def _check_device(array: Any, used: int | None) -> None:
             f"the array is on GPU {device}, but this group uses GPU {used} of this rank: use "
             'the path "staged", or another group (split)'
         )
-
-
-def _check_own_gpus(places: list[tuple[int, str]]) -> None:
-    """Refuse two ranks on one GPU. `places` are the node and `Backend.place` of each rank."""
-    owners: dict[tuple[int, str], int] = {}
-    for rank, (node, gpu) in enumerate(places):
-        if gpu and (first := owners.setdefault((node, gpu), rank)) != rank:
-            raise EnvironmentProblem(
-                f'the path "nccl" for arrays on GPUs cannot be used: ranks {first} and {rank} share GPU {gpu} of '
-                f"node {node}, but NCCL needs one GPU per rank: use world.device, start fewer ranks, or use staged"
-            )

@@ -90,7 +90,9 @@ class Communicator:
             raise DistBackendError("NCCL error: unhandled system error (run with NCCL_DEBUG=INFO for details)")
         self.links = Links(store, rank, size)
         self._rank, self._size = rank, size
-        self._refuse_shared_gpu(str(torch.cuda.get_device_properties(device).uuid).encode())
+        self._refuse_shared_gpu(
+            f"{os.environ.get('NCCL_HOSTID')} {torch.cuda.get_device_properties(device).uuid}".encode()
+        )
         self._stream = torch.cuda.Stream(device)
         self._connected: set[Message] = set()
         self._queue: SimpleQueue[tuple[Work, float] | None] = SimpleQueue()

@@ -1,1 +1,0 @@
-"""Step times of the CuPy engine on a real GPU."""
