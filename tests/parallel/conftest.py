@@ -75,6 +75,7 @@ STDERR = pytest.StashKey[int]()  # the real standard error: during a test, pytes
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--ranks", type=int, help="world size that the launcher was asked for")
     parser.addoption("--all-worlds", action="store_true", help="run the tests of all smaller worlds too")
+    parser.addoption("--real-gpu", action="store_true", help="run the tests of tests/parallel/device on real GPUs")
     parser.addoption("--share", choices=SHARES, help="run only this share of the cases in each world")
 
 
@@ -95,7 +96,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if size != asked:  # e.g. worlds of one, because the launcher belongs to another MPI
         raise pytest.UsageError(f"started with {asked} ranks, and found a world of {size} ({world.comm.library})")
     config.stash[JOINED] = {size: world}
-    if IS_EMULATED:
+    if _has_gpu(config):
         os.environ["HF_HUB_OFFLINE"] = "1"  # with a GPU, transformers asks the Hub for kernels
         assert world.group.device.type == "cuda"  # which makes it current
     if config.getoption("--all-worlds"):
@@ -185,16 +186,22 @@ def group(world: World) -> Group:
     return world.group
 
 
+@pytest.fixture(scope="session")
+def has_gpu(pytestconfig: pytest.Config) -> bool:
+    """Whether each rank has a GPU, emulated or real."""
+    return _has_gpu(pytestconfig)
+
+
 @pytest.fixture(params=[1, 2], ids=["one node", "two nodes"])
-def nodes(group: Group, request: pytest.FixtureRequest) -> Iterator[Group]:
+def nodes(group: Group, has_gpu: bool, request: pytest.FixtureRequest) -> Iterator[Group]:
     """All ranks, on one node (shared memory) or on two (messages)."""
-    yield from _on_nodes(group, request.param)
+    yield from _on_nodes(group, request.param, has_gpu)
 
 
 @pytest.fixture
-def apart(group: Group) -> Iterator[Group]:
+def apart(group: Group, has_gpu: bool) -> Iterator[Group]:
     """Each rank on a node of its own: with shard=parameters a weight is there only while it is used."""
-    yield from _on_nodes(group, group.size)
+    yield from _on_nodes(group, group.size, has_gpu)
 
 
 @pytest.fixture
@@ -322,14 +329,18 @@ def _judge(config: pytest.Config, report: Report) -> Report:
     return report
 
 
-def _on_nodes(group: Group, num_nodes: int) -> Iterator[Group]:
+def _has_gpu(config: pytest.Config) -> bool:
+    return IS_EMULATED or config.getoption("--real-gpu")
+
+
+def _on_nodes(group: Group, num_nodes: int, has_gpu: bool) -> Iterator[Group]:
     # Imported late: `join` sets the number of threads before NumPy is loaded.
     from support.several_nodes import SeveralNodes
 
     from hpctrain import Group
 
     comm = SeveralNodes(group.comm.split(0, group.rank), num_nodes)
-    placed = Group(comm, device_path=group.device_path, parent=group if IS_EMULATED else None)  # ranks keep their GPU
+    placed = Group(comm, device_path=group.device_path, parent=group if has_gpu else None)  # ranks keep their GPU
     yield placed
     placed.close()
 
@@ -357,9 +368,12 @@ def _case(item: pytest.Item, launched: int) -> Case:
         raise pytest.UsageError(f"{item.nodeid}: use slow or many_cases in a parallel test, not quick_cases")
     fewest = max(_min_ranks(item), launched if "whole_launch" in marks else 1)
     most = min(launched, *marks["most_ranks"].args) if "most_ranks" in marks else launched
-    launchers = [True] if "needs_mpi" in marks or IS_EMULATED else [True, False]
+    launchers = [True] if "needs_mpi" in marks or _has_gpu(item.config) else [True, False]
     places = [Place(has_mpi, size) for size in range(fewest, most + 1) for has_mpi in launchers]
-    if ("not_emulated" if IS_EMULATED else "emulated") in marks:
+    needs_emulator = "emulated" in marks or "emulator" in item.fixturenames
+    if "not_emulated" in marks if IS_EMULATED else needs_emulator:
+        places = []
+    if "on_gpu" in marks and not _has_gpu(item.config):
         places = []
     if "torchscript" in marks and not has_torchscript():
         places = []

@@ -1,16 +1,19 @@
-"""Tests of the path for GPUs. They run twice: on CPU tensors over real Gloo, and on the emulator with its NCCL.
+"""Tests of the path for GPUs. They run on CPU tensors over real Gloo, on the emulator with its NCCL, and on real GPUs.
 
     PYTHONPATH=tests/without_gpu mpirun -n 2 python -m pytest -p cuda_emulator tests/parallel/device --ranks 2
+    mpirun -n 2 scripts/gpu_report/own_host.sh python -m pytest --real-gpu tests/parallel/device --ranks 2
 
-Without `-p cuda_emulator`, tests that are marked `emulated` are left out.
+Tests that are marked `on_gpu` are left out on CPUs. Those that are marked `emulated`, or take the fixture `emulator`,
+run only on the emulator.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from types import ModuleType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -22,11 +25,11 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture(scope="session")
-def device(world: World) -> torch.device:
+def device(world: World, has_gpu: bool) -> torch.device:
     """The GPU of this rank, which is current, or the CPU."""
     import torch
 
-    return world.group.device if "cuda_emulator" in sys.modules else torch.device("cpu")
+    return world.group.device if has_gpu else torch.device("cpu")
 
 
 @pytest.fixture(scope="module")
@@ -41,5 +44,11 @@ def group(world: World, device: torch.device) -> Iterator[Group]:
 
 @pytest.fixture
 def emulator() -> ModuleType:
-    """`cuda_emulator`, for tests that are marked `emulated`."""
+    """`cuda_emulator`, for tests that run only there."""
     return sys.modules["cuda_emulator"]
+
+
+@pytest.fixture
+def counted() -> Callable[[], AbstractContextManager[Any]]:
+    """The emulator's `counted`. On a real GPU it gives None, and a test checks only its results."""
+    return getattr(sys.modules.get("cuda_emulator"), "counted", nullcontext)

@@ -26,7 +26,7 @@ from hpctrain.torch_support.torch_attention_backends import without_attention_pl
 from hpctrain.train.run import run_job, run_of
 from hpctrain.train.trainer import Trainer
 
-pytestmark = [pytest.mark.emulated, pytest.mark.most_ranks(2)]
+pytestmark = [pytest.mark.on_gpu, pytest.mark.most_ranks(2)]
 
 COMMON = "run.curves=false run.progress=none run.log_every=1 training.batch_size=6 training.max_steps=4"
 COMMON += " training.precision=bf16_mixed optimizer.name=sgd optimizer.lr=0.1 data.test_fraction=0.2"

@@ -214,7 +214,7 @@ def test_a_steady_step_only_waits_for_its_loss(
     assert used.bytes_to_host + used.bytes_to_device < 5 * 12 * 8  # the smallest activation of one sample
 
 
-@pytest.mark.emulated
+@pytest.mark.on_gpu
 @pytest.mark.parametrize("other_draws", [False, rarely(True)])
 def test_random_numbers_do_not_depend_on_the_schedule(group: Group, device: torch.device, other_draws: bool) -> None:
     """Those of Dropout not on the device either."""

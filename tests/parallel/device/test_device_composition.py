@@ -10,7 +10,7 @@ from hpctrain.job.composition_table import cells
 from hpctrain.run.start.load import load_continued
 from hpctrain.train.run import run_job, run_of
 
-pytestmark = [pytest.mark.emulated, pytest.mark.mpi(min_size=2)]
+pytestmark = [pytest.mark.on_gpu, pytest.mark.mpi(min_size=2)]
 
 JOB = (
     "model.kind=mlp model.hidden=[16] data.prefetch=0 training.batch_size=48 training.max_steps=4 "

@@ -14,7 +14,7 @@ from hpctrain.nn.torch_dropout import KeyedDropout, allow_masks_by_pass
 from hpctrain.run.start.load import load_continued
 from hpctrain.train.run import run_job, run_of
 
-pytestmark = [pytest.mark.emulated, pytest.mark.most_ranks(2)]
+pytestmark = [pytest.mark.on_gpu, pytest.mark.most_ranks(2)]
 
 COMMON = """run.curves=false run.progress=none run.log_every=1 run.resume=auto training.batch_size=8
     training.max_steps=3 training.dtype=float64 schedule.name=constant"""

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import gc
 import json
-import sys
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from itertools import combinations
@@ -54,13 +53,13 @@ class Outcome:
 
     metrics: dict = field(default_factory=dict)
     change: torch.Tensor | None = None
-    waits: list[str] = field(default_factory=list)
+    waits: list[str] | None = None
     peak_bytes: int = 0
     levers: str = ""
 
 
 @pytest.fixture
-def train(world, folder, device, monkeypatch):
+def train(world, folder, device, counted, monkeypatch):
     from torch._dynamo.utils import counters
 
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)  # on a GPU, transformers may ask for kernels
@@ -82,7 +81,7 @@ def train(world, folder, device, monkeypatch):
         loaded = ranks.ranks.collect(lambda: load_continued(None, [*dict.fromkeys(words)], ranks.group.size))[0]
         with monkeypatch.context() as patch, ExitStack() as counting:
             if device.type == "cuda":
-                patch.setattr(Trainer, "_run_step", counted_step(outcome, counting))
+                patch.setattr(Trainer, "_run_step", counted_step(outcome, counting, counted))
             trainer = run_job(run_of(loaded.job, ranks), loaded)
         trainer.synchronizer.close()
         outcome.levers = trainer.engine.levers
@@ -95,14 +94,15 @@ def train(world, folder, device, monkeypatch):
     return run
 
 
-def counted_step(outcome, counting):
+def counted_step(outcome, counting, counted):
     gc.collect()
     before, run_step = torch.cuda.memory_allocated(), Trainer._run_step
 
     def step(trainer, batch):
         if trainer.step == STEADY:
             torch.cuda.reset_peak_memory_stats()
-            outcome.waits = counting.enter_context(sys.modules["cuda_emulator"].counted()).waits
+            if counts := counting.enter_context(counted()):
+                outcome.waits = counts.waits
         elif trainer.step == STEADY + 1:
             counting.close()
             outcome.peak_bytes = torch.cuda.max_memory_allocated() - before
@@ -134,7 +134,8 @@ def bytes_per_weight(features):
 
 def check_budgets(outcome, features):
     # In each forward pass, transformers looks on the host whether sequences are packed.
-    assert len([wait for wait in outcome.waits if "masking_utils.py" not in wait]) == 1, "\n".join(outcome.waits)
+    if outcome.waits is not None:
+        assert len([wait for wait in outcome.waits if "masking_utils.py" not in wait]) == 1, "\n".join(outcome.waits)
     # Beside the parts there are the weights and gradients of three blocks, or activations, and perhaps whole tables.
     of_parts = bytes_per_weight(features) * (LAYERS * BLOCK_WEIGHTS / 2 + TABLE_WEIGHTS)
     assert outcome.peak_bytes < of_parts + 3 * BLOCK_WEIGHTS * (2 + 4 if "bf16" in features else 4 + 4)
@@ -149,7 +150,7 @@ def check_compiled(outcome):
     assert 1 <= counters["stats"]["unique_graphs"] <= 4
 
 
-@pytest.mark.emulated
+@pytest.mark.on_gpu
 @pytest.mark.parametrize("mesh", MESHES)
 @pytest.mark.parametrize("features", [tuple(FEATURES), *combinations(FEATURES, 2)], ids="+".join)
 def test_features_on_gpus(train, on_ranks, folder, mesh, features):  # noqa: F811
@@ -170,7 +171,7 @@ def test_features_on_gpus(train, on_ranks, folder, mesh, features):  # noqa: F81
     check_budgets(outcome, features)
 
 
-@pytest.mark.emulated
+@pytest.mark.on_gpu
 @pytest.mark.parametrize("mesh", MESHES)
 @pytest.mark.parametrize("features", [tuple(FEATURES), ("bf16", "recompute", "compile")], ids="+".join)
 def test_further_blocks_take_only_the_bytes_of_their_parts(train, mesh, features):

@@ -182,7 +182,7 @@ def test_a_step_leaves_the_host_alone(group: Group, device: torch.device, emulat
     assert emulator.contexts() == contexts
 
 
-@pytest.mark.emulated
+@pytest.mark.on_gpu
 def test_a_bucket_waits_for_gradients_of_other_streams(group: Group, device: torch.device) -> None:
     weights = [nn.Parameter(torch.ones(3, device=device)) for _ in range(2)]
     with horovod(group):
@@ -198,7 +198,7 @@ def test_a_bucket_waits_for_gradients_of_other_streams(group: Group, device: tor
     assert [weight.grad.tolist() for weight in weights] == [[(group.size - 1) / 2] * 3] * 2
 
 
-@pytest.mark.emulated
+@pytest.mark.on_gpu
 @pytest.mark.slow
 def test_ranks_on_separate_nodes(group: Group, device: torch.device) -> None:
     """They negotiate by messages."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from contextlib import ExitStack
 
 import pytest
@@ -24,7 +25,7 @@ from hpctrain.train.forecast import block_costs, node_model
 from hpctrain.train.run import run_job, run_of
 from hpctrain.train.trainer import Trainer
 
-pytestmark = pytest.mark.emulated
+pytestmark = pytest.mark.on_gpu
 
 COMMON = "run.curves=false run.progress=none run.log_every=1 run.resume=auto training.batch_size=8 training.max_steps=7"
 COMMON += " training.dropout_masks=by_sample"  # those of CPUs
@@ -58,24 +59,28 @@ def train(world, folder, repository):
 
 
 @pytest.fixture
-def steps(emulator, monkeypatch):
+def steps(counted, monkeypatch):
     """The counts of a steady step of each run, until the next one begins."""
-    counted, run_step = [], Trainer._run_step
+    counts, run_step = [], Trainer._run_step
 
     def step(trainer, batch):
         counting.close()
         if trainer.step == STEADY:
-            counted.append(counting.enter_context(emulator.counted()))
+            counts.append(counting.enter_context(counted()))
         return run_step(trainer, batch)
 
     monkeypatch.setattr(Trainer, "_run_step", step)
     with ExitStack() as counting:
-        yield counted
+        yield counts
 
 
-def check_budget(step, of_model=0):
-    assert step.host_waits == 1 + of_model, "\n".join(step.waits)
+def check_budget(step):
+    if step is None:
+        return
+    of_transformers = sum("masking_utils.py" in wait for wait in step.waits)
+    assert step.host_waits == 1 + of_transformers, "\n".join(step.waits)
     assert step.bytes_to_host < FEW_NUMBERS
+    assert sys.modules["cuda_emulator"].contexts() == {torch.cuda.current_device()}
 
 
 class Weighted(hpctrain.Task):
@@ -127,7 +132,7 @@ class ChannelsLast(Weighted):
     "digits_rnn.toml",
     "stdlib_gpt.toml model.layers=1 model.width=16 data.context=8 data.test_fraction=0",
 )
-def test_a_built_in_job(train, steps, group, device, emulator, settings):
+def test_a_built_in_job(train, steps, group, device, settings):
     trainer, found = train("gpu", f"{settings} {EXACT}")
     on_cpu, expected = train("cpu", f"{settings} {EXACT} run.device=cpu")
     assert found == pytest.approx(expected, rel=1e-9)
@@ -135,7 +140,6 @@ def test_a_built_in_job(train, steps, group, device, emulator, settings):
     assert ("path: nccl" in trainer.run.info.device) == (group.size > 1)
     assert [peak > 0 for peak in trainer.run.summary["peak_gpu_bytes"]] == [True] * group.size
     assert "peak_gpu_bytes" not in on_cpu.run.summary
-    assert emulator.contexts() == {device.index}
     check_budget(steps[0])
 
 
@@ -368,7 +372,7 @@ def test_causal_lm_and_its_export(train, steps, group, folder, monkeypatch, kind
         exported.append(load_file(min(out.glob("*.safetensors"))))
     torch.testing.assert_close(*exported)
     # In each forward pass, transformers looks on the host whether sequences are packed.
-    check_budget(steps[0], of_model=sum("masking_utils.py" in wait for wait in steps[0].waits))
+    check_budget(steps[0])
 
 
 @pytest.mark.slow

@@ -27,7 +27,7 @@ def backward(group: Group, device: torch.device, model: nn.Module) -> None:
     model(torch.full((1, 96), 1.0 + group.rank, device=device)).sum().backward()
 
 
-@pytest.mark.emulated
+@pytest.mark.on_gpu
 @pytest.mark.parametrize("reads", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("shard", ["none", "optimizer", "gradients", "parameters"])
 def test_a_step_takes_the_documented_bytes(group: Group, device: torch.device, shard: str, reads: bool) -> None:

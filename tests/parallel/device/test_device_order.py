@@ -34,7 +34,8 @@ def launches(group, device, monkeypatch):
     backend = TorchGloo if device.type == "cpu" else TorchNccl
     start = backend._start
     monkeypatch.setattr(backend, "_start", lambda self, *given: names.append(self._name) or start(self, *given))
-    with nullcontext() if device.type == "cpu" else sys.modules["cuda_emulator"].nccl.blocking_launches():
+    emulator = sys.modules.get("cuda_emulator")
+    with emulator.nccl.blocking_launches() if emulator else nullcontext():
         yield names
     for other in group.comm.gather_objects(names):
         common = {*names} & {*other}

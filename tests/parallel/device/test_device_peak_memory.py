@@ -13,7 +13,7 @@ import hpctrain
 from hpctrain.model_parallel.checks.torch_recorded_pass import record_pass
 from hpctrain.train import trainer
 
-pytestmark = [pytest.mark.emulated, pytest.mark.most_ranks(2)]
+pytestmark = [pytest.mark.on_gpu, pytest.mark.most_ranks(2)]
 
 RECOMPUTES = "training.checkpoint_activations=true"
 

@@ -9,7 +9,7 @@ from torch import nn
 
 import hpctrain
 
-pytestmark = [pytest.mark.emulated, pytest.mark.slow]
+pytestmark = [pytest.mark.on_gpu, pytest.mark.slow]
 
 SETTINGS = ("run.curves=false", "run.progress=none", "privacy.noise=1", "privacy.test_key=fixed")
 

@@ -16,7 +16,7 @@ from hpctrain.torch_support.torch_model_blocks import have_blocks_run
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.train.tasks.torch_task_model import seeded
 
-pytestmark = [pytest.mark.emulated, pytest.mark.most_ranks(1)]
+pytestmark = [pytest.mark.on_gpu, pytest.mark.most_ranks(1)]
 
 
 def check_same_bits(build, inputs, device):

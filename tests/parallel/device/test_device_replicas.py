@@ -440,7 +440,7 @@ def test_a_snapshot_restores_changes_through_data_without_a_wait(device, emulato
     assert_close(model.buffers(), before)
 
 
-@pytest.mark.emulated
+@pytest.mark.on_gpu
 @pytest.mark.mpi(min_size=2)
 def test_the_fallback_to_host_memory_warns_and_averages(world, device, monkeypatch) -> None:
     monkeypatch.setattr(TorchNccl, "place", lambda _: "the same")

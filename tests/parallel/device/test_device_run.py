@@ -12,7 +12,7 @@ from hpctrain.errors import ModelError
 from hpctrain.launch.environment import REHEARSAL
 from hpctrain.launch.rehearsal_orders import RehearsalOrders
 
-pytestmark = pytest.mark.emulated
+pytestmark = pytest.mark.on_gpu
 
 QUIET = ("run.curves=false", "run.progress=none")
 INPUTS, TARGETS = (tensor[:22] for tensor in global_batch(0))  # the last batch of 3 has one sample
@@ -22,10 +22,10 @@ def losses_of(model, inputs, targets):
     return torch.nn.functional.cross_entropy(model(inputs), targets, reduction="none") * (targets + 1)
 
 
-def script(emulator, folder, *settings, noise=0.0):
+def script(counted, folder, *settings, noise=0.0):
     """Returns the weights, the sum of all targets, and the counts of each step."""
     with hpctrain.Run("script", *QUIET, *settings, dir=folder) as run:
-        model, counted = make_model().to(run.device), []
+        model, steps = make_model().to(run.device), []
         model, optimizer = hpctrain.distribute(model, torch.optim.Adam(model.parameters(), 0.01), group=run.world)
         state = {"sums": [torch.zeros((), dtype=torch.int64, device=run.device)]}
         run.track(model=model, optimizer=optimizer, state=state)
@@ -33,7 +33,7 @@ def script(emulator, folder, *settings, noise=0.0):
         loader = run.loader([*zip(INPUTS, TARGETS, strict=True)], 3, shuffle=False, pin_memory=True)
         for _ in run.epochs(1):
             for batch in loader:
-                with emulator.counted() as counts:
+                with counted() as counts:
                     inputs, targets = (tensor.to(run.device, non_blocking=True) for tensor in batch)
                     optimizer.zero_grad()
                     loss = run.mean(losses_of(model, inputs + noise * torch.randn_like(inputs), targets), targets + 1)
@@ -41,9 +41,9 @@ def script(emulator, folder, *settings, noise=0.0):
                     optimizer.step()
                     state["sums"][0] += run.sum(targets)
                     run.step(loss=loss, zeros=run.mean(targets == 0), largest=inputs.max(), number=1)
-                counted.append(counts)
+                steps.append(counts)
     hpctrain.close(model)
-    return flat(model).cpu(), int(state["sums"][0]), counted
+    return flat(model).cpu(), int(state["sums"][0]), steps
 
 
 def one_process():
@@ -57,21 +57,21 @@ def one_process():
 
 
 def test_a_script_equals_one_process_and_waits_once_in_a_step(emulator, folder):
-    *found, counted = script(emulator, folder)
+    *found, counted = script(emulator.counted, folder)
     torch.testing.assert_close(found, one_process(), rtol=1e-10, atol=1e-12)
     assert counted[5].host_waits == 1, "\n".join(counted[5].waits)
     assert counted[5].bytes_to_host < found[0].nbytes / 4
 
 
-def test_a_script_moves_between_gpus_and_cpus(emulator, folder):
+def test_a_script_moves_between_gpus_and_cpus(counted, folder):
     for name, last in (("cuda", 2), ("cpu", 4), ("cuda", 0)):
-        *found, _ = script(emulator, folder, f"run.device={name}", f"training.max_steps={last}")
+        *found, _ = script(counted, folder, f"run.device={name}", f"training.max_steps={last}")
     torch.testing.assert_close(found, one_process(), rtol=1e-10, atol=1e-12)
 
 
-def test_a_continued_script_has_the_random_numbers_of_its_gpu(emulator, folder):
-    script(emulator, folder / "continued", "training.max_steps=3", noise=1.0)
-    whole, continued = (script(emulator, folder / name, noise=1.0)[0] for name in ("whole", "continued"))
+def test_a_continued_script_has_the_random_numbers_of_its_gpu(counted, folder):
+    script(counted, folder / "continued", "training.max_steps=3", noise=1.0)
+    whole, continued = (script(counted, folder / name, noise=1.0)[0] for name in ("whole", "continued"))
     assert torch.equal(continued, whole)
 
 
@@ -120,7 +120,7 @@ def test_deferred_weights_cannot_change_their_dtype_on_the_way(group, device):
 
 
 @pytest.mark.slow
-def test_replicas_draw_differently_on_their_gpus_and_gather_there(emulator, group, folder):
+def test_replicas_draw_differently_on_their_gpus_and_gather_there(group, folder):
     torch.manual_seed(0)
     with hpctrain.Run("script", *QUIET, dir=folder) as run:
         for _ in run.epochs(1):

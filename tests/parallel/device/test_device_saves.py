@@ -19,7 +19,7 @@ from hpctrain.job.settings import Checkpoint
 from hpctrain.parallel.state import Segment, shards
 from hpctrain.run.saving.checkpoint_saver import CheckpointSaver
 
-pytestmark = [pytest.mark.emulated, pytest.mark.most_ranks(2)]
+pytestmark = [pytest.mark.on_gpu, pytest.mark.most_ranks(2)]
 
 
 @pytest.mark.parametrize("can_pin", [True, False])

@@ -154,7 +154,7 @@ def test_meetings_do_not_grow_with_other_features(group: Group, device: torch.de
     assert deep["all_gather"] - shallow["all_gather"] == 4 * 2 * 2  # blocks, passes, and forward and backward
 
 
-@pytest.mark.emulated
+@pytest.mark.on_gpu
 @pytest.mark.parametrize("has_adapter", [False, True])
 def test_the_memory_of_a_step_does_not_grow_with_the_depth(
     group: Group, device: torch.device, has_adapter: bool

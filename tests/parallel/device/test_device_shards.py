@@ -342,7 +342,7 @@ def test_compiled(group: Group, device: torch.device, shard: str) -> None:
     assert_close(ours.state(), alone.state())
 
 
-@pytest.mark.emulated
+@pytest.mark.on_gpu
 def test_a_branch_on_another_stream_gets_gathered_weights(group: Group, device: torch.device) -> None:
     ours, alone = Training(group, device, shard="parameters", bucket_bytes=10**6), Training()
     side = torch.cuda.Stream()
@@ -352,7 +352,7 @@ def test_a_branch_on_another_stream_gets_gathered_weights(group: Group, device: 
     assert_close(ours.model[3].weight.sum().cpu(), alone.model[3].weight.sum())
 
 
-@pytest.mark.emulated
+@pytest.mark.on_gpu
 def test_clipping_and_the_step_take_no_kernel_for_each_parameter(group: Group, device: torch.device) -> None:
     operators = []
 

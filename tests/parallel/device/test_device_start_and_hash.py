@@ -93,7 +93,7 @@ def test_the_hash_is_that_of_the_whole_weights(
     hpctrain.close(model)
 
 
-@pytest.mark.emulated
+@pytest.mark.on_gpu
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("change", [torch.neg, torch.fliplr, torch.flipud])
 def test_the_hash_finds_replicas_that_differ(group: Group, device: torch.device, change: Any) -> None:

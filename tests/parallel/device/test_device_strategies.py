@@ -167,7 +167,7 @@ def test_a_model_in_16_bits_is_summed_in_float32(world: World, group: Group, dev
     torch.testing.assert_close(found, trained(world.group, CPU, settings, torch.bfloat16))
 
 
-@pytest.mark.emulated
+@pytest.mark.on_gpu
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", SETTINGS, ids=name_of)
 def test_gpus_without_a_transport_make_the_same_steps(world: World, device: Any, settings: Settings) -> None:
@@ -251,7 +251,7 @@ def test_an_asynchronous_worker_only_waits_for_its_gradients(group: Group, devic
                 loop.plan.weight_sync.before_step()
 
 
-@pytest.mark.emulated
+@pytest.mark.on_gpu
 @pytest.mark.parametrize("settings", [{"strategy": "hogwild"}, {**SERVERS, "consistency": "bounded"}], ids=name_of)
 def test_the_user_hears_of_a_path_through_the_host(group: Group, device: Any, settings: Settings) -> None:
     with pytest.warns(UserWarning, match="through host memory") if group.rank == 0 else nullcontext():
