@@ -68,11 +68,10 @@ def test_a_step(cupy_library: Any, repository: Path, tmp_path: Path, monkeypatch
 
 def test_the_manual_has_the_counts_of_the_benchmark(cupy_library: Any, repository: Path, tmp_path: Path) -> None:
     from benchmarks.cupy_counts.__main__ import SETTINGS, of_cupy
-    from benchmarks.gpu_cupy.__main__ import step_seconds
 
-    assert step_seconds("digits_mlp", "cupy", True, steps=1)[1].startswith("cuda")
-    if "cupy_on_host" in sys.modules:  # a GPU does not count
-        job = load_job(repository / "jobs/digits_cnn.toml", [*SETTINGS.split(), f"run.dir={tmp_path}"])
-        counts = of_cupy(job, is_fused=True)
-        row = f"| `digits_cnn` | CuPy | {counts.launches.total()} | {counts.num_bytes / 1e6:.0f} | {counts.waits} |"
-        assert row in (repository / "docs/performance.md").read_text()
+    if "cupy_on_host" not in sys.modules:
+        pytest.skip("a real GPU does not count")
+    job = load_job(repository / "jobs/digits_cnn.toml", [*SETTINGS.split(), f"run.dir={tmp_path}"])
+    counts = of_cupy(job, is_fused=True)
+    row = f"| `digits_cnn` | CuPy | {counts.launches.total()} | {counts.num_bytes / 1e6:.0f} | {counts.waits} |"
+    assert row in (repository / "docs/performance.md").read_text()

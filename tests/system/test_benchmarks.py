@@ -68,7 +68,7 @@ ELSEWHERE = {
     "compositions": "has other options; see below",
     "gpu_collectives": "commands/test_on_emulated_gpus.py",
     "cupy_counts": "tests/gpu/test_gpu_cupy_engine.py",
-    "gpu_cupy": "tests/gpu/test_gpu_cupy_engine.py",
+    "gpu_jobs": "commands/test_on_emulated_gpus.py",
     "gpu_step_time": "commands/test_on_emulated_gpus.py",
     "gpu_tuning": "commands/test_on_emulated_gpus.py",
     "peers": "measures nothing: it installs other MPIs and trainers",
