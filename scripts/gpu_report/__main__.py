@@ -1,31 +1,33 @@
 """Run the tests or the benchmarks for GPUs, and write one file to attach to a report.
 
-The file has a part for the machine and one for each target. A run replaces only those that it makes, after each step,
-so what was found stays when a later step hangs or the allocation ends.
+The file has a section for the machine and one for each part. A run replaces only the sections that it makes, every few
+seconds, so what was found stays when the allocation ends.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
+import re
 import shlex
 import signal
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
+from threading import Event, Timer
 
 from benchmarks.harness.machine import ROOT, describe_machine
 from hpctrain.launch.host import gpu_names
-from scripts.gpu_report.machine import describe_gpus, run_doctor, torch_facts
-from scripts.gpu_report.page import Progress, fenced, write_part
+from scripts.gpu_report.machine import describe_gpus, torch_facts
+from scripts.gpu_report.page import Progress, fenced, write_section
+from scripts.gpu_report.parts import BENCHMARK_PARTS, TEST_PARTS
 from scripts.gpu_report.process import run
 from scripts.gpu_report.tests import run_tests
 
-BENCHMARKS = ["gpu_step_time", "gpu_collectives", "gpu_tuning", "gpu_cupy"]
-TITLES = {"test-gpu": "Tests", "bench-gpu": "Benchmarks"}
-BENCHMARK_SILENT_SECONDS = 1900.0  # a little more than the benchmarks allow a launch
+PARTS = {"test-gpu": TEST_PARTS, "bench-gpu": BENCHMARK_PARTS}
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -48,66 +50,93 @@ def main(arguments: list[str] | None = None) -> int:
 def _write_report(asked: argparse.Namespace) -> list[str]:
     """Return what has gone wrong."""
     machine, (facts, num_gpus) = describe_machine(), torch_facts()
-    description = describe_gpus({**machine, **facts})
-    write_part(asked.out, "machine", f"## Machine\n\n{description}")
-    doctor, is_healthy = run_doctor(num_gpus)
-    write_part(asked.out, "machine", f"## Machine\n\n{description}\n\n{doctor}")
+    write_section(asked.out, "machine", f"## Machine\n\n{describe_gpus({**machine, **facts})}")
     problems = [] if num_gpus else ["torch finds no GPU here"]
-    if not is_healthy:
-        problems.append("`doctor --gpu` has failed")
 
     for target in dict.fromkeys(asked.targets):
-        heading = f"## {TITLES[target]}\n\n`make {target}` on commit {machine['git']}, "
+        parts = [part for part in PARTS[target] if part in (asked.parts or PARTS[target])]
+        if not parts:
+            continue
+        name = " ".join([target, *parts])
+        heading = f'## make {target} PART="{" ".join(parts)}"\n\nOn commit {machine["git"]}, '
         heading += f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC. GPUs: {facts['GPUs of torch']}.\n\n"
         if not num_gpus and not gpu_names():  # with a GPU that only torch lacks, CuPy may still work
-            write_part(asked.out, target, f"{heading}Not run: there is no GPU here.")
+            write_section(asked.out, name, f"{heading}Not run: there is no GPU here.")
             continue
+        seconds = asked.seconds or 420 * len(parts)
         if target == "test-gpu":
-            steps = run_tests(asked.tests, asked.silent_seconds)
+            steps = _tests(asked, parts, num_gpus, seconds)
         else:
-            steps = run_benchmarks(asked.benchmarks)
-        progress = Progress("", "nothing has run")
-        unfinished = f"{heading}**This part is incomplete: the command has not ended.**\n\n"
-        write_part(asked.out, target, unfinished)
+            steps = run_benchmarks(
+                asked.benchmarks or [its for part in parts for its in BENCHMARK_PARTS[part]], seconds
+            )
+        progress = Progress("", "nothing has run", "")
+        unfinished = f"{heading}**This section is incomplete: the command has not ended.**\n\n"
+        write_section(asked.out, name, unfinished)
         try:
             for progress in steps:
-                write_part(asked.out, target, unfinished + progress.text)
+                write_section(asked.out, name, unfinished + progress.text)
         except KeyboardInterrupt:
-            interrupted = f"{heading}**This part is incomplete: the command was interrupted.**\n\n"
-            write_part(asked.out, target, interrupted + progress.text)
+            interrupted = f"{heading}**This section is incomplete: the command was interrupted.**\n\n"
+            write_section(asked.out, name, interrupted + progress.text)
             raise
-        write_part(asked.out, target, heading + progress.text)
+        finally:
+            steps.close()  # which ends its processes
+        write_section(asked.out, name, heading + progress.text)
+        print(f"\n{progress.short}", flush=True)
         if progress.problem:
             problems.append(progress.problem)
     return problems
 
 
-def run_benchmarks(commands: list[str]) -> Iterator[Progress]:
+def _tests(asked: argparse.Namespace, parts: list[str], num_gpus: int, seconds: float) -> Iterator[Progress]:
+    pieces = [piece for part in parts for piece in TEST_PARTS[part](num_gpus) if re.search(asked.files, piece.title)]
+    pieces = [piece._replace(words=(*piece.words, "-k", asked.k)) for piece in pieces]
+    # The pieces share the cores. A test gives up its ranks before it is ended itself, and so shows where they hang.
+    os.environ.update(OMP_NUM_THREADS="1", TORCHINDUCTOR_COMPILE_THREADS="1")
+    os.environ["HPCTRAIN_TEST_LAUNCH_SECONDS"] = str(0.8 * asked.silent_seconds)
+    return run_tests(pieces, asked.lanes, asked.silent_seconds, seconds)
+
+
+def run_benchmarks(commands: list[str], seconds: float) -> Iterator[Progress]:
     """Each command is the name of a benchmark with its options. One that fails keeps the tables that it has."""
-    sections, failed = [], []
+    sections, failed, outputs = [], [], []
+    deadline = time.monotonic() + seconds
     for command in commands:
+        print(f"measuring {command}", flush=True)
         name, *options = shlex.split(command)
+        stop = Event()
+        limit = Timer(deadline - time.monotonic(), stop.set)
+        limit.daemon = True
+        limit.start()
         with tempfile.TemporaryDirectory() as folder:
-            words = [sys.executable, "-m", f"benchmarks.{name}", *options, "--results", folder]
-            ended = run(words, BENCHMARK_SILENT_SECONDS)
+            ended = run([sys.executable, "-m", f"benchmarks.{name}", "--results", folder, *options], seconds, stop=stop)
             pages = [page.read_text() for page in sorted(Path(folder).glob("*/*.md"))]
         sections.append(f"### {command}")
+        outputs.append(ended.output)
         if ended.failure:
             failed.append(name)
             sections.append(f"**Failed: {ended.failure}.**\n\n{fenced(ended.output)}")
         for page in pages:
-            body = page.partition("\n")[2].partition("## Measured on")[0]  # the part for the machine says that
+            body = page.partition("\n")[2].partition("## Measured on")[0]  # the section for the machine says that
             sections.append(body.replace("\n## ", "\n#### ").strip())
-        yield Progress("\n\n".join(sections), f"failed benchmarks: {', '.join(failed)}" if failed else "")
+        problem = f"failed benchmarks: {', '.join(failed)}" if failed else ""
+        yield Progress("\n\n".join(sections), problem, "\n".join(outputs))
 
 
 def _arguments(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m scripts.gpu_report", description=__doc__)
-    parser.add_argument("targets", nargs="+", choices=TITLES)
-    parser.add_argument("--out", type=Path, default=ROOT / "gpu-report.md")
-    parser.add_argument("--tests", type=shlex.split, default="tests/gpu", help="the arguments that select tests")
-    parser.add_argument("--benchmarks", nargs="+", default=BENCHMARKS, help="each a name with its options")
-    parser.add_argument("--silent-seconds", type=float, default=1000.0, help="after which a test counts as hanging")
+    add = parser.add_argument
+    add("targets", nargs="+", choices=PARTS)
+    add("--parts", nargs="*", choices=[*TEST_PARTS, *BENCHMARK_PARTS], help="default: all")
+    add("--out", type=Path, default=ROOT / "gpu-report.md")
+    add("--seconds", type=float, help="after which a target is ended; default: 420 for each of its parts")
+    add("--files", default="", metavar="REGEX", help="selects files of tests by their names")
+    add("-k", default="", metavar="EXPRESSION", help="selects tests, as in pytest")
+    cores = len(os.sched_getaffinity(0))
+    add("--lanes", type=int, default=min(12, max(1, 3 * cores // 4)), help="processes of pytest at a time")
+    add("--silent-seconds", type=float, default=200.0, help="after which a test counts as hanging")
+    add("--benchmarks", nargs="+", help="instead of those of the parts: each a name with its options")
     return parser.parse_args(arguments)
 
 

@@ -13,7 +13,6 @@ from scripts.gpu_report.page import fenced
 from scripts.gpu_report.process import run
 
 SILENT_SECONDS = 300.0
-MOST_LINES = 200  # the doctor has several for each GPU
 OPTIONAL_PACKAGES = "cupy", "transformers", "peft", "pyarrow", "xarray", "zarr", "netCDF4", "cftime", "matplotlib"
 QUERIES = (
     "nvidia-smi --query-gpu=index,name,driver_version,memory.total,memory.used,compute_mode --format=csv",
@@ -37,7 +36,7 @@ print("facts:", json.dumps([{name: value or "none" for name, value in facts.item
 
 def torch_facts() -> tuple[dict[str, str], int]:
     """What torch says of its libraries and GPUs, and the number of these."""
-    ended = run([sys.executable, "-c", ASK_TORCH], SILENT_SECONDS, is_shown=False)
+    ended = run([sys.executable, "-c", ASK_TORCH], SILENT_SECONDS)
     if answer := re.search(r"^facts: (.*)$", ended.output, re.MULTILINE):
         facts, num_gpus = json.loads(answer[1])
         return facts, num_gpus
@@ -54,18 +53,12 @@ def describe_gpus(facts: Mapping[str, str | int]) -> str:
     queries = [query.split() for query in QUERIES if shutil.which(query.split()[0])]
     if not queries:
         lines.append("- driver and topology: unknown, because neither nvidia-smi nor rocm-smi is here")
-    return "\n\n".join(["\n".join(lines), *(_section(query, is_shown=False)[0] for query in queries)])
+    return "\n\n".join(["\n".join(lines), *map(_output_of, queries)])
 
 
-def run_doctor(num_gpus: int) -> tuple[str, bool]:
-    """What `doctor --gpu` says with a rank for each GPU, and whether it has found no problem."""
-    launcher = ["mpirun", "-n", str(num_gpus), "--bind-to", "none"] if num_gpus else []
-    return _section([*launcher, sys.executable, "-m", "hpctrain.doctor", "--gpu"], is_shown=True)
-
-
-def _section(words: list[str], *, is_shown: bool) -> tuple[str, bool]:
-    ended = run(words, SILENT_SECONDS, is_shown=is_shown)
-    text = f"### {' '.join(words).replace(sys.executable, 'python')}\n\n"
+def _output_of(words: list[str]) -> str:
+    ended = run(words, SILENT_SECONDS)
+    text = f"### {' '.join(words)}\n\n"
     if ended.failure:
         text += f"**Failed: {ended.failure}.**\n\n"
-    return text + fenced(ended.output, MOST_LINES), not ended.failure
+    return text + fenced(ended.output)

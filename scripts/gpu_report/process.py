@@ -5,81 +5,54 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from threading import Event
+from typing import NamedTuple
 
 from benchmarks.harness.machine import ROOT
 
 GRACE_SECONDS = 10  # in which mpirun ends its ranks, and a benchmark writes its page
 
 
-@dataclass
-class Command:
-    """A command, which is ended when it has printed nothing for `silent_seconds`.
+class Ended(NamedTuple):
+    """A command's standard output and error, and how it has ended, unless that was with exit code 0."""
 
-    Attributes:
-        output: standard output and error so far.
-        failure: how it has ended, unless that was with exit code 0.
-    """
-
-    words: Sequence[str]
-    silent_seconds: float
-    is_shown: bool = True
-    output: str = ""
-    failure: str = ""
-
-    def follow(self) -> Iterator[None]:
-        """Start it, and yield whenever it has printed something."""
-        with tempfile.TemporaryFile() as file:  # a pipe would stay open as long as any descendant lives
-            try:
-                process = subprocess.Popen(
-                    self.words,
-                    cwd=ROOT,
-                    env={**os.environ, "PYTHONUNBUFFERED": "1"},
-                    stdin=subprocess.DEVNULL,
-                    stdout=file,
-                    stderr=file,
-                    start_new_session=True,
-                )
-            except OSError as error:
-                self.failure = f"cannot be started ({error.strerror})"
-                return
-            position, last_output = 0, time.monotonic()
-            try:
-                while True:
-                    exit_code = process.poll()
-                    if new := os.pread(file.fileno(), os.fstat(file.fileno()).st_size - position, position):
-                        position, last_output = position + len(new), time.monotonic()
-                        self._add(new.decode(errors="replace"))
-                        yield
-                    if exit_code is not None or (self.failure and not new):
-                        break
-                    if time.monotonic() - last_output > self.silent_seconds:
-                        self.failure = f"hung, and was ended after {self.silent_seconds:g} s without output"
-                        _end(process)
-                    time.sleep(0.05)
-            finally:
-                _end(process)
-        if exit_code and not self.failure:
-            self.failure = f"exit code {exit_code}" if exit_code > 0 else f"ended by signal {-exit_code}"
-
-    def _add(self, text: str) -> None:
-        self.output += text
-        if self.is_shown:
-            sys.stdout.write(text)
-            sys.stdout.flush()
+    output: str
+    failure: str
 
 
-def run(words: Sequence[str], silent_seconds: float, *, is_shown: bool = True) -> Command:
-    """Run a command to its end."""
-    command = Command(words, silent_seconds, is_shown)
-    for _ in command.follow():
-        pass
-    return command
+def run(words: Sequence[str], silent_seconds: float, *, stop: Event | None = None) -> Ended:
+    """Run a command. It is ended when it has printed nothing for `silent_seconds`, or when `stop` is set."""
+    stop = stop or Event()
+    with tempfile.TemporaryFile() as file:  # a pipe would stay open as long as any descendant lives
+        try:
+            process = subprocess.Popen(
+                words,
+                cwd=ROOT,
+                env={**os.environ, "PYTHONUNBUFFERED": "1"},
+                stdin=subprocess.DEVNULL,
+                stdout=file,
+                stderr=file,
+                start_new_session=True,
+            )
+        except OSError as error:
+            return Ended("", f"cannot be started ({error.strerror})")
+        failure = ""
+        try:
+            while process.poll() is None and not failure:
+                if stop.wait(0.05):
+                    failure = "was ended at the time limit"
+                elif time.time() - os.fstat(file.fileno()).st_mtime > silent_seconds:
+                    failure = f"hung, and was ended after {silent_seconds:g} s without output"
+        finally:
+            _end(process)
+        output = os.pread(file.fileno(), os.fstat(file.fileno()).st_size, 0).decode(errors="replace")
+    if (code := process.returncode) and not failure:
+        failure = f"exit code {code}" if code > 0 else f"ended by signal {-code}"
+    return Ended(output, failure)
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:

@@ -12,10 +12,21 @@ from contextlib import closing
 from typing import Any
 
 import pytest
-from gpu_ranks import GpuRanks
+from gpu_ranks import GpuRanks, num_gpus
 from libraries import LIBRARIES, ON_STAND_IN, is_emulated
 
 import hpctrain
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--without-pool", action="store_true", help="give each array of CuPy an allocation of its own")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("--without-pool", False):  # inside the pool, a memory checker cannot see where an array ends
+        import cupy
+
+        cupy.cuda.set_allocator(None)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -57,35 +68,35 @@ def group() -> Iterator[hpctrain.Group]:
 
 
 @pytest.fixture(scope="session")
-def ranks_of_size(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[int], GpuRanks]]:
-    """`ranks_of_size(n)`: all tests get the same n ranks."""
-    by_size: dict[int, GpuRanks] = {}
+def ranks_of(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[int, str], GpuRanks]]:
+    """`ranks_of(size, path)`: all tests get the same ranks, which share GPUs if there are too few."""
+    usable("torch")
+    known: dict[tuple[int, str], GpuRanks] = {}
     folder = tmp_path_factory.mktemp("ranks")
-    yield lambda size: by_size.setdefault(size, GpuRanks(size, folder))
-    for ranks in by_size.values():
+    yield lambda size, path: known.setdefault((size, path), GpuRanks(size, folder, path))
+    for ranks in known.values():
         ranks.end()
 
 
 @pytest.fixture(scope="session")
-def gpus(ranks_of_size: Callable[[int], GpuRanks]) -> GpuRanks:
+def gpus(ranks_of: Callable[[int, str], GpuRanks]) -> GpuRanks:
     """One, two or four ranks, each with a GPU of its own. These numbers divide the batches and the meshes."""
-    num_gpus = usable("torch").torch.cuda.device_count()
+    available = num_gpus()
     sizes = (1, 2) if is_emulated() else (1, 2, 4)
-    return ranks_of_size(max(size for size in sizes if size <= num_gpus))
+    return ranks_of(max(size for size in sizes if size <= available), "nccl")
+
+
+@pytest.fixture(params=["nccl", "staged"])
+def path(request: pytest.FixtureRequest) -> str:
+    """NCCL, and the path through the host, one after the other."""
+    usable("torch")
+    return request.param
 
 
 @pytest.fixture
-def several_gpus(gpus: GpuRanks) -> GpuRanks:
-    """The same, for a test that shows nothing with one GPU."""
-    if gpus.size == 1:
-        pytest.skip("needs two GPUs")
-    return gpus
-
-
-@pytest.fixture
-def two_or_more_ranks(gpus: GpuRanks, ranks_of_size: Callable[[int], GpuRanks]) -> GpuRanks:
-    """The same, or two ranks that share the only GPU, and communicate through the host."""
-    return ranks_of_size(max(gpus.size, 2))
+def two_or_more_ranks(gpus: GpuRanks, ranks_of: Callable[[int, str], GpuRanks], path: str) -> GpuRanks:
+    """On each path."""
+    return ranks_of(max(gpus.size, 2), path)
 
 
 @pytest.fixture(scope="session")

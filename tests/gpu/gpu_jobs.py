@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import numpy as np
 from support.run_files import metric_lines, summary
 
 import hpctrain
 from hpctrain.launch.world import joined_world
 from hpctrain.run.start.load import load_continued
+from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.train.run import run_job, run_of
 
 JOBS = Path(__file__).parents[2] / "jobs"
 QUIET = "run.curves=false run.progress=none run.log_every=1"
+NUM_STEPS = 6
+# A rate that does not depend on the length of the run, and the masks of dropout that CPUs draw.
+SHORT = f"training.max_steps={NUM_STEPS} schedule.name=constant training.dropout_masks=by_sample"
 
 Results = dict[tuple[int, str], float]
 
@@ -29,13 +35,32 @@ def train(group: hpctrain.Group, run_dir: Path, settings: str, job: str | None =
 def trained(group: hpctrain.Group, run_dir: Path, settings: str, job: str | None = None) -> Iterator[None]:
     """The same, with a block before the model is closed, which gathers its shards on each GPU."""
     world = joined_world()
-    words = [*QUIET.split(), "run.device=cuda", f"run.dir={run_dir}", *settings.split()]
+    words = [*QUIET.split(), f"run.dir={run_dir}", *settings.split()]
     loaded = world.ranks.collect(lambda: load_continued(JOBS / job if job else None, words, group.size))[0]
     trainer = run_job(run_of(loaded.job, world), loaded)
     group.comm.idle_barrier()
-    assert ("peak_gpu_bytes" in summary(run_dir)) == (loaded.job.run.device == "cuda")
+    is_on_cpu = loaded.job.run.device == "cpu" or loaded.job.model.engine == "numpy"
+    assert device_of(run_dir).startswith("cpu" if is_on_cpu else "cuda")
+    assert ("peak_gpu_bytes" in summary(run_dir)) != is_on_cpu
     yield
     trainer.synchronizer.close()
+
+
+def train_in_two_parts(group: hpctrain.Group, run_dir: Path, settings: str, job: str | None = None) -> Results:
+    """Stop in the middle of `SHORT`, and resume. All ranks."""
+    train(group, run_dir, f"{settings} training.max_steps={NUM_STEPS // 2}", job)
+    return train(group, run_dir, f"{settings} run.resume=auto", job)
+
+
+def largest_error(found: Results, expected: Results) -> float:
+    """The largest relative difference of their losses and norms. Only a run in two parts evaluates in its middle."""
+    errors = [abs(found[key] / value - 1) for key, value in expected.items()]
+    return float(np.max(errors))  # which keeps a NaN
+
+
+def device_of(run_dir: Path) -> str:
+    """As in the header, such as "cuda:0 (NVIDIA H200), path: nccl (2.28.9)"."""
+    return json.loads(RunDir(run_dir).begin.read_text())["device"]
 
 
 def results_of(run_dir: Path) -> Results:

@@ -1,6 +1,12 @@
-"""Small models for which torch calls cuDNN."""
+"""Small models: those for which torch calls cuDNN, and one that kills its rank."""
 
 from __future__ import annotations
+
+import os
+import signal
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
 
 import torch
 from torch import nn
@@ -48,3 +54,23 @@ class Attention(nn.Module):
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
         query, key, value = self.projection(inputs).half().unflatten(2, (3, 2, 64)).permute(2, 0, 3, 1, 4)
         return scaled_dot_product_attention(query, key, value, is_causal=True).transpose(1, 2).flatten(2).float()
+
+
+def perceptron() -> nn.Module:
+    """For the job of digits."""
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 32), nn.Tanh(), nn.Linear(32, 10))
+
+
+def killed_once() -> nn.Module:
+    """The same, which kills one of its ranks in the eighth step, once in a working directory."""
+    passes = count(1)
+
+    def kill(module: nn.Module, *_: object) -> None:
+        if module.training and torch.is_grad_enabled() and next(passes) == 8:
+            with suppress(FileExistsError):
+                Path("killed").touch(exist_ok=False)
+                os.kill(os.getpid(), signal.SIGKILL)
+
+    model = perceptron()
+    model[2].register_forward_hook(kill)
+    return model

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import pickle
 import sys
 import tempfile
@@ -17,17 +18,32 @@ from support.launches import Launched, launch_environment
 import hpctrain
 
 ROOT = Path(__file__).parents[2]
-LONGEST_SECONDS = 300  # of a call or a launch: what takes longer hangs
+OWN_HOST = ROOT / "scripts/gpu_report/own_host.sh"
+# Of a call or a launch: what takes longer hangs.
+LONGEST_SECONDS = float(os.environ.get("HPCTRAIN_TEST_LAUNCH_SECONDS", 300))
 
 
-def start(*arguments: object, ranks: int | None = None, cwd: Path = ROOT) -> Launched:
-    """Start Python with these arguments: through mpirun, if `ranks` is given."""
+def start(*arguments: object, ranks: int | None = None, path: str = "", cwd: Path = ROOT) -> Launched:
+    """Start Python with these arguments: through mpirun, if `ranks` is given.
+
+    With a `path`, the ranks are placed on the GPUs such that they take this path by default.
+    """
     added = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1", "PYTHONFAULTHANDLER": "1"}
     environment = launch_environment(Path(sys.prefix), added)
-    folders = str(ROOT / "tests"), str(ROOT / "tests/gpu"), environment.get("PYTHONPATH")
+    folders = str(ROOT / "tests"), str(ROOT / "tests/gpu"), str(ROOT / "examples"), environment.get("PYTHONPATH")
     environment["PYTHONPATH"] = ":".join(filter(None, folders))
     launcher = [] if ranks is None else ["mpirun", "-n", str(ranks), "--bind-to", "none"]
+    if path == "staged":
+        environment["CUDA_VISIBLE_DEVICES"] = environment.get("CUDA_VISIBLE_DEVICES", "0").split(",")[0]
+    elif path == "nccl" and ranks and ranks > num_gpus():
+        launcher.append(str(OWN_HOST))
     return Launched([*launcher, sys.executable, *map(str, arguments)], environment, cwd)
+
+
+def num_gpus() -> int:
+    import torch
+
+    return torch.cuda.device_count()
 
 
 def finish(launched: Launched, exit_code: int = 0) -> str:
@@ -41,8 +57,8 @@ def finish(launched: Launched, exit_code: int = 0) -> str:
 class GpuRanks:
     """They start with the first call, and again after a failure, which may have left a GPU unusable."""
 
-    def __init__(self, size: int, folder: Path) -> None:
-        self.size = size
+    def __init__(self, size: int, folder: Path, path: str = "") -> None:
+        self.size, self.path = size, path
         self._folder = folder
         self._launched: Launched | None = None
 
@@ -51,7 +67,7 @@ class GpuRanks:
         if self._launched is None:
             self._calls = Path(tempfile.mkdtemp(dir=self._folder))
             self._numbers = itertools.count()
-            self._launched = start(__file__, self._calls, ranks=self.size)
+            self._launched = start(__file__, self._calls, ranks=self.size, path=self.path)
         launched, number = self._launched, next(self._numbers)
         result = self._calls / f"{number}.result"
         earlier_errors = len(launched.stderr())
@@ -87,7 +103,7 @@ def _serve(calls: Path) -> None:
         call = calls / f"{number}.call"
         while not call.exists():
             time.sleep(0.02)
-        faulthandler.dump_traceback_later(LONGEST_SECONDS - 60)  # so that the failure shows where a rank hangs
+        faulthandler.dump_traceback_later(0.8 * LONGEST_SECONDS)  # so that the failure shows where a rank hangs
         try:
             function, arguments = pickle.loads(call.read_bytes())
             result = function(group, *arguments)

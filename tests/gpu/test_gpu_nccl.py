@@ -1,12 +1,9 @@
-"""Ranks with a GPU each: collectives over NCCL equal NumPy's, and each mesh learns what CPUs do."""
+"""Collectives of several ranks equal NumPy's, over NCCL and through the host."""
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import numpy as np
 import pytest
-from gpu_jobs import train
 from gpu_ranks import GpuRanks
 from libraries import Torch, combined, operations, whole_numbers
 
@@ -15,7 +12,6 @@ import hpctrain
 pytestmark = [pytest.mark.gpu, pytest.mark.slow]
 
 LONG = 2**17 + 3  # `send` takes shorter messages through the host
-TEXT = "model.layers=2 model.width=16 data.context=8 data.test_fraction=0"
 
 
 def check_all_reduce(group: hpctrain.Group) -> str:
@@ -31,10 +27,10 @@ def check_all_reduce(group: hpctrain.Group) -> str:
     return group.describe_path(library.array(np.ones(1, np.float32), "float32"))
 
 
-def test_nccl_is_chosen_and_combines_every_dtype(gpus: GpuRanks, record_property) -> None:
-    path = gpus.call(check_all_reduce)
-    record_property("path", f"{path}, ranks: {gpus.size}")
-    assert path.startswith("nccl (")
+def test_the_path_is_chosen_and_combines_every_dtype(two_or_more_ranks: GpuRanks, path: str, record_property) -> None:
+    described = two_or_more_ranks.call(check_all_reduce)
+    record_property("path", f"{described}, ranks: {two_or_more_ranks.size}")
+    assert described.startswith(f"{path} (")
 
 
 def check_other_collectives(group: hpctrain.Group) -> None:
@@ -62,24 +58,5 @@ def check_other_collectives(group: hpctrain.Group) -> None:
             check(group.recv(late_array(), 0), parts[0])
 
 
-def test_collectives_between_gpus_wait_for_a_busy_stream(several_gpus: GpuRanks) -> None:
-    several_gpus.call(check_other_collectives)
-
-
-@pytest.mark.parametrize(
-    ("job", "sizes", "mesh"),
-    [
-        ("stdlib_gpt.toml", TEXT, "parallel.shard=parameters"),
-        ("stdlib_gpt.toml", TEXT, "parallel.tensor=2"),
-        ("stdlib_gpt.toml", TEXT, "parallel.pipeline=2 parallel.micro_batches=2"),
-        ("stdlib_gpt.toml", TEXT, "parallel.domain=2"),
-        ("stdlib_moe.toml", TEXT, "parallel.experts=2"),
-    ],
-    ids=["shards", "tensor", "pipeline", "domain", "experts"],
-)
-def test_a_mesh_of_gpus_learns_what_cpus_do(
-    several_gpus: GpuRanks, tmp_path: Path, job: str, sizes: str, mesh: str
-) -> None:
-    settings = f"{sizes} {mesh} training.dtype=float64 training.max_steps=4 training.batch_size=8"
-    expected = several_gpus.call(train, tmp_path / "cpu", f"{settings} run.device=cpu", job)
-    assert several_gpus.call(train, tmp_path / "gpu", settings, job) == pytest.approx(expected, rel=1e-6)
+def test_collectives_between_gpus_wait_for_a_busy_stream(two_or_more_ranks: GpuRanks) -> None:
+    two_or_more_ranks.call(check_other_collectives)

@@ -14,7 +14,6 @@ from support.waiting import has_saved
 
 pytestmark = [pytest.mark.gpu, pytest.mark.slow]
 
-HERE = Path(__file__).parent
 STOPPED = 75
 ROUNDING = 1e-8  # of float64, since some kernels sum in an order that changes from call to call
 
@@ -38,32 +37,6 @@ def test_a_sharded_job_with_an_lstm_and_dropout(gpus: GpuRanks, tmp_path: Path) 
 
     expected = gpus.call(train, tmp_path / "undisturbed", f"{settings} {length}")
     assert results_of(run_dir) == pytest.approx(expected, rel=ROUNDING)
-
-
-def test_a_loop_over_an_lstm_with_dropout(gpus: GpuRanks, tmp_path: Path) -> None:
-    """cuDNN keeps the state of this dropout outside torch's generator. The loop has the line that a run advises."""
-    script = HERE / "lstm_loop.py"
-    finish(start(script, tmp_path / "undisturbed", ranks=gpus.size))
-    finish(start(script, tmp_path / "stopped", 3, ranks=gpus.size), STOPPED)
-    finish(start(script, tmp_path / "stopped", ranks=gpus.size))
-    assert results_of(tmp_path / "stopped") == pytest.approx(results_of(tmp_path / "undisturbed"), rel=ROUNDING)
-
-
-def test_an_unchanged_script_under_the_supervisor(gpus: GpuRanks, tmp_path: Path) -> None:
-    import torch
-    import torchrun_script as script
-
-    supervise = ["-m", "hpctrain", "supervise", "--ranks", gpus.size, "run.dir=run", "run.curves=false"]
-    finish(start(*supervise, "--", script.__file__, cwd=tmp_path))
-    ended = summary(tmp_path / "run")
-    assert (ended["status"], ended["steps"], ended["restarts"]) == ("completed", script.NUM_STEPS, 1)
-
-    model = script.new_model()
-    optimizer = script.new_optimizer(model)
-    for step in range(script.NUM_STEPS):
-        script.train_step(model, optimizer, script.global_batch(step))
-    _, weights, _ = torch.load(tmp_path / "last.pt", map_location="cpu")
-    torch.testing.assert_close(weights, model.state_dict())
 
 
 def test_deterministic_convolutions_resume_bit_for_bit(gpus: GpuRanks, tmp_path: Path) -> None:

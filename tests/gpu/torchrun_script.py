@@ -30,7 +30,7 @@ def train_step(model, optimizer, inputs):
 
 
 def main():
-    device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+    device = torch.device("cuda", int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
     torch.cuda.set_device(device)
     dist.init_process_group("nccl")
     rank, size = dist.get_rank(), dist.get_world_size()

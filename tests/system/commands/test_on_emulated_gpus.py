@@ -92,16 +92,36 @@ def test_benchmarks(
 
 
 @pytest.mark.slow
+def test_the_benchmark_of_jobs(launch: Launch, emulated: dict[str, str], tmp_path: Path) -> None:
+    options = "--models", "cnn", "--only", "job$|loop$|lightning", "--repeats", "1", "--results", str(tmp_path)
+    done = launch(sys.executable, "-m", "benchmarks.gpu_jobs", *options, env=emulated, timeout=500)
+    assert done.returncode == 0, done.stdout + done.stderr
+    rows = [line.split() for line in done.stdout.splitlines() if line.startswith("cnn")]
+    assert [(row[2], row[-1]) for row in rows] == [(name, "35,914") for name in ("job", "loop", "lightning")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("variable", "path"), [("NCCL_HOSTID=$$", "nccl"), ("NCCL_HOSTID=same", "staged")])
+def test_ranks_on_one_gpu_use_nccl_if_it_takes_them_for_two_hosts(
+    launch: Launch, emulated: dict[str, str], variable: str, path: str
+) -> None:
+    program = "import hpctrain, torch; g = hpctrain.init(); print(g.describe_path(torch.ones(1, device=g.device)))"
+    command = "sh", "-c", f'{variable} exec "$@"', "sh", sys.executable, "-c", program
+    done = launch(*command, ranks=2, env=emulated | {"CUDA_VISIBLE_DEVICES": "0"}, timeout=300)
+    assert [line.split()[0] for line in done.stdout.splitlines()] == [path] * 2
+
+
+@pytest.mark.slow
 def test_the_report_has_the_machine_the_tests_and_the_tables(
     launch: Launch, emulated: dict[str, str], tmp_path: Path
 ) -> None:
     report = tmp_path / "report.md"
     tuning = "gpu_tuning --width 128 --depth 1 --median 6 --batch 3 --steps 1 --repeats 1"
-    options = [f"--out={report}", "--tests=tests/gpu/test_gpu_group.py -k 'not cupy'", "--benchmarks", tuning]
+    options = [f"--out={report}", "--files=test_gpu_group", "-k=not cupy", "--benchmarks", tuning]
     command = sys.executable, "-m", "scripts.gpu_report", "test-gpu", "bench-gpu", *options
     done = launch(*command, env=emulated | {"CUDA_VISIBLE_DEVICES": "0,1"}, timeout=500)
     assert (done.returncode, done.stdout.splitlines()[-1]) == (0, str(report))
     text = " ".join(report.read_text().split())
-    for expected in ("2 x Emulated GPU", "- NCCL: 2.", "- transformers: ", "torch uses nccl", "Tests: 2 passed."):
+    for expected in ("2 x Emulated GPU", "- NCCL: 2.", "- transformers: ", "Tests: 2 passed."):
         assert expected in text
     assert "| padded | unpadded |" in text
