@@ -13,7 +13,6 @@ JOB ?=
 ARGS ?=
 FEATURE ?=
 PART ?=
-AFTER_CORE ?=
 EXTRAS ?= mpi,torch,report
 GPU_EXTRAS ?= mpi,torch,cupy-cuda13x
 GPU_PYTHON ?= python3
@@ -44,12 +43,13 @@ unexport OPAL_PREFIX MPI4PY_MPIABI MPI4PY_LIBMPI
 CORE_READY := .venv/.ready-mpi,torch,test-core
 TEST_READY := .venv/.ready-mpi,torch,report,data,live,pretrained,test
 CHECK_READY := $(TEST_READY),check
-ALL_READY := $(TEST_READY),test-slow .venv/cupy-wheel/.ready .venv-mpich/.ready
+STORIES_READY := $(TEST_READY),test-slow .venv-mpich/.ready
+ALL_READY := $(STORIES_READY) .venv/cupy-wheel/.ready
 # Intel MPI exists only for x86-64, and only slow tests need it.
 INTEL_READY := $(if $(filter x86_64,$(shell uname -m)),.venv-impi/.ready)
 PACKAGE := setup.py MANIFEST.in pyproject.toml constraints.txt
 
-.PHONY: help train check test test-features test-all test-gpu test-oldest test-newest test-system-mpi check-pins soak fuzz
+.PHONY: help train check test test-stories test-features test-all test-gpu test-oldest test-newest test-system-mpi check-pins soak fuzz
 .PHONY: test-older-torch test-new-slurm format hooks docs pictures bench bench-gpu gpu-report gpu-wheels reproduce campaign tune clean
 .NOTPARALLEL:
 
@@ -70,22 +70,19 @@ check: $(CHECK_READY)  ## style, types, architecture rules, the site and its lin
 test: $(CORE_READY)  ## the core, after a small installation: five to eight minutes
 	$(IN_VENV) python -m scripts.tiers core
 
-test-features: $(ALL_READY)  ## the quick tests and a story of every feature; or all tests of one: FEATURE=pipeline
-	$(IN_VENV) python -m scripts.tiers features $(FEATURE) $(if $(AFTER_CORE),--after-core)
+test-stories: $(STORIES_READY)  ## after make test: the other unit tests, a story of each feature, and the runs of all releases
+	$(IN_VENV) python -m scripts.tiers stories
 
-test-older-torch: .venv-older-torch/.ready  ## the quick tests that need emulated GPUs or TorchScript; needs Python 3.11
+test-features: $(ALL_READY)  ## all quick tests and stories; or all tests of one: FEATURE=pipeline
+	$(IN_VENV) python -m scripts.tiers features $(FEATURE)
+
+test-older-torch: .venv-older-torch/.ready  ## replicas, shards and stages on emulated GPUs; needs Python 3.11
 	$(call IN,$(<D)) python -m scripts.tiers older-torch
 
 test-all: $(ALL_READY) $(INTEL_READY)  ## the parts that have not passed on these files yet, in some hours; or one part: PART=slurm
 	$(IN_VENV) python -m scripts.tiers all $(PART)
 
 test-all: export HPCTRAIN_INTEL_VENV := $(CURDIR)/.venv-impi
-
-# Other names, which releases had.
-test-all-%: $(ALL_READY) $(INTEL_READY)
-	$(IN_VENV) python -m scripts.tiers all $*
-test-unit test-parallel test-emulated test-system: test-%: test-all-quick-%
-test-versions: check-pins test-oldest test-newest test-system-mpi
 
 test-gpu: gpu-report  ## the tests on an NVIDIA GPU, into gpu-report.md: PART="training device memcheck" GPU_PYTHON=python3
 	@:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import gc
 import os
+import re
+import sys
 from collections import defaultdict
 from collections.abc import Generator
 from pathlib import Path
@@ -23,6 +25,20 @@ settings.load_profile("hpctrain")
 # Even a dry run asks Slurm for its defaults. With an empty configuration, no test reaches a cluster but its own.
 os.environ["SLURM_CONF"] = os.devnull
 
+LAUNCH = re.compile(r"\b(python[\d.]*|hpctrain|mpirun|mpiexec|torchrun|srun|sbatch)(?![\w./-])")
+
+
+def pytest_configure() -> None:
+    """Count the launches for the budget of a part: see `Command` in scripts/tiers/parts.py."""
+
+    def count(event: str, arguments: tuple) -> None:
+        if event == "subprocess.Popen" and "PYTEST_CURRENT_TEST" in os.environ and LAUNCH.search(str(arguments[1])):
+            os.write(launches, f"{os.environ['PYTEST_CURRENT_TEST']}\n".encode())
+
+    if path := os.environ.get("HPCTRAIN_TEST_LAUNCHES"):
+        launches = os.open(path, os.O_WRONLY | os.O_APPEND)
+        sys.addaudithook(count)
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-skips", action="store_true", help="fail if a test or a file is skipped")
@@ -30,7 +46,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("torchscript") and not has_torchscript():
-        pytest.skip("its library needs TorchScript, which this torch lacks; see make test-older-torch")
+        pytest.skip("its library needs TorchScript, which this torch lacks; use make test-all PYTHON=python3.11")
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:

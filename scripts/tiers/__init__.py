@@ -1,1 +1,1 @@
-"""Which tests `make test`, `make test-features` and `make test-all` run, and how."""
+"""Which tests `make test`, `make test-stories`, `make test-features` and `make test-all` run, and how."""

@@ -9,22 +9,29 @@ import sys
 from collections.abc import Sequence
 
 from scripts.tiers.features import CORE, FEATURES, TESTS
-from scripts.tiers.parts import EMULATOR, core_parts, feature_parts, older_torch_parts, parts_of, slow_parts
+from scripts.tiers.parts import (
+    EMULATOR,
+    core_parts,
+    feature_parts,
+    older_torch_parts,
+    parts_of,
+    slow_parts,
+    story_parts,
+)
 from scripts.tiers.record import Record
 from scripts.tiers.runner import run_parts
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m scripts.tiers", description=__doc__)
-    parser.add_argument("tier", choices=["core", "features", "older-torch", "all"])
+    parser.add_argument("tier", choices=["core", "stories", "features", "older-torch", "all"])
     parser.add_argument("names", nargs="*", help="features to test whole, or parts of all to run again")
-    parser.add_argument("--after-core", action="store_true", help="of the quick tests, leave out what `core` runs")
     asked = parser.parse_args(arguments)
-    if asked.tier == "core":
-        return run_parts(core_parts(), has_emulator=False)
+    if asked.tier in ("core", "stories"):
+        return run_parts(core_parts() if asked.tier == "core" else story_parts(), has_emulator=False)
 
     has_emulator = _torch_is_for_cpus()
-    parts = feature_parts(has_emulator, asked.after_core and asked.tier == "features")
+    parts = feature_parts(has_emulator)
     record = None
     if asked.tier == "all":
         parts = core_parts() | parts | slow_parts(has_emulator)

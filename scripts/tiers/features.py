@@ -1,7 +1,8 @@
 """The features, their test files, and the stories that CI runs for them.
 
-A story is a system test that uses a feature from the outside, with real launches. `make test-features` runs it even if
-it is marked `slow`. tests/architecture/test_features.py checks this table against the tests and the commands.
+A story is a system test that uses a feature from the outside, with real launches. CI runs the first story of each
+feature, and `make test-features` runs all, even if they are marked `slow`.
+tests/architecture/test_features.py checks this table against the tests and the commands.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ class Feature:
 
     Attributes:
         patterns: of paths below tests/, separated by spaces. `*` also matches `/`. A file may serve several features.
-        stories: names of tests below tests/system/.
+        stories: names of tests below tests/system/. The first is the one of CI.
         commands: those of `hpctrain` that the stories run.
     """
 
@@ -273,27 +274,9 @@ FEATURES = {
 # Slow launches of the core that need too much time, or more than `make test` installs.
 FURTHER_STORIES = ("test_lost_names.py::test_closing_the_last_model_restores_torch",)
 
-NOT_IN_CI = {
-    "adopt/test_lightning_memory.py": "starts a server for Lightning of its own; CI has Lightning's saves and resumes",
-    "adopt/test_study_parts.py": "a story of studies splits the steps of DDP, and unit tests profile a loop",
-    "adopt/test_scripts_on_emulated_gpus.py": "each test has three launches, which import a trainer on every rank",
-    "commands/test_report.py": "needs Chromium",
-    "compat/test_horovod_suite.py": "needs a clone of Horovod, or Horovod itself",
-    "compat/test_tensorflow.py": "needs TensorFlow",
-    "compat/test_torch_suite.py": "takes minutes; CI has torch.distributed's calls as parallel tests",
-    "launch/test_mpis.py": "needs Intel MPI, and has 15 tests on two hosts; CI has Open MPI and MPICH on one",
-    "launch/test_over_2_gib.py": "needs about 18 GB of memory",
-    "parallel/test_habit_survey.py": "tests the tool that surveys the habits, whose cells CI runs as parallel tests",
-    "parallel/test_model_larger_than_a_rank.py": "its tests launch up to 7 ranks for minutes",
-    "parallel/test_three_axes.py": "launches 8 ranks with torch; CI has pairs of these axes as parallel tests",
-    "slurm/test_edited_project.py": "runs several jobs with torch; CI submits a snapshot in test_submit_script.py",
-    "slurm/test_intel_mpi.py": "needs Intel MPI; CI stops a job behind a wrapper in test_supervise_wrappers.py",
-    "slurm/test_lost_nodes.py": "runs 13 jobs on 17 hosts; CI loses nodes in test_preemption.py",
-    "slurm/test_slurm_allocations.py": "needs a Slurm with its own defaults; CI checks the requests in unit tests",
-    "slurm/test_three_folds.py": "takes minutes; CI requeues a script in test_first_day.py",
-    "train/test_lora.py": "CI tunes with LoRA and exports the model in test_readme.py",
-    "train/test_tuning_jobs.py": "downloads three models",
-}
+# CI also runs the quick tests of these files, which open what the releases have stored.
+STORED_RUNS = ("checkpoint/test_releases.py",)
+NOT_IN_STORIES = {"nfs": "needs User-Mode Linux", "gpu": "runs in make test-older-torch"}
 
 
 def all_files() -> list[str]:
@@ -314,6 +297,12 @@ def all_stories() -> list[str]:
     """Each story once, relative to tests/system/."""
     stories = [story for feature in (CORE, *FEATURES.values()) for story in feature.stories]
     return list(dict.fromkeys([*stories, *FURTHER_STORIES]))
+
+
+def first_stories() -> list[str]:
+    """One for each feature, without those that `make test` has."""
+    stories = (feature.stories[0] for name, feature in FEATURES.items() if name not in NOT_IN_STORIES)
+    return [story for story in dict.fromkeys(stories) if story not in CORE.stories]
 
 
 def _matches(file: str, feature: Feature) -> bool:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import shlex
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from scripts.tiers.features import CORE, TESTS, Feature, files_of
+from scripts.tiers.features import CORE, FEATURES, STORED_RUNS, TESTS, Feature, files_of, first_stories
 
 
 @dataclass(frozen=True)
@@ -17,11 +17,14 @@ class Command:
     Attributes:
         line: for the shell, in the root of the repository.
         needs_emulator: whether it is left out with a build of torch for GPUs, whose device the emulator cannot replace.
+        most_launches: it fails if its tests start Python or a launcher more often. Each command of CI has this budget,
+            because a launch with torch takes longer than a hundred other tests.
         may_be_empty: whether it passes without any test.
     """
 
     line: str
     needs_emulator: bool = False
+    most_launches: int | None = None
     may_be_empty: bool = False
 
 
@@ -45,6 +48,7 @@ WITHOUT_ROOT = "unshare --map-user=1000 --map-group=1000 " if os.geteuid() == 0 
 REAL_CUPY = f"{ONE_THREAD} PYTHONPATH={shlex.quote(str(CUPY_ON_HOST))} python -m pytest --no-skips"
 OF_REAL_CUPY = [f"gpu/test_gpu_cupy_{name}.py" for name in ("kernels", "engine", "loop", "own_layers", "ranks")]
 
+SELECTION = "-p scripts.tiers.selection"
 QUICK = "-m 'not gpu and not slow'"
 IN_CORE = "-m 'not gpu and not slow and not outside_core' --no-skips"
 ON_GPUS = ("parallel/device", "parallel/habits/test_habits.py")
@@ -69,44 +73,47 @@ SLOW_LAUNCHES = {
 def core_parts() -> Parts:
     """`make test`."""
     files = files_of(CORE)
+    unit = f"{UNIT} {IN_CORE} --hypothesis-profile few {_below('unit', files)}"
+    parallel = f"{WITH_MPI} {IN_CORE} --share=core {_below('parallel', files)}"
     return {
-        "core-unit": [Command(f"{UNIT} {IN_CORE} --hypothesis-profile few {_below('unit', files)}")],
-        "core-parallel": [Command(f"{WITH_MPI} {IN_CORE} --share=core {_below('parallel', files)}")],
-        "core-stories": [Command(f"{SYSTEM} --no-skips {_system_paths(CORE.stories)}")],
+        "core-unit": [Command(unit, most_launches=999)],
+        "core-parallel": [Command(parallel, most_launches=999)],
+        "core-stories": [Command(f"{SYSTEM} --no-skips {_system_paths(CORE.stories)}", most_launches=999)],
     }
 
 
-def feature_parts(has_emulator: bool, after_core: bool = False) -> Parts:
-    """`make test-features`. `after_core` leaves out the tests that `make test` runs."""
-    selection = "-p scripts.tiers.selection"
-    if after_core:
-        selection += " --after-core"
+def story_parts() -> Parts:
+    """`make test-stories`: what CI runs after `make test`."""
+    unit = f"{UNIT} {QUICK} {SELECTION} --after-core --hypothesis-profile few tests/unit"
+    system = f"{SYSTEM} {SELECTION} --quick-and-stories {_system_paths([*STORED_RUNS, *first_stories()])}"
+    return {"feature-unit": [Command(unit, most_launches=999)], "stories": [Command(system, most_launches=999)]}
+
+
+def older_torch_parts() -> Parts:
+    """`make test-older-torch`: replicas, shards and stages on emulated GPUs, which need a CPU build of torch."""
+    files = _paths(f"parallel/device/test_device_{name}.py" for name in ("replicas", "shards", "axes", "jobs"))
+    story = f"{SYSTEM} -n 0 --no-skips {_system_paths(FEATURES['gpu'].stories[:1])}"
+    return {
+        "older-emulated": [replace(_emulated(f"{files} --share=quick"), most_launches=999)],
+        "older-story": [Command(story, most_launches=999)],
+    }
+
+
+def feature_parts(has_emulator: bool) -> Parts:
+    """`make test-features`."""
     return {
         "quick-unit": [
-            Command(f"{UNIT} {QUICK} {selection} --hypothesis-profile few tests/unit"),
-            Command(_on_stand_ins(has_emulator)),
+            Command(f"{UNIT} {QUICK} --hypothesis-profile few tests/unit"),
+            Command(f"{_stand_ins(has_emulator)} python -m pytest -rfEs -m 'gpu and not slow' tests/gpu"),
             Command(f"{REAL_CUPY} -m 'gpu and not slow' -n 2 --dist loadfile {_paths(OF_REAL_CUPY)}"),
         ],
         "quick-parallel": [
-            *_on_both_launchers(f"{selection} tests/parallel --share=quick"),
+            *_on_both_launchers("tests/parallel --share=quick"),
             Command(f"{OVER_GLOO} -n 2 python -m pytest --ranks 2 --share=quick tests/parallel/collectives"),
         ],
         "quick-emulated": [_emulated(f"{_paths(ON_GPUS)} --share=quick")],
         # In one launch, so that tests which wait for Slurm do so while the others compute.
-        "quick-system": [Command(f"{SYSTEM} {selection} --quick-and-stories tests/system")],
-    }
-
-
-def older_torch_parts() -> Parts:
-    """`make test-older-torch`: what `make test-features` skips without TorchScript, or without a CPU build of torch."""
-    of_features = feature_parts(has_emulator=True)
-    return {
-        "older-unit": [
-            Command(f"{ONE_THREAD} python -m pytest --no-skips -m 'torchscript and not slow' tests/unit"),
-            Command(_on_stand_ins(has_emulator=True), needs_emulator=True),
-        ],
-        "older-emulated": of_features["quick-emulated"],
-        "older-system": [Command(f"{of_features['quick-system'][0].line} --only-older-torch")],
+        "quick-system": [Command(f"{SYSTEM} {SELECTION} --quick-and-stories tests/system")],
     }
 
 
@@ -170,10 +177,6 @@ def parts_of(feature: Feature, has_emulator: bool) -> Parts:
 
 def _on_both_launchers(arguments: str) -> list[Command]:
     return [Command(f"{WITH_MPI} {arguments}"), Command(f"{WITHOUT_MPI} {arguments}")]
-
-
-def _on_stand_ins(has_emulator: bool) -> str:
-    return f"{_stand_ins(has_emulator)} python -m pytest -rfEs -m 'gpu and not slow' tests/gpu"
 
 
 def _emulated(arguments: str, variables: str = "") -> Command:

@@ -10,6 +10,7 @@ import tempfile
 import textwrap
 import time
 from collections import Counter
+from pathlib import Path
 from subprocess import PIPE, STDOUT
 
 from scripts.tiers.parts import Command, Parts
@@ -20,6 +21,7 @@ COLOURS = re.compile(r"\x1b\[[\d;]*m")  # under mpirun, pytest writes to a termi
 COUNTS = re.compile(r"^=+ (.* in [\d.]+s.*?) =+\r?$", re.MULTILINE)
 SKIPS = re.compile(r"^SKIPPED \[(\d+)\] .*?\.py(?::\d+)?: (.*?)\r?$", re.MULTILINE)  # of pytest's option -rs
 HEADING = "Summary of the parts"  # .ci/run repeats all that follows it
+OVER_BUDGET = "too many launches: mark a test slow, or raise the budget in scripts/tiers/parts.py if CI has the time"
 LAST_LINES = 12  # of a command that has failed, which are repeated at the end
 
 
@@ -42,10 +44,14 @@ def run_parts(parts: Parts, has_emulator: bool, record: Record | None = None, re
                 is_whole = False
                 continue
             print(f"\n[{name}] {textwrap.shorten(command.line, 300)}", flush=True)
-            code, output = _run(command)
+            code, output, num_launches = _run(command)
             counts = ["no counts", *COUNTS.findall(output)][-1]
             for number, reason in SKIPS.findall(output):
                 skips[name, reason] += int(number)
+            if command.most_launches is not None:
+                counts += f"; {num_launches} of {command.most_launches} launches"
+                if num_launches > command.most_launches and not code:
+                    code, output = 1, OVER_BUDGET
             if code == 0 or (code == NO_TESTS and command.may_be_empty):
                 summary.append(f"{name:<18} {counts}")
                 continue
@@ -63,16 +69,19 @@ def run_parts(parts: Parts, has_emulator: bool, record: Record | None = None, re
     return 1 if failed else 0
 
 
-def _run(command: Command) -> tuple[int, str]:
-    """Show its output as it comes; returns its exit code, and the output without colours."""
+def _run(command: Command) -> tuple[int, str, int]:
+    """Show its output as it comes; returns its exit code, the output without colours, and its launches."""
     output = b""
     # A killed mpirun leaves a folder with its process id, and a later one with the same id then fails to start.
     with tempfile.TemporaryDirectory(prefix="mpirun-", ignore_cleanup_errors=True) as folder:
-        environment = {**os.environ, "PRTE_MCA_prte_tmpdir_base": folder}
+        launches = Path(folder, "launches")  # tests/conftest.py adds a line for each
+        launches.touch()
+        environment = {**os.environ, "PRTE_MCA_prte_tmpdir_base": folder, "HPCTRAIN_TEST_LAUNCHES": str(launches)}
         with subprocess.Popen(command.line, shell=True, stdout=PIPE, stderr=STDOUT, env=environment) as process:
             assert process.stdout is not None
             while chunk := os.read(process.stdout.fileno(), 1 << 16):
                 output += chunk
                 sys.stdout.buffer.write(chunk)
                 sys.stdout.flush()
-    return process.returncode, COLOURS.sub("", output.decode(errors="replace"))
+        num_launches = len(launches.read_text().splitlines())
+    return process.returncode, COLOURS.sub("", output.decode(errors="replace")), num_launches

@@ -234,8 +234,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         runs = {(case, place) for case in cases.values() for place in case.places}
         if share:
             runs = share([case for case in cases.values() if case.places], test[0].path.name in IN_EVERY_WORLD)
-        if config.getoption("--after-core", False):
-            runs -= _runs_of_core(test, cases)
         for item in test:
             here = Place(everybody.comm.native is not None, _size(item))
             (kept if (cases[_name(item)], here) in runs else left_out).append(item)
@@ -243,15 +241,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     config.hook.pytest_deselected(items=left_out)
     yield
     items.sort(key=_size, reverse=True)
-
-
-def _runs_of_core(test: list[pytest.Item], cases: dict[str, Case]) -> set[tuple[Case, Place]]:
-    """Those that `make test` has."""
-    from scripts.tiers.selection import belongs_to_core  # the plugin that has --after-core
-
-    names = {_name(item) for item in test if belongs_to_core(item)}
-    share = core_share([case for case in cases.values() if case.places], in_every_world=False)
-    return {(case, place) for case, place in share if case.name in names}
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

@@ -12,7 +12,16 @@ import pytest
 
 from scripts.tiers.__main__ import main
 from scripts.tiers.features import FEATURES, TESTS, all_files
-from scripts.tiers.parts import Command, Parts, core_parts, feature_parts, older_torch_parts, parts_of, slow_parts
+from scripts.tiers.parts import (
+    Command,
+    Parts,
+    core_parts,
+    feature_parts,
+    older_torch_parts,
+    parts_of,
+    slow_parts,
+    story_parts,
+)
 from scripts.tiers.record import Record, tree_of
 from scripts.tiers.runner import run_parts
 
@@ -125,7 +134,7 @@ def test_an_unknown_name_lists_the_names(tier: str, listed: str, capsys: pytest.
 
 
 def test_the_parts_name_paths_that_exist() -> None:
-    tiers = [core_parts(), feature_parts(True), older_torch_parts(), slow_parts(True)]
+    tiers = [core_parts(), story_parts(), feature_parts(True), older_torch_parts(), slow_parts(True)]
     tiers += [parts_of(each, True) for each in FEATURES.values()]
     words = {word for parts in tiers for part in parts.values() for one in part for word in shlex.split(one.line)}
     paths = {word.partition("::")[0] for word in words if word.startswith("tests/")}
@@ -166,21 +175,34 @@ def collected(line: str, paths: str) -> set[str]:
 def test_after_the_core_each_quick_unit_test_has_run_once() -> None:
     of_core, other = "tests/unit/test_access.py", "tests/unit/test_support_pairs.py"
     core = collected(core_parts()["core-unit"][0].line, of_core)
-    rest = collected(feature_parts(True, after_core=True)["quick-unit"][0].line, f"{of_core} {other}")
+    rest = collected(story_parts()["feature-unit"][0].line, f"{of_core} {other}")
     assert not core & rest
     assert core | rest == collected(feature_parts(True)["quick-unit"][0].line, f"{of_core} {other}")
 
 
 def test_of_the_slow_system_tests_only_stories_are_selected() -> None:
-    line = feature_parts(True, after_core=True)["quick-system"][0].line
-    names = collected(line, "tests/system/parallel/test_pipeline.py tests/system/adopt/test_plain_scripts.py")
+    line = feature_parts(True)["quick-system"][0].line
+    names = collected(line, "tests/system/adopt/test_plain_scripts.py")
     assert {name.removeprefix("tests/system/") for name in names} >= {*FEATURES["scripts"].stories}
     assert "tests/system/adopt/test_plain_scripts.py::test_a_script_is_a_run[-m loop]" in names
-    assert not [name for name in names if "test_pipeline.py" in name or "begins_again" in name]
+    assert not [name for name in names if "begins_again" in name]
 
 
-def test_the_older_torch_gets_only_the_system_tests_that_need_it() -> None:
-    line = older_torch_parts()["older-system"][0].line
-    names = collected(line, "tests/system/commands/test_on_emulated_gpus.py tests/system/adopt/test_plain_scripts.py")
-    assert {name.removeprefix("tests/system/") for name in names} >= {*FEATURES["gpu"].stories}
-    assert not [name for name in names if "test_plain_scripts.py" in name]
+def test_each_command_of_ci_has_a_budget() -> None:
+    parts = core_parts() | story_parts() | older_torch_parts()
+    assert [name for name, commands in parts.items() if any(its.most_launches is None for its in commands)] == []
+
+
+@pytest.mark.parametrize(("budget", "code"), [(2, 0), (1, 1)])
+def test_a_part_fails_beyond_its_budget_of_launches(root: Path, capfd, budget: int, code: int) -> None:
+    (root / "code.py").unlink()  # it would hide the module of that name
+    (root / "conftest.py").write_text((TESTS / "conftest.py").read_text())
+    (root / "test_it.py").write_text(
+        "import subprocess, sys\n"
+        "def test_it():\n"
+        "    for command in [sys.executable, '-V'], ['sh', '-c', 'type mpirun'], ['ls', '/python/hpctrain/']:\n"
+        "        subprocess.run(command)\n"
+    )
+    line = shlex.join([sys.executable, "-m", "pytest", "-o", f"pythonpath={TESTS}"])
+    assert run_parts({"part": [Command(line, most_launches=budget)]}, has_emulator=False) == code
+    assert f"2 of {budget} launches" in capfd.readouterr().out
