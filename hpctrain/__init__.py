@@ -12,13 +12,11 @@ README.md in this folder is the map of the code: it lists every folder and modul
 
 from __future__ import annotations
 
-import sys
 from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.base.import_hooks import after_import
-from hpctrain.deprecated import MovedModuleFinder
 
 if TYPE_CHECKING:
     from hpctrain.collectives.group import Group as Group
@@ -124,8 +122,6 @@ _HOMES = {
 }
 
 __all__ = sorted(_HOMES)
-
-sys.meta_path.append(MovedModuleFinder())
 
 
 def __getattr__(name: str) -> Any:

@@ -45,7 +45,6 @@ from hpctrain.comm.flight_recorder import Call, FlightRecorder
 from hpctrain.comm.operation import Op
 from hpctrain.comm.solo import Solo
 from hpctrain.comm.traffic_counter import TrafficCounter
-from hpctrain.deprecated import RenamedAttribute
 from hpctrain.errors import CommunicationError
 from hpctrain.layout.rank_group import RankGroup
 
@@ -105,8 +104,6 @@ class Group:
     # (local_rank, local_size) in the world; before that pair, the one in the launch, if the world is a part of it.
     places_on_node: list[tuple[int, int]]
     _receives: defaultdict[tuple[int, int], deque[object]]  # by sender and tag: see `receive_labelled`
-
-    ladder = RenamedAttribute("thresholds")
 
     def __init__(
         self,

@@ -21,7 +21,6 @@ from hpctrain.costs.imbalance import Spread
 from hpctrain.costs.links import Link
 from hpctrain.costs.strategy import Strategy
 from hpctrain.costs.traffic import LINK_COLUMNS, Allocation
-from hpctrain.deprecated import RenamedAttribute, renamed_arguments
 from hpctrain.errors import SettingsError
 
 ALPHAS = tuple(column for column, name in enumerate(LINK_COLUMNS) if name.endswith("alpha"))
@@ -31,7 +30,6 @@ _INSIDE = tuple(
 )
 
 
-@renamed_arguments(placement="allocation")
 @dataclass(frozen=True)
 class Case:
     """A job on some ranks, to be measured or predicted.
@@ -49,8 +47,6 @@ class Case:
     model_bytes: float
     batch_per_rank: float
     mesh: tuple[tuple[str, int], ...] = ()
-
-    placement = RenamedAttribute("allocation")
 
     def __str__(self) -> str:
         place = self.allocation

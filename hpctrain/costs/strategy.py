@@ -8,15 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
-from functools import wraps
 from math import gcd
-from typing import Any, cast
 
 from hpctrain.costs.collectives import MODELS
 from hpctrain.costs.gossip_rounds import degree, gossip_round
 from hpctrain.costs.message_schedules import BY_MESSAGES, all_reduce, by_size_pass, hierarchical, ring_pass, sharded
 from hpctrain.costs.traffic import Allocation, Load, Traffic, all_to_all, one_by_one, traffic_of
-from hpctrain.deprecated import renamed_arguments, warn
 from hpctrain.errors import SettingsError
 from hpctrain.job.sections.parallel import shard_group_size
 from hpctrain.job.settings import Comm
@@ -26,22 +23,6 @@ from hpctrain.layout.summation_tree import subtrees
 ALGORITHMS = (*BY_MESSAGES, "hierarchical", "gathered", "gathered_by_nodes")
 
 
-def _fourth_may_be_servers(cls: type[Strategy]) -> type[Strategy]:
-    """Accept positional arguments without `gathers_once`: a number in its place is `num_servers`."""
-    init = cls.__init__
-
-    @wraps(init)
-    def accept(self: Strategy, *arguments: Any, **keywords: Any) -> None:
-        if len(arguments) > 3 and not isinstance(arguments[3], bool):
-            warn("num_servers as the fourth argument of Strategy", "num_servers=...")
-            arguments = (*arguments[:3], False, *arguments[3:])
-        init(self, *arguments, **keywords)
-
-    cast(Any, cls).__init__ = accept
-    return cls
-
-
-@_fourth_may_be_servers
 @dataclass(frozen=True)
 class Strategy:
     """A parallel training strategy, as far as its communication depends on it.
@@ -132,12 +113,10 @@ class Strategy:
             return 1
         return min(world_size, degree(self.topology, world_size) + 1) if self.name == "gossip" else world_size
 
-    @renamed_arguments(placement="allocation")
     def traffic(self, allocation: Allocation, model_bytes: float) -> Traffic:
         """Traffic of a mean training step at the busiest rank or port."""
         return STRATEGIES[self.name](self, allocation, model_bytes)
 
-    @renamed_arguments(placement="allocation")
     def own_traffic(self, allocation: Allocation, model_bytes: float) -> Traffic:
         """Traffic of one rank without competition from others; for strategies that are `is_free`."""
         moved = Load(2 * min(self.num_servers, allocation.world_size), (self.sent_share + 1) * model_bytes)

@@ -15,7 +15,6 @@ import numpy as np
 
 from hpctrain.costs.collectives import Path
 from hpctrain.costs.message_schedules import Step
-from hpctrain.deprecated import renamed_arguments
 from hpctrain.errors import SettingsError
 
 
@@ -140,7 +139,6 @@ LINK_COLUMNS = (
 """Seconds for each step and byte on each level."""
 
 
-@renamed_arguments(placement="allocation")
 def traffic_of(schedule: Iterable[Step], allocation: Allocation) -> Traffic:
     """The sum over steps."""
     return sum((_of_step(step, allocation) * step.times for step in schedule), Traffic())

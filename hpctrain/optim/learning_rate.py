@@ -5,13 +5,10 @@ from __future__ import annotations
 from math import cos, pi
 from typing import TYPE_CHECKING
 
-from hpctrain.deprecated import renamed_arguments
-
 if TYPE_CHECKING:
     from hpctrain.job.settings import Schedule
 
 
-@renamed_arguments(world_size="num_replicas")
 def learning_rate(settings: Schedule, base: float, step: int, total_steps: int, num_replicas: int) -> float:
     """The rate at `step`.
 

@@ -16,7 +16,6 @@ from hpctrain.arrays.freed_memory import freeing_everything, keep_freed_memory
 from hpctrain.base.notes import OPEN_RUNS, warn_caller
 from hpctrain.base.printable import say
 from hpctrain.collectives.group import Group
-from hpctrain.deprecated import warn
 from hpctrain.job.loop_settings import check_arguments, load_loop_settings
 from hpctrain.job.settings import Parallel
 from hpctrain.launch.environment import has_allocator_settings
@@ -38,7 +37,6 @@ from hpctrain.parallel.registry import (
     check_new,
     copies_in_stages,
     distributed_models,
-    is_distributed_whole,
     register,
     synchronizer_of,
     unregister,
@@ -174,7 +172,6 @@ def distribute(
     """
     # All ranks must have the same model and arguments.
     model = whole_module(model)
-    _close_if_trained(model)
     placed = _placements_of(model, placements, parallel_settings.get("tensor", 1))
     group = strategy.world if isinstance(strategy, Plan) else group or init()
     arguments = {"strategy": strategy, "clip_norm": clip_norm, **parallel_settings}
@@ -386,15 +383,6 @@ def _placements_of(model: Any, given: Mapping[str, Any] | None, tensor: object) 
 
         return own_placements(model)
     return {}
-
-
-def _close_if_trained(model: Any) -> None:
-    """A second `distribute` after steps begins a new phase of training, usually with another optimizer. All ranks."""
-    if is_distributed_whole(model):
-        synchronizer = synchronizer_of(model, "distribute()")
-        if any(synchronizer.plan.world.comm.gather_objects(synchronizer.num_steps)):
-            warn("distribute() of a distributed model", "hpctrain.close(model) before it", stacklevel=3)
-            close(model)
 
 
 def consensus(model: Any, *, rank0_only: bool | None = None) -> AbstractContextManager[object]:

@@ -15,7 +15,6 @@ import numpy as np
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import named
-from hpctrain.deprecated import RenamedAttribute, renamed_arguments, warn
 from hpctrain.errors import MeshError, SettingsError
 from hpctrain.job.limits import check_pipeline
 from hpctrain.job.sections.parallel import AXES
@@ -52,7 +51,6 @@ _WITH_STATE = ("gradient_sync", "weight_sync", "precision")  # parts of a plan w
 _MICRO_BATCHES_PER_STAGE = 4  # then stages wait for a fifth of a step, and micro-batches are not too small
 
 
-@renamed_arguments(group="world", pace="execution_mode")
 @dataclass(frozen=True)
 class Plan:
     """The components with which ranks train one model together, such as the way in which they average gradients.
@@ -111,21 +109,6 @@ class Plan:
     loop_parts: str | None = None  # the argument `parts` of `distribute`, "whole" or "local"; None in a job
     schedule_for: Callable[[int], Schedule] = accumulate  # of all stages, for a number of micro-batches
     is_plain: bool = False  # each rank is a whole replica, and each node gets the exact mean of all gradients
-
-    group = RenamedAttribute("world")
-    pace = RenamedAttribute("execution_mode")
-
-    @property
-    def mesh(self) -> Mesh:
-        """Deprecated: the axis "data" as a mesh."""
-        warn("Plan.mesh", "axes")
-        return Mesh({"data": self.axes["data"].size})
-
-    @property
-    def workers(self) -> tuple[int, ...]:
-        """Deprecated: the ranks on "data" that read samples."""
-        warn("Plan.workers", "num_readers")
-        return tuple(range(self.num_readers))
 
     @staticmethod
     def fit(settings: Parallel, world_size: int, nodes: Sequence[int] = ()) -> Mesh:
@@ -221,7 +204,6 @@ class Plan:
         return any(isinstance(its, BackwardWeight) for its in self.schedule)
 
     @classmethod
-    @renamed_arguments(group="world")
     def build(
         cls,
         world: Group,

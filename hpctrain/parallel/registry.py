@@ -124,11 +124,6 @@ def is_synchronized(optimizer: Any) -> bool:
     return any(optimizer in entry.optimizers for entry in _MODELS.values())
 
 
-def is_distributed_whole(model: Any) -> bool:
-    """Whether `distribute` got this very model, and has not cut it into stages."""
-    return any(model is known for known in _MODELS) and model not in _CUT
-
-
 def unregister(model: Any) -> None:
     """Nothing is at work on `model` any more."""
     model = _registered(model)
@@ -148,7 +143,8 @@ def check_new(model: Any) -> None:
         if name := entry.first_of(parameters):
             raise ModelError(
                 f'distribute() was called before for a model with "{name}": call it once, with all optimizers that '
-                "will make steps, distribute(model, [first, second]); for new weights create a new model"
+                "will make steps, distribute(model, [first, second]). To train on with another optimizer, call "
+                "hpctrain.close(model) first; for new weights create a new model"
             )
 
 

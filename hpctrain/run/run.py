@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.arrays.host_transfers import as_scalar, read_scalars
-from hpctrain.deprecated import moved_method
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job.describe import written
 from hpctrain.job.run_settings import RunSettings
@@ -21,8 +20,6 @@ from hpctrain.launch.world import World
 from hpctrain.parallel.checks.counted_samples import do_samples_count
 from hpctrain.run.lifecycle import RunLifecycle
 from hpctrain.run.metric_objects import MetricObjects
-from hpctrain.run.reports import RunReports
-from hpctrain.run.step_end import StepEnd
 from hpctrain.run.votes import MOST_VALUES
 from hpctrain.run_dir.run_dir import RunDir
 
@@ -465,21 +462,6 @@ class Run(RunLifecycle):
             where = "inside `with hpctrain.Run(...) as run:`" if self._is_script else "in a script, not in a job"
             raise SettingsError(f"run.{caller}() only works {where}")
         return self._script
-
-    # Deprecated
-
-    find_device_path = moved_method("reports", RunReports.find_device_path)
-    describe = moved_method("reports", RunReports.describe)
-    begin = moved_method("reports", RunReports.begin)
-    report = moved_method("reports", RunReports.report)
-    end = moved_method("reports", RunReports.end)
-    fail = moved_method("reports", RunReports.fail)
-    watch_best = moved_method("step_end", StepEnd.watch_best)
-    add_step = moved_method("step_end", StepEnd.add_step)
-    agree_on_saves = moved_method("step_end", StepEnd.agree_on_saves)
-    write_checkpoint = moved_method("step_end", StepEnd.write_checkpoint)
-    write_snapshot = moved_method("step_end", StepEnd.write_snapshot)
-    note_stop = moved_method("step_end", StepEnd.note_stop)
 
 
 def _as_scalars(caller: str, values: Mapping[str, Any]) -> dict[str, Any]:

@@ -28,7 +28,6 @@ from hpctrain.costs.cost_model import Case, StepTime, in_words
 from hpctrain.costs.links import Link
 from hpctrain.costs.strategy import Strategy
 from hpctrain.costs.traffic import NODES_OF_THEIR_OWN, Allocation, Machine
-from hpctrain.deprecated import renamed_in, warn
 from hpctrain.errors import SettingsError
 from hpctrain.study.fit import Fit
 
@@ -56,12 +55,6 @@ class Scaling(enum.Enum):
     def distance(self, times: float) -> float:
         """How far a size is from one that has so many `times` fewer ranks, in the unit with which losses grow."""
         return times - 1 if self is Scaling.STRONG else log2(times)
-
-    def efficiency(self, first: np.ndarray, seconds: np.ndarray, growth: float) -> np.ndarray:
-        """Deprecated: of steps of `seconds` in a world `growth` times as large as one in which they take `first`."""
-        warn("Scaling.efficiency", "the function growth")
-        efficiency: np.ndarray = first / (seconds * growth) if self is Scaling.STRONG else first / seconds
-        return efficiency
 
 
 def growth(first: tuple[int, float], larger: tuple[int, float]) -> float:
@@ -219,6 +212,3 @@ def pays_up_to(worlds: Iterable[tuple[int, Range, Range]], scaling: Scaling) -> 
             return last, f"At {size} ranks a step is no shorter than at {last}."
         last, shortest = size, seconds.value
     return last, ""
-
-
-__getattr__ = renamed_in(__name__)

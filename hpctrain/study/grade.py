@@ -8,7 +8,6 @@ from dataclasses import dataclass
 import numpy as np
 
 from hpctrain.costs.cost_model import Case, StepModel
-from hpctrain.deprecated import renamed_in
 from hpctrain.study.measurement import Measurement
 
 
@@ -49,6 +48,3 @@ def grade(model: StepModel, measurements: Sequence[Measurement]) -> Grade:
     Raises SettingsError if one uses a link that was not measured.
     """
     return Grade(tuple(ComparedTimes(run.case, model.step(run.case).seconds, run.seconds) for run in measurements))
-
-
-__getattr__ = renamed_in(__name__)

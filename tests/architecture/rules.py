@@ -19,7 +19,7 @@ Rule = Callable[[Codebase], Iterator[str]]
 
 # All may import BASE. MAY_IMPORT lists what else each subpackage may import. Imports for type checkers do not count.
 # core_rules.py says which files of costs/, data/ and optim/ the core may use, and where it chooses a feature.
-BASE = {"errors", "deprecated", "version", "base", "security"}
+BASE = {"errors", "version", "base", "security"}
 COMMUNICATION = {"layout", "arrays", "comm", "collectives"}
 REPLICAS = {*COMMUNICATION, "job", "torch_support", "parallel"}
 RUNS = {*REPLICAS, "data", "launch", "resilience", "checkpoint", "run_dir", "run"}

@@ -8,8 +8,6 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from hpctrain.deprecated import RenamedAttribute
-
 PREFERRED = "native"
 LEAST_LEAD = 0.05
 """An algorithm replaces the library's own only if it is faster by this fraction."""
@@ -51,8 +49,6 @@ class Thresholds:
     def upper_bounds(self) -> tuple[float, ...]:
         """The upper bound of every algorithm, infinite for the last."""
         return (*self.bounds, math.inf)
-
-    rungs = RenamedAttribute("upper_bounds")
 
 
 def best_thresholds(sizes: Sequence[int], seconds: Seconds, doubts: Sequence[float] | None = None) -> Thresholds:

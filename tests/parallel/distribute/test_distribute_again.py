@@ -1,4 +1,4 @@
-"""A second `distribute` after steps, as the first release allowed it."""
+"""A second `distribute` after steps needs `close` before it."""
 
 from __future__ import annotations
 
@@ -24,8 +24,10 @@ def test_a_second_phase_with_another_optimizer_equals_one_process(group: Group, 
     hpctrain.distribute(model, first, group=group, gradient_sync=gradient_sync)
     alone.load_state_dict(model.state_dict())
     train(model, first, samples[group.rank :: group.size])
-    with pytest.deprecated_call(match=r"use hpctrain\.close\(model\) before it"):
+    with pytest.raises(hpctrain.ModelError, match=r"call hpctrain\.close\(model\) first"):
         hpctrain.distribute(model, second, group=group, gradient_sync=gradient_sync)
+    hpctrain.close(model)
+    hpctrain.distribute(model, second, group=group, gradient_sync=gradient_sync)
     train(model, second, samples[group.rank :: group.size])
     with pytest.raises(hpctrain.ModelError, match="was not passed to distribute"):
         first.step()

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import hpctrain
-from hpctrain.parallel.registry import is_distributed_whole
+from hpctrain.parallel.registry import distributed_in
 from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 from hpctrain.train.engines import torch_compile
 
@@ -39,7 +39,7 @@ def gradients(model, inputs=TEXT, *, bf16=False):
     with torch.autocast("cpu", enabled=bf16):
         output = model(**inputs)[0].float()
     (output * torch.arange(output.numel()).view(output.shape).cos()).mean().backward()
-    if is_distributed_whole(model):
+    if distributed_in(model):
         hpctrain.gradient_norm(model)  # until replicas have averaged, they do not know which gradients are None
     return {name: p.grad.clone() for name, p in model.named_parameters() if p.grad is not None}
 
