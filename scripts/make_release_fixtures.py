@@ -1,10 +1,7 @@
-"""Makes tests/releases/COMMIT/ from git history: what a release offered, and what it stored.
+"""Makes tests/releases/COMMIT/ from git history: what a release stored.
 
     python scripts/make_release_fixtures.py COMMIT
 
-    surface.json     see tests/releases/public_surface.py
-    defaults.json    see there too
-    programs.json    only of 0.1.0: the results of tests/releases/old_programs.py
     tuning.json      a tuning file
     runs.zip         an archive, so that searches in tests/ do not find its hundreds of files:
       project/       data; run-NAME/ and loop/, stopped after 4 steps; study/, which lacks its run on two ranks
@@ -170,15 +167,6 @@ def make(commit: str, work: Path) -> None:
             python("-m", "hpctrain.checkpoint", "export", str(newest), str(continued / f"{name}.safetensors"))
         shutil.rmtree(run)
 
-    surface = python(str(REPOSITORY / "tests/releases/public_surface.py"), "record", str(code))
-    (work / "out" / "surface.json").write_text(surface)
-    if commit not in (FIRST, SECOND):
-        defaults = python(
-            str(REPOSITORY / "tests/releases/public_surface.py"), "defaults", str(work / "out/surface.json")
-        )
-        (work / "out" / "defaults.json").write_text(defaults)
-    if commit == THIRD:
-        python(str(REPOSITORY / "tests/releases/old_programs.py"), str(work / "out" / "programs.json"), ranks=2)
     write_data(project)
     jobs = OF_ALL | (OF_FIRST if commit == FIRST else OF_LATER)
     if commit not in (FIRST, SECOND):
