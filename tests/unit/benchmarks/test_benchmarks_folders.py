@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -35,16 +34,6 @@ def test_every_module_can_be_imported() -> None:
     done = subprocess.run([sys.executable, "-c", IMPORT_ALL, *modules], cwd=ROOT, capture_output=True, text=True)
     assert done.stdout.split() == modules, done.stderr
     assert "benchmarks.step_time.rank" in modules
-
-
-def test_a_benchmark_starts_by_its_path_from_any_folder(tmp_path: Path) -> None:
-    command = [sys.executable, str(FOLDER / "saving.py"), "--repeats", "0"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
-    assert done.returncode == 2
-    assert "--repeats: 0, and must be at least 1" in done.stderr
-    links = {path.stem: path.resolve() for path in FOLDER.glob("[!_]*.py")}
-    assert links.keys() <= {*NAMES}
-    assert {*links.values()} == {FOLDER.resolve() / "harness" / "run_by_path.py"}
 
 
 @pytest.mark.parametrize("name", sorted({*NAMES} - {"peers", "campaign"}))

@@ -1,1 +1,0 @@
-harness/run_by_path.py
