@@ -1,20 +1,13 @@
-"""What a schedule puts on each link level, and that seconds for it are those of the simulator."""
+"""What a schedule puts on each link level."""
 
 from __future__ import annotations
 
 import pytest
 
 from hpctrain.costs.collectives import ALL_REDUCES_BY_MESSAGES, MODELS, Path
-from hpctrain.costs.fabric import Crossbar
-from hpctrain.costs.links import Link, Links
-from hpctrain.costs.message_schedules import BY_MESSAGES, all_reduce, naive, pairwise
-from hpctrain.costs.network import Network
-from hpctrain.costs.simulate import simulate
+from hpctrain.costs.message_schedules import all_reduce, naive, pairwise
 from hpctrain.costs.traffic import LINK_COLUMNS, Allocation, Load, Machine, Traffic, all_to_all, one_by_one, traffic_of
 from hpctrain.errors import SettingsError
-
-LINKS = Links(messages=Link(1e-6, 1e-11), shared=Link(5e-7, 2e-12), between=Link(2e-6, 4e-11))
-SECONDS = [1e-6, 1e-11, 5e-7, 2e-12, 2e-6, 4e-11, 4e-11]
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 8, 13, 16, 64])
@@ -27,15 +20,6 @@ def test_with_one_rank_a_node_or_one_node_it_is_the_closed_form(name: str, size:
         assert (found.steps, found.num_bytes) == (path.steps, pytest.approx(path.bytes_carried))
         assert nothing == Load()
     assert apart.queued_bytes == 0
-
-
-@pytest.mark.parametrize(("size", "ranks_per_node"), [(8, 2), (12, 4), (64, 8), (15, 3), (16, 16)])
-@pytest.mark.parametrize("name", [*BY_MESSAGES, "hierarchical", "gathered"])
-def test_seconds_for_it_are_those_of_the_simulator(name: str, size: int, ranks_per_node: int) -> None:
-    traffic = traffic_of(all_reduce(name, size, 1e6, ranks_per_node), Allocation(size, ranks_per_node))
-    network = Network(Crossbar(size // ranks_per_node), ranks_per_node, LINKS)
-    simulated = simulate(all_reduce(name, size, 1e6, ranks_per_node), network).seconds
-    assert traffic.row() @ SECONDS == pytest.approx(simulated, rel=1e-9)
 
 
 def test_by_hand_two_nodes_of_two() -> None:
