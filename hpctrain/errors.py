@@ -6,11 +6,6 @@ in hpctrain or in a user's model, and is shown with a traceback.
 
 from errno import ENOMEM
 
-LOCAL_PARTS_ADVICE = (
-    'A loop that expects the parts of its rank, as in hpctrain 0.0.2, needs distribute(..., parts="local") or '
-    "HPCTRAIN_PARTS=local"
-)
-
 
 class HpctrainError(Exception):
     """Base class of all errors that hpctrain raises. A job shows them as a message, without a traceback.

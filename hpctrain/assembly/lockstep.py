@@ -12,12 +12,12 @@ from hpctrain.collectives.agreement import DifferentCallsError, fingerprint
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.comm.rank_ranges import listed_by_rank
-from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
+from hpctrain.errors import ModelError
 
 _ADVICE = (
     "All ranks that divide a model must compute the same. Use weights and hooked activations on all of them, as in "
     "`norm = p.norm()` or `copy = p.detach().clone()` before `if rank == 0:`, or inside `with "
-    f"hpctrain.consensus(model):`. Do not continue after an exception that only some of them had. {LOCAL_PARTS_ADVICE}"
+    "hpctrain.consensus(model):`. Do not continue after an exception that only some of them had"
 )
 
 

@@ -34,7 +34,7 @@ def parallelize(
     read_gradients: bool,
     warn: Callable[[str], None],
     division: type[Division],
-    loop_parts: str | None = None,
+    is_for_loop: bool = False,
 ) -> tuple[Stage, Synchronizer]:
     """This rank's part of `model`, and what keeps it in step with the other parts from now on. All ranks.
 
@@ -47,7 +47,7 @@ def parallelize(
             any layer is built, so it may time copies.
         optimizer_of: the optimizer of this rank's part, or a list of several.
         read_gradients, warn, division: see `Synchronizer`.
-        loop_parts: see `Plan`.
+        is_for_loop: see `Plan`.
 
     Raises subclasses of InputError, on all ranks.
     """
@@ -81,7 +81,14 @@ def parallelize(
         # Precision and data parallelism: the plan chooses the strategy, and the synchronizer hooks it into the step.
         settings = parallel, training, comm, seed
         plan = build_plan(
-            stage.model, optimizer, world, groups, settings, notes=model.notes, loop_parts=loop_parts, parts=model.parts
+            stage.model,
+            optimizer,
+            world,
+            groups,
+            settings,
+            notes=model.notes,
+            is_for_loop=is_for_loop,
+            parts=model.parts,
         )
     synchronizer = apply_plan(
         plan, stage.model, optimizer, settings, read_gradients=read_gradients, warn=warn, division=division

@@ -116,7 +116,7 @@ LAUNCH = "HPCTRAIN_LAUNCH"  # the name of a supervisor, and the number of its la
 _SUPERVISOR, _NODE_MEMORY = "HPCTRAIN_SUPERVISOR", "HPCTRAIN_NODE_MEMORY"
 _TUNING = "HPCTRAIN_TUNING"
 RUNS_ON_NODE = "HPCTRAIN_RUNS_ON_NODE"  # of a sweep, at the same time
-PARTS = "HPCTRAIN_PARTS"
+_PARTS = "HPCTRAIN_PARTS"
 _COMPAT = "HPCTRAIN_COMPAT"
 POLL_SECONDS = "HPCTRAIN_POLL_SECONDS"
 WARN_SECONDS = "HPCTRAIN_WARN_SECONDS"
@@ -140,7 +140,6 @@ _ROOT = ("OMPI_ALLOW_RUN_AS_ROOT", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM")
 _RECORDED = (
     *_THREADS,
     _TUNING,
-    PARTS,
     _COMPAT,
     "OMP_PROC_BIND",
     "OMP_PLACES",
@@ -450,9 +449,13 @@ def has_allocator_settings(environ: Mapping[str, str] = os.environ) -> bool:
     return any(f"MALLOC_{name.upper()}_" in environ or f"glibc.malloc.{name}=" in tunables for name in names)
 
 
-def default_parts(environ: Mapping[str, str] = os.environ) -> str:
-    """The value of `parts` for a call of `distribute` that gives none; it is not checked."""
-    return environ.get(PARTS) or "whole"
+def refuse_local_parts(environ: Mapping[str, str] = os.environ) -> None:
+    """Raise SettingsError for a loop that expects its rank's part of a model: its sums over ranks would be wrong."""
+    if environ.get(_PARTS) == "local":
+        raise SettingsError(
+            f"{_PARTS}=local is not supported: a loop sees the whole model on each rank. Remove the loop's sums of "
+            "parameter counts and norms over ranks, and unset the variable"
+        )
 
 
 def compat_variable(environ: Mapping[str, str] = os.environ) -> dict[str, str]:

@@ -37,7 +37,7 @@ def divide(
     example_inputs: Any,
     read_gradients: bool,
     warn: Callable[[str], None],
-    loop_parts: str | None,
+    is_for_loop: bool,
 ) -> Synchronizer:
     """See `distribute_with`. `are_own_placements`: whether the model defines them, and not the caller. All ranks."""
     parallel, training, comm, seed = settings
@@ -75,7 +75,7 @@ def divide(
         read_gradients=read_gradients,
         warn=warn,
         division=LoopDivision if is_torch(model) else NnLoopDivision,
-        loop_parts=loop_parts,
+        is_for_loop=is_for_loop,
     )
 
     # Let the user's code see the model of one process.
@@ -85,7 +85,7 @@ def divide(
         synchronizer.serve_loop(model)
         return synchronizer
     division = cast(LoopDivision, synchronizer.division)
-    division.layers = divisible.take_over(shows_wholes=loop_parts != "local")
+    division.layers = divisible.take_over()
     division.samples = divisible.samples
     synchronizer.serve_loop(model)
     if divisible.stage:

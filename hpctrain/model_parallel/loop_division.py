@@ -83,8 +83,7 @@ class LoopDivision(ModelDivision):
         """Split layers compare their inputs, but only the losses show whether the targets differ."""
         from hpctrain.model_parallel.checks.torch_same_values import check_same_values
 
-        if self._plan.loop_parts != "local":
-            check_same_values(self._plan, losses, "passed different losses to run.mean()")
+        check_same_values(self._plan, losses, "passed different losses to run.mean()")
 
     def stepping(self, action: str) -> AbstractContextManager[object]:
         return self.layers.stepping(action) if self.layers else nullcontext()
@@ -105,9 +104,7 @@ class LoopDivision(ModelDivision):
         return self.layers.whole() if self.layers else nullcontext()
 
     def fits_everywhere(self) -> bool:
-        if self.stage is None:
-            return True
-        return self._plan.loop_parts != "local" and self.stage.fits_everywhere()
+        return self.stage is None or self.stage.fits_everywhere()
 
     def whole_stages(self, *, is_wanted: bool) -> AbstractContextManager[object]:
         return self.stage.whole(is_wanted=is_wanted) if self.stage else nullcontext()

@@ -4,8 +4,7 @@
     param_groups      those of this stage      all parameters, numbered as in one process
     state             this rank's tensors      `SplitTensor` if divided; `OfOtherStage` for other stages
 
-A stage saves only its own state, so that no rank needs memory for all. Loading takes such a part, or the whole. With
-`parts="local"` the state stays as it is in a step.
+A stage saves only its own state, so that no rank needs memory for all. Loading takes such a part, or the whole.
 """
 
 from __future__ import annotations
@@ -43,7 +42,6 @@ class LoopOptimizer:
     ) -> None:
         """`groups`: the parameters that it had before `distribute`. `names`, `parts`: of all in the model."""
         self._optimizer, self._names, self._plan = optimizer, names, plan
-        self._is_local = plan.loop_parts == "local"
         self._others = {parameter for parameter in names if isinstance(parameter, OfOtherStage)}
         self._other_ids = {*map(id, self._others)}  # hashing a tensor is a call of Python
         split = {
@@ -87,8 +85,6 @@ class LoopOptimizer:
 
     def show(self) -> None:
         """Make the state look whole."""
-        if self._is_local:
-            return
         state = self._optimizer.state
         for parameter, cut in self._cuts.items():
             for kind, value in visible(state.get(parameter, {})).items():
@@ -132,7 +128,7 @@ class LoopOptimizer:
         return [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
 
     def _after_state_dict(self, optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> dict[str, Any] | None:
-        if isinstance(optimizer.state, WholeOptimizerState) or self._is_local:
+        if isinstance(optimizer.state, WholeOptimizerState):
             return None
         parameters = self._parameters()
         for number, parameter in enumerate(parameters):
@@ -177,7 +173,7 @@ class LoopOptimizer:
                 continue
             values = visible(saved["state"][key])
             state[number] = {kind: self._own_value(parameter, kind, x, parts) for kind, x in values.items()}
-            if self._is_local or not is_whole:
+            if not is_whole:
                 of_stage += filter(torch.is_tensor, state[number].values())
         all_numbers = iter(range(len(parameters)))
         whole_groups = [

@@ -314,14 +314,14 @@ class LoopModule:
                 check_stage(self._blocks, stage, chunks, self._inputs)
         return stage
 
-    def take_over(self, *, shows_wholes: bool) -> SplitLayers | None:
+    def take_over(self) -> SplitLayers | None:
         """From now on the module refuses calls that would give wrong gradients. Returns what ranks have split."""
         if self.stage:
             unkey_dropout(self._module)
             self.stage.take_over()
-        if self._layers and self._axes.tensor.size > 1 and shows_wholes:
+        if self._layers and self._axes.tensor.size > 1:
             self._layers.take_over([*self.stage.chunks.values()] if self.stage else ())
         if self.samples:
             is_first = self._axes.world is not None and self._axes.world.rank == 0
-            self.samples.take_over(shows_wholes=shows_wholes, warn=self._warn if is_first else None)
+            self.samples.take_over(warn=self._warn if is_first else None)
         return self.samples or self._layers

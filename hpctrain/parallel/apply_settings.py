@@ -41,12 +41,12 @@ def build_plan(
     settings: LoopSettings,
     *,
     notes: Sequence[str],
-    loop_parts: str | None,
+    is_for_loop: bool,
     parts: Mapping[str, Parts] | None = None,
 ) -> Plan:
     """Check that replicas have the same model, and choose their strategy. All ranks, inside `groups_of`.
 
-    `notes`: for the user, about the model. `loop_parts`, `parts`: see `Plan`.
+    `notes`: for the user, about the model. `is_for_loop`, `parts`: see `Plan`.
     """
     parallel, training, comm, seed = settings
     world.rank_group.each(lambda: agree(groups["data"], lambda: describe(model, one_or_more(optimizer))))
@@ -66,7 +66,7 @@ def build_plan(
         verify_every=comm.verify_every,
         verify_action=comm.verify_action,
     )
-    return replace(plan, notes=(*plan.notes, *notes), loop_parts=loop_parts)
+    return replace(plan, notes=(*plan.notes, *notes), is_for_loop=is_for_loop)
 
 
 def apply_plan(

@@ -8,9 +8,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from hpctrain.arrays.freed_memory import freeing_everything, keep_freed_memory
 from hpctrain.base.notes import OPEN_RUNS, warn_caller
@@ -18,19 +17,13 @@ from hpctrain.base.printable import say
 from hpctrain.collectives.group import Group
 from hpctrain.job.loop_settings import check_arguments, load_loop_settings
 from hpctrain.job.settings import Parallel
-from hpctrain.launch.environment import has_allocator_settings
+from hpctrain.launch.environment import has_allocator_settings, refuse_local_parts
 from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.world import init
 from hpctrain.layout.mesh import Mesh
 from hpctrain.parallel.apply_settings import LoopSettings, apply_plan, build_plan, groups_of
 from hpctrain.parallel.checks.agreement import Description, agree, describe, describe_settings
 from hpctrain.parallel.division import divides_model
-from hpctrain.parallel.local_parts import (
-    chosen_parts,
-    restore_optimizers,
-    whole_module,
-    with_all_stages,
-)
 from hpctrain.parallel.memory import is_on_gpu, is_torch, like_weights
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import (
@@ -63,7 +56,6 @@ def distribute(
     clip_norm: float = 0.0,
     placements: Mapping[str, LayerPlacement | str] | None = None,
     example_inputs: Any = (),
-    parts: Literal["whole", "local"] | None = None,
     **parallel_settings: Any,
 ) -> tuple[M, O]:
     """Prepare a model and its optimizer, so that an ordinary training loop trains the model with all ranks.
@@ -100,9 +92,6 @@ def distribute(
             arguments, or a dict of arguments by name. With `placements`, and with `domain=2` or more, they are used to
             check that several ranks compute the same as one process. With `pipeline=2` or more, they are used to find
             where the module can be cut, if the module does not define that.
-        parts: what your loop sees of a torch module that is split among ranks. With "whole", it sees the model as one
-            process would have it. With "local", it sees only the stage and the parts of layers that this rank has; see
-            docs/compatibility.md. Default: the environment variable HPCTRAIN_PARTS, or else "whole".
         parallel_settings: the further keywords that are listed below.
 
     These are the usual keywords:
@@ -155,8 +144,7 @@ def distribute(
     has its own weights, each optimizer must make one step for each average, also on a rank without samples.
 
     Returns:
-        The same model and the same optimizer, as a pair. With `parts="local"` in a pipeline, the model is a new module
-        with the stage of this rank.
+        The same model and the same optimizer, as a pair.
 
     Raises a subclass of InputError for invalid settings. Raises ModelError if the model or the optimizer is of an
     unknown library, if the optimizer has other parameters or needs sparse gradients, and if models, optimizers or
@@ -171,28 +159,22 @@ def distribute(
         optimizer.step()
     """
     # All ranks must have the same model and arguments.
-    model = whole_module(model)
     placed = _placements_of(model, placements, parallel_settings.get("tensor", 1))
     group = strategy.world if isinstance(strategy, Plan) else group or init()
     arguments = {"strategy": strategy, "clip_norm": clip_norm, **parallel_settings}
 
     def description() -> Description:
+        refuse_local_parts()
         check_new(model)
         shown = repr({name: str(placement) for name, placement in placed.items()})
         settings = describe_settings({"placements": shown, "read_gradients": read_gradients, **arguments})
-        mode = {("parts (or HPCTRAIN_PARTS)", "value"): repr(chosen_parts(parts))}
-        with with_all_stages(model, one_or_more(optimizer)):
-            return {**mode, **settings, **describe(model, one_or_more(optimizer))}
+        return {**settings, **describe(model, one_or_more(optimizer))}
 
     agree(group, description)
-    loop_parts = chosen_parts(parts)
-    restore_optimizers(one_or_more(optimizer))
 
     # Apply the user's own plan, or the one that the settings describe.
     if isinstance(strategy, Plan):
         check_arguments(arguments)
-        if loop_parts == "local":
-            strategy = replace(strategy, loop_parts=loop_parts)
         _apply_own_plan(strategy, model, optimizer, read_gradients=read_gradients, clip_norm=clip_norm)
         return model, optimizer
     settings = load_loop_settings(arguments, "torch" if is_torch(model) else "numpy")
@@ -207,7 +189,7 @@ def distribute(
         placements=None if wants_own else placed,
         example_inputs=example_inputs,
         read_gradients=read_gradients,
-        loop_parts=loop_parts,
+        is_for_loop=True,
     )
 
     # What a loop needs, and the model of a job does not.
@@ -216,7 +198,7 @@ def distribute(
         from hpctrain.parallel.torch_compiled_overlap import watch_compilation
 
         module: Any = model
-        options = {"group": group, "read_gradients": read_gradients, "parts": loop_parts, **arguments}
+        options = {"group": group, "read_gradients": read_gradients, **arguments}
         options |= {"placements": placements, "example_inputs": example_inputs} if placed else {}
         watch_compilation(module, synchronizer)
         watch_unfreezing(module, synchronizer, partial(_distribute_again, model, optimizer, options))
@@ -227,10 +209,6 @@ def distribute(
     if is_torch(model) and group.rank == 0 and not OPEN_RUNS:  # a run has the note in its header
         for note in kernels.take_advice(module.parameters()):
             say(f"hpctrain: {note}", file=sys.stderr)  # as a warning, it would end a program under `-W error`
-    if synchronizer.division.has_stage and loop_parts == "local":
-        from hpctrain.model_parallel.pipeline.torch_local_stage import local_stage
-
-        return local_stage(model, synchronizer), optimizer
     return model, optimizer
 
 
@@ -256,7 +234,7 @@ def distribute_with(
     example_inputs: Any = (),
     read_gradients: bool = False,
     warn: Callable[[str], None] = warn_caller,
-    loop_parts: str | None = None,
+    is_for_loop: bool = False,
 ) -> Synchronizer:
     """`distribute`, with sections of the settings and a seed that are checked already. All ranks."""
     parallel, training, _, _ = settings
@@ -290,10 +268,10 @@ def distribute_with(
             example_inputs=example_inputs,
             read_gradients=read_gradients,
             warn=warn,
-            loop_parts=loop_parts,
+            is_for_loop=is_for_loop,
         )
     else:
-        plan = _plan_for_replicas(model, optimizer, group, mesh, settings, loop_parts)
+        plan = _plan_for_replicas(model, optimizer, group, mesh, settings, is_for_loop=is_for_loop)
         synchronizer = apply_plan(plan, model, optimizer, settings, read_gradients=read_gradients, warn=warn)
         _serve_loop(model, synchronizer)
     register(model, optimizer, synchronizer)
@@ -302,7 +280,7 @@ def distribute_with(
 
 
 def _plan_for_replicas(
-    model: Any, optimizer: Any, world: Group, mesh: Mesh, settings: LoopSettings, loop_parts: str | None
+    model: Any, optimizer: Any, world: Group, mesh: Mesh, settings: LoopSettings, *, is_for_loop: bool
 ) -> Plan:
     """Prepare a model that each replica has whole, and build its plan. All ranks."""
     parallel, training, _, _ = settings
@@ -320,7 +298,7 @@ def _plan_for_replicas(
 
         ranks.each(lambda: recompute_activations(model))
     with groups_of(mesh, world) as groups:
-        return build_plan(model, optimizer, world, groups, settings, notes=notes, loop_parts=loop_parts)
+        return build_plan(model, optimizer, world, groups, settings, notes=notes, is_for_loop=is_for_loop)
 
 
 def _apply_own_plan(plan: Plan, model: Any, optimizer: Any, *, read_gradients: bool, clip_norm: float) -> None:
@@ -401,9 +379,8 @@ def consensus(model: Any, *, rank0_only: bool | None = None) -> AbstractContextM
     Args:
         model: a model from `distribute`. It may also be a deep copy of a model in a pipeline, such as an
             `AveragedModel`.
-        rank0_only: with True, only rank 0 gets the weights of all stages of a pipeline. The default is True in three
-            cases: the model was made by `deferred_init`, or some rank has no memory for the whole model, or you have
-            passed `parts="local"`.
+        rank0_only: with True, only rank 0 gets the weights of all stages of a pipeline. The default is True in two
+            cases: the model was made by `deferred_init`, or some rank has no memory for the whole model.
 
     Returns:
         A context manager for a `with` statement.
@@ -506,8 +483,7 @@ def close(model: Any) -> None:
             outputs = model(x)  # needs no other rank
     """
     with freeing_everything():  # also shared memory
-        with with_all_stages(model, synchronizer_of(model, "close()").optimizers):
-            synchronizer_of(model, "close()").close()
+        synchronizer_of(model, "close()").close()
         unregister(model)
     if not distributed_models():
         patches.undo()

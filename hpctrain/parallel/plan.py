@@ -106,7 +106,7 @@ class Plan:
     is_on_device: bool = False
     device_array: Any = None  # an empty array on this rank's device, if every stage has its weights on a device
     hybrid: ShardGroups | None = None  # the transports of shard groups, if there are several
-    loop_parts: str | None = None  # the argument `parts` of `distribute`, "whole" or "local"; None in a job
+    is_for_loop: bool = False  # `distribute` has built it for a user's loop, which may read the model at any time
     schedule_for: Callable[[int], Schedule] = accumulate  # of all stages, for a number of micro-batches
     is_plain: bool = False  # each rank is a whole replica, and each node gets the exact mean of all gradients
 

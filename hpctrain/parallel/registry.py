@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.local_parts import whole_module
 from hpctrain.parallel.optimizers.replicas_only import with_wrapped
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.torch_support import patches
@@ -74,8 +73,8 @@ def register_cut(model: Any) -> None:
 
 
 def _registered(model: Any) -> Any:
-    """A loop may use a wrapper that `torch.compile` has put around a distributed model, or a `LocalStage`."""
-    return model if model in _MODELS else whole_module(getattr(model, "_orig_mod", model))
+    """A loop may use a wrapper that `torch.compile` has put around a distributed model."""
+    return model if model in _MODELS else getattr(model, "_orig_mod", model)
 
 
 def unregister_cut(model: Any) -> None:

@@ -10,13 +10,12 @@ from typing import NamedTuple
 
 from hpctrain.comm.flight_log import NO_BATCH, Record, in_group, is_cut
 from hpctrain.comm.rank_ranges import listed_by_rank, named
-from hpctrain.errors import LOCAL_PARTS_ADVICE
 from hpctrain.resilience.rank_status import RankStatus
 
 _SAME_ON_ALL = (
     "All ranks that divide a model must compute the same. Use weights, gradients and hooked activations on all of "
     "them, as in `norm = p.norm()` or `state = hpctrain.state_dict(model)` before `if rank == 0:`, or inside `with "
-    f"hpctrain.consensus(model):`. {LOCAL_PARTS_ADVICE}"
+    "hpctrain.consensus(model):`"
 )
 _NCCL_ADVICE = "Run with NCCL_DEBUG=INFO, and test the GPUs and their network with `hpctrain doctor --gpu`"
 
@@ -192,8 +191,6 @@ def _uneven(view: RanksView) -> str:
 def report(view: RanksView, longest: WaitingRank) -> str:
     """The full report: the state of every rank, then the stacks; ranks with equal lines are grouped."""
     lines = [f"hpctrain: {headline(view, longest)}.", *states(view, longest.call)]
-    if view.statuses[longest.rank].num_calls and not longest.call.is_training:  # the ranks divide a model
-        lines.append(f"  {LOCAL_PARTS_ADVICE}.")
     stacks = defaultdict(list)
     for rank, status in sorted(view.statuses.items()):
         if rank not in view.ended:

@@ -56,7 +56,6 @@ from hpctrain.torch_support.torch_checksums import device_checksum
 from hpctrain.torch_support.torch_part import plain
 
 _CHECKED_AT_ONCE = 2**22  # elements, each of which takes 16 bytes meanwhile
-_FROZEN_ADVICE = '. Frozen weights stay whole with distribute(..., parts="local") or HPCTRAIN_PARTS=local'
 
 
 class TorchWeightsOnDemand(FullyShardedWeights):
@@ -296,7 +295,6 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         next, and a hash of the turns that they propose.
         """
         name = self._names[index]
-        advice = _FROZEN_ADVICE if self._frozen else ""
         own = np.array([bucket, index, checksum, *prefetch])
         try:
             largest, inverted_smallest = self._largest(np.concatenate([own, ~own])).reshape(2, -1)
@@ -304,7 +302,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
             raise ModelError(
                 f'this rank uses the weights "{name}", but other ranks do not. With parallel.shard=parameters each has '
                 "a part of them: do the same on all ranks, as in `norm = p.norm()` before `if rank == 0: print(norm)`, "
-                f"or do it inside `with hpctrain.consensus(model):`, which all ranks enter{advice}"
+                "or do it inside `with hpctrain.consensus(model):`, which all ranks enter"
             ) from error
         differs = largest != ~inverted_smallest
         if differs[0] or (bucket < 0 and differs[1]):
@@ -313,7 +311,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
                 f'this rank uses the weights "{name}", while another rank uses "{other}": with '
                 "parallel.shard=parameters all ranks must use the same modules in the same order. If layers are "
                 "skipped at random, use the same random numbers on all ranks, or use shard=gradients. To read weights "
-                f"on one rank, do it inside `with hpctrain.consensus(model):`, which all ranks enter{advice}"
+                "on one rank, do it inside `with hpctrain.consensus(model):`, which all ranks enter"
             )
         if differs[2]:
             raise ModelError(

@@ -34,7 +34,6 @@ Function = Callable[..., Any]
 _OF_EACH_ELEMENT = ARITHMETIC.union(
     COMPARISONS, {"absolute", "and", "divide", "invert", "multiply", "or", "rdiv", "reciprocal", "true_divide"}
 )
-_ASSIGNING = frozenset({"__idiv__", "__ipow__", "__itruediv__", "__setitem__"})
 _RESHAPING = frozenset({"flatten", "ravel", "reshape", "squeeze", "unsqueeze", "view"})
 _NORMS = frozenset({"norm", "linalg_norm", "linalg_vector_norm", "_foreach_norm"})
 # the result for no elements, and how the results of ranks are combined
@@ -51,10 +50,6 @@ _REDUCTIONS: Mapping[str, tuple[float, Function]] = {
 }
 _OF_MEMORY = frozenset({"data_ptr", "dtype", "is_contiguous", "stride", "untyped_storage"})
 _BITS = {1: torch.int8, 2: torch.int8, 4: torch.int32, 8: torch.int64, 16: torch.int64}  # NCCL has no int16
-CHANGED_LOCALLY = (
-    'with parts="local" or HPCTRAIN_PARTS=local the loop cannot change p.grad, because a norm or a check for overflow '
-    'would see only the parts of this rank: clip with distribute(..., clip_norm=...), or use parts="whole"'
-)
 
 
 @dataclass(frozen=True, eq=False)
@@ -71,7 +66,6 @@ class GradientLayout:
         bucket, start: their position in this rank's means.
         is_counted: whether sums include them here, and not on another rank that has the same.
         order: in which its dims are flattened; see `ParameterPlace`.
-        is_local: whether the loop sees only a stage or a part of a layer; see `LocalGradientRanks`.
     """
 
     name: str
@@ -85,7 +79,6 @@ class GradientLayout:
     start: int
     is_counted: bool
     order: tuple[int, ...]
-    is_local: bool = False
 
     def in_order(self, held: torch.Tensor) -> torch.Tensor:
         """A view of this rank's part, with its dims in `order`."""
@@ -225,9 +218,6 @@ class GradientPart(TensorPart):
             for gradient in args[0]:
                 gradient.zero_()
             return args[0]
-        targets = args[:1] if _is_in_place(name) or name in _ASSIGNING else kwargs.get("out")
-        if name != "zero_" and any(map(_is_local_gradient, tensors_in(targets))):
-            raise ModelError(CHANGED_LOCALLY)
         operands = [*tensors_in([args, kwargs])]
         parts = [operand for operand in operands if isinstance(operand, GradientPart)]
         for ranks in {part.source.ranks for part in parts}:
@@ -336,11 +326,6 @@ def _alive(ranks: weakref.ref[GradientRanks]) -> GradientRanks:
             "this gradient is of a model that was closed or deleted: keep p.grad.clone() instead of p.grad"
         )
     return found
-
-
-def _is_local_gradient(tensor: torch.Tensor) -> bool:
-    """Whether it is a `p.grad` with `parts="local"`, and no result that was computed from one."""
-    return isinstance(tensor, GradientPart) and tensor.source.layout.is_local and tensor.source.own is None
 
 
 def _is_in_place(name: str) -> bool:

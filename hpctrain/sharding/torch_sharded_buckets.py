@@ -106,10 +106,10 @@ class ShardedBuckets(TorchBuckets):
 
 def _stay_whole(frozen: Sequence[torch.Tensor], plan: Plan) -> bool:
     """Whether every rank keeps these weights, so that a user's loop can read them on one rank alone."""
-    if plan.loop_parts == "whole":
-        is_small = sum(parameter.nbytes for parameter in frozen) <= _WHOLE_BYTES
-        return is_small and not any(map(is_deferred, frozen))
-    return plan.loop_parts == "local"
+    if not plan.is_for_loop:
+        return False
+    is_small = sum(parameter.nbytes for parameter in frozen) <= _WHOLE_BYTES
+    return is_small and not any(map(is_deferred, frozen))
 
 
 def _share_on_node(frozen: Sequence[torch.Tensor], plan: Plan) -> set[torch.Tensor]:

@@ -12,8 +12,6 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
-from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from math import nan
 from operator import attrgetter
@@ -26,19 +24,14 @@ from hpctrain.collectives.agreement import DifferentCallsError, fingerprint
 from hpctrain.collectives.calls import STABLE
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
-from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
+from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Parts, num_holders, whole_shape
 from hpctrain.parallel.adapters.torch_buckets import TorchBuckets
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace
 from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import STEP
-from hpctrain.sharding.torch_gradient_part import (
-    CHANGED_LOCALLY,
-    GradientLayout,
-    GradientPart,
-    GradientValues,
-)
+from hpctrain.sharding.torch_gradient_part import GradientLayout, GradientPart, GradientValues
 from hpctrain.torch_support import internals, patches
 from hpctrain.torch_support.torch_bypasses import watch_constructors
 from hpctrain.torch_support.torch_grad_dtype import assign_gradient
@@ -111,25 +104,15 @@ class TypedGradients:
         self._has_replicas = plan.num_readers > 1 and not plan.weight_sync.has_replicas
         self._ranks = _ranks_of_model(plan)
         self.meetings = Meetings(self._ranks) if self._in_stages else None
-        is_divided = self._in_stages or bool(plan.parts)
-        self._local: LocalGradientRanks | None = None
-        if is_divided and plan.loop_parts == "local":
-            self._local = LocalGradientRanks(plan, self.average)
-        self._advice = f". {LOCAL_PARTS_ADVICE}" if is_divided and plan.loop_parts == "whole" else ""
-        counted_elsewhere = set() if self._local else synchronizer.division.counted_elsewhere
         with plain():
-            self._entries = [*_entries_of(named, places, parts, plan, counted_elsewhere)]
-        if self._local:
-            self._entries = [entry for entry in self._entries if entry.is_here]
-            for entry in self._entries:
-                entry.layout = self._local.local_layout(entry.layout)
+            self._entries = [*_entries_of(named, places, parts, plan, synchronizer.division.counted_elsewhere)]
         self._entry_of = {entry.parameter: entry for entry in self._entries}
         self._trained = [self._entry_of[parameter] for parameter in places]
         tied_elsewhere = synchronizer.division.tied_elsewhere
         self._tied = {self._entry_of[p] for p, (name, _) in places.items() if name in tied_elsewhere}
         are_added = any(num_holders(split) > 1 for split in plan.parts.values())
         # whether a tensor that the loop sets as `p.grad` can be averaged like the result of a pass
-        self._takes_any = not (plan.gradient_sync.temporary_buffers or self._in_stages or are_added or self._local)
+        self._takes_any = not (plan.gradient_sync.temporary_buffers or self._in_stages or are_added)
         self._self: weakref.ref[Any] = weakref.ref(self)
         self._means: Sequence[torch.Tensor] | None = None
         self._computed: set[_Entry] = set()  # in passes since gradients were last shown
@@ -193,7 +176,7 @@ class TypedGradients:
                 with torch.inference_mode(False):  # the step changes the means in place
                     self._complete()
             except DifferentCallsError:
-                raise ModelError(_not_all_ranks("uses p.grad") + self._advice) from None
+                raise ModelError(_not_all_ranks("uses p.grad")) from None
 
     def meet(self, action: str) -> Group:
         """See `GradientRanks`. In stages it also averages gradients, if only some have made a pass."""
@@ -213,9 +196,9 @@ class TypedGradients:
                 largest, inverted, _ = self._ranks.all_reduce(np.array([own, ~own, 0]), Op.MAX).tolist()
                 is_same = largest == ~inverted
         except DifferentCallsError:
-            raise ModelError(_not_all_ranks(action) + self._advice) from None
+            raise ModelError(_not_all_ranks(action)) from None
         if not (any_passes or is_same):
-            raise ModelError(_not_all_ranks(action) + self._advice)
+            raise ModelError(_not_all_ranks(action))
         return any_passes
 
     def _complete(self) -> None:
@@ -260,8 +243,7 @@ class TypedGradients:
 
     def _marks(self) -> list[bool]:
         """Which parameters have a gradient here, if other stages need to know."""
-        is_needed = self._in_stages and not self._local
-        return [entry.has_gradient and entry.is_here for entry in self._entries if is_needed]
+        return [entry.has_gradient and entry.is_here for entry in self._entries if self._in_stages]
 
     def _take_marks(self, of_all_ranks: Sequence[float]) -> None:
         for entry, mark in zip(self._entries, of_all_ranks, strict=False):
@@ -280,7 +262,7 @@ class TypedGradients:
                     assign_gradient(entry.parameter, self._new(entry))
 
     def _new(self, entry: _Entry) -> GradientPart:
-        source = GradientValues(entry.layout, weakref.ref(self._local or self))
+        source = GradientValues(entry.layout, weakref.ref(self))
         source.means, entry.shown = self._means, weakref.ref(source)
         return GradientPart.of(source)
 
@@ -305,8 +287,6 @@ class TypedGradients:
                 continue
             if self._is_on_servers:
                 raise ModelError(_OF_SERVERS)
-            if self._local:
-                raise ModelError(CHANGED_LOCALLY)
             layout = entry.layout
             if isinstance(gradient, GradientPart):
                 is_aligned = gradient.source.layout is layout and gradient.source.whole is None
@@ -386,8 +366,6 @@ class TypedGradients:
                 if entry.shown is None and (entry.has_gradient or is_possible):
                     assign_gradient(entry.parameter, self._new(entry))
         self._computed.clear()
-        if self._local and are_known and self._synchronizer.is_sending and not self._is_on_servers:
-            self.average()  # so that one rank can read its gradients alone
 
     def before_batch(self) -> None:
         """See `LoopGradients`."""
@@ -412,7 +390,7 @@ class TypedGradients:
         try:
             self._take_means()
         except DifferentCallsError:
-            raise ModelError(_not_all_ranks(_BATCH) + self._advice) from None
+            raise ModelError(_not_all_ranks(_BATCH)) from None
         finally:
             self._swap()
         if not self.is_unsettled:
@@ -508,37 +486,6 @@ class TypedGradients:
         self._is_closed = True
         if all(self._ranks is not group for group in (self._plan.world, *self._plan.axes.values())):
             self._ranks.close()
-
-
-class LocalGradientRanks:
-    """Implements `GradientRanks`: the replicas that have pieces of this gradient, or this rank if it has them all.
-
-    With `parts="local"`, `p.grad` is the mean gradient of this rank's stage, or of its part of a layer.
-    """
-
-    def __init__(self, plan: Plan, average: Callable[[], None]) -> None:
-        """`average`: see `GradientRanks`. All ranks."""
-        self.average = average
-        self._ranks = plan.axes["data"]
-        has_own_model = plan.weight_sync.has_replicas or not plan.execution_mode.together
-        self._has_all_pieces = has_own_model or all(self._ranks.comm.gather_objects(plan.partition.is_whole))
-        if self._has_all_pieces:
-            self._ranks = self._ranks.alone()
-
-    def meet(self, action: str) -> Group:
-        """See `GradientRanks`."""
-        with suppress(DifferentCallsError):
-            if all(self._ranks.all_equal(fingerprint(action))):
-                return self._ranks
-        raise ModelError(
-            f"this rank {action}, but another replica does something else. Each has a piece of the mean gradient: "
-            "compute the result on all ranks, before `if world.rank == 0:`"
-        )
-
-    def local_layout(self, layout: GradientLayout) -> GradientLayout:
-        """The layout in which this rank's part of a parameter counts as a whole one."""
-        is_counted = layout.is_counted or self._has_all_pieces
-        return replace(layout, shape=layout.blank.shape, parts=(), is_counted=is_counted, is_local=True)
 
 
 def _not_all_ranks(action: str) -> str:

@@ -114,7 +114,7 @@ FEATURES = {
     # Axes and strategies.
     "axes": Feature(
         "*/model_parallel/* parallel/habits/* *habit_survey* */test_*axes* *composition* *on_meshes* *divided* "
-        "*large_models* *larger_than* */test_forward_backward.py */test_local_parts.py",
+        "*large_models* *larger_than* */test_forward_backward.py */test_reading_alone.py",
         (TENSOR, DOMAIN),
     ),
     "pipeline": Feature(

@@ -19,7 +19,7 @@ import torch
 from hpctrain.assembly.lockstep import require_in_step
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
-from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
+from hpctrain.errors import ModelError
 from hpctrain.model_parallel.domain.torch_rows import Rows, rows_of
 from hpctrain.model_parallel.domain.torch_slabs import RowsMode
 from hpctrain.model_parallel.parts.torch_kept_activations import KeptActivations
@@ -102,7 +102,7 @@ class KeptRows(TensorPart):
         return (
             f'with domain=..., {operation} got an activation that the model keeps in "{self._variable}", of which each '
             "rank has some rows or positions: return it from the model as a further output, (samples, ...), or log it "
-            f"in a forward hook. {LOCAL_PARTS_ADVICE}"
+            "in a forward hook"
         )
 
 

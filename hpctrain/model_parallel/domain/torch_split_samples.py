@@ -298,10 +298,10 @@ class SplitSamples:
         if self._groups:
             self._samples.agree(self.model, *samples)
 
-    def take_over(self, *, shows_wholes: bool, warn: Callable[[str], None] | None = None) -> None:
+    def take_over(self, *, warn: Callable[[str], None] | None = None) -> None:
         """From now on refuse calls of the module that would compute the gradients of whole samples on each rank."""
         self._hook = self.model.register_forward_pre_hook(self._refuse_call)
-        self._shows_wholes = shows_wholes
+        self._shows_wholes = True
         self._warn = warn
         self._kept = KeptActivations(filter(has_users_code, self.model.modules()))
         self._groups[0].calls.recorder.divides_model = True

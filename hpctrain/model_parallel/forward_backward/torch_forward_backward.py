@@ -59,8 +59,6 @@ def run_passes(
 ) -> float:
     """See `forward_backward`. If `loss_fn` only keeps the outputs, it is not checked, and a rank alone gets all."""
     stage = loop_stage(synchronizer.division)
-    if stage and synchronizer.plan.loop_parts == "local":
-        model = stage.module
     check_call(synchronizer)
     if stage:
         stage.check_modes()

@@ -19,7 +19,7 @@ from weakref import ref
 
 import torch
 
-from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
+from hpctrain.errors import ModelError
 from hpctrain.torch_support.operations import CONVERSIONS, PRODUCTS, unroll_foreach
 from hpctrain.torch_support.torch_grad_dtype import assign_gradient
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain
@@ -91,8 +91,7 @@ class OfOtherStage(TensorPart):
             f'{operation} needs the values of "{self.weights_name}", but another stage of the pipeline has them. Read '
             "or save the whole model inside `with hpctrain.consensus(model):`, which all ranks enter. Outside of it, "
             "model.state_dict() has the weights of this stage. hpctrain.state_dict(model, optimizer) has those of all, "
-            "and the state of the optimizer. For a moving average, make a copy.deepcopy(model) after distribute(). "
-            f"{LOCAL_PARTS_ADVICE}"
+            "and the state of the optimizer. For a moving average, make a copy.deepcopy(model) after distribute()"
         )
 
     def refuse(self, operation: str) -> NoReturn:

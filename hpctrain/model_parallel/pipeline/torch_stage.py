@@ -86,7 +86,7 @@ class LoopStage:
         forget_derived(self.module.modules())
         # The check would make each step wait for its GPU, or gather sharded weights.
         is_costly = plan.is_on_device or plan.weight_sync.on_demand is not None
-        if plan.loop_parts == "whole" and not meetings.require("calls distribute()", is_costly):
+        if plan.is_for_loop and not meetings.require("calls distribute()", is_costly):
             self.finite = FiniteWeights(self.module, self.model, meetings)
 
     def refuse(self, message: str) -> ModelError:

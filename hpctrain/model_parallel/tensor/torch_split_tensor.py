@@ -19,7 +19,6 @@ import numpy as np
 import torch
 from torch.autograd.graph import get_gradient_edge
 
-from hpctrain.errors import LOCAL_PARTS_ADVICE
 from hpctrain.layout.parts import Part
 from hpctrain.model_parallel.parts.torch_user_hooks import shares_memory
 from hpctrain.model_parallel.tensor.torch_cut import Cut
@@ -79,7 +78,7 @@ class SplitTensor(TensorPart):
         """For functions that would replace its memory."""
         return (
             f"{operation} would change the shape of {self._label}, of which each rank has a part: do this before "
-            f"hpctrain.distribute(), or after hpctrain.close(model). {LOCAL_PARTS_ADVICE}"
+            "hpctrain.distribute(), or after hpctrain.close(model)"
         )
 
     @eager

@@ -31,7 +31,7 @@ from hpctrain.assembly.lockstep import left_behind, note_failure, require_in_ste
 from hpctrain.collectives.agreement import DifferentCallsError
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
-from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
+from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts, held_shape
 from hpctrain.model_parallel.parts.torch_kept_activations import KeptActivations
 from hpctrain.model_parallel.parts.torch_user_hooks import (
@@ -71,8 +71,7 @@ class UnknownPart(TensorPart):
         return (
             f"{operation} got {self._label}, which each rank has computed from its own heads or features: use the "
             "output of a layer with column() instead, in a forward hook or in an attribute that the model sets for "
-            "example_inputs too, or compute this inside `with hpctrain.consensus(model):`, where the model is whole. "
-            f"{LOCAL_PARTS_ADVICE}"
+            "example_inputs too, or compute this inside `with hpctrain.consensus(model):`, where the model is whole"
         )
 
     def compute(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
@@ -101,7 +100,7 @@ class _Unknown:
         if not isinstance(whole, UnknownPart):
             raise ModelError(
                 f"a hook has replaced {self.label}, which each rank computes from its own heads or features: change "
-                f"the output of a layer with column() instead. {LOCAL_PARTS_ADVICE}"
+                "the output of a layer with column() instead"
             )
         return unmarked(whole)
 
@@ -118,7 +117,7 @@ class _Split:
         if whole.dim() < -self.cut.dim or whole.shape[self.cut.dim] != self.cut.part.length:
             raise ModelError(
                 f"{self.label} must have {self.cut.part.length} elements in dim {self.cut.dim}, which ranks divide, "
-                f"but has the shape {tuple(whole.shape)}. {LOCAL_PARTS_ADVICE}"
+                f"but has the shape {tuple(whole.shape)}"
             )
         return own_part(whole, self.cut, f"gathering the gradient of {self.label}")
 
@@ -559,7 +558,7 @@ class _SplitCall(HookedCall):
                 raise ModelError(
                     f"{self.label} cannot be replaced, or called by itself, because in the model each rank calls it "
                     "with its own heads or features: replace it before hpctrain.distribute(), and call it inside "
-                    f"`with hpctrain.consensus(model):`. {LOCAL_PARTS_ADVICE}"
+                    "`with hpctrain.consensus(model):`"
                 )
             if conversion := self._conversion_of(layout, self._label_of(path)):
                 found[path] = conversion

@@ -6,7 +6,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Mapping
 from typing import Any, NoReturn
 
-from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
+from hpctrain.errors import ModelError
 
 
 class WholeOptimizerState(defaultdict[Any, Any]):
@@ -20,7 +20,7 @@ class HiddenState(dict[str, Any]):
         raise ModelError(
             "optimizer.state: other ranks have some or all of the state of this parameter. To read or change it, call "
             "state = hpctrain.state_dict(model, optimizer) and hpctrain.load_state_dict(model, optimizer, state) on "
-            f"all ranks; to reset it, use optimizer.state.pop(parameter). {LOCAL_PARTS_ADVICE}"
+            "all ranks; to reset it, use optimizer.state.pop(parameter)"
         )
 
     __contains__ = __delitem__ = __eq__ = __getitem__ = __iter__ = __len__ = __setitem__ = _refuse

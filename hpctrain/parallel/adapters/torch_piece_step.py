@@ -25,7 +25,7 @@ from hpctrain.base.notes import warn_caller, warning
 from hpctrain.collectives.group import Group
 from hpctrain.errors import CommunicationError
 from hpctrain.layout.blocks import merged
-from hpctrain.parallel.adapters.torch_hidden_state import WholeOptimizerState, visible
+from hpctrain.parallel.adapters.torch_hidden_state import HiddenState, WholeOptimizerState, visible
 from hpctrain.parallel.adapters.torch_movable_views import MovableViews, in_own_storage
 from hpctrain.parallel.adapters.torch_parameters import (
     NUMBERS,
@@ -115,7 +115,7 @@ class PieceStep:
         memory: StateMemory,
         group: Group | None,
         *,
-        hidden_as: Callable[[], dict[str, Any]] | None = None,
+        is_hidden: bool = False,
     ) -> None:
         """Args:
         optimizer: whose steps these are.
@@ -126,7 +126,7 @@ class PieceStep:
         has_gradient: returns for a parameter whether any rank has a gradient in this step.
         memory: where the state is stored.
         group: the ranks that together have the state, each a part; None if some rank has all of it.
-        hidden_as: the class of the empty state that the loop sees, if it must not use the state on this rank.
+        is_hidden: whether the loop must not use the state on this rank, and sees an empty `HiddenState` instead.
         """
         self._optimizer = optimizer
         self._places = places
@@ -137,7 +137,7 @@ class PieceStep:
         self._has_gradient = has_gradient
         self._memory = memory
         self._num_edits = memory.views.num_edits
-        self._group, self._hidden_as = group, hidden_as
+        self._group, self._is_hidden = group, is_hidden
         self.is_sharded = group is not None
         self._index: dict[torch.Tensor, int] = {place.parameter: index for index, place in enumerate(places)}
         self.pieces = pieces
@@ -154,7 +154,7 @@ class PieceStep:
         if group is not None:
             self._handles.append(optimizer.register_state_dict_pre_hook(self._before_state_dict))
             self._handles.append(optimizer.register_state_dict_post_hook(self._after_state_dict))
-        if hidden_as:
+        if is_hidden:
             self._handles.append(optimizer.register_load_state_dict_pre_hook(_without_hidden))
 
     def is_foreign(self) -> bool:
@@ -374,9 +374,9 @@ class PieceStep:
             self._piece_state.pop(piece.weights, None)
 
     def _show_hidden(self) -> None:
-        if self._hidden_as:
+        if self._is_hidden:
             own = filter(self._index.__contains__, options_of(self._optimizer))
-            self._hidden = {parameter: self._hidden_as() for parameter in own}
+            self._hidden = {parameter: HiddenState() for parameter in own}
             self._optimizer.state.update(self._hidden)
 
     def _lay(

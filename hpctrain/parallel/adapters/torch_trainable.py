@@ -19,7 +19,7 @@ from hpctrain.parallel.adapters.torch_buffers import Buffers, Statistics, statis
 from hpctrain.parallel.adapters.torch_custom_pieces import CustomPieceStep
 from hpctrain.parallel.adapters.torch_device_buffers import DeviceBuffers, DeviceStatistics
 from hpctrain.parallel.adapters.torch_fused_step import FusedStep
-from hpctrain.parallel.adapters.torch_hidden_state import HiddenState, visible
+from hpctrain.parallel.adapters.torch_hidden_state import visible
 from hpctrain.parallel.adapters.torch_matrices import connect_matrices, disconnect_matrices
 from hpctrain.parallel.adapters.torch_parameters import Name, ParameterViews, take_over_changes
 from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep
@@ -157,9 +157,7 @@ class TorchTrainable:
         weights = [None if self._on_demand else bucket.weights for bucket in self.buckets]
         memory = plan.state_memory([len(bucket.weights) for bucket in self.buckets], self.owned)
         group = self._group if plan.partition.is_sharded else None
-        hidden_as: Callable[[], dict[str, Any]] | None = None
-        if not (memory.is_whole or plan.weight_sync.has_optimizer_state):
-            hidden_as = dict if plan.loop_parts == "local" else HiddenState
+        is_hidden = not (memory.is_whole or plan.weight_sync.has_optimizer_state)
         pieces = [self._parts[place.bucket].pieces(place) for place in self._places]
         step_class = PieceStep if is_standard(optimizer) or memory.is_whole else CustomPieceStep
         return step_class(
@@ -171,7 +169,7 @@ class TorchTrainable:
             self._gradients.has,
             memory,
             group,
-            hidden_as=hidden_as,
+            is_hidden=is_hidden,
         )
 
     def _make_rounds(self, number: int, plan: Plan) -> StepRounds | None:

@@ -9,7 +9,6 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError
 from hpctrain.parallel.checks.raise_together import raise_together
-from hpctrain.parallel.local_parts import with_all_stages
 from hpctrain.parallel.loop_state.nn_state_dict import NnStateDict
 from hpctrain.parallel.memory import is_torch
 from hpctrain.parallel.registry import distributed_in, whole_copies
@@ -67,11 +66,8 @@ def state_dict(model: Any, optimizer: Any = None) -> dict[str, Any]:
         if world.rank == 0:
             torch.save(state, "last.pt")
     """
-    with (
-        with_all_stages(model, one_or_more(optimizer)) as whole,
-        whole_copies(whole, "calls hpctrain.state_dict() of a copy"),
-    ):
-        of_model, of_optimizers = _adapter(whole, optimizer, "state_dict")[0].gather()
+    with whole_copies(model, "calls hpctrain.state_dict() of a copy"):
+        of_model, of_optimizers = _adapter(model, optimizer, "state_dict")[0].gather()
     if optimizer is None:
         return {"model": of_model}
     return {"model": of_model, "optimizer": of_optimizers if isinstance(optimizer, list | tuple) else of_optimizers[0]}
@@ -104,11 +100,8 @@ def load_state_dict(model: Any, optimizer: Any, state: Mapping[str, Any]) -> Non
         hpctrain.load_state_dict(model, optimizer, state)  # all ranks go back by one step
         assert torch.equal(model[0].weight, state["model"]["0.weight"])
     """
-    with (
-        with_all_stages(model, one_or_more(optimizer)) as whole,
-        whole_copies(whole, "calls hpctrain.load_state_dict() of a copy"),
-    ):
-        adapter, world = _adapter(whole, optimizer, "load_state_dict")
+    with whole_copies(model, "calls hpctrain.load_state_dict() of a copy"):
+        adapter, world = _adapter(model, optimizer, "load_state_dict")
         checksums = raise_together(world, lambda: adapter.prepare(*_entries(state, optimizer)))
         if world:
             _check_same(world, checksums)

@@ -38,7 +38,6 @@ class TorchLoopState:
         self._model, self._optimizers = model, synchronizer.optimizers
         self._world, self._data = plan.world, plan.axes["data"]
         self._is_sharded = plan.partition.is_sharded
-        self._is_local = divides_weights(plan) and plan.loop_parts == "local"
         self._has_parts = divides_weights(plan) or self._is_sharded
         self._masters: MasterWeights | None = None
         self._hooks: list[Any] = []
@@ -112,7 +111,7 @@ class TorchLoopState:
     def _before_state_dict(self, number: int, optimizer: torch.optim.Optimizer) -> None:
         if isinstance(optimizer.state, WholeOptimizerState):
             return
-        if self._is_local or not self._num_consensus:
+        if not self._num_consensus:
             if self._is_sharded:
                 self._vote(self._data, number)
             return

@@ -8,7 +8,6 @@ from weakref import ref
 
 from hpctrain.arrays.global_generators import Stateful
 from hpctrain.base.own_modules import LIBRARIES, is_of_script
-from hpctrain.parallel.local_parts import whole_module
 from hpctrain.parallel.loop_state.state_dict import load_state_dict, state_dict
 from hpctrain.parallel.memory import is_torch
 from hpctrain.parallel.optimizers.replicas_only import with_wrapped
@@ -155,7 +154,7 @@ def tracked_model(thing: Any) -> TrackedModel | None:
     """None unless `thing` has distributed parameters, or is an optimizer of such."""
     thing = getattr(thing, "_orig_mod", thing)  # of torch.compile
     for model, synchronizer in distributed_models():
-        if whole_module(thing) is model or any(thing is one for one in with_wrapped(synchronizer.optimizers)):
+        if thing is model or any(thing is one for one in with_wrapped(synchronizer.optimizers)):
             return TrackedModel(model, [(model, synchronizer)])
     found = distributed_in(thing) if callable(getattr(thing, "named_parameters", None)) else []
     return TrackedModel(thing, found) if found else None

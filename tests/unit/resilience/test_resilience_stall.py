@@ -455,12 +455,6 @@ def test_a_rank_of_another_group_has_nothing_to_do_with_it() -> None:
     assert "  rank 1: in main (a.py:1); in no call" in lines
 
 
-def test_only_a_report_on_a_divided_model_names_the_switch_for_local_parts() -> None:
-    for num_calls in ({}, {"0-3": 7}):
-        ranks = view({0: replace(inside(0, call(7)), num_calls=num_calls)})
-        assert ("HPCTRAIN_PARTS=local" in report(ranks, ranks.waiting()[0])) == bool(num_calls)
-
-
 def test_who_has_ended_or_is_silent_waits_for_nobody() -> None:
     statuses = {0: inside(0, call(7)), 1: inside(1, call(7)), 2: inside(2, call(7))}
     assert [waiting.rank for waiting in view(statuses, ended=frozenset({0}), silent=2).waiting()] == [1]
