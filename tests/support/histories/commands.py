@@ -5,7 +5,6 @@ Only processes are imitated: a launch is a call, and a kill an exception after w
 
 from __future__ import annotations
 
-import inspect
 import io
 import os
 import shlex
@@ -28,7 +27,6 @@ from hpctrain.launch.environment import supervised
 from hpctrain.launch.supervision import supervision
 from hpctrain.launch.world import joined_world
 from hpctrain.resilience.stop_request import StopRequest
-from hpctrain.run import run as run_module
 from hpctrain.run.session import Session
 from hpctrain.run.timing.step_statistics import StepStatistics
 from hpctrain.supervise.__main__ import main as supervise_main
@@ -130,7 +128,9 @@ class Commands:
         patch.setattr("hpctrain.launch.world.join", lambda *_, **__: self._world)
         patch.setattr("hpctrain.train.__main__.end_world", end_world)
         patch.setattr("hpctrain.train.__main__.keep_freed_memory", lambda: None)
-        patch.setitem(inspect.unwrap(hpctrain.Run.describe).__globals__, "environment_facts", lambda *_: {"nodes": []})
+        # In release 161c021c, `Run` itself describes the environment.
+        reports = "hpctrain.run.run" if hasattr(hpctrain.Run, "describe") else "hpctrain.run.reports"
+        patch.setattr(f"{reports}.environment_facts", lambda *_: {"nodes": []})
         with suppress(ImportError):  # release 161c021c lacks it
             patch.setattr("hpctrain.run.draws.branches.global_generators", dict)  # unused, and slow to save
         patch.setattr(Session, "_start_watchdog", lambda *_: None)  # its thread would outlive the test
@@ -143,7 +143,7 @@ class Commands:
         after(StepStatistics, "add", self._stepped)
         published = hpctrain.Run, "_on_published"  # in release 161c021c
         if not hasattr(*published):
-            published = run_module.StepEnd, "on_published"
+            published = import_module("hpctrain.run.step_end").StepEnd, "on_published"
         after(*published, lambda _, step, __: self._visits[-1].saved.append(step))
 
     def _opened(self, run):
