@@ -32,7 +32,7 @@ def fit_level(shape: Shape, times: Times, level: str) -> LinkFit | None:
             points += [(shared_path(size, num_bytes), seconds[name]) for name in seconds if name == "node_shared"]
         if (level, shape.num_nodes == 1) in (("messages", True), ("between", False)):
             names = [name for name in ALL_REDUCES_BY_MESSAGES if name in seconds]
-            points += [(MODELS[name].slowest(size, num_bytes), seconds[name]) for name in names]
+            points += [(MODELS[name](size, num_bytes), seconds[name]) for name in names]
     return fit(points)
 
 

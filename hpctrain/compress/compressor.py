@@ -118,15 +118,6 @@ class Compressor(ABC):
         """Whether the payloads of `size` ranks are more bytes than an all-reduce, which then sums them decoded."""
         return not self.reducible and size * self.payload_bytes(length, itemsize) > 2 * length * itemsize
 
-    def wire_bytes(self, length: int, itemsize: int, size: int) -> int:
-        """Total number of bytes that `size` ranks send in one `average`, with rings.
-
-        A gathered payload is sent from each rank to all others; a reduced one passes the ring twice.
-        """
-        if self.exceeds_dense(length, itemsize, size):
-            return 2 * (size - 1) * length * itemsize
-        return self.payload_bytes(length, itemsize) * (size - 1) * (2 if self.reducible else size)
-
     def move_to(self, like: Numbers) -> None:  # noqa: B027 - most have nothing to move
         """Before the first use: keep the state with the library and on the device of `like`."""
 

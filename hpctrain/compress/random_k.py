@@ -71,10 +71,6 @@ class RandomK(Compressor):
         mean[...] = 0
         mean[places] = sent
 
-    def wire_bytes(self, length: int, itemsize: int, size: int) -> int:
-        """Without the step, which all ranks know."""
-        return 2 * (size - 1) * num_kept(length, self._ratio) * itemsize
-
     def state(self) -> dict[str, np.ndarray]:
         """The step, int64 (1,)."""
         return {"step": self._step}

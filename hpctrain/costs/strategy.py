@@ -184,9 +184,7 @@ def _central(strategy: Strategy, allocation: Allocation, model_bytes: float) -> 
     sums_nodes = allocation.num_nodes > 1
     senders = Allocation(allocation.num_nodes, 1) if sums_nodes else allocation
     gathered = one_by_one(senders, strategy.sent_share * model_bytes)
-    ways = (
-        MODELS[name].slowest(allocation.num_nodes, model_bytes) for name in ("broadcast_binomial", "broadcast_chain")
-    )
+    ways = (MODELS[name](allocation.num_nodes, model_bytes) for name in ("broadcast_binomial", "broadcast_chain"))
     cheapest = min(ways, key=lambda way: way.bytes_carried)
     through_memory = _within_nodes(allocation, model_bytes) * (1 + sums_nodes)
     return gathered + Traffic(between=Load.of(cheapest)) + through_memory

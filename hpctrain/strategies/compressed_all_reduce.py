@@ -61,8 +61,8 @@ def _sharded(inputs: StrategyInputs) -> Components:
 class CompressedGradients(CompressedMean, PrivateGradientBuffers):
     """Implements `GradientSync`: each rank gets the mean of the compressed gradients; the error is sent later.
 
-    Every rank decodes the same bytes in the same order, so replicas stay bitwise identical. Bytes sent: `wire_bytes` of
-    the compressor (`compress/`) for each bucket. On several nodes, unless parallel.gradient_sync=replicated, a leader
+    Every rank decodes the same bytes in the same order, so replicas stay bitwise identical. Each bucket is sent as
+    the payload of its compressor (`compress/`). On several nodes, unless parallel.gradient_sync=replicated, a leader
     compresses the sum of its node, as in `CompressedNodeSharedGradients`, and broadcasts the mean there.
     """
 

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
-from hpctrain.costs.cost_model import Case, StepModel
-from hpctrain.study.measurement import Measurement
+from hpctrain.costs.cost_model import Case
 
 
 @dataclass(frozen=True)
@@ -40,11 +38,3 @@ class Grade:
     def worst_error(self) -> float:
         """The largest one."""
         return max((abs(row.error) for row in self.rows), default=float("nan"))
-
-
-def grade(model: StepModel, measurements: Sequence[Measurement]) -> Grade:
-    """Predict each measurement, which must not have been fitted to mean anything.
-
-    Raises SettingsError if one uses a link that was not measured.
-    """
-    return Grade(tuple(ComparedTimes(run.case, model.step(run.case).seconds, run.seconds) for run in measurements))

@@ -95,11 +95,6 @@ class RunSnapshot:
         """The lines of steps."""
         return [line for line in self.lines if is_step(line)]
 
-    @cached_property
-    def tests(self) -> list[Mapping[str, Any]]:
-        """The lines of evaluations."""
-        return [line for line in self.lines if not is_step(line)]
-
     @property
     def step(self) -> int:
         """Number of completed steps, as far as it was written."""

@@ -19,7 +19,7 @@ def lower(schedule: Schedule, window: int) -> Schedule:
     yet: the first ones at the start of the step, each further one right after an earlier one is used. They are posted
     in the order of use. Data that stays on its stage has no message.
 
-    All schedules of `SCHEDULES` pass `check` with a window of half the stages, rounded down, plus one; all except
+    All schedules of `SCHEDULES` run to their end with a window of half the stages, rounded down, plus one; all except
     `interleaved_1f1b` with a window of 1.
     """
     programs = (tuple(_with_messages(schedule, program, window)) for program in schedule.instructions)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 from support.message_trace import MessageTrace, TracingCommunicator
+from support.rank_costs import Cost, cost
 
 from hpctrain import Group, Op
 from hpctrain.collectives.all_gather import all_gather
@@ -22,7 +23,6 @@ from hpctrain.collectives.broadcast.binomial import binomial
 from hpctrain.collectives.broadcast.chain import chain
 from hpctrain.collectives.reduce_scatter import reduce_scatter
 from hpctrain.comm.communicator import Communicator
-from hpctrain.costs.collectives import Cost, cost
 from hpctrain.layout.segments import SEGMENT_BYTES
 
 AllReduce = Callable[[Communicator, np.ndarray, Op], None]

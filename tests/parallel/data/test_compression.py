@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from support.several_nodes import SeveralNodes
+from support.wire_bytes import wire_bytes
 
 import hpctrain
 from hpctrain import Group
@@ -98,7 +99,7 @@ def by_formula(name: str, senders: int) -> int:
             bucket=number,
             parameters=list(zip(starts, reversed(shapes), strict=False)),
         )
-        expected += compressor.wire_bytes(starts[-1], 4, senders)
+        expected += wire_bytes(compressor, starts[-1], 4, senders)
     return expected
 
 

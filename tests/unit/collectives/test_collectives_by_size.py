@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from support.message_trace import MessageTrace, TracingCommunicator
 from support.threads_world import SIZES, run
+from support.wire_bytes import wire_bytes
 
 from hpctrain.collectives import array_steps, by_size
 from hpctrain.comm.communicator import Communicator
@@ -71,4 +72,4 @@ def test_many_ranks_average_sixteen_bits_in_logarithmic_steps_and_lose_nothing(h
     np.testing.assert_allclose(means[0], values.mean(0), rtol=7 * precision)  # rounded at most 7 times
     np.testing.assert_allclose(means[0] + np.mean(errors, 0), values.mean(0), rtol=1e-13)
     assert max(trace.steps for trace in traces) == 12
-    assert sum(trace.bytes_sent for trace in traces) == half.wire_bytes(length, 8, size)
+    assert sum(trace.bytes_sent for trace in traces) == wire_bytes(half, length, 8, size)

@@ -9,7 +9,9 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support import rank_costs
 from support.message_trace import MessageTrace, TracingCommunicator
+from support.rank_costs import Cost, cost
 from support.threads_world import SIZES, run
 
 from hpctrain.collectives.all_gather import all_gather
@@ -20,8 +22,7 @@ from hpctrain.collectives.broadcast.chain import chain
 from hpctrain.collectives.reduce_scatter import reduce_scatter
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.operation import Op
-from hpctrain.costs import collectives as costs
-from hpctrain.costs.collectives import ALL_REDUCES_BY_MESSAGES, MODELS, Cost, cost, predict
+from hpctrain.costs.collectives import ALL_REDUCES_BY_MESSAGES, MODELS, predict
 from hpctrain.layout import segments
 from hpctrain.layout.all_reduces import ALL_REDUCE_FACTS
 from hpctrain.layout.blocks import blocks
@@ -115,14 +116,14 @@ def test_uneven_blocks_cost_what_the_model_says(size: int, monkeypatch: pytest.M
         return found
 
     for rank, found in enumerate(run(size, traced)):
-        assert found == [costs.reduce_scatter(rank, lengths, 8), costs.all_gather(rank, lengths, 8)]
+        assert found == [rank_costs.reduce_scatter(rank, lengths, 8), rank_costs.all_gather(rank, lengths, 8)]
 
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("name", RUNS)
 def test_the_slowest_rank_takes_as_many_steps_as_predicted(name: str, size: int) -> None:
     ranks = [cost(name, rank, size, 100 * size, 4) for rank in range(size)]
-    path = MODELS[name].slowest(size, 400 * size)
+    path = MODELS[name](size, 400 * size)
     assert path.steps == max(rank.steps for rank in ranks)
     if size == 2 ** (size.bit_length() - 1):  # no folding: pieces are even
         assert path.bytes_carried >= max(rank.bytes_sent for rank in ranks)

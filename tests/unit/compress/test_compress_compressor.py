@@ -7,6 +7,7 @@ import pytest
 from compress_world import LENGTHS, LOSSY, NAMES, averages, build, decoded, gradients
 from hypothesis import given
 from hypothesis import strategies as st
+from support.wire_bytes import wire_bytes
 
 DTYPES = ["float32", "float64"]
 
@@ -64,7 +65,7 @@ def test_ranks_get_the_same_bits_nothing_is_lost_and_the_bytes_are_counted(
         assert all(mean[rank].tobytes() == mean[0].tobytes() for rank in range(size))
     told = means[:, 0].sum(axis=0) + residuals.mean(axis=0)
     np.testing.assert_allclose(told, np.sum(steps, axis=0).mean(axis=0), rtol=0, atol=2e-5)
-    expected = build(name, length, dtype).wire_bytes(length, steps[0].itemsize, size)
+    expected = wire_bytes(build(name, length, dtype), length, steps[0].itemsize, size)
     assert num_bytes == len(steps) * expected
 
 
@@ -78,8 +79,8 @@ def test_without_compression_the_mean_is_that_of_an_all_reduce() -> None:
 
 @pytest.mark.parametrize("name", LOSSY)
 def test_fewer_bytes_travel_than_without(name: str) -> None:
-    plain = build("none", 2500).wire_bytes(2500, 4, 3)
-    assert build(name, 2500).wire_bytes(2500, 4, 3) <= plain * 0.87  # powersgd: the one matrix is a quarter of it
+    plain = wire_bytes(build("none", 2500), 2500, 4, 3)
+    assert wire_bytes(build(name, 2500), 2500, 4, 3) <= plain * 0.87  # powersgd: the one matrix is a quarter of it
 
 
 @pytest.mark.parametrize(
@@ -89,7 +90,7 @@ def test_fewer_bytes_travel_than_without(name: str) -> None:
      ("powersgd bf16", 2 * 3 * 2 * (2 * 50 + 1900))],
 )  # fmt: skip
 def test_bytes_that_four_ranks_send(name: str, expected: int) -> None:
-    assert build(name, 2500).wire_bytes(2500, 4, 4) == expected
+    assert wire_bytes(build(name, 2500), 2500, 4, 4) == expected
 
 
 @pytest.mark.parametrize("name", NAMES)

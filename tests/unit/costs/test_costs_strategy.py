@@ -41,7 +41,7 @@ def test_more_nodes_never_mean_fewer_bytes_between_them(strategy: Strategy) -> N
 
 def test_all_reduce_is_its_algorithm() -> None:
     found = Strategy("all_reduce", "rabenseifner").traffic(Allocation(16, 1), N)
-    assert found.between == Load.of(MODELS["rabenseifner"].slowest(16, N))
+    assert found.between == Load.of(MODELS["rabenseifner"](16, N))
 
 
 def test_compression_sends_a_share() -> None:
@@ -74,10 +74,10 @@ def test_sums_in_one_order_travel_as_often_as_a_rank_has_some(ranks: int, num_su
 def test_central_waits_for_every_node_at_rank_0() -> None:
     found = Strategy("central").traffic(Allocation(8, 2), N)
     assert found.messages == Load()
-    assert found.between == Load(3, 3 * N) + Load.of(MODELS["broadcast_binomial"].slowest(4, N))
+    assert found.between == Load(3, 3 * N) + Load.of(MODELS["broadcast_binomial"](4, N))
     assert found.shared == Load(2, 4 * N)
     longer = Strategy("central").traffic(Allocation(8, 2), 100 * N)
-    assert longer.between == Load(3, 300 * N) + Load.of(MODELS["broadcast_chain"].slowest(4, 100 * N))
+    assert longer.between == Load(3, 300 * N) + Load.of(MODELS["broadcast_chain"](4, 100 * N))
 
 
 def test_servers_share_the_work_until_the_workers_own_ports_are_busiest() -> None:

@@ -13,7 +13,7 @@ from hpctrain.errors import SettingsError
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 8, 13, 16, 64])
 @pytest.mark.parametrize("name", ALL_REDUCES_BY_MESSAGES)
 def test_with_one_rank_a_node_or_one_node_it_is_the_closed_form(name: str, size: int) -> None:
-    path = MODELS[name].slowest(size, 1e6)
+    path = MODELS[name](size, 1e6)
     apart = traffic_of(all_reduce(name, size, 1e6, 1), Allocation(size, 1))
     together = traffic_of(all_reduce(name, size, 1e6, size), Allocation(size, size))
     for found, nothing in ((apart.between, apart.messages), (together.messages, together.between)):

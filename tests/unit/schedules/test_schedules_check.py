@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
+from schedule_check import check
 
 from hpctrain.errors import ScheduleError
-from hpctrain.layout.schedules.check import check
 from hpctrain.layout.schedules.gpipe_1f1b import accumulate, gpipe
 from hpctrain.layout.schedules.instructions import (
     Activation,

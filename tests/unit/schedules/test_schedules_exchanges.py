@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from schedule_check import check
 
 from hpctrain.errors import ScheduleError
-from hpctrain.layout.schedules.check import check
 from hpctrain.layout.schedules.exchanges import with_exchanges
 from hpctrain.layout.schedules.instructions import Activation, Exchange, Gradient, Pass, Reduce
 from hpctrain.layout.schedules.kinds import SCHEDULES

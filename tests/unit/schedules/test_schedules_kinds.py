@@ -7,9 +7,9 @@ from itertools import pairwise
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from schedule_check import check
 
 from hpctrain.errors import SettingsError
-from hpctrain.layout.schedules.check import check
 from hpctrain.layout.schedules.gpipe_1f1b import accumulate
 from hpctrain.layout.schedules.instructions import Backward, BackwardWeight, Receive, Reduce, Send
 from hpctrain.layout.schedules.kinds import SCHEDULES

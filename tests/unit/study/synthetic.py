@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpctrain.costs.cost_model import Case, CostModel, own_row, served_row
+from hpctrain.costs.cost_model import Case, CostModel, StepModel, own_row, served_row
 from hpctrain.costs.imbalance import Spread
 from hpctrain.costs.links import Link
 from hpctrain.costs.strategy import Strategy
 from hpctrain.costs.traffic import NODES_OF_THEIR_OWN, Allocation, Machine
+from hpctrain.study.grade import ComparedTimes, Grade
 from hpctrain.study.measurement import Measurement
 
 MODEL_BYTES = 40e6
@@ -79,3 +80,8 @@ def a_study(
 
 def shaped(link: Link) -> CostModel:
     return TRUTH.on_link(link)
+
+
+def grade(model: StepModel, measurements: list[Measurement]) -> Grade:
+    """Predict measurements to which the model was not fitted."""
+    return Grade(tuple(ComparedTimes(run.case, model.step(run.case).seconds, run.seconds) for run in measurements))

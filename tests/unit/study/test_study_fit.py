@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from synthetic import MODEL_BYTES, TRUTH, a_study, case, measured, shaped
+from synthetic import MODEL_BYTES, TRUTH, a_study, case, grade, measured, shaped
 
 from hpctrain.costs.cost_model import CostModel
 from hpctrain.costs.links import link_of
@@ -14,7 +14,6 @@ from hpctrain.costs.strategy import Strategy
 from hpctrain.costs.traffic import Allocation, Machine
 from hpctrain.errors import DataError, SettingsError
 from hpctrain.study.fit import fit, fit_model, leave_one_out
-from hpctrain.study.grade import grade
 from hpctrain.study.measurement import Measurement
 
 EVERY = [

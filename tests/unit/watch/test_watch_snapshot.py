@@ -59,7 +59,7 @@ def test_a_run_on_its_way(run_dir: RunDir) -> None:
     run_dir.metrics.write_text(step(10) + '{"step": 11, "test_loss": 2.0}\n{"step": 20, "lo')
     snapshot = watcher.look()
     assert (snapshot.status, snapshot.exit_code, snapshot.step) == ("running", None, 11)
-    assert (len(snapshot.steps), len(snapshot.tests)) == (1, 1)
+    assert (len(snapshot.steps), len(snapshot.lines)) == (1, 2)
     assert snapshot.seconds == {"compute": 0.5, "data": 0.25}
     assert snapshot.seconds_left == pytest.approx(29 * 0.75)
     with run_dir.metrics.open("a") as file:
