@@ -37,6 +37,10 @@ def test_a_whole_run(run_dir: Path, capsys: pytest.CaptureFixture[str], command:
         assert all(line.split()[-1] == word and "all_reduce, 3 ranks" in line for line in lines[1:])
 
 
+def test_a_path_without_a_command_is_verified(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert lines_of(capsys, run_dir) == lines_of(capsys, "verify", run_dir)
+
+
 def test_one_cut_short(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     damaged = run_dir / "checkpoints" / "step-00000200"
     (damaged / "model.safetensors").write_bytes(b"")
