@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.local_parts import whole_module
 from hpctrain.parallel.optimizers.replicas_only import with_wrapped
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.torch_support import patches
@@ -74,8 +73,8 @@ def register_cut(model: Any) -> None:
 
 
 def _registered(model: Any) -> Any:
-    """A loop may use a wrapper that `torch.compile` has put around a distributed model, or a `LocalStage`."""
-    return model if model in _MODELS else whole_module(getattr(model, "_orig_mod", model))
+    """A loop may use a wrapper that `torch.compile` has put around a distributed model."""
+    return model if model in _MODELS else getattr(model, "_orig_mod", model)
 
 
 def unregister_cut(model: Any) -> None:
@@ -124,11 +123,6 @@ def is_synchronized(optimizer: Any) -> bool:
     return any(optimizer in entry.optimizers for entry in _MODELS.values())
 
 
-def is_distributed_whole(model: Any) -> bool:
-    """Whether `distribute` got this very model, and has not cut it into stages."""
-    return any(model is known for known in _MODELS) and model not in _CUT
-
-
 def unregister(model: Any) -> None:
     """Nothing is at work on `model` any more."""
     model = _registered(model)
@@ -148,7 +142,8 @@ def check_new(model: Any) -> None:
         if name := entry.first_of(parameters):
             raise ModelError(
                 f'distribute() was called before for a model with "{name}": call it once, with all optimizers that '
-                "will make steps, distribute(model, [first, second]); for new weights create a new model"
+                "will make steps, distribute(model, [first, second]). To train on with another optimizer, call "
+                "hpctrain.close(model) first; for new weights create a new model"
             )
 
 
