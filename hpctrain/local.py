@@ -15,7 +15,7 @@ from hpctrain.job.limits import check_flags
 from hpctrain.launch.environment import LOCAL, detect_launcher
 from hpctrain.launch.interpreter import check_plan
 from hpctrain.launch.local_launch import start_local_ranks
-from hpctrain.launch.lone_mpi import lone_mpi_text, refuses_lone_mpi
+from hpctrain.launch.lone_mpi import lone_mpi_text
 from hpctrain.launch.mismatch import check_local_launch
 from hpctrain.launch.preload import imports_of_program, run_program
 
@@ -81,7 +81,7 @@ def _check_mpi(words: Sequence[str], size: int) -> None:
         return
     if script.imports_hpctrain:
         return
-    if script.always_uses_mpi and refuses_lone_mpi():
+    if script.always_uses_mpi:
         raise InputError(lone_mpi_text(script.target, size))
     if script.uses_mpi:
         say(f"hpctrain: warning: {lone_mpi_text(f'some code of {script.target}', size)}", file=sys.stderr)

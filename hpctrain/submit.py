@@ -229,7 +229,6 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
         standby=given.standby,
         chain=given.chain,
         access=job.run.access,
-        compat=job.run.compat,
     )
     batch = with_gpus_and_ranks(
         batch, site, given.gpus_per_node, job.parallel, needs_gpus=job.needs_gpus, cpu_setting=job.cpu_setting

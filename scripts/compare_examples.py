@@ -3,8 +3,8 @@
     python scripts/compare_examples.py COMMIT [COMMIT ...]
 
 Jobs make their first 30 steps, and scripts run to their end, on two ranks. The exit code is 1 if a result differs in
-any bit. Releases up to 0.6.0 had torch's kernels and other rows on each rank, so beside them the checkout runs with
-HPCTRAIN_COMPAT=0.6. Needs the git history and the environment of `make test-older-torch`, and downloads distilgpt2.
+any bit. Releases up to 0.6.0 had torch's kernels and other rows on each rank, so their results may differ.
+Needs the git history and the environment of `make test-older-torch`, and downloads distilgpt2.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ def examples_of(release: Path) -> Iterator[tuple[Path, str]]:
             yield path, command
 
 
-def result_of(example: Path, command: str, code: Path, compat: str = "") -> Result:
+def result_of(example: Path, command: str, code: Path) -> Result:
     """Run it in an empty folder with the hpctrain of `code`. Returns its metrics and hash, or else what it prints."""
     ranks = OTHER_RANKS.get(example.name, 2)
     launcher = ["mpirun", "-n", str(ranks)] if ranks else []
     settings = "run.curves=false run.log_every=1"
-    environment = {**os.environ, "PYTHONPATH": str(code), "HPCTRAIN_SETTINGS": settings, "HPCTRAIN_COMPAT": compat}
+    environment = {**os.environ, "PYTHONPATH": str(code), "HPCTRAIN_SETTINGS": settings}
     with tempfile.TemporaryDirectory() as folder:
         for path in example.parent.glob(f"{example.stem}.*"):
             shutil.copy(path, folder)
@@ -73,18 +73,17 @@ def differences(old: Result, new: Result) -> list[str]:
 
 
 def main(commits: list[str], work: Path) -> int:
-    of_checkout: dict[tuple[str, bytes, str], Result] = {}  # most examples are the same in several releases
+    of_checkout: dict[tuple[str, bytes], Result] = {}  # most examples are the same in several releases
     num_different = 0
     for commit in commits:
         release = work / commit
         release.mkdir()
         archive = subprocess.run(["git", "archive", commit], cwd=REPOSITORY, check=True, capture_output=True).stdout
         subprocess.run(["tar", "x"], input=archive, cwd=release, check=True)
-        compat = "" if (release / "hpctrain/torch_support/kernels.py").exists() else "0.6"
         for example, command in [*examples_of(release)]:
-            key = example.name, example.read_bytes(), compat
+            key = example.name, example.read_bytes()
             if key not in of_checkout:
-                of_checkout[key] = result_of(example, command, REPOSITORY, compat)
+                of_checkout[key] = result_of(example, command, REPOSITORY)
             old = result_of(example, command, release)
             found = differences(old, of_checkout[key])
             verdict = f"{len(found)} of {len(old)} values differ; {found[0]}; {found[-1]}" if found else "same"

@@ -19,7 +19,8 @@ from unittest.mock import patch
 from hpctrain.__main__ import _COMMANDS, module_of
 from hpctrain.job import limits
 from hpctrain.job.composition_table import mesh_table, table
-from hpctrain.job.describe import expected, sections, setting_facts, written
+from hpctrain.job.describe import expected, listed_fields, sections, setting_facts, written
+from hpctrain.job.sections.facts import Trait
 from hpctrain.torch_support import internals, patches, torch_probes
 
 sys.path.insert(0, str(Path(__file__).parents[1]))  # Python has added only this folder
@@ -52,7 +53,7 @@ def settings() -> Iterator[str]:
     )
     for name, section in sections().items():
         rows = ["| setting | default | meaning |", "| --- | --- | --- |"]
-        for key, field in section.model_fields.items():
+        for key, field in listed_fields(name).items():
             default = written(field.get_default(call_default_factory=True))
             meaning = field.description or ""
             if allowed := TYPE_OF_DEFAULT.sub("", expected(field)):
@@ -206,7 +207,9 @@ def with_limits(limits_page: str) -> str:
     """The page of limits, which is written by hand, with the tables that follow from the facts of the settings."""
     columns = {
         "at most": {name: facts.limit for name, facts in setting_facts().items() if facts.limit != limits.ANY},
-        "entries": {name: facts.max_entries for name, facts in setting_facts().items()},
+        "entries": {
+            name: facts.max_entries for name, facts in setting_facts().items() if Trait.FACT not in facts.traits
+        },
     }
     for heading, by_name in columns.items():
         rows = [f"| {heading} | settings |", "| --- | --- |"]

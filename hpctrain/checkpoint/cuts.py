@@ -23,6 +23,7 @@ import numpy as np
 from hpctrain.checkpoint.tensor_file import check_array
 from hpctrain.errors import CheckpointError
 from hpctrain.layout.shards import Shard, Slices, whole
+from hpctrain.migrations.manifest import migrated
 
 _NUMBER = re.compile(r"(-\d+-of-\d+)?\.safetensors$")  # the part of a file name after the kind of its arrays
 
@@ -143,21 +144,12 @@ def merge(described: Mapping[str, bytes]) -> dict[str, Any]:
 
 def stored_arrays(manifest: Mapping[str, Any]) -> dict[str, StoredArray]:
     """All arrays by name. A manifest that is not valid raises the errors of Python's containers and numbers."""
-    if manifest["format"] >= 3:
-        stored = {number: StoredArray(**cut) for number, cut in enumerate(manifest["cuts"])}
-        return {name: stored[number] for name, number in manifest["arrays"].items()}
-    cuts: dict[str, dict[str, Any]] = {}
-    for kind, files in files_by_kind(manifest["files"]).items():
-        for number, file in enumerate(files):
-            for key, tensor in manifest["files"][file]["tensors"].items():
-                check_array(tensor["dtype"], tensor["shape"])
-                shape = tensor.get("global_shape", tensor["shape"])
-                spans = zip(tensor.get("starts", [0] * len(shape)), tensor["shape"], strict=True)
-                empty = {"dtype": tensor["dtype"], "shape": shape, "parts": []}
-                cut = cuts.setdefault(f"{kind}/{tensor.get('name', key)}", empty)
-                if (cut["dtype"], cut["shape"]) == (tensor["dtype"], shape):  # unused names of tied weights may differ
-                    cut["parts"].append([number, *(edge for at, length in spans for edge in (at, at + length))])
-    return {name: StoredArray(**cut) for name, cut in cuts.items()}
+    for file in manifest["files"].values():
+        for tensor in file.get("tensors", {}).values():
+            check_array(tensor["dtype"], tensor["shape"])
+    manifest = migrated(manifest, files_by_kind(manifest["files"]))
+    stored = {number: StoredArray(**cut) for number, cut in enumerate(manifest["cuts"])}
+    return {name: stored[number] for name, number in manifest["arrays"].items()}
 
 
 def _cut(name: str, shares: Sequence[tuple[Any, ...]]) -> dict[str, Any]:

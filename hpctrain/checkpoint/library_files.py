@@ -70,7 +70,7 @@ def has_saved_sizes(checkpoint: Path) -> bool:
 
 
 def check_without_checksums(folder: Path, sizes: Mapping[str, int], written: str) -> None:
-    """Raise like `check_file` if a node wrote its shard into the previous checkpoint, as 0.4.0 could on NFS."""
+    """Raise like `check_file` if a node wrote its shard into the previous checkpoint, as was possible on NFS."""
     published = folder.with_name(manifest.NAME).stat().st_mtime
     has_original_times = abs(published - datetime.fromisoformat(f"{written}Z").timestamp()) < 60
     lost_by_next = _lost_by_next_save(folder)

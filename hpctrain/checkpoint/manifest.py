@@ -44,6 +44,7 @@ from typing import Any, Final
 
 from hpctrain.checkpoint.storage import Storage
 from hpctrain.errors import AuthenticationError, CheckpointError
+from hpctrain.migrations.manifest import FORMATS_WITH_HEAD, READ_FORMATS
 from hpctrain.security.cipher import Context, SecretKey
 from hpctrain.security.keys import WRAPPED_KEY
 from hpctrain.version import __version__
@@ -52,8 +53,6 @@ NAME = "manifest.json"
 STATE = "state.json"
 FORMAT = 3
 ENCRYPTED_FORMAT = 4
-# 1 had only whole arrays, a file for each kind; 1 and 2 list "tensors" for each file.
-READ_FORMATS = (1, 2, 3, 4, 5, 6, 7, 8)
 FROZEN_BASE: Final = "frozen_base"  # three fields of `CheckpointState`
 LIBRARY_FOLDERS: Final = "library_folders"
 LIBRARY_CHECKSUMS: Final = "library_checksums"
@@ -245,7 +244,7 @@ def _read_head(storage: Storage, name: str) -> dict[str, Any] | None:
         with storage.open(name, NAME) as opened:
             head: dict[str, Any] = json.loads(opened.read(_MOST_HEAD_BYTES).partition(b",\n")[0] + b"}")
             own_bytes = opened.seek(-len(_END), os.SEEK_END) + len(_END)
-            is_whole = opened.read() == _END and tuple(head) == _HEAD and head["format"] in READ_FORMATS[2:]
+            is_whole = opened.read() == _END and tuple(head) == _HEAD and head["format"] in FORMATS_WITH_HEAD
     except (OSError, ValueError):
         return None
     is_valid = is_whole and head.pop("head_checksum") == _checksum(head) and all(map(_is_count, head.values()))

@@ -29,13 +29,14 @@ from hpctrain.checkpoint.frozen_base import FrozenBase
 from hpctrain.checkpoint.node_copy import NodeCopy
 from hpctrain.checkpoint.snapshot import file_threads
 from hpctrain.checkpoint.span_routes import FileSpan
-from hpctrain.checkpoint.state import CheckpointState, upgraded
+from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.checkpoint.storage import Location, Storage
 from hpctrain.checkpoint.tensor_file import PIECE_BYTES, find_tensors, read_box
 from hpctrain.comm.communicator import Communicator
 from hpctrain.errors import AuthenticationError, CheckpointError, SharedMemoryError
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.shards import Slices, moved, overlap, whole
+from hpctrain.migrations.state import migrated
 from hpctrain.security.cipher import Context, SecretKey
 
 _SERIAL_BYTES = 2**24  # of a checkpoint that is verified without threads
@@ -82,7 +83,6 @@ class Checkpoint:
         self.written_by = str(content.get("hpctrain", ""))
         self._storage, self._name, self._save = storage, name, content.get("save", "")
         self.path = storage.location(name)
-        self._format: int = content["format"]
         self.step: int = content["step"]
         self.written: str = content["written"][:19]
         self.digest = manifest.digest(content)
@@ -121,7 +121,7 @@ class Checkpoint:
             raise CheckpointError(f"{self.path}: {manifest.STATE} cannot be read: {why}") from error
         if isinstance(state, dict):
             with suppress(AttributeError, LookupError, TypeError, ValueError):  # its checksum is verified later
-                return upgraded(state)
+                return cast(CheckpointState, migrated(state))
         raise CheckpointError(f"{self.path}: {manifest.STATE} is damaged: it does not contain names with values")
 
     def names(self, kind: str) -> list[str]:
@@ -364,7 +364,7 @@ class Checkpoint:
 
     def _listed(self, file: str) -> dict[str, dict[str, Any]]:
         """The dtype and shape of each tensor that the manifest places in a file."""
-        with_unused: dict[str, dict[str, Any]] = self._files[file]["tensors"] if self._format < 3 else {}
+        with_unused: dict[str, dict[str, Any]] = self._files[file].get("tensors", {})
         kind = kind_of(file)
         number, arrays = self._files_of[kind].index(file), {name: self.arrays[name] for name in self._arrays_of[kind]}
         parts = {stored: stored.parts_in(number) for stored in set(arrays.values())}

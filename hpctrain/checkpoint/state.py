@@ -1,12 +1,11 @@
-"""The fields of a checkpoint's state.json, and `upgraded`, which brings those of earlier releases to today's form.
+"""The fields of a checkpoint's state.json.
 
-Stored keys never change. A field that gets another form gets a step in `upgraded`, so that its readers know only one.
+Stored keys never change. A field that gets another form gets a step in `migrations/state.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, TypedDict, cast
+from typing import Any, TypedDict
 
 Entry = dict[str, Any]
 """The entry of one feature, whose module describes it."""
@@ -39,7 +38,7 @@ class CheckpointState(TypedDict, total=False):
     test_fraction: float
 
     # Jobs: the data, and those of their settings that have an effect on the inputs
-    data: Entry  # their fingerprint; 0.0.1 has none
+    data: Entry  # their fingerprint; the first release has none
     test_data: str  # that of the validation data; a private run has none
     preparation: Entry
     features: list[str]
@@ -86,7 +85,7 @@ class CheckpointState(TypedDict, total=False):
 
     # Checks. The last rank of a pipeline has its own fingerprints, with the suffix "_of_rank_N".
     fingerprints: Entry
-    changed_attributes: dict[str, int]  # what tasks of 0.4.0 have instead; only the live objects can convert them
+    changed_attributes: dict[str, int]  # what earlier tasks have instead; only the live objects can convert them
     sample_digests: Entry
     validation_digest: Entry
 
@@ -96,33 +95,3 @@ class CheckpointState(TypedDict, total=False):
 
     # Horovod's elastic state
     commit: Any
-
-
-def upgraded(stored: Mapping[str, Any]) -> CheckpointState:
-    """The state as this version would have written it, as far as that is known. `stored` stays unchanged."""
-    state = dict(stored)
-
-    # A job that was saved before one of these settings existed has behaved like this.
-    if "samples" in state:
-        for name, value in {"order": "sorted", "split": "random", "split_column": "", "drop_last": False}.items():
-            state.setdefault(name, value)
-    if state.get("order") == "chunks":
-        state.setdefault("chunk_order", "lanes")
-
-    if "trainer" in state:
-        state.setdefault("trainer_epoch", 0)
-        state.setdefault("epochs_done", state["trainer_epoch"])
-        state.setdefault("doubts", [])
-
-    # Format 1 has digests of samples that were read, which nothing can be compared with: lengths and indices remain.
-    # The second data set of a task is its validation data.
-    if state.get("sample_digests", {}).get("format") == 1:
-        trainings: dict[str, list[Any]] = {
-            number: [[length, indices, {}] for length, indices, _ in digests]
-            for number, digests in state["sample_digests"]["trainings"].items()
-        }
-        state["sample_digests"] = {"format": 2, "trainings": trainings}
-        if "samples" in state and len(trainings.get("0", ())) > 1:
-            held = trainings["0"][1]
-            state["validation_digest"] = {"format": 1, "held": held, "first_sample": {}, "is_constant": False}
-    return cast(CheckpointState, state)

@@ -1,4 +1,4 @@
-"""The data of runs of the first release, 3835b1a, which recorded neither its columns nor their preparation.
+"""The data of runs of the first release, which recorded neither its columns nor their preparation.
 
 It chose target and features by simpler rules. They are applied here once, and the result is stated as settings.
 """

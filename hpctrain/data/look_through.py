@@ -217,7 +217,7 @@ def _share(settings: Data, source: Source, ranks: RankGroup, *, is_small: bool) 
         return share_by(settings.partition)
     if source.random_access:
         return share_by("batch")
-    if settings.legacy_partition or ranks.size == 1:
+    if ranks.size == 1:
         return share_by("range")
     if is_small:
         return share_by("batch")

@@ -29,6 +29,7 @@ from hpctrain.base.notes import WARNING, Note, warning
 from hpctrain.data.file_stamps import FileStamp, stamp_files
 from hpctrain.data.sources.files import Place, place_of
 from hpctrain.layout.rank_group import RankGroup
+from hpctrain.migrations.survey import stored_conditions
 
 if TYPE_CHECKING:
     from hpctrain.job.settings import Data
@@ -165,12 +166,8 @@ def findings_about(
     if record is None or not ranks.once(lambda: files is not None):
         return UNRECORDED
     # The paths are among the keys that are left out: what they lead to is in the stamp.
-    conditions = settings.model_dump(mode="json", exclude=settings.keys_outside_survey(), exclude_defaults=True)
-    # The findings of 0.3.0 do not name this setting, and hold only if it is true.
-    if conditions.pop("legacy_files", False) is not True and settings.source in ("csv", "images"):
-        conditions["legacy_files"] = settings.legacy_files
-    if not conditions.pop("legacy_reading", False) and settings.source in ("csv", "images", "fields"):  # and of 0.4.0
-        conditions["legacy_reading"] = False
+    changed = settings.model_dump(mode="json", exclude=settings.keys_outside_survey(), exclude_defaults=True)
+    conditions = stored_conditions(changed, settings.source)
     return record.identify(files or (), [path for path in paths if path], ranks).given(sorted(conditions.items()))
 
 

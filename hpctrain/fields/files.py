@@ -186,7 +186,7 @@ def _is_plain_hdf5(file: Path, name: str) -> bool:
 
 
 def legacy_variable(dataset: Any, name: str) -> tuple[Any, Coding]:
-    """The same for data.legacy_netcdf: xarray decodes it, and knows neither valid ranges nor default fill values."""
+    """The same for `Data.legacy_netcdf`: xarray decodes it, without valid ranges and default fill values."""
     variable = dataset.variables[name]
     fill = default_fill({}, variable.dtype) if variable.dtype.kind == "f" else None
     return variable, Coding.of({}, variable.dtype, "all", fill)

@@ -125,6 +125,8 @@ class FieldWindows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
             raise SettingsError(f"leads is {leads}, but must be at least 1")
         names = {"target": _listed(target), "features": _listed(features)}
         paths = {"path": fspath(path) or ".", "test_path": fspath(settings.pop("test_path", ""))}
+        if settings.pop("legacy_reading", False):  # no record says on which inputs a user's own model was trained
+            settings["earlier_readers"] = ["reading"]
         data = load_section(Data, {**paths, **names, "history": history, **settings})
         if data.test_path and data.test_select:
             raise SettingsError("test_path and test_select both name the validation data: omit one of them")

@@ -152,7 +152,7 @@ class PredictionFolder:
 
 
 def _is_same_content(before: Mapping[str, Any], record: Mapping[str, Any]) -> bool:
-    """That of a user's task is "400-held-1f3a|FILES". Without checks, and from 0.5.0, only length and files compare."""
+    """That of a user's task is "400-held-1f3a|FILES". If one lacks "held", only length and files compare."""
     earlier, content = str(before.get("content")), str(record["content"])
     samples, is_of_task, files = content.partition("|")
     if not is_of_task or ("-held-" in earlier and "-held-" in samples):

@@ -23,7 +23,6 @@ from hpctrain.inference.predictor import Predictor
 from hpctrain.inference.progress import SampleProgress, tell_supervisor
 from hpctrain.inference.restored_run import RestoredRun
 from hpctrain.inference.settings import result_options
-from hpctrain.job.sections.run import BEFORE_0_3
 from hpctrain.launch.stop_relay import RelayedStopRequest
 from hpctrain.security.access import Access
 from hpctrain.train.job_task import TaskOnRank
@@ -70,8 +69,7 @@ def write_predictions(
         stack.enter_context(access.umask())
         missing = ranks.once(lambda: folder.open(record, access, stack))
         stack.enter_context(access.umask(afresh(folder.path)))
-        makes_dates = run.job.run.compat not in BEFORE_0_3
-        predictor = Predictor(part, inputs, missing, batch_size, kept, tap, makes_dates=makes_dates)
+        predictor = Predictor(part, inputs, missing, batch_size, kept, tap)
         if dimensions := inputs.prediction_metadata.get("dimensions"):
             run.note(f"each prediction has the dimensions {dimensions}, with coordinates in the order of training")
         tell = partial(tell_supervisor, access, world.group.size // run.mesh.axes["data"])

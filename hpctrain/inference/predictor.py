@@ -36,11 +36,7 @@ class Predictor:
         batch_size: int,
         kept: Sequence[str],
         tap: LayerTap | None,
-        *,
-        makes_dates: bool = True,
     ) -> None:
-        """`makes_dates`: whether kept times of netCDF become dates. Version 0.2.0 wrote their numbers."""
-        self._makes_dates = makes_dates
         self._part = part
         self._inputs = inputs
         self._missing = deque(missing)
@@ -143,7 +139,7 @@ class Predictor:
             while name in table.column_names:
                 name = f"input_{name}"
             # Predictions that an earlier release has begun have their times as numbers.
-            takes_dates = pa.types.is_timestamp(schema.field(name).type) if name in schema.names else self._makes_dates
+            takes_dates = name not in schema.names or pa.types.is_timestamp(schema.field(name).type)
             if takes_dates and (dates := as_dates(name, column, metadata)) is not None:
                 column, metadata = dates, {}
             table = table.append_column(pa.field(name, column.type, metadata=metadata or None), column)

@@ -33,6 +33,7 @@ from hpctrain.job.settings import Optimizer
 from hpctrain.launch.user_key import checkpoint_key, source_for
 from hpctrain.launch.world import World
 from hpctrain.layout.shards import Slices
+from hpctrain.migrations.job import LOST_COMPAT
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.run import Run
 from hpctrain.run_dir.moved_paths import with_present_paths
@@ -83,6 +84,8 @@ class RestoredRun:
         self.checkpoint, self._notes = read_checkpoint(self.run_dir, path or which, world.comm, world.group.node_comm)
         self._record = ranks.once(lambda: with_present_paths(record_of(self.run_dir, self.checkpoint)))
         refuse_script(run_dir, self._record)
+        if difference := self._record.differences.get(LOST_COMPAT):
+            self._notes.append(difference)
         self.job = restored_job(self._record, given.settings, given.data)
         self.mesh = Plan.fit(self.job.parallel, world.group.size, world.group.topology.nodes)
         self._run = Run.of_job(world, RunSettings.of_job(self.job))

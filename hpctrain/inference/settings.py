@@ -18,7 +18,7 @@ from hpctrain.job.record import JobRecord
 from hpctrain.job.sections.facts import Effect, Trait
 from hpctrain.job.settings import Job
 from hpctrain.job.source import JobSource
-from hpctrain.launch.environment import compat_settings, given_settings
+from hpctrain.launch.environment import given_settings
 
 _OF_BATCH_JOB = ("run.dir=", "run.name=", "run.private=", "run.group=")
 
@@ -87,12 +87,13 @@ def restored_job(record: JobRecord, settings: Sequence[str], path: str) -> Job:
         trained = recorded["data.source"].replace("stdlib", "text")
         recorded["data.source"] = next((source for source in ENDINGS if endings & {*ENDINGS[source]}), trained)
     if path:
-        recorded.pop("data.legacy_records", None)
-    if recorded.get("checkpoint.canary"):  # the default, unless HPCTRAIN_COMPAT changes that
-        del recorded["checkpoint.canary"]
+        # New records are read by today's rules. The other readers decide which inputs the model gets, so they stay.
+        readers = recorded.get("data.earlier_readers")
+        if isinstance(readers, list):
+            recorded["data.earlier_readers"] = [reader for reader in readers if reader != "records"]
     recorded.pop("data.drop_last", None)  # new data may be fewer than a batch
     recorded.pop("data.partition", None)  # it belongs to the mesh of training
-    given = JobSource(None, [*compat_settings(), *settings], is_empty=True)
+    given = JobSource(None, settings, is_empty=True)
     source = inherit(given, replace(record, settings=recorded, before_choice={}))
     job = job_of(source, is_complete=False)
     if problems := [problem.text for problem in check_composition(job)]:

@@ -28,17 +28,24 @@ def by_full_name(tables: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
     return {f"{section}.{key}": value for section, table in tables.items() for key, value in table.items()}
 
 
+def listed_fields(section: str) -> dict[str, FieldInfo]:
+    """The settings of a section that help texts and messages name, by their keys."""
+    fields = sections()[section].model_fields
+    return {key: field for key, field in fields.items() if Trait.FACT not in setting_facts()[f"{section}.{key}"].traits}
+
+
 def settings() -> Iterator[tuple[str, str, FieldInfo]]:
-    """Every setting: its section, its key, and its field in pydantic."""
-    for section, kind in sections().items():
-        for key, field in kind.model_fields.items():
+    """Every setting that users may give: its section, its key, and its field in pydantic."""
+    for section in sections():
+        for key, field in listed_fields(section).items():
             yield section, key, field
 
 
 @cache
 def setting_facts() -> Mapping[str, SettingFacts]:
     """The facts of every setting, by "section.key"."""
-    return {f"{section}.{key}": declared_facts(f"{section}.{key}", field) for section, key, field in settings()}
+    fields = by_full_name({section: kind.model_fields for section, kind in sections().items()})
+    return {name: declared_facts(name, field) for name, field in fields.items()}
 
 
 def facts_of(name: str) -> SettingFacts | None:

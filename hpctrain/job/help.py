@@ -9,7 +9,7 @@ from textwrap import fill
 
 from pydantic.fields import FieldInfo
 
-from hpctrain.job.describe import expected, sections, written
+from hpctrain.job.describe import expected, listed_fields, sections, written
 
 _USAGE = """\
 usage: python -m hpctrain.train [JOB.toml] [section.key=value ...]
@@ -50,13 +50,13 @@ def train_help(width: int | None = None, topic: str | None = "all") -> str:
 
 def _section(name: str, width: int) -> str:
     section = sections()[name]
-    entries = (line for key, field in section.model_fields.items() for line in _entry(key, field, width))
+    entries = (line for key, field in listed_fields(name).items() for line in _entry(key, field, width))
     return "\n".join([fill(f"[{name}]  {getdoc(section)}", width), *entries]) + "\n"
 
 
 def _names(name: str, width: int) -> str:
     first = f"[{name}]".ljust(_NAMES_INDENT)
-    keys = " ".join(sections()[name].model_fields)
+    keys = " ".join(listed_fields(name))
     return fill(keys, width, initial_indent=first, subsequent_indent=" " * _NAMES_INDENT)
 
 

@@ -13,6 +13,7 @@ from pydantic.fields import FieldInfo
 from hpctrain.job.check import check
 from hpctrain.job.describe import (
     expected,
+    listed_fields,
     nearest,
     nearest_setting,
     sections,
@@ -119,7 +120,7 @@ def _no_section(section: str, table: Any) -> str:
 
 
 def _no_setting(section: str, key: str) -> str:
-    names = ", ".join(sections()[section].model_fields)
+    names = ", ".join(listed_fields(section))
     meant = nearest_setting(section, key)
     return f"unknown setting {section}.{key}{_did_you_mean(meant)}; settings of [{section}]: {names}"
 

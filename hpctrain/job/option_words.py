@@ -52,11 +52,6 @@ def typed_options(
     return typed
 
 
-def was_misread(word: str) -> bool:
-    """Whether a word such as False or none arrived as a text, and so as true. `run.compat` types only these."""
-    return word.lower() in (*_SWITCHES, "none", "null") and word not in ("true", "false")
-
-
 def table_of(options: Any, path: list[str]) -> dict[str, Any] | None:
     """The table that has the last of these nested keys; None if there is none."""
     for key in path[:-1]:
@@ -92,8 +87,6 @@ def _meant(name: str, word: str, value: Any, annotation: Any, default: Any) -> A
         return sequence
     if declared and declared <= {"bool", "None", *_SEQUENCES}:
         expected = "true or false" if "bool" in declared else f"a list such as [{word:.60}]"
-        if "bool" not in declared and not was_misread(word):
-            expected += ". To pass the text, as version 0.2.0 did, set HPCTRAIN_COMPAT=0.2"
         raise SettingsError(f'{name} is the text "{word:.60}", but its argument takes {expected}')
     return word
 

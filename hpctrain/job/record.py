@@ -1,6 +1,6 @@
-"""The record of a run's settings, job.json: how it is written, and how that of any release is read.
+"""The record of a run's settings, job.json: how it is written and read.
 
-format    version of this layout; releases up to ef529ebf wrote none
+format    version of this layout: see `migrations/job.py`
 origin    working_directory  that relative paths start from
           parallel           with parallel.strategy=auto, the settings of that section before the choice
           words              free options as they were on the command line: see `option_words.py`
@@ -23,9 +23,8 @@ from hpctrain.job.describe import by_full_name, sections
 from hpctrain.job.limits import too_large_to_show
 from hpctrain.job.option_words import FREE_OPTIONS, table_of
 from hpctrain.job.settings import Job
+from hpctrain.migrations.job import FORMAT, READ_FORMATS, migrated
 from hpctrain.security.access import Access
-
-FORMAT = 1
 
 
 @dataclass(frozen=True)
@@ -37,9 +36,10 @@ class JobRecord:
         settings: values by "section.key", not validated, with the meaning that they have today.
         before_choice: with parallel.strategy=auto, the settings of section `parallel` that the user gave; else empty.
         working_directory: of the run; empty if it is not recorded.
-        is_of_first_release: whether 3835b1a wrote it, which read data by other rules: see `data/first_release.py`.
+        is_of_first_release: whether its data were read by the rules in `data/first_release.py`.
         script: the file and arguments of a script with `hpctrain.Run`; empty for a job.
         words: see `option_words.py`.
+        differences: notes on what the run now does differently, by the name of each setting that it has lost.
     """
 
     path: Path
@@ -49,6 +49,7 @@ class JobRecord:
     is_of_first_release: bool = False
     script: Sequence[str] = ()
     words: Mapping[str, str] = field(default_factory=dict)
+    differences: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def access(self) -> Access:
@@ -106,33 +107,29 @@ def read_record(path: Path, text: str = "") -> JobRecord:
         raise DataError(f"{path} is damaged: it contains no sections with settings")
     if problem := too_large_to_show(content):
         raise DataError(f"{path} is damaged: {problem}")
-    version = content.pop("format", None)
-    if version not in (None, FORMAT):
+    if (version := content.get("format")) not in READ_FORMATS:
         raise SettingsError(
             f"{path} has format {version!r}, but this version of hpctrain reads format {FORMAT}: install a newer one"
         )
-    origin = content.pop("origin", {})
-    if not all(isinstance(table, dict) for table in (origin, *content.values())) or not isinstance(
-        asked := origin.get("parallel", {}), dict
+    tables = [table for name, table in content.items() if name != "format"]
+    if not all(isinstance(table, dict) for table in tables) or not all(
+        isinstance(content.get("origin", {}).get(name, {}), dict) for name in ("parallel", "differences")
     ):
         raise DataError(f"{path} is damaged: it must contain the sections {', '.join(sections())}")
-    settings = by_full_name(content)
+    content = migrated(content)
+    del content["format"]
+    origin = content.pop("origin", {})
     words = _words_in(origin)
     _restore_infinities(content, words)
-    is_first = version is None and "data.source" in settings and "data.header" not in settings
-    is_early_mixed = settings.get("training.precision", "full") != "full" and "training.channels_last" not in settings
     return JobRecord(
         path,
-        {
-            **_when_lacking(settings),
-            **settings,
-            **(_compressing_by_rank(settings) if is_first or is_early_mixed else {}),
-        },
-        {f"parallel.{key}": value for key, value in asked.items()},
+        by_full_name(content),
+        {f"parallel.{key}": value for key, value in origin.get("parallel", {}).items()},
         str(origin.get("working_directory", "")),
-        is_first,
+        bool(origin.get("is_of_first_release")),
         [*map(str, script)] if isinstance(script := origin.get("script"), list) else (),
         words,
+        origin.get("differences", {}),
     )
 
 
@@ -149,54 +146,3 @@ def _restore_infinities(content: dict[str, Any], words: Mapping[str, str]) -> No
         path = name.split(".")
         if word.lstrip("+-") == "inf" and (table := table_of(content, path)) and table[path[-1]] is None:
             table[path[-1]] = -inf if word.startswith("-") else inf
-
-
-def _when_lacking(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """For records that lack a setting, the value that gives their behaviour, if the default does not.
-
-    A new setting needs a line here unless its default leaves the results of earlier jobs unchanged.
-    """
-    loss = settings.get("training.loss")
-    is_autoencoder = settings.get("model.kind") == "autoencoder" and not settings.get("model.factory")
-    values: dict[str, Any] = {"run.kernels": "torch"}
-    if loss == "reconstruction" or (is_autoencoder and loss == "auto"):
-        values["data.labelled"] = True
-    if "data.source" in settings:
-        values["data.order"] = "sorted"
-    if settings.get("data.order") == "chunks":
-        values["data.chunk_order"] = "lanes"
-    if "training.epochs" in settings:
-        values["training.channels_last"] = False
-        values["training.dropout_masks"] = "by_sample"
-    if settings.get("task.kind") == "causal_lm":
-        values["training.levers"] = []
-    if settings.get("task.kind"):
-        values["data.legacy_records"] = True
-    if settings.get("data.source") == "csv" and not settings.get("task.kind"):
-        values["data.missing_marks"] = "everywhere"
-    if settings.get("data.source") in ("csv", "images") or settings.get("data.mix"):
-        values["data.legacy_files"] = True
-    if settings.get("data.source") in ("csv", "images", "fields"):
-        values["data.legacy_reading"] = True
-    if settings.get("data.source") in ("csv", "parquet") and not settings.get("task.kind"):
-        values["data.legacy_partition"] = True
-    if settings.get("data.split") == "time":
-        values["data.digits_as_dates"] = False
-    if settings.get("data.source") == "hdf5":
-        values["data.netcdf"] = "packing" if "data.header" in settings else "none"
-    if settings.get("data.source") in ("hdf5", "fields"):
-        values["data.legacy_netcdf"] = True
-    if settings.get("checkpoint.every_steps") == settings.get("checkpoint.every_minutes") == 0:
-        values["checkpoint.automatic"] = False
-    if "data.source" in settings and (settings.get("privacy.noise") or settings.get("privacy.epsilon")):
-        values["privacy.public_holdout"] = True
-    return values
-
-
-def _compressing_by_rank(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Today's values for recorded ones that meant something else in 3835b1a, and in 16 bits up to ef529ebf."""
-    names = ("strategy", "gradient_sync", "shard")
-    compresses = settings.get("parallel.compression", "none") != "none"
-    if compresses and [settings.get(f"parallel.{key}") for key in names] == ["all_reduce", "auto", "none"]:
-        return {"parallel.gradient_sync": "replicated"}  # each rank compressed its own gradients, not each node
-    return {}

@@ -17,10 +17,8 @@ from hpctrain.errors import SettingsError
 from hpctrain.job.describe import nearest, nearest_setting, sections, written
 from hpctrain.job.fields import defaults_of_fields
 from hpctrain.job.limits import too_large_to_show
-from hpctrain.job.old_meanings import old_defaults
-from hpctrain.job.option_words import FREE_OPTIONS, was_misread
+from hpctrain.job.option_words import FREE_OPTIONS
 from hpctrain.job.pretrained import defaults_of_kind
-from hpctrain.job.sections.run import BEFORE_0_3
 from hpctrain.job.unused import REPLACES, USED_WITH, default_of, missing_kind
 
 Tables = dict[str, Any]
@@ -105,9 +103,7 @@ class JobSource:
             # The scaling of the default data set does not apply to other data.
             kept = {*self._overrides, *self.inherited}
             self.tables["data"] = {key: value for key, value in data.items() if f"data.{key}" in kept}
-        if self.value("run.compat") in BEFORE_0_3:
-            self.words = {name: word for name, word in self.words.items() if was_misread(word)}
-        defaults = defaults_of_kind(self.value) | defaults_of_fields(self.value) | old_defaults(self.value)
+        defaults = defaults_of_kind(self.value) | defaults_of_fields(self.value)
         if is_script:
             defaults |= _DEFAULTS_OF_SCRIPTS
         for name, value in defaults.items():

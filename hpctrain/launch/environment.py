@@ -117,7 +117,6 @@ _SUPERVISOR, _NODE_MEMORY = "HPCTRAIN_SUPERVISOR", "HPCTRAIN_NODE_MEMORY"
 _TUNING = "HPCTRAIN_TUNING"
 RUNS_ON_NODE = "HPCTRAIN_RUNS_ON_NODE"  # of a sweep, at the same time
 PARTS = "HPCTRAIN_PARTS"
-_COMPAT = "HPCTRAIN_COMPAT"
 POLL_SECONDS = "HPCTRAIN_POLL_SECONDS"
 WARN_SECONDS = "HPCTRAIN_WARN_SECONDS"
 JOB_GPUS = "HPCTRAIN_JOB_HAS_GPUS"
@@ -141,7 +140,6 @@ _RECORDED = (
     *_THREADS,
     _TUNING,
     PARTS,
-    _COMPAT,
     "OMP_PROC_BIND",
     "OMP_PLACES",
     "CUDA_VISIBLE_DEVICES",
@@ -455,19 +453,11 @@ def default_parts(environ: Mapping[str, str] = os.environ) -> str:
     return environ.get(PARTS) or "whole"
 
 
-def compat_variable(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """HPCTRAIN_COMPAT if it is set, for a launch that may not pass it on. Raises SettingsError for a wrong value."""
-    release = environ.get(_COMPAT, "").removesuffix(".0")
-    if release in ("0.0.1", "0.0.2"):  # both called themselves 0.1.0
-        release = "0.1"
-    if release not in ("", "0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7"):
-        raise SettingsError(f'{_COMPAT}={environ[_COMPAT]!r}: set it to a release from "0.1" to "0.7", or unset it')
-    return {_COMPAT: release} if release else {}
-
-
-def compat_settings(environ: Mapping[str, str] = os.environ) -> list[str]:
-    """The setting that this variable stands for."""
-    return [f"run.compat={release}" for release in compat_variable(environ).values()]
+def notes_on_compat(environ: Mapping[str, str] = os.environ) -> list[str]:
+    """A note if HPCTRAIN_COMPAT is set. It is not refused, because the batch script of a stored run may export it."""
+    if environ.get("HPCTRAIN_COMPAT"):
+        return ["HPCTRAIN_COMPAT no longer has an effect: unset it. CHANGELOG.md says what to change in your program"]
+    return []
 
 
 def tuning_file(environ: Mapping[str, str] = os.environ) -> str:

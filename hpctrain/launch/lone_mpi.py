@@ -14,7 +14,7 @@ from typing import Any
 
 from hpctrain.base.printable import say
 from hpctrain.errors import InputError
-from hpctrain.launch.environment import LOCAL, compat_variable, detect_launcher
+from hpctrain.launch.environment import LOCAL, detect_launcher
 from hpctrain.launch.supervision import tell_failure
 
 _MACHINERY = ("importlib", "_frozen_importlib", "_frozen_importlib_external", "mpi4py")
@@ -39,11 +39,6 @@ def names_mpi_world(source: str) -> bool:
     return bool(_MPI_WORLD.search(source))
 
 
-def refuses_lone_mpi() -> bool:
-    """Releases up to 0.6.0 ran such programs, which are right if they use MPI only where it has several ranks."""
-    return not any(release <= "0.6" for release in compat_variable().values())
-
-
 def check_import(mpi: ModuleType) -> None:
     """mpi4py.MPI is loaded. In a local rank, this ends the process if the user's own code takes its COMM_WORLD.
 
@@ -56,7 +51,7 @@ def check_import(mpi: ModuleType) -> None:
     importer = _holder(mpi) or _importer()
     name = importer.get("__name__", "hpctrain")
     source = "".join(linecache.getlines(importer["__file__"])) if _is_users_code(importer) else ""
-    if names_mpi_world(_ONLY_PLACE.sub("", source)) and refuses_lone_mpi():
+    if names_mpi_world(_ONLY_PLACE.sub("", source)):
         text = lone_mpi_text(importer["__file__"], launcher.size)
         if launcher.rank:
             time.sleep(_SECONDS_FOR_RANK_0)

@@ -16,10 +16,10 @@ from hpctrain.errors import DeadlockError, SettingsError
 from hpctrain.launch.cores import cores_together, notes_on_cores, set_threads, share_of_cores, usable_cores
 from hpctrain.launch.environment import (
     Launcher,
-    compat_variable,
     correct_slurm_variables,
     detect_launcher,
     local_process,
+    notes_on_compat,
     notes_on_override,
     prepare,
     remember_threads,
@@ -159,8 +159,7 @@ def join(
     check_not_imported_by_worker(launcher)
     check_plan(launcher.size, launcher.name)
     raise_open_files_limit()
-    notes = notes_on_override()
-    compat_variable()  # a loop without `Run` would not notice a wrong value
+    notes = notes_on_override() + notes_on_compat()
     preparation = prepare(launcher, threads)
     from hpctrain.collectives.group import Group  # these import NumPy, which reads its threads from the environment
     from hpctrain.launch.connection import connect_ranks, notes_on_library, watch_end

@@ -32,7 +32,7 @@ class Chat:
         legacy: bool,
         skips_headers: bool = True,
     ) -> None:
-        """`fields` may have "system" and "tools". `legacy` is data.legacy_records.
+        """`fields` may have "system" and "tools". `legacy` is `Data.legacy_records`.
 
         `skips_headers`: false for runs that began without `_after_header`, and must keep their tokens.
         """

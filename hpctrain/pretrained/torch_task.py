@@ -153,8 +153,7 @@ class PretrainedTask(IncludedTask):
         if key := job.model.pretrained_key:
             ranks.each(lambda: None if ranks.rank else verify_signature(job.model.pretrained, key))
         saved = {**saved}
-        takes_new_classes = job.training.new_weights or job.run.has_old_meanings  # as a new head does
-        if takes_new_classes and not is_resumed:
+        if job.training.new_weights and not is_resumed:  # a new head takes new classes
             saved.pop("classes", None)
         task = cls(job.data, job.model, ranks, saved, is_resumed)
         task.access = job.run.access

@@ -12,7 +12,7 @@ from hpctrain.job.arguments import Parser
 from hpctrain.job.command_line import parse
 from hpctrain.job.load import load_job
 from hpctrain.job.settings import Job
-from hpctrain.launch.environment import compat_settings, detect_launcher
+from hpctrain.launch.environment import detect_launcher
 from hpctrain.launch.user_key import keyring_of
 
 _DESCRIPTION = """\
@@ -35,7 +35,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         given = parser.parse_intermixed_args(sys.argv[1:] if arguments is None else arguments)
         request = parse(given.job)
-        job = load_job(request.job, [*compat_settings(), *request.overrides])
+        job = load_job(request.job, request.overrides)
         with keyring_of(job.checkpoint).in_use(), job.run.access.umask():
             _preview(job, given.out)
     except HpctrainError as error:

@@ -27,16 +27,15 @@ import numpy as np
 
 from hpctrain.base.whole_file import whole_file, why_not_written
 from hpctrain.errors import DataError, HpctrainError, SettingsError
+from hpctrain.migrations.privacy_ledger import ANY_PROGRAM, FORMAT, READ_FORMATS, migrated
 from hpctrain.privacy.keystream import Keystream, derive_key
 from hpctrain.security.cipher import SecretKey
 
-FORMAT = 2
 SKETCH_LENGTH = 4
 ENTRY = np.dtype([("step", "<i8"), ("start", "<i8"), ("noise", "<f8"), ("sketch", "<i8", SKETCH_LENGTH)])
 """`start`: the number of its secret. `sketch`: random projections of the gradient, float64, encrypted."""
 
 _ROUNDING = 1e-4, 1e-5  # of a sketch: in clipping norms, and relative
-_ANY_PROGRAM = "any"  # format 1 has not recorded it
 
 
 @dataclass(frozen=True)
@@ -55,8 +54,7 @@ class LedgerFiles:
             check_format(content, str(self.key))
             entries = np.frombuffer(journal, ENTRY, len(journal) // ENTRY.itemsize)
             entries = entries[: len(np.trim_zeros(entries["noise"], "b"))]  # a crash may leave zeros
-            if content["format"] == 1:
-                content = _from_format_1(content, entries)
+            content = migrated(content, [*zip(entries["step"].tolist(), entries["noise"].tolist(), strict=True)])
             if not _is_consistent(content, entries):
                 raise ValueError
         except FileNotFoundError:
@@ -95,27 +93,6 @@ class LedgerFiles:
             raise HpctrainError(f"cannot write {self.steps}: {why_not_written(error, self.steps)}") from error
 
 
-def _from_format_1(content: dict[str, Any], entries: np.ndarray) -> dict[str, Any]:
-    """All its starts count as one, which has the id of the ledger."""
-    noises: dict[int, float] = {}
-    for step, noise in entries[["step", "noise"]].tolist():
-        if not noise > 0:
-            raise ValueError
-        if step in noises:  # two gradients of the same samples are one Gaussian mechanism with less noise
-            noise = (noises[step] ** -2 + noise**-2) ** -0.5
-        noises[step] = noise
-    history = Counter(dict(content.pop("history")))
-    first = content.pop("first_step")
-    if [*noises] != [*range(first, first + len(noises))] or first > history.total():
-        raise ValueError
-    history.update(noises.values())
-    # If a step has several entries, it is not known which of them follows a checkpoint.
-    program = _ANY_PROGRAM if len(noises) == len(entries) else ""
-    starts = [{"id": content["id"], "after": content["id"], "program": program} for _ in content["secrets"]]
-    spent = [[content["id"], noise, count] for noise, count in history.items()]
-    return {**content, "format": FORMAT, "starts": starts, "spent": spent}
-
-
 def _is_consistent(content: Mapping[str, Any], entries: np.ndarray) -> bool:
     """Whether every step has a start and a secret. Values of other types may raise Python's errors."""
     keys, starts = content["secrets"], content["starts"]
@@ -136,7 +113,7 @@ def _is_consistent(content: Mapping[str, Any], entries: np.ndarray) -> bool:
 
 def check_format(content: Mapping[str, Any], name: str) -> None:
     """Raises SettingsError."""
-    if content["format"] not in (1, FORMAT):
+    if content["format"] not in READ_FORMATS:
         raise SettingsError(
             f"{name} has format {content['format']!r}, but this version of hpctrain reads formats up to {FORMAT}: "
             "install a newer one"
@@ -187,7 +164,7 @@ class Ledger:
     def exclude_format_1(self) -> None:
         """Replay none of the steps that were recorded in that format."""
         for start in self.content["starts"]:
-            if start["program"] == _ANY_PROGRAM:
+            if start["program"] == ANY_PROGRAM:
                 start["program"] = ""
 
     def set_program(self, program: str, initial_weights: str, *, may_replay: bool) -> None:
@@ -198,7 +175,7 @@ class Ledger:
         newest = self._newest_entries() if may_replay else {}
         while (step, last) in newest:
             start = self.content["starts"][newest[step, last]["start"]]
-            if start["program"] not in (program, _ANY_PROGRAM):
+            if start["program"] not in (program, ANY_PROGRAM):
                 break
             self._replays[step] = newest[step, last]
             last = start["id"]

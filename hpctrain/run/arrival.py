@@ -40,7 +40,6 @@ class LoopArrival:
         note: Callable[[str], None],
         load_sources: Callable[[], None],
     ) -> None:
-        has_old_meanings = run.settings.run.has_old_meanings
         self._tracked = run.tracked
         self._ranks = run.world.rank_group
         self._position = position
@@ -50,8 +49,7 @@ class LoopArrival:
         # Ranks may have different arguments, such as --local-rank, but must agree on what they load again.
         self._edits = SetUpEdits(run.tracked, note, self._ranks.once(checksum_of_program))
         self._optimizers = OptimizerEdits(note)
-        self._changes = SetUpChanges(run.tracked, note, has_old_meanings=has_old_meanings)
-        self._records_changes = has_old_meanings  # until the first step of the first start
+        self._changes = SetUpChanges(run.tracked, note)
         self._calls: Counter[str] = Counter()
         self._landmark = _BEGINNING
         self._target: tuple[str, int] | None = None
@@ -68,15 +66,11 @@ class LoopArrival:
         state["optimizers"] = self._optimizers.recorded
         if self._round:
             state["round"] = self._round
-        if self._changes.at_first_start:
-            state["changed"] = sorted(self._changes.at_first_start)
         return state
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
-        """Checkpoints of version 0.1.0 have no `state`."""
-        self._records_changes = False
+        """The earliest checkpoints of scripts have no `state`."""
         if state:
-            self._changes.at_first_start = {*state.get("changed", ())}
             self._target = state["landmark"]
             self._edits.load_state_dict(state["edits"])
             self._optimizers.recorded = state.get("optimizers", {})
@@ -122,7 +116,7 @@ class LoopArrival:
             self._tracked.add(objects, loads_known=self.is_pending, may_differ=may_differ, unchanged=unchanged)
         if self.is_pending:
             self._edits.note_loaded(objects)
-        if (self.is_pending and not is_there) or self._records_changes:
+        if self.is_pending and not is_there:
             self._changes.watch(objects)
         if self._target and self._target[0] == "unknown":  # otherwise the set-up draws what it drew at first
             self._tracked.restore_generators()
@@ -224,7 +218,6 @@ class LoopArrival:
 
     def end_step(self) -> None:
         """What has changed since the set-up is the work of training."""
-        self._records_changes = False
         self._optimizers.compare(self._edits.new_options)
         self._changes.end()
         self._edits.end()
@@ -253,13 +246,8 @@ class LoopArrival:
         if self.is_pending:
             is_first = not (self._has_skipped or (call == "pass" and self._position.is_inside))
             self._edits.compare(place, is_before_loops=is_first, ends_with_track=call == "track")
-            self._changes.decide(
-                is_before_loops=is_first, has_skipped=self._has_skipped, is_same_program=self.is_same_program
-            )
         else:
             self._edits.record(place)
-            if self._records_changes:
-                self._changes.record()
 
     def _load_at_beginning(self) -> None:
         if self._target:

@@ -27,7 +27,6 @@ from weakref import WeakValueDictionary
 import numpy as np
 
 from hpctrain.errors import CommunicationError, ModelError
-from hpctrain.job.old_meanings import WAY_BACK
 from hpctrain.run.run_state import RunState
 from hpctrain.torch_support import patches
 
@@ -38,7 +37,7 @@ _MOST_FIGURES = 200
 _SILENT_SECONDS = 10.0
 _OF_ALL_RANKS = (
     "compute() of torchmetrics gives the value of the samples of all ranks, so do not add it over ranks. For the value "
-    f"of one rank, as with version 0.1.0, set {WAY_BACK}"
+    "of one rank, create the metric with sync_on_compute=False"
 )
 _NEEDS_ALL = (
     "compute() of the torchmetrics metric {} needs all ranks, because each has seen a part of the samples: call it on "
@@ -77,8 +76,6 @@ class MetricObjects:
     def watch(self) -> None:
         """Begin as soon as the program has imported torchmetrics. Any rank."""
         if self._library or not self.is_wanted or "torchmetrics" not in sys.modules:
-            return
-        if self._run.settings.run.has_old_meanings:
             return
         library = self._library = sys.modules["torchmetrics"]
         self._wrap(library.Metric, "__setattr__", self._set_attribute)

@@ -17,7 +17,7 @@ from hpctrain.run_dir.run_dir import RunDir
 
 
 def recorded_code(run_dir: RunDir, summary: Mapping[str, Any]) -> CodeRecord:
-    """The record of a finished run. One of 0.5.0 has it in its last checkpoint, unless that is encrypted."""
+    """The record of a finished run. If its summary lacks it, the last checkpoint has it, unless it is encrypted."""
     entry = summary.get("code") or {}
     if entry.get("format") == FORMAT:
         return CodeRecord(entry["checksums"], entry["paths"])

@@ -34,7 +34,7 @@ class Statement(BaseModel):
         task, arguments: for `fit`, the class of the task and `describe_arguments`.
         settings: a digest of the script's own settings, as far as they change what is learned.
         program: a digest of the script's file and command line.
-        loops: a digest of the values of the loops around the run; empty up to 0.4.0.
+        loops: a digest of the values of the loops around the run; empty if it is not recorded.
     """
 
     model_config = ConfigDict(frozen=True, defer_build=True)

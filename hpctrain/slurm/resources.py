@@ -42,7 +42,6 @@ class SlurmResources:
     python: str = "python"  # if it has a folder, this folder comes first in PATH
     conda_programs: str = ""  # the folder `bin` of the conda environment that has checked the job
     before_setup: tuple[str, ...] = ()  # further lines for the script's own shell
-    compat: str = ""  # run.compat, which also decides whether a failure of the set-up ends the job
     log: str = ""  # its name with Slurm's %j, %A and %a
     opens_log: bool = False  # the script does, instead of Slurm
     snapshot: bool = False  # run the code and the job file that lie in the job's own directory

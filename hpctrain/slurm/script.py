@@ -13,7 +13,7 @@ from pathlib import Path, PurePath
 
 from hpctrain.errors import InputError, Preempted
 from hpctrain.launch.command import LAUNCHERS, MAPPING_POLICY, is_srun, launch_command
-from hpctrain.launch.environment import JOB_GPUS, POLL_SECONDS, WARN_SECONDS, compat_variable
+from hpctrain.launch.environment import JOB_GPUS, POLL_SECONDS, WARN_SECONDS
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.slurm.account import Account
 from hpctrain.slurm.options import directives, has_option
@@ -189,7 +189,6 @@ def environment(batch: SlurmResources, site: Site) -> Iterator[str]:
     yield from (f"export {variable}={quoted(site.interface)}" for variable in _INTERFACES if site.interface)
     if site.poll_seconds:
         yield f"export {POLL_SECONDS}={site.poll_seconds}"
-    yield from (f"export {name}={value}" for name, value in compat_variable().items())
     yield from _IN_THIS_JOB
     # A plain srun takes the site's MpiDefault, which may be pmi2.
     plugins = re.findall(r"--mpi[= ](\S+)", " ".join([*LAUNCHERS[name], *options]))

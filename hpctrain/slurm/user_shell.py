@@ -10,7 +10,6 @@ import re
 from collections.abc import Iterator, Sequence
 from pathlib import PurePath
 
-from hpctrain.launch.environment import compat_variable
 from hpctrain.slurm.resources import SlurmResources
 from hpctrain.slurm.site import Site
 from hpctrain.slurm.template import filled, quoted
@@ -42,7 +41,6 @@ def user_shell(batch: SlurmResources, site: Site, before: Sequence[str] = (), af
         end += "_"
     words = {
         "END": end,
-        "COMPAT": batch.compat or "".join(compat_variable().values()),
         "PYTHON": quoted(PurePath(batch.python).name),
         "LOGIN": " -l" if site.modules else "",  # in a batch shell the command `module` may be undefined
     }

@@ -27,7 +27,6 @@ from hpctrain.launch.command import (
 from hpctrain.launch.environment import (
     LAUNCH,
     LOCAL,
-    compat_variable,
     for_launcher,
     job_gpus_variable,
     slurm_cores_per_rank,
@@ -105,7 +104,6 @@ class Launch:
         self._name, self._is_local = name, program.launcher[0] == LOCAL
         variables = {
             **program.variables,
-            **compat_variable(),
             **job_gpus_variable(),
             **supervised(name, files.folder, files.launch, files.memory),
         }

@@ -146,8 +146,6 @@ def _run(grid: Grid, record: SweepRecord, supervisors: dict[RunSlot, list[str]])
         begins_anew = is_backup_of_other_job(run, run_dir, point)
         if begins_anew:
             say(f"{run.name} begins anew: the backup of its directory is of a run with other settings")
-        if record.has_old_defaults:
-            point = point.with_old_defaults()
         words = grid.words(point, run_dir.path.absolute(), begins_anew=begins_anew)
         return shell_line([*supervisors[slot], *words])
 
@@ -155,6 +153,9 @@ def _run(grid: Grid, record: SweepRecord, supervisors: dict[RunSlot, list[str]])
     if grid.job_text is not None:
         variables[environment.JOB_TEXT] = grid.job_text
     missing = [run for run in runs if run.status != "completed"]
+    if missing:
+        for difference in record.differences:
+            say(f"note: {difference}")
     say(
         f"{len(missing)} of {counted(len(runs), 'run')} to train, {len(slots)} at a time, each on "
         f"{counted(grid.ranks_per_run, 'rank')}; their output is in {record.folder / 'logs'}"

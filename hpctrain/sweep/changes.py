@@ -57,14 +57,7 @@ def is_backup_of_other_job(run: SweepRun, run_dir: RunDir, point: Point) -> bool
         evidence = evidence_with_backup(read_evidence(run_dir.path), job.checkpoint.backup)
         if evidence.has_backup and evidence.record:
             record = read_record(run_dir.job, evidence.record)
-            asked = run.hpctrain_settings if run.script else _job_settings(point)  # scripts have other defaults
+            asked = run.hpctrain_settings if run.script else flatten(job.model_dump())  # scripts have other defaults
             arguments = changed_arguments(record, run, counts_missing=not run.state)
             return bool(arguments or changed_settings(record, asked))
     return False
-
-
-def _job_settings(point: Point) -> Values:
-    """Without the `data.legacy_*` that the user has not given: they only tell which release has begun a run."""
-    given = flatten(point.job.model_dump(exclude_unset=True))
-    values = flatten(point.job.model_dump())
-    return {name: value for name, value in values.items() if name in given or not name.startswith("data.legacy_")}

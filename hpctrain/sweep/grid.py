@@ -17,7 +17,6 @@ from hpctrain.errors import CheckpointError, InputError
 from hpctrain.job.arguments import Parser, positive
 from hpctrain.job.command_line import parse, refuse_credentials
 from hpctrain.job.load import job_of
-from hpctrain.job.old_meanings import defaults_of_0_6
 from hpctrain.job.settings import Job
 from hpctrain.job.source import JobSource
 from hpctrain.launch.user_script import UserScript
@@ -70,19 +69,6 @@ class Point:
     swept: Values
     settings: Values
     origin: str = ""
-
-    def with_old_defaults(self) -> Point:
-        """The same point in a sweep that has the defaults of 0.6.0, for settings that the user has not given."""
-        given = flatten(self.job.model_dump(exclude_unset=True))
-        overrides, settings = list(self.overrides), dict(self.settings)
-        for name, default in flatten(defaults_of_0_6(flatten(self.job.model_dump()).get)).items():
-            if name not in given:
-                overrides.append(f"{name}={default}")
-            if given.get(name, default) == default:
-                settings.pop(name, None)
-            else:
-                settings[name] = given[name]
-        return replace(self, overrides=tuple(overrides), settings=settings)
 
 
 class Grid:

@@ -13,6 +13,7 @@ from pydantic import BaseModel, Field
 from hpctrain.base.fresh_files import afresh
 from hpctrain.base.whole_file import read_json_object, write_json
 from hpctrain.errors import InputError
+from hpctrain.migrations.sweep import FORMAT, READ_FORMATS, migrated
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.status import RunStatus, read_status
 from hpctrain.sweep.values import PLACEHOLDER, Values, branched_checkpoint, changes_results
@@ -21,8 +22,6 @@ if TYPE_CHECKING:
     from hpctrain.sweep.grid import Point
 
 SWEEP = "sweep.json"
-FORMAT = 1
-_DEFAULTS = "0.7"  # the last release that has changed a default; up to 0.6.0, sweep.json does not name one
 
 
 class SweepRun(BaseModel):
@@ -31,7 +30,7 @@ class SweepRun(BaseModel):
     Attributes:
         status, error: of the program, which may fail before or after its run. `SweepRecord.update` corrects them.
         state: the `SweepRecord.state_of` the run when that program ended; None if it is not known.
-        origin: that of its `Point`; empty if it is not known, as in the records of 0.3.0.
+        origin: that of its `Point`; empty if it is not known.
     """
 
     name: str = Field(pattern=r"^[0-9]+-[\w.-]*$")
@@ -58,28 +57,28 @@ class SweepRecord:
     """The runs of all grids that a folder has had.
 
     Attributes:
-        has_old_defaults: whether 0.6.0 or an earlier release has begun the sweep. Its further runs get the defaults
-            of 0.6.0, so that they can be compared with the first ones.
+        differences: notes on how further runs differ from those of the release that began the sweep.
     """
 
     def __init__(self, folder: Path) -> None:
         """Read the folder, which may be new. Raises InputError if it holds something else."""
         self.folder = folder
         self.runs: list[SweepRun] = []
-        self.has_old_defaults = False
+        self.differences: list[str] = []
         path = afresh(folder) / SWEEP
         if not path.exists():
             if folder.is_file() or any(folder.glob("[!.]*")):
                 raise InputError(f"{folder} is occupied, and has no {SWEEP}: give the sweep a new folder with --out")
             return
         content = read_json_object(path) or {}
-        if content.get("format", FORMAT) != FORMAT:
+        if content.get("format", FORMAT) not in READ_FORMATS:
             raise InputError(f"{path} has format {content['format']!r}, not {FORMAT}: install a newer hpctrain")
         try:
+            content = migrated(content)
             self.runs = [SweepRun.model_validate(entry) for entry in content["runs"]]
-        except (KeyError, TypeError, ValueError):
+        except (AttributeError, KeyError, TypeError, ValueError):
             raise InputError(f"{path} is damaged or unreadable: restore it; the runs are in {folder}/runs") from None
-        self.has_old_defaults = "defaults" not in content
+        self.differences = content.get("differences", [])
         for run in self.runs:
             self.update(run)
 
@@ -125,21 +124,13 @@ class SweepRecord:
 
     def write(self) -> None:
         """Write sweep.json. Only the holder of the folder's lock."""
-        content = {"format": FORMAT, "runs": [run.model_dump() for run in self.runs]}
-        if not self.has_old_defaults:
-            content["defaults"] = _DEFAULTS
-        write_json(self.folder / SWEEP, content)
+        write_json(self.folder / SWEEP, {"format": FORMAT, "runs": [run.model_dump() for run in self.runs]})
 
     def add(self, points: Sequence[Point]) -> list[SweepRun]:
         """The run of each point: a recorded one with its settings, or a new one. Raises InputError for another job."""
         swept = {name for point in points for name in point.swept} | {name for run in self.runs for name in run.swept}
         number = max((int(run.name.partition("-")[0]) for run in self.runs), default=0)
-        compared = [point.with_old_defaults() for point in points] if self.has_old_defaults else points
-        self.runs = [run for run in self.runs if self._belongs(run, compared, swept)]
-        if self.runs:
-            points = compared
-        else:  # nothing is left to compare with
-            self.has_old_defaults = False
+        self.runs = [run for run in self.runs if self._belongs(run, points, swept)]
 
         def key(settings: Values) -> frozenset[object]:
             return frozenset(pair for pair in settings.items() if changes_results(pair[0]) or pair[0] in swept)

@@ -13,7 +13,6 @@ from weakref import WeakSet
 
 from hpctrain.errors import HpctrainError, ModelError, Preempted, SettingsError
 from hpctrain.job.command_line import parse
-from hpctrain.job.old_meanings import WAY_BACK
 from hpctrain.launch.cores import set_threads
 from hpctrain.launch.environment import detect_launcher, given_settings
 from hpctrain.launch.supervision import current_orders
@@ -91,9 +90,8 @@ def fit(task: Task | str | Path, *settings: str) -> FitResult:
         if threads := job.run.threads or int(job.training.reproducible):
             set_threads(threads)
             world = replace(world, threads=threads)
-        if job.training.ema and not job.run.has_old_meanings:
-            note = f"fit() returns the averaged weights. For those of the last step, set {WAY_BACK}"
-            loaded = replace(loaded, notes=(*loaded.notes, note))
+        if job.training.ema:
+            loaded = replace(loaded, notes=(*loaded.notes, "fit() returns the averaged weights"))
         run = run_of(job, world)
         _RUNS.add(run)
         try:
@@ -114,7 +112,7 @@ def fit(task: Task | str | Path, *settings: str) -> FitResult:
         if _is_interactive():
             raise KeyboardInterrupt(f'to resume, call fit() with "run.dir={run.dir}", "run.resume=auto"')
         sys.exit(Preempted.exit_code)
-    if trainer.average and not job.run.has_old_meanings:
+    if trainer.average:
         trainer.average.move_to_model()
     return FitResult(trainer.engine.module, run.summary, run.dir)
 

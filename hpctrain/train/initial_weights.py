@@ -137,15 +137,13 @@ def load_weights(model: Any, path: str | Path, *, new_weights: Sequence[str] = (
     _load(Path(path), patterns, synchronizer_of(model, "load_weights()"), model, ("load_weights()", "new_weights"), {})
 
 
-def load_initial_weights(
-    settings: Training, synchronizer: Synchronizer, module: Any, state: Mapping[str, Any], *, by_position: bool
-) -> str:
+def load_initial_weights(settings: Training, synchronizer: Synchronizer, module: Any, state: Mapping[str, Any]) -> str:
     """`load_weights` for a job whose checkpoints have this `state`; returns a note."""
     world, path = synchronizer.plan.world, Path(settings.initial_weights)
     if key := settings.initial_weights_key:
         world.rank_group.each(lambda: None if world.rank else verify_signature(path, key))
     labels = "training.initial_weights", "training.new_weights"
-    return _load(path, settings.new_weights, synchronizer, module, labels, state, by_position=by_position)
+    return _load(path, settings.new_weights, synchronizer, module, labels, state)
 
 
 def _load(
@@ -155,8 +153,6 @@ def _load(
     module: Any,
     labels: tuple[str, str],
     state: Mapping[str, Any],
-    *,
-    by_position: bool = False,
 ) -> str:
     """`labels`: what messages call the path and the patterns."""
     world = synchronizer.plan.world
@@ -187,8 +183,7 @@ def _load(
     given |= {name: _Given(expected[name].shape, partial(fresh.read, f"model/{name}")) for name in new}
     _check_fit(path, given, expected, labels, changes)
     for change in changes:
-        if not by_position:
-            change.check([expected[name].shape for name in new])
+        change.check([expected[name].shape for name in new])
         description += f"; {change}"
 
     def prefetch(boxes: Iterable[tuple[str, Slices]]) -> None:

@@ -17,7 +17,7 @@ def replicas_of_rate(schedule: Schedule, parallel: Parallel, run: Run, plan: Pla
     if "replicas_of_rate" in state:
         return state["replicas_of_rate"]
 
-    # The scaling begins now, or the checkpoint is of a release up to 0.6.0, which stored only its number of ranks.
+    # The scaling begins now, or the checkpoint is an older one, which has only its number of ranks.
     record = run.loaded.record
     if record is not None and record.settings.get("schedule.scale_lr") != "linear":
         return plan.num_replicas

@@ -119,7 +119,7 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies | None, task: Task 
         from hpctrain.train.initial_weights import load_initial_weights
 
         model = trainer.synchronizer, trainer.engine.module
-        notes += (load_initial_weights(job.training, *model, trainer.state, by_position=job.run.has_old_meanings),)
+        notes += (load_initial_weights(job.training, *model, trainer.state),)
     if run.privacy:
         from hpctrain.train.torch_private_job import make_private
 

@@ -71,7 +71,7 @@ def preparation_of(checkpoint: Checkpoint) -> Mapping[str, np.ndarray] | None:
     """How samples were prepared for the weights; None if that is not known. Raises InputError."""
     if "preparation" in checkpoint.state:
         return from_state(checkpoint.state["preparation"], str(checkpoint.path))
-    # Releases up to 161c021c only wrote preparation.npz, and replaced it at every start.
+    # An older run has only preparation.npz, which every start has replaced.
     run_dir = run_dir_of(Path(str(checkpoint.path)))
     if run_dir is None or not run_dir.preparation.exists():
         return None
@@ -83,7 +83,7 @@ def preparation_of(checkpoint: Checkpoint) -> Mapping[str, np.ndarray] | None:
 
 
 def pretrained_of(checkpoint: Checkpoint) -> Mapping[str, Any]:
-    """The entry "pretrained". Of releases up to 161c021c only the classes are known, from the state of the task."""
+    """The entry "pretrained". If a checkpoint lacks it, only the classes are known, from the state of the task."""
     state = checkpoint.state
     if checkpoint.base:
         return {**state["pretrained"], manifest.FROZEN_BASE: checkpoint.base.entry}

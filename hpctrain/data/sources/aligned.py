@@ -108,7 +108,7 @@ class Aligner:
         if needs_consent and not {*self.differences} <= {*self._trained.accepted}:
             advice = "Convert the data, or set data.changed=accept to use them as they are"
             if self._has_same_units:
-                advice += ". data.other_regions=accept, or HPCTRAIN_COMPAT=0.2, accepts only other coordinates"
+                advice += ". data.other_regions=accept accepts only other coordinates"
             raise DataError(f"{where}: {shown}. {advice}")
         self.notes = [*dict.fromkeys([*self.notes, warning("other-grid", shown)] if shown else self.notes)]
 

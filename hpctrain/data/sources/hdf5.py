@@ -81,7 +81,7 @@ class HdfRows:
         sample_axis: int = 0,
         is_legacy: bool = False,
     ) -> None:
-        """`sample_axis`: the axis of the dataset that is read as the first. `is_legacy`: data.legacy_netcdf."""
+        """`sample_axis`: the axis of the dataset that is read as the first. `is_legacy`: `Data.legacy_netcdf`."""
         self._path, self._dataset, self._sample_axis = path, dataset, sample_axis
         self.metadata = {} if conventions == "none" else units_and_calendar(dataset)
         self.files = _files_of(dataset, path)

@@ -20,7 +20,7 @@ from hpctrain.data.sources.source import import_for
 from hpctrain.errors import DataError
 
 LegacyReader = Literal["", "job", "tuning", "listing"]
-"""With `data.legacy_files`, the kind of run whose files and pixels in 0.3.0 must be kept, or "listing"; else empty."""
+"""With `Data.legacy_files`, the kind of run whose files and pixels must be kept, or "listing"; else empty."""
 HIDDEN_AMONG_IMAGES = (".", "__MACOSX")  # cameras write names such as _DSC0001.JPG
 
 _LEGACY_ENDINGS = {".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".webp"}
@@ -40,7 +40,7 @@ def list_images(
 ) -> tuple[list[Place], tuple[str, ...]]:
     """The images below a folder in the order of their names, and notes. Raises DataError if there are none.
 
-    With `has_classes`, only those in subfolders, whose names are the classes. `walk`: see `data.legacy_records`.
+    With `has_classes`, only those in subfolders, whose names are the classes. `walk`: see `Data.legacy_records`.
     """
     pillow = _pillow()
     endings = {ending for ending, kind in pillow.registered_extensions().items() if kind in pillow.OPEN} - _NO_IMAGES
@@ -92,7 +92,7 @@ def _without_set_aside(listing: FolderListing) -> FolderListing:
 
 
 def _was_listed(root: Place, file: Place) -> bool:
-    """Version 0.2.0 rightly left out masks in TIFF and folders such as `_old`, but not files such as _DSC0001.JPG."""
+    """The reader "listing" leaves out masks in TIFF and folders such as `_old`, but not files such as _DSC0001.JPG."""
     folders = parts_below(root, file)[:-1]
     return file.suffix.lower() in _LEGACY_ENDINGS and not any(name.startswith("_") for name in folders)
 

@@ -105,7 +105,7 @@ def is_image_shape(shape: tuple[int, ...]) -> bool:
 
 
 def legacy_reader(legacy_files: bool | str) -> LegacyReader:
-    """The reader of a job with this value of `data.legacy_files`."""
+    """The reader of a job with this `Data.legacy_files`."""
     return "job" if legacy_files is True else ""
 
 
@@ -116,8 +116,7 @@ def decode_image(file: Any, shape: tuple[int, ...], legacy: LegacyReader = "", p
     if image.size != (width, height):
         raise DataError(
             f"{file} is {_pixels(image.size)}, but {pattern} is {_pixels((width, height))}: all images must have "
-            "the same size. To leave a file or a folder out, begin its name with a dot. HPCTRAIN_COMPAT=0.2 also "
-            "leaves out folders with _ in front, and formats such as TIFF"
+            "the same size. To leave a file or a folder out, begin its name with a dot"
         )
     if channels == 1 and image.mode != "L":
         raise DataError(f"{file} is in colour ({image.mode}), but {pattern} is greyscale")

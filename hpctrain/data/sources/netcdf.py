@@ -150,7 +150,7 @@ def has_default_fill(dataset: Any) -> bool:
 
 
 def coding_of(dataset: Any, conventions: str, *, is_legacy: bool) -> Coding:
-    """That of a dataset of h5py. `is_legacy`: the setting data.legacy_netcdf."""
+    """That of a dataset of h5py. `is_legacy`: `Data.legacy_netcdf`."""
     attributes, dtype = dataset.attrs, dataset.dtype
     is_filled = dataset.fillvalue == _DEFAULT_FILLS.get(dtype.str[1:])
     if is_legacy:

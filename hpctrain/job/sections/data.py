@@ -7,7 +7,7 @@ from math import inf
 from os.path import expanduser
 from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator, Field, PlainSerializer
+from pydantic import AfterValidator, Field, PlainSerializer, SerializerFunctionWrapHandler, model_serializer
 
 from hpctrain.base.formatting import names_in
 from hpctrain.base.path_variables import with_variables
@@ -367,13 +367,6 @@ class Data(Section):
         privacy=SAFE,
         traits=Trait.FIELDS | Trait.CHANGEABLE,
     )
-    legacy_netcdf: bool = setting(
-        False,
-        description="hdf5, fields: find missing values as runs did whose job.json lacks this setting; they keep true",
-        effect=Effect.DATA,
-        privacy=SAFE,
-        traits=Trait.FIELDS,
-    )
     shape: list[Width] = setting(
         [],
         description="shape of one sample, e.g. [1, 28, 28]; empty: as stored in the source",
@@ -468,15 +461,6 @@ class Data(Section):
         privacy=SAFE,
         traits=Trait.SAME_SURVEY,
     )
-    legacy_partition: bool = setting(
-        False,
-        description="csv, parquet: data.partition=auto means range, as up to version 0.6.0, whose runs resume with "
-        "true. The ranks then see different classes if the rows are sorted",
-        effect=Effect.INPUTS,
-        privacy=SAFE,
-        used_with={"data.source": TABLES},
-        traits=Trait.SAME_SURVEY,
-    )
     shuffle: bool = setting(
         True,
         description="use a new order of the samples in each epoch, the same at every world size",
@@ -514,8 +498,8 @@ class Data(Section):
     )
     chunk_order: Literal["rounds", "lanes"] = setting(
         "rounds",
-        description="data.order=chunks: rounds mixes as many chunks as data.shuffle_bytes holds; lanes, which runs of "
-        "0.3.0 keep, mixes 64 or one for each sample of a batch",
+        description="data.order=chunks: rounds mixes as many chunks as data.shuffle_bytes holds; lanes, which early "
+        "runs keep, mixes 64 or one for each sample of a batch",
         effect=Effect.INPUTS,
         privacy=SAFE,
         used_with={"data.order": ("chunks",)},
@@ -648,29 +632,13 @@ class Data(Section):
         max_entries=10_000,
         traits=Trait.SAME_SURVEY,
     )
-    legacy_records: bool = setting(
-        False,
-        description="task.kind: read records and folders as runs did whose job.json lacks this setting; "
-        "they resume with true",
+    earlier_readers: list[Literal["files", "listing", "netcdf", "reading", "records"]] = setting(
+        [],
+        description="the earlier ways of reading with which a stored run began, and on whose inputs its model depends",
         effect=Effect.DATA,
         privacy=SAFE,
-        used_with={"task.kind": ("causal_lm", "text_classification", "image_classification")},
-    )
-    legacy_files: Annotated[bool | Literal["listing"], Words('true, false or "listing"')] = setting(
-        False,
-        description="images, csv: find and read files as runs did whose job.json lacks this setting; they resume with "
-        "true. listing, not for tuning: only leave out folders with _ in front, and formats besides PNG, JPEG, BMP "
-        "and WebP",
-        effect=Effect.DATA,
-        privacy=SAFE,
-        traits=Trait.TUNING,
-    )
-    legacy_reading: bool = setting(
-        False,
-        description="images, csv, fields: read files as version 0.4.0 did; its runs resume with true",
-        effect=Effect.DATA,
-        privacy=SAFE,
-        traits=Trait.TUNING | Trait.FIELDS,
+        max_entries=5,
+        traits=Trait.FACT | Trait.ANY_TASK,
     )
     chat_template: str = setting(
         "",
@@ -728,6 +696,35 @@ class Data(Section):
         privacy=SAFE,
         used_with={"task.kind": ("image_classification",)},
     )
+
+    @model_serializer(mode="wrap")
+    def _without_empty_fact(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        values: dict[str, Any] = serialize(self)
+        if not self.earlier_readers:
+            values.pop("earlier_readers", None)
+        return values
+
+    @property
+    def legacy_files(self) -> bool | Literal["listing"]:
+        """Whether images lose their transparency, and fewer files are listed; "listing": only the latter."""
+        if "files" in self.earlier_readers:
+            return True
+        return "listing" if "listing" in self.earlier_readers else False
+
+    @property
+    def legacy_netcdf(self) -> bool:
+        """Whether valid ranges and default fill values mark no missing values."""
+        return "netcdf" in self.earlier_readers
+
+    @property
+    def legacy_reading(self) -> bool:
+        """Whether folders such as cat/_rejected are read; docs/reference/formats.md lists the further rules."""
+        return "reading" in self.earlier_readers
+
+    @property
+    def legacy_records(self) -> bool:
+        """Whether a tuning task skips linked folders, and makes its tokens by the earlier rules."""
+        return "records" in self.earlier_readers
 
     @classmethod
     def keys_outside_survey(cls) -> set[str]:

@@ -60,6 +60,7 @@ class Trait(Flag):
         CHANGEABLE: these commands accept another value, as they do for `comm`, and for `data` with the effect NOTHING.
         SAME_PREDICTIONS: with CHANGEABLE; an interrupted prediction may go on with another value.
         OTHER_OUTPUTS: with CHANGEABLE; giving it asks for other outputs of the model, so the canary does not refuse.
+        FACT: only a migration sets it, as a fact about a stored run. No help lists it, and a new run refuses it.
     """
 
     NONE = 0
@@ -78,6 +79,7 @@ class Trait(Flag):
     CHANGEABLE = auto()
     SAME_PREDICTIONS = auto()
     OTHER_OUTPUTS = auto()
+    FACT = auto()
 
 
 SAFE: Final = "safe"

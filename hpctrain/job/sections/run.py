@@ -11,9 +11,6 @@ from hpctrain.job.sections.facts import SAFE, Effect, SafeValues, Trait, setting
 from hpctrain.job.sections.section import FilePath, Section, Words
 from hpctrain.security.access import Access
 
-OLD_RELEASE = "0.1"
-BEFORE_0_3 = (OLD_RELEASE, "0.2")
-
 JobName = Annotated[
     str,
     Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$"),
@@ -78,14 +75,6 @@ class Run(Section):
         description="a script never skips a run, so those that state the same are resumed by their order",
         effect=Effect.NOTHING,
         privacy=SAFE,
-    )
-    compat: Literal["", "0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7"] = setting(
-        "",
-        description="keep the meanings that a program had with that release; default: the environment "
-        "variable HPCTRAIN_COMPAT",
-        effect=Effect.NOTHING,
-        privacy=SAFE,
-        traits=Trait.RECORDED | Trait.CHANGEABLE,
     )
     private: bool = setting(
         False,
@@ -240,11 +229,6 @@ class Run(Section):
         privacy=SAFE,
         max_entries=1000,
     )
-
-    @property
-    def has_old_meanings(self) -> bool:
-        """Whether the program is to do what it did with version 0.1.0; see `old_meanings.py`."""
-        return self.compat == OLD_RELEASE
 
     @property
     def profiled_steps(self) -> range:

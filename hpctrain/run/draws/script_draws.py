@@ -13,7 +13,6 @@ from typing import Any
 
 from hpctrain.arrays.global_generators import global_generators
 from hpctrain.errors import SettingsError
-from hpctrain.job.old_meanings import WAY_BACK
 from hpctrain.run.arrival import LoopArrival
 from hpctrain.run.draws.branches import GeneratorBranch, GeneratorBranches, seed_replica
 from hpctrain.run.draws.optimizer_noise import OptimizerNoise
@@ -35,13 +34,12 @@ class ScriptDraws:
         self._run = run
         self._place = place
         self._thread = get_ident()
-        has_old_meanings = run.settings.run.has_old_meanings
-        self.seeding = RunSeeding(run.seed, is_wanted=not has_old_meanings)
+        self.seeding = RunSeeding(run.seed)
         self._branches = GeneratorBranches(run.world)
         self._optimizer_noise = OptimizerNoise(run, self._branches.opened)
         self._at_start = _checksums()
         self._common_seed: int | None = None  # torch's, if all ranks had the same when they last compared
-        self._keeps_common_seed = has_old_meanings  # also in a run that an earlier release has begun
+        self._keeps_common_seed = False  # true in a stored run whose replicas have drawn the same numbers
         self._is_in_loop = self._has_noted = False
         self._has_bare_loop = False  # whether the script makes its steps outside of the run's loops
         self._pass: object = None  # of a loader, which has opened branches
@@ -186,7 +184,7 @@ class ScriptDraws:
             self._has_noted = True
             self._run.note(
                 "all ranks gave torch one seed, but in loops over run.loader each replica draws its own numbers: for "
-                f"a choice that all must share, track a torch.Generator, or set {WAY_BACK}"
+                "a choice that all must share, track a torch.Generator"
             )
 
     def close(self) -> None:
@@ -247,7 +245,7 @@ class ScriptDraws:
         if _AFTER_LOOPS in saved:
             self._after_loops = dict(saved.read(_AFTER_LOOPS, self._run.world.rank if saved.has_same_size else 0))
         self.seeding.adopt(facts["seeded_by_run"])
-        self._keeps_common_seed = facts["keeps_common_seed"] or self._run.settings.run.has_old_meanings
+        self._keeps_common_seed = facts["keeps_common_seed"]
         self._open_at_checkpoint = facts["open"]
         self._has_bare_loop = facts["has_bare_loop"]
         self._is_in_loop |= self._has_bare_loop

@@ -27,18 +27,17 @@ _BLOCK = 624 * 100
 class RunSeeding:
     """No method communicates."""
 
-    def __init__(self, seed: int, *, is_wanted: bool = True) -> None:
-        """Unless it `is_wanted`, all generators are the script's."""
+    def __init__(self, seed: int) -> None:
         self._seed = seed
         self._unseeded: dict[str, Any] = {}  # the states that were replaced
         self._last_seen: dict[str, Any] = {}  # of the generators that are the run's: the state, or torch's seed
         for name in ("python", "numpy"):
             state = global_generators()[name].get()
-            if is_wanted and _is_from_system(state):
+            if _is_from_system(state):
                 self._unseeded[name] = state
                 seed_generator(name, derived_seed(seed, name))
         self.adopt(self._unseeded)
-        self._has_seen_torch = not is_wanted
+        self._has_seen_torch = False
         self.seed_torch()
 
     def seed_torch(self) -> None:

@@ -18,7 +18,7 @@ Section = tuple[int, bool]
 
 @dataclass(eq=False)
 class SavedPass:
-    """Checkpoints of version 0.1.0 have only the first six fields.
+    """The earliest checkpoints have only the first six fields.
 
     Attributes:
         source: the description of the loader.

@@ -6,7 +6,6 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from hpctrain.job.sections.run import BEFORE_0_3
 from hpctrain.run.reporters.curves import Curves
 from hpctrain.run.reporters.metrics import Metrics
 from hpctrain.run.reporters.progress import progress
@@ -20,7 +19,7 @@ if TYPE_CHECKING:
 def reporters_of(run: RunState, settings: Mapping[str, Any]) -> Sequence[Reporter]:
     """Those of rank 0. `settings` has a table for each section."""
     asked, run_dir = run.settings.run, run.run_dir
-    writes_null = asked.compat in BEFORE_0_3 or run.settings.privacy.is_on  # which withholds the accuracy
+    writes_null = run.settings.privacy.is_on  # which withholds the accuracy
     console = progress(asked.progress, asked.log_every)
     console.silenced = asked.silence
     reporters: Sequence[Reporter] = (

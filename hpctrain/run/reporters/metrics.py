@@ -17,7 +17,7 @@ with more numbers if a loss has other metrics (here with the prefix "test_"), or
 "consensus_distance". The values of `run.step` are in the lines of steps; each `run.log` is a line like an evaluation.
 Only the line of a step has the key "loss", which is null if a script passes none.
 
-A number that is not finite is null. A regression has no accuracy, or a null one with `run.compat` up to 0.2.
+A number that is not finite is null. A regression has no accuracy.
 """
 
 from __future__ import annotations

@@ -54,7 +54,6 @@ class TrackedState:
 
     Attributes:
         objects: by their names.
-        kept: the names of those that are not loaded again, because the script's changes are to stay.
         generators, metrics: the run sets them.
         constants: see `ModelState`; a job with a frozen base sets them.
     """
@@ -64,7 +63,6 @@ class TrackedState:
         self._world = world
         self._ranks = world.rank_group
         self.objects: dict[str, Any] = {}
-        self.kept: set[str] = set()
         self.constants: Collection[str] = ()
         self._models: dict[str, TrackedModel] = {}
         self.generators: TrackedGenerators | None = None
@@ -118,7 +116,6 @@ class TrackedState:
         is_new = {name: name not in self.objects for name in named}
         replaced = {name for name, thing in named.items() if self.objects.get(name) is not thing}
         self.objects |= named
-        self.kept -= replaced
         for name, thing in named.items():
             self._models.pop(name, None)
             if model := tracked_model(thing):
@@ -168,7 +165,7 @@ class TrackedState:
         return self._ranks.each(lambda: int.from_bytes(digest_of(encode(state, name))))
 
     def _load(self, name: str, *, may_differ: bool, is_unchanged: bool) -> None:
-        if self._loader and name not in self.kept:
+        if self._loader:
             self._loader.load(name, self.metrics, may_differ=may_differ, is_unchanged=is_unchanged)
 
     def check_loaded(self) -> None:

@@ -8,17 +8,16 @@ from pathlib import Path
 
 from hpctrain.base.url import has_hidden_credentials, without_credentials
 from hpctrain.errors import SettingsError
-from hpctrain.job import old_meanings
 from hpctrain.job.describe import by_full_name, written
 from hpctrain.job.inherit import OF_ONE_START, inherit
 from hpctrain.job.load import job_of
 from hpctrain.job.record import JobRecord, read_record
 from hpctrain.job.run_settings import is_of_scripts, script_job
-from hpctrain.job.sections.run import OLD_RELEASE
 from hpctrain.job.settings import Job
 from hpctrain.job.source import JobSource
 from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.supervision import Orders
+from hpctrain.migrations.job import LOST_PARTITION
 from hpctrain.run.start.advice import notes_on_requeue
 from hpctrain.run.start.decision import Start
 from hpctrain.run.start.evidence import check_has_credentials
@@ -68,11 +67,26 @@ def load_command(
         assert record
         check_has_credentials(record.path, name, value)
     job = script_job(source) if command.is_own_loop else job_of(source)
+    _check_readers(job, start)
     if job.privacy.is_on:
         start = replace(start, request=start.request.without_data())
     changes = _changes(source, job, record) if record else {}
     notes = (*search.notes, *notes_on_requeue(start), *_notes(source, start, changes), *_notes_on_defaults(source, job))
+    if record:
+        notes += _notes_on_lost_settings(record, job)
     return LoadedJob(job, start, record, notes, changes)
+
+
+def _check_readers(job: Job, start: Start) -> None:
+    """Raise SettingsError if a new run asks for earlier readers. A run of a study gets those of the study's first."""
+    is_of_study = (Path(job.run.dir).parent.parent / "study.json").exists()
+    if job.data.earlier_readers and start.predecessor is None and not is_of_study:
+        raise SettingsError("data.earlier_readers records how a stored run has read its data: omit it in a new run")
+
+
+def _notes_on_lost_settings(record: JobRecord, job: Job) -> tuple[str, ...]:
+    gets_same_rows = job.data.partition != "auto" or job.data.order == "chunks"
+    return tuple(note for name, note in record.differences.items() if not (name == LOST_PARTITION and gets_same_rows))
 
 
 def _record_replaces_file(start: Start, record: JobRecord | None) -> bool:
@@ -128,9 +142,6 @@ def _inherit_in_script(given: JobSource, record: JobRecord, start: Start) -> Job
     # The loop says how long a script's run is, so a limit for a trial does not outlast the trial.
     if settings.get("training.max_steps") in (start.predecessor.ended_step, start.predecessor.newest_step):
         del settings["training.max_steps"]
-    compat = given.value("run.compat") if "run.compat" in given.given else settings.get("run.compat")
-    if compat == OLD_RELEASE:
-        settings = {name: value for name, value in settings.items() if old_meanings.is_kept_by_old_script(name)}
     return inherit(given, replace(record, settings=settings, before_choice={}))
 
 
@@ -166,7 +177,7 @@ def _changes(source: JobSource, job: Job, record: JobRecord) -> dict[str, str]:
 
 
 def _notes_on_defaults(source: JobSource, job: Job) -> list[str]:
-    notes = [old_meanings.NOTE.format(job.run.compat)] if job.run.compat else []
+    notes = []
     is_other_job = job.data.source != "digits" or job.model.factory
     packaged = [f"{name}={written(value)}" for name, value in source.packaged_settings().items() if name != "run.name"]
     if is_other_job and packaged:

@@ -39,7 +39,7 @@ class LoadedJob:
     @property
     def is_same_job(self) -> bool:
         """Whether it has the settings of the recorded run, as far as its results depend on them."""
-        if self.has_other_arguments or "run.compat" in self.changes:
+        if self.has_other_arguments:
             return False
         return all(name.startswith(("run.", "comm.", "parallel.", "checkpoint.backup")) for name in self.changes)
 

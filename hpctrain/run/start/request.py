@@ -14,7 +14,6 @@ from typing import Any
 from hpctrain.job.load import validate
 from hpctrain.job.settings import Run
 from hpctrain.job.source import JobSource
-from hpctrain.launch.environment import compat_settings
 from hpctrain.launch.supervision import Orders
 from hpctrain.run_dir.identity import Statement
 
@@ -56,7 +55,7 @@ class Command:
     def source(self) -> JobSource:
         """All its settings. Raises SettingsError."""
         text = self.orders.job_text if self.orders else None
-        overrides = [*compat_settings(), *(self.own or ()), *self.outer]
+        overrides = [*(self.own or ()), *self.outer]
         return JobSource(self.job_file, overrides, is_empty=self.is_own_loop, is_script=self.is_own_loop, text=text)
 
 

@@ -19,10 +19,9 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from hpctrain.errors import CheckpointError, SettingsError
+from hpctrain.migrations.backup_index import FORMAT, READ_FORMATS, in_lowest_format, migrated
 from hpctrain.services.backup.store import BackupStore
 
-FORMAT = 3
-"""Format 2 adds `identity` and `shared_step`. Format 3 adds `bases`, and is only written if there are any."""
 NAMES = ("index.json", "index-spare.json")
 COPY_FOLDER = re.compile(r"(step-\d{8,}|run|base-[0-9a-f]{12})\.[0-9a-f]{8}")
 
@@ -78,12 +77,7 @@ class BackupIndex:
 
 def write_index(store: BackupStore, folder: str, index: BackupIndex) -> None:
     """Raises the errors of the store."""
-    content = {"format": FORMAT, **asdict(index)}
-    if not index.wrapped_key:
-        del content["wrapped_key"]
-    if not index.bases:
-        del content["bases"]
-        content["format"] = 2
+    content = in_lowest_format(asdict(index))
     encoded = json.dumps({**content, "checksum": _checksum(content)}, indent=1).encode()
     for name in NAMES:
         store.upload(io.BytesIO(encoded), f"{folder}/{name}")
@@ -97,15 +91,17 @@ def read_index(store: BackupStore, folder: str) -> BackupIndex | None:
             content = json.loads(store.read(f"{folder}/{name}"))
             if content.pop("checksum") != _checksum(content):
                 raise ValueError
-            if (version := content.pop("format")) not in range(1, FORMAT + 1):
+            if (version := content["format"]) not in READ_FORMATS:
                 raise SettingsError(
                     f"{store.shown}/{folder}/{name} has format {version!r}, but this version of hpctrain reads {FORMAT}"
                 )
+            content = migrated(content)
+            del content["format"]
             content["checkpoints"] = [BackupCopy(**copy) for copy in content["checkpoints"]]
             if any(not copy.name.startswith("step-") for copy in content["checkpoints"]):
                 raise ValueError
             content["run_files"] = content["run_files"] and BackupCopy(**content["run_files"])
-            content["bases"] = [BackupCopy(**copy) for copy in content.get("bases", ())]
+            content["bases"] = [BackupCopy(**copy) for copy in content["bases"]]
             return BackupIndex(**content)
         except FileNotFoundError:
             continue

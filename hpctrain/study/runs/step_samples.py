@@ -29,7 +29,7 @@ def steps_per_epoch(summary: Mapping[str, Any]) -> int:
 
 
 def _from_totals(summary: Mapping[str, Any], num_steps: int) -> np.ndarray | None:
-    """Releases up to 0.6.0 recorded only the rate of the whole run, which gives the sum of its samples.
+    """For a run that has recorded only its overall rate, which gives the sum of its samples.
 
     What that sum lacks of full batches is missing from the last step of each epoch. None if this does not come out
     even, as with a batch sampler, or with several batches in a step.

@@ -29,6 +29,7 @@ from hpctrain.job.load import load_job
 from hpctrain.job.settings import Job
 from hpctrain.launch.user_script import UserScript
 from hpctrain.layout.mesh import Mesh
+from hpctrain.migrations.study import FORMAT, READ_FORMATS, in_lowest_format, migrated
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.runs.options import ForecastOptions, StudyOptions
@@ -36,9 +37,6 @@ from hpctrain.study.runs.target import Target
 from hpctrain.study.runs.timings import Timing
 from hpctrain.study.runs.variants import Settings, folder_of, name_of
 
-FORMAT = 4
-"""A plan has the lowest format that holds it: that of a job has format 1, which every release reads."""
-_SINCE_FORMAT = {"script": 2, "rank_words": 3, "samples_per_rank": 3, "samples_per_step": 3, "timings": 4}
 _NO_AUTOMATIC_SAVES = "checkpoint.automatic=false"  # their thread would slow the steps that are timed
 _COUNT_FLOPS = "run.count_flops=true"
 
@@ -288,23 +286,23 @@ def keep_plan(plan: StudyPlan, out: Path) -> None:
     """Write it into the study's directory. Raises HpctrainError where it cannot be written."""
     runs = [{**asdict(run), "mode": run.mode.value} for run in plan.runs]
     asked = {**asdict(plan.forecast), "modes": [mode.value for mode in plan.forecast.modes]}
-    version = max((since for name, since in _SINCE_FORMAT.items() if getattr(plan, name)), default=1)
-    content = {"format": version, **asdict(plan), "forecast": asked, "runs": runs}
-    write_json(out / STUDY, {key: value for key, value in content.items() if _SINCE_FORMAT.get(key, 1) <= version})
+    write_json(out / STUDY, in_lowest_format({**asdict(plan), "forecast": asked, "runs": runs}))
 
 
 def read_plan(out: Path) -> StudyPlan:
     """The plan of the study in a directory. Raises DataError if there is none or it cannot be read."""
     try:
         content: dict[str, Any] = json.loads(afresh(out / STUDY).read_text(encoding="utf-8"))
-        if (version := content.pop("format")) not in (1, 2, 3, FORMAT):
+        if (version := content["format"]) not in READ_FORMATS:
             raise DataError(
                 f"{out / STUDY} has format {version!r}, but this version of hpctrain reads formats up to {FORMAT}: "
                 "install a newer one"
             )
-        asked, runs, script = content.pop("forecast"), content.pop("runs"), content.pop("script", ())
-        content["rank_words"] = tuple(content.get("rank_words", ()))
-        content["timings"] = tuple(Timing(**timing) for timing in content.get("timings", ()))
+        content = migrated(content)
+        del content["format"]
+        asked, runs, script = content.pop("forecast"), content.pop("runs"), content.pop("script")
+        content["rank_words"] = tuple(content["rank_words"])
+        content["timings"] = tuple(Timing(**timing) for timing in content["timings"])
         modes = tuple(Scaling(mode) for mode in asked.pop("modes"))
         return StudyPlan(
             **content,

@@ -92,7 +92,7 @@ def runs_of(timings: Sequence[Timing]) -> Iterator[StudyRun]:
     """A run for each row, and for each mode that it belongs to."""
     for rows in by_variant(timings):
         modes, per_node = _modes(rows), max(timing.ranks_per_node for timing in rows)
-        if not all(modes.values()):  # 0.4.0 has stored series whose batch changes freely
+        if not all(modes.values()):  # a stored series may have a batch that changes freely
             yield from runs_of([named_by_batch(timing, Scaling.STRONG) for timing in rows])
             continue
         for mode in Scaling:

@@ -2,7 +2,7 @@
 
 The entry "canary" of a checkpoint's state has:
 
-    format             version of this layout
+    format             version of this layout: see `migrations/canary.py`
     facts, arguments, origins, attributes, annealed    see `Probe`
     kind, ids          the samples: see `Probe.choose`
     given, inputs      sketches of these samples: see `ProbeSamples`
@@ -11,9 +11,6 @@ The entry "canary" of a checkpoint's state has:
     rounding           the relative error of one operation
     ema                whether the model had the moving average of its weights
     omitted            why it has no outputs, and perhaps no samples
-
-Format 1 lacks "annealed" and "inputs". It has other samples for a user's code: see `UserProbe.read`. For such code,
-formats 2 and 3 have "given" and "patterns" of four samples, of which the model got two or one; format 4 has "trained".
 """
 
 from __future__ import annotations
@@ -28,13 +25,13 @@ from hpctrain.checkpoint.state import CheckpointState
 from hpctrain.data.batch import Batch
 from hpctrain.launch.environment import is_cupy_tf32_on
 from hpctrain.layout.rank_group import ALONE, RankGroup
+from hpctrain.migrations.canary import FORMAT, READ_FORMATS, migrated
 from hpctrain.train.canary.probe import GIVEN_TOLERANCE, NotComputedError, Probe, SkippedError, agreed
 from hpctrain.train.canary.sketch import Sketches, is_real, named_arrays, relative_errors, sketch_arrays, summed
 from hpctrain.train.canary.verdicts import CanaryVerdict, CanaryVerdicts
 from hpctrain.train.outputs import SampleOutputs
 
 ENTRY: Final = "canary"
-_NEWEST_FORMAT = 4
 
 _OUTPUT_SUMS = 8
 _ROUNDING = {"bfloat16": 4e-3, "float16": 1e-3, "tf32": 1e-3}
@@ -90,8 +87,9 @@ class Canary:
         if reason := why_unusable(state):
             return verdicts.unchecked(reason)
         of_script = state.get("run", {}).get("identity", {}).get("statement", {}).get("arguments", {})
+        entry = migrated(state[ENTRY])
         try:
-            verdict = self.probe.ranks.once(verdicts.other_facts) or self._compare(state[ENTRY], verdicts, has_ema)
+            verdict = self.probe.ranks.once(verdicts.other_facts) or self._compare(entry, verdicts, has_ema)
             verdict = verdict or verdicts.other_defaults({*self.options, *of_script})
         except SkippedError as reason:
             verdict = verdicts.unchecked(str(reason)) if verdicts.causes() else None
@@ -115,7 +113,7 @@ class Canary:
 
         if "omitted" in entry:
             raise SkippedError(entry["omitted"])
-        before, present = entry.get("inputs", {}), samples.sketches.get("inputs", {})
+        before, present = entry["inputs"], samples.sketches.get("inputs", {})
         errors |= relative_errors(before, present)
         input_error = max(errors.values(), default=0.0)
         if before.keys() != present.keys() or input_error > GIVEN_TOLERANCE:
@@ -186,6 +184,6 @@ def why_unusable(state: CheckpointState) -> str:
     entry = state.get(ENTRY)
     if entry is None:
         return "it was saved without a canary"
-    if entry.get("format") not in range(1, _NEWEST_FORMAT + 1):
-        return f"its canary has format {entry.get('format')!r}, but this version reads 1 to {_NEWEST_FORMAT}"
+    if entry.get("format") not in READ_FORMATS:
+        return f"its canary has format {entry.get('format')!r}, but this version reads 1 to {FORMAT}"
     return ""

@@ -216,7 +216,7 @@ class UserProbe(_TorchProbe):
         if kind == FIRST:
             if self._first is None:
                 raise copy(cast(NotComputedError, self._failure))
-            is_old_format = entry["format"] < self.format
+            is_old_format = entry.get("has_four_samples", False)  # an entry that is being recorded lacks it
             if is_old_format or ids != self._ids:
                 return self._first_samples(min(len(ids), _NUM_COMPUTED), is_old_format=is_old_format)
             return replace(self._first, sketches={**self._first.sketches, "trained": self._trained or {}})
@@ -232,7 +232,7 @@ class UserProbe(_TorchProbe):
         """Files come and go, so a position does not identify a sample. Its pattern does."""
         if isinstance(self._data, FactoryTask):  # the checkpoint has its preparation
             raise SkippedError("its first training samples are others")
-        before = entry.get("trained", {**entry, "ids": [*range(MOST_SAMPLES)], "epoch": 0, "indices": None})
+        before = entry["trained"]
         has_state = saved_state(self.task) is not None  # a later state may scale them on purpose
         if "patterns" not in before or has_state or self._is_training:
             return []

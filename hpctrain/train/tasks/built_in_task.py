@@ -72,7 +72,7 @@ class BuiltInTask:
             job.data.retries, job.data.timeout_seconds, lambda: bool(run.stop_request), expect_delay
         )
         read = partial(self._saved_preparation, job.training.new_weights)
-        self._saved = read_origin(run, "" if job.run.has_old_meanings else job.training.initial_weights, read)
+        self._saved = read_origin(run, job.training.initial_weights, read)
 
     def _saved_preparation(self, new_weights: Sequence[str], checkpoint: Checkpoint) -> SavedPreparation | None:
         arrays = preparation_of(checkpoint)

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from hpctrain.job.old_meanings import WAY_BACK
 from hpctrain.job.settings import Job
 from hpctrain.model_parallel.torch_user_module import required_placements
 from hpctrain.nn.torch_dropout import allow_masks_by_pass
@@ -74,12 +73,11 @@ def distribute_task(
             device,
             deferred=deferred,
             size_check=fits,
-            has_old_meanings=job.run.has_old_meanings,
         )
     )
-    if job.model.factory and not (is_trial or job.run.has_old_meanings):
+    if job.model.factory and not is_trial:
         for name in [*backbones_in_evaluation_mode(module)][:1]:
-            run.note(f'"{name}" stays in evaluation mode, as model.factory has returned it, unless you set {WAY_BACK}')
+            run.note(f'"{name}" stays in evaluation mode, as model.factory has returned it')
     frozen_base = kind_of(task).hold_constants(module, job, run, is_trial=is_trial)
     if mesh.axes["tensor"] > 1:
         ranks.each(lambda: required_placements(module, mesh.axes["tensor"]))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from math import ceil
@@ -70,7 +70,6 @@ def create_module(
     *,
     deferred: bool,
     size_check: SizeCheck | None = None,
-    has_old_meanings: bool = False,
 ) -> torch.nn.Module:
     """The whole model in training mode. `deferred`: if possible, its large weights get no memory yet.
 
@@ -97,12 +96,11 @@ def create_module(
         cast_module(module, getattr(torch, dtype)).to(device)
     elif not can_wait:
         module.to(device)
-    woken = backbones_in_evaluation_mode(module) if has_old_meanings and isinstance(task, FactoryTask) else {}
-    return _in_training_mode(module, {layer for backbone in woken.values() for layer in backbone.modules()})
+    return _in_training_mode(module)
 
 
 def backbones_in_evaluation_mode(module: torch.nn.Module) -> dict[str, torch.nn.Module]:
-    """The parts with several layers that learn in that mode, by name. Version 0.1.0 trained those of a factory."""
+    """The parts with several layers that learn in that mode, by name."""
     backbones = {}
     for name, parent in module.named_modules():
         for child_name, child in parent.named_children() if parent.training else ():
@@ -112,9 +110,9 @@ def backbones_in_evaluation_mode(module: torch.nn.Module) -> dict[str, torch.nn.
     return backbones
 
 
-def _in_training_mode(module: torch.nn.Module, woken: Collection[torch.nn.Module]) -> torch.nn.Module:
-    """Layers in evaluation mode stay so, unless they are `woken`, or the whole model is in it (from_pretrained)."""
-    frozen = [layer for layer in module.modules() if module.training and not layer.training and layer not in woken]
+def _in_training_mode(module: torch.nn.Module) -> torch.nn.Module:
+    """Layers in evaluation mode stay so, unless the whole model is in it (from_pretrained)."""
+    frozen = [layer for layer in module.modules() if module.training and not layer.training]
     module.train()  # the user may have overridden it, to keep layers frozen
     for layer in frozen:
         layer.training = False

@@ -131,6 +131,7 @@ def test_a_run_from_before_the_setting_keeps_its_masks(train, world, folder):
         for path in (folder / "old").rglob("job.json"):
             record = json.loads(path.read_text())
             del record["training"]["dropout_masks"]
+            record["format"] = 1
             path.write_text(json.dumps(record))
     world.comm.idle_barrier()
     assert train("old", TASK) == pytest.approx(train("cpu", f"{TASK} run.device=cpu"), rel=1e-9)

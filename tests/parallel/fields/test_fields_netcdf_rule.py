@@ -111,12 +111,15 @@ def test_fields(run, folder, expected):
 
 
 @pytest.mark.usefixtures("expected")
-def test_an_older_run_of_fields_keeps_its_rule(run, world, folder):
-    run("train", *FIELDS, "training.max_steps=1", "data.legacy_netcdf=true")
+def test_an_older_run_of_fields_keeps_its_rule(run, world, folder, monkeypatch):
+    monkeypatch.setattr("hpctrain.run.start.load._check_readers", lambda *_: None)
+    run("train", *FIELDS, "training.max_steps=1", 'data.earlier_readers=["netcdf"]')
 
     def forget_the_setting():
         record = json.loads((folder / "run" / "job.json").read_text())
-        del record["data"]["legacy_netcdf"]
+        del record["data"]["earlier_readers"]
+        record["format"] = 1
+        record["data"]["legacy_reading"] = False
         (folder / "run" / "job.json").write_text(json.dumps(record))
 
     world.ranks.once(forget_the_setting)

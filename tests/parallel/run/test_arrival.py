@@ -267,7 +267,6 @@ def test_a_run_that_gets_the_weights_of_another_fold_warns(folder):
 
 
 def test_ranks_with_different_arguments_agree_on_what_they_load_again(group, folder, monkeypatch):
-    monkeypatch.setenv("HPCTRAIN_COMPAT", "0.1")
     monkeypatch.setattr("sys.argv", ["train.py", f"--local-rank={group.rank}"])
     for steps in (1, 2):
         with hpctrain.Run("test", *QUIET, dir=folder) as run:

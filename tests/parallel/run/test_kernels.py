@@ -65,6 +65,7 @@ def test_an_older_run_keeps_torch_unless_it_is_told_otherwise(world, folder, cal
     def forget_setting():
         record = json.loads((folder / "job.json").read_text())
         del record["run"]["kernels"]
+        record["format"] = 1
         (folder / "job.json").write_text(json.dumps(record))
 
     train(folder, "run.kernels=torch", "training.max_steps=1")
@@ -160,12 +161,6 @@ def test_evaluate_accepts_a_run_of_either_kind(world, folder, calls, capsys, tra
     assert "note" not in printed
     assert world.group.rank or ("with oneDNN" in printed) == ((evaluated or trained) == "auto")
     assert not kernels.uses_onednn()
-
-
-@pytest.mark.parametrize("setting", ["run.compat=0.6", "run.compat=0.3"])
-def test_programs_of_earlier_releases_keep_torch(folder, calls, setting):
-    assert train(folder, setting).products != ONEDNN
-    assert not calls
 
 
 @pytest.mark.parametrize(("engine", "library"), [("torch", "MKL"), ("numpy", "OpenBLAS")])

@@ -187,7 +187,9 @@ def test_a_run_without_the_setting_resumes_without_levers(group, jobs, folder):
     expected = jobs.train("plain", NONE)
     jobs.train("run", f"{NONE} training.max_steps=3")
     for path in (folder / "run").rglob("job.json") if group.rank == 0 else ():
-        path.write_text(json.dumps(json.loads(path.read_text(), object_hook=without_levers)))
+        record = {**json.loads(path.read_text(), object_hook=without_levers), "format": 1}
+        record["data"]["legacy_records"] = False
+        path.write_text(json.dumps(record))
     group.comm.idle_barrier()
     assert jobs.train("run") == expected
     assert jobs.header == "none"
@@ -199,9 +201,10 @@ def without_levers(entries):
 
 @pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
-def test_a_run_from_before_the_loss_of_routers_keeps_its_loss_and_its_stages(group, jobs):
+def test_a_run_from_before_the_loss_of_routers_keeps_its_loss_and_its_stages(group, jobs, monkeypatch):
+    monkeypatch.setattr("hpctrain.run.start.load._check_readers", lambda *_: None)
     jobs.save("mixtral", **HEADS, num_hidden_layers=4, output_router_logits=True, router_aux_loss_coef=0.5)
-    old = f"{NONE} data.legacy_records=true"
+    old = f'{NONE} data.earlier_readers=["records"]'
     expected = jobs.train("plain", f"{old} model.options.output_router_logits=false")
     assert jobs.train("run", f"{old} parallel.pipeline={group.size}") == pytest.approx(expected, rel=1e-4)
 

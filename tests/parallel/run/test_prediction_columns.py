@@ -78,22 +78,6 @@ def test_fields_and_kept_variables_keep_their_meaning(world, folder):
     assert read_table(folder / "out")["time"].to_pylist() == [*range(12)]
 
 
-def test_a_program_for_0_2_gets_numbers_for_times_and_a_null_accuracy(world, folder, monkeypatch):
-    monkeypatch.setenv("HPCTRAIN_COMPAT", "0.2")
-
-    def write():
-        for name in ("a.nc", "south.nc"):
-            write_fields(folder / name)
-        with h5py.File(folder / "south.nc", "r+") as file:
-            file["lat"][:] = [-56.0, -58]
-
-    world.ranks.once(write)
-    run = train(world, folder, "data.source=hdf5", f"data.path={folder / 'a.nc'}", 'data.features=["x"]')
-    command(world, "predict", run, "--data", folder / "south.nc", "--out", folder / "out", "--keep=time")
-    assert read_table(folder / "out")["time"].to_pylist() == [*range(12)]
-    assert '"accuracy": null' in (run / "metrics.jsonl").read_text()
-
-
 class Findings(Centred):
     def samples(self, inputs, classes):
         samples = super().samples(inputs, classes)

@@ -23,6 +23,8 @@ from hpctrain.collectives.all_reduce import ALGORITHMS
 from hpctrain.collectives.tuning import file as tuning_file
 
 FIRST, SECOND, THIRD = IN_ORDER[:3]
+WITH_RANGES_OF_ROWS = IN_ORDER[:8]
+BY_ROWS_OF_RANKS = ("compressed", "diloco")  # the weights of these runs depend on which rank gets a row
 
 
 def run_names(release: str) -> list[str]:
@@ -59,6 +61,8 @@ def test_a_run_continues_as_with_its_release(release: str, name: str, train_all:
     run = copied(release, tmp_path) / f"run-{name}"
     ranks = json.loads((run / "job.json").read_text())["run"]["local_ranks"] or 1
     again = [f"run.dir={run}", "run.resume=auto"]
+    if name in BY_ROWS_OF_RANKS and release in WITH_RANGES_OF_ROWS:
+        again.append("data.partition=range")  # as its note says
     train_all([again, [*again, "training.max_steps=8"]], ranks=ranks)
     assert_same_weights(run, release, name)
     assert json.loads((run / "identity.json").read_text())["id"]

@@ -126,17 +126,10 @@ def test_mpi4py_is_refused_in_local_ranks(launch, tmp_path, command, script):
     assert done.stderr.count("--launcher mpirun") == 1
 
 
-@pytest.mark.parametrize(
-    ("script", "compat"),
-    [
-        ("import hpctrain\nfrom mpi4py import MPI\nunder_mpirun = MPI.COMM_WORLD.size > 1", ""),
-        pytest.param("import hpctrain\nfrom mpi4py.MPI import COMM_WORLD", "0.6", marks=pytest.mark.slow),
-        pytest.param("from mpi4py.MPI import COMM_WORLD", "0.6", marks=pytest.mark.slow),
-    ],
-)
-def test_mpi4py_gets_only_a_warning_in_local_ranks(launch, tmp_path, script, compat):
+def test_mpi4py_gets_only_a_warning_in_local_ranks(launch, tmp_path):
+    script = "import hpctrain\nfrom mpi4py import MPI\nunder_mpirun = MPI.COMM_WORLD.size > 1"
     (tmp_path / "fit.py").write_text(f"{script}\nprint('trained')")
-    done = launch("hpctrain", "local", "-n", "2", "fit.py", cwd=tmp_path, env={"HPCTRAIN_COMPAT": compat})
+    done = launch("hpctrain", "local", "-n", "2", "fit.py", cwd=tmp_path)
     assert (done.returncode, done.stdout.count("trained")) == (0, 2)
     assert "hpctrain: warning:" in done.stderr
 

@@ -20,7 +20,6 @@ from hpctrain.inference.file_data import open_labelled
 from hpctrain.inference.file_inputs import open_unlabelled
 from hpctrain.inference.settings import restored_job
 from hpctrain.job.record import read_record
-from hpctrain.launch.environment import compat_settings
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.slabs import WHOLE
 from hpctrain.train.job_data import JobData
@@ -73,15 +72,17 @@ def folder(tmp_path: Path) -> Path:
     return root
 
 
-def recorded(settings: list[str], *, is_legacy: bool):
-    """The job of a later command. A record of 0.3.0 lacks data.legacy_files."""
-    tables = load_job(None, [*compat_settings(), *settings, "data.test_fraction=0"]).model_dump()
-    if is_legacy:
-        del tables["data"]["legacy_files"]
+def recorded(settings: list[str], *, is_legacy: bool | str):
+    """The job of a later command, from a record of 0.4.0 or later. One of 0.3.0 lacks data.legacy_files."""
+    tables = {"format": 1, **load_job(None, [*settings, "data.test_fraction=0"]).model_dump()}
+    if is_legacy is not True:
+        tables["data"] |= {"legacy_files": is_legacy, "legacy_reading": False, "legacy_records": False}
+    else:
+        tables["data"]["legacy_records"] = False
     return restored_job(read_record(Path("job.json"), json.dumps(tables)), [], "")
 
 
-def check_job(folder: Path, expected: dict[str, np.ndarray], *, is_legacy: bool) -> tuple[str, ...]:
+def check_job(folder: Path, expected: dict[str, np.ndarray], *, is_legacy: bool | str) -> tuple[str, ...]:
     """Compare the pixels of training, evaluate, predict and load_model. Returns the notes, which all share."""
     settings = ["data.source=images", f"data.path={folder}", "data.normalize=none", "data.scale=1", "model.kind=mlp"]
     job = recorded(settings, is_legacy=is_legacy)
@@ -89,7 +90,7 @@ def check_job(folder: Path, expected: dict[str, np.ndarray], *, is_legacy: bool)
     scored = open_labelled(job, data.preparation, str(folder), Group(Solo()), MESH)
     unlabelled = open_unlabelled(job, data.preparation, str(folder), Group(Solo()), MESH)
     kinds = np.asarray, False, (3, *INK.shape), (), False, None
-    model = TrainedModel(None, 0, (), from_arrays(data.preparation), *kinds, _legacy_files=is_legacy)
+    model = TrainedModel(None, 0, (), from_arrays(data.preparation), *kinds, _legacy_files=is_legacy is True)
     rows = np.arange(len(data.train))
     for pixels in (
         data.train.read(rows)[0],
@@ -122,11 +123,10 @@ def check_tuning(folder: Path, expected: dict[str, np.ndarray], *, is_legacy: bo
     return task.report
 
 
-def test_a_program_for_0_2_keeps_its_folders_and_formats_but_no_misreading(folder: Path, monkeypatch) -> None:
-    monkeypatch.setenv("HPCTRAIN_COMPAT", "0.2")
+def test_the_reader_listing_keeps_its_folders_and_formats_but_no_misreading(folder: Path) -> None:
     expected = {name: image for name, image in IMAGES.items() if name[0] != "_" and name[-3:] not in ("tif", "gif")}
     assert "a/_DSC0001.JPG" in expected
-    assert any("files that are not read" in note for note in check_job(folder, expected, is_legacy=False))
+    assert any("files that are not read" in note for note in check_job(folder, expected, is_legacy="listing"))
 
 
 @pytest.mark.parametrize("check", [check_job, check_tuning])
@@ -203,7 +203,7 @@ def test_set_aside_folders_are_no_samples_and_unicode_forms_are_one_class(tmp_pa
         settings += ["task.kind=image_classification", f"model.pretrained={save_model(tmp_path / 'vit', 'vit')}"]
     tables = load_job(None, settings).model_dump()
     for expected in ([0, 0, 1], [0, 0, 1, 1]):
-        job = read_record(Path("job.json"), json.dumps(tables)).job()
+        job = read_record(Path("job.json"), json.dumps({"format": 2, **tables})).job()
         if tunes:
             data = create_task(job)
             classes = [label for _, label in map(data.datasets()[0].__getitem__, range(len(expected)))]
@@ -212,4 +212,4 @@ def test_set_aside_folders_are_no_samples_and_unicode_forms_are_one_class(tmp_pa
             classes = data.train.read(np.arange(len(data.train)))[1].tolist()
         assert classes == expected
         assert ("tea/_rejected" in " ".join(data.report)) == (len(expected) == 3)
-        tables["data"].pop("legacy_reading", None)  # as in a record of 0.4.0
+        tables["data"]["earlier_readers"] = ["reading"]

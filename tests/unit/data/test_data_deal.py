@@ -14,8 +14,6 @@ from hpctrain.data.deal import deal_samples, dealt_ids
 from hpctrain.data.partition import by_range, ranks_in_deal
 from hpctrain.data.sources.csv_file import Csv
 from hpctrain.errors import DataError
-from hpctrain.job.load import load_job
-from hpctrain.job.record import read_record
 from hpctrain.layout.rank_group import RankGroup
 
 Open = Callable[..., Any]
@@ -124,14 +122,6 @@ def test_any_rank_can_read_any_sample_of_a_small_table(open_ranks: Open, table: 
     assert [data.train.held for data in open_ranks(3, **table)] == [None] * 3
 
 
-@pytest.mark.parametrize("asked", [{"partition": "range"}, {"legacy_partition": True}])
-def test_ranges_stay_for_those_who_ask(open_ranks: Open, table: dict[str, Any], asked: dict[str, Any]) -> None:
-    for rank, data in enumerate(open_ranks(3, **table, **asked, test_fraction=0.0)):
+def test_ranges_stay_for_those_who_ask(open_ranks: Open, table: dict[str, Any]) -> None:
+    for rank, data in enumerate(open_ranks(3, **table, partition="range", test_fraction=0.0)):
         assert data.train.held.tolist() == [*range(120 * rank, 120 * (rank + 1))]
-
-
-def test_older_runs_and_programs_keep_ranges(table: dict[str, Any]) -> None:
-    assert read_record(Path("job.json"), '{"data": {"source": "parquet"}}').job().data.legacy_partition
-    settings = ["data.source=csv", f"data.path={table['path']}", "model.kind=mlp"]
-    assert load_job(None, [*settings, "run.compat=0.6"]).data.legacy_partition
-    assert not load_job(None, settings).data.legacy_partition

@@ -10,7 +10,6 @@ import h5py
 import numpy as np
 import pytest
 
-from hpctrain.checkpoint.state import upgraded
 from hpctrain.data.chunk_buffer import ChunkBuffer
 from hpctrain.data.lanes import ChunkOrder
 from hpctrain.data.loader import Loader
@@ -18,6 +17,7 @@ from hpctrain.data.rounds import Rounds
 from hpctrain.job.record import read_record
 from hpctrain.job.settings import Data
 from hpctrain.layout.blocks import blocks
+from hpctrain.migrations.state import migrated
 from hpctrain.train.resume import with_order_of
 
 SORTED = np.arange(32_000) // 32
@@ -108,7 +108,7 @@ def test_stored_runs_keep_their_order(tmp_path, open_one):
 
     assert read_record(Path("job.json"), '{"data": {"order": "chunks"}}').settings["data.chunk_order"] == "lanes"
     for state, expected in ({}, "lanes"), ({"chunk_order": "rounds"}, "rounds"):
-        checkpoint = SimpleNamespace(state=upgraded({"order": "chunks", **state}))
+        checkpoint = SimpleNamespace(state=migrated({"order": "chunks", **state}))
         assert with_order_of(Data(), checkpoint).chunk_order == expected
 
 

@@ -15,8 +15,8 @@ def share_present(path, *settings):
     return float(task.datasets()[0][0]["mask"].mean())
 
 
-@pytest.mark.parametrize(("is_legacy", "expected"), [("false", 0.75), ("true", 1)])
-def test_the_valid_range_of_a_field_in_a_group_is_in_stored_units(tmp_path, is_legacy, expected):
+@pytest.mark.parametrize(("readers", "expected"), [("[]", 0.75), ("[reading]", 1)])
+def test_the_valid_range_of_a_field_in_a_group_is_in_stored_units(tmp_path, readers, expected):
     with netCDF4.Dataset(tmp_path / "a.nc", "w") as file:
         for dimension, size in zip(("time", "y", "x"), STORED.shape, strict=True):
             file.createDimension(dimension, size)
@@ -24,15 +24,13 @@ def test_the_valid_range_of_a_field_in_a_group_is_in_stored_units(tmp_path, is_l
         ice[:] = STORED
         ice[:, 0] = 254
         ice.setncatts({"scale_factor": np.float32(0.01), "valid_range": np.array([0, 100], "u2")})
-    assert share_present(tmp_path, "data.target=surface/ice", f"data.legacy_reading={is_legacy}") == expected
+    assert share_present(tmp_path, "data.target=surface/ice", f"data.earlier_readers={readers}") == expected
 
 
-@pytest.mark.parametrize(
-    ("fill", "is_legacy", "expected"), [(0, "false", 1), (0, "true", 0.75), (65535, "false", 0.75)]
-)
-def test_the_largest_integer_is_a_value_in_plain_hdf5(tmp_path, fill, is_legacy, expected):
+@pytest.mark.parametrize(("fill", "readers", "expected"), [(0, "[]", 1), (0, "[reading]", 0.75), (65535, "[]", 0.75)])
+def test_the_largest_integer_is_a_value_in_plain_hdf5(tmp_path, fill, readers, expected):
     h5py = pytest.importorskip("h5py")  # it has wheels for a new Python late
     with h5py.File(tmp_path / "a.h5", "w") as file:
         file.create_dataset("counts", data=STORED, fillvalue=fill)[:, 0] = 65535
-    settings = "data.target=counts", 'data.dimensions=["time","y","x"]', f"data.legacy_reading={is_legacy}"
+    settings = "data.target=counts", 'data.dimensions=["time","y","x"]', f"data.earlier_readers={readers}"
     assert share_present(tmp_path / "a.h5", *settings) == expected

@@ -118,7 +118,7 @@ def test_other_grids_need_consent(trained, tmp_path, layout, difference):
             with pytest.raises(DataError, match=r"as they are$"):
                 read(other_regions="accept")
         else:
-            with pytest.raises(DataError, match=r"HPCTRAIN_COMPAT=0\.2"):
+            with pytest.raises(DataError, match=r"data\.other_regions=accept"):
                 read()
             assert_same_samples(read(other_regions="accept"), trained)
     assert "but in training" in " ".join(train(path, trained.preparation, is_resumed=False).report)

@@ -242,7 +242,7 @@ def test_a_bare_na_among_quoted_words_is_missing_for_every_reader(write, delimit
     assert words == [(None, "NA"), ("NA", "ill"), ("FR", None), (None, "ill")]
 
     record = read_record(Path("job.json"), json.dumps({"data": {"source": "csv", "missing_marks": "auto"}}))
-    older = Run(path, legacy_files=record.settings["data.legacy_files"], **settings)
+    older = Run(path, earlier_readers=record.settings["data.earlier_readers"], **settings)
     assert older.samples == [[[1, 0, 1, 0], [2, 0, 1, 0], [3, 1, 0, 0], [4, 0, 0, 1]], [0, 1, 0, 1]]
     assert older.predict(path) == older.samples[0]
     (block,) = blocks_of("csv", [path], by_line=True, legacy_files=True)

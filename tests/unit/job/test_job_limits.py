@@ -30,7 +30,7 @@ from hpctrain.parallel.plan import schedule_of
 ROOT = Path(__file__).parents[3]
 FIELDS = {f"{section}.{key}": field for section, key, field in settings()}
 LIMITS = {name: facts.limit for name, facts in setting_facts().items() if facts.limit is not None}
-LENGTHS = {name: facts.max_entries for name, facts in setting_facts().items() if facts.max_entries is not None}
+LENGTHS = {name: facts.max_entries for name in FIELDS if (facts := setting_facts()[name]).max_entries is not None}
 
 
 def has_open_number(kind: Any, constraints: Sequence[Any] = ()) -> bool:

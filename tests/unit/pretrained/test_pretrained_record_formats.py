@@ -90,8 +90,8 @@ def test_alpaca_with_and_without_a_template(task_of):
     ],
 )
 def test_only_legacy_runs_keep_their_tokens_in_a_shared_cache(task_of, record, legacy, expected):
-    assert read_record(Path("job.json"), '{"task": {"kind": "causal_lm"}}').settings["data.legacy_records"]
-    assert shown(task_of([record], "data.legacy_records=true").datasets()[0]) == [legacy]
+    assert read_record(Path("job.json"), '{"task": {"kind": "causal_lm"}}').job().data.legacy_records
+    assert shown(task_of([record], "data.earlier_readers=[records]").datasets()[0]) == [legacy]
     assert shown(task_of([record]).datasets()[0]) == [expected]
 
 
@@ -147,7 +147,7 @@ def test_the_cache_knows_the_side_on_which_texts_are_cut(task_of):
 
 
 def test_a_long_record_has_the_tokens_of_its_whole_text(task_of):
-    tasks = [task_of([{"text": "w123 " * 120_000}], f"data.legacy_records={value}") for value in ("true", "false")]
+    tasks = [task_of([{"text": "w123 " * 120_000}], f"data.earlier_readers=[{name}]") for name in ("records", "")]
     for task in tasks:
         task.datasets()
     assert tasks[0].fingerprint == tasks[1].fingerprint
@@ -238,5 +238,5 @@ def test_images_in_linked_folders_are_read(tmp_path):
     (tmp_path / "all/dog/more").symlink_to(tmp_path / "storage")
     given = ["task.kind=image_classification", f"model.pretrained={save_model(tmp_path / 'vit', 'vit')}"]
     given += [f"data.path={tmp_path / 'all'}", "data.test_fraction=0"]
-    for legacy, count in {"false": 3, "true": 2}.items():
-        assert len(create_task(load_job(None, [*given, f"data.legacy_records={legacy}"])).datasets()[0]) == count
+    for name, count in {"": 3, "records": 2}.items():
+        assert len(create_task(load_job(None, [*given, f"data.earlier_readers=[{name}]"])).datasets()[0]) == count

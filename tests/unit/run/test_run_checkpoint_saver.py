@@ -71,6 +71,7 @@ def test_the_saves_of_a_continued_run(tmp_path: Path, first: str, is_released: b
     content = record_content(job := load_job(None, before), job)
     for key in ("automatic", "background", "snapshot_seconds") if is_released else ():
         del content["checkpoint"][key]
+        content["format"] = 1
     (tmp_path / "job.json").write_text(json.dumps(content))
     continued = job_of(inherit(JobSource(None, now), read_record(tmp_path / "job.json")))
     assert saver(**dict(continued.checkpoint)).description() == saves

@@ -284,20 +284,6 @@ def test_a_setup_may_read_its_own_script(account):
         assert account.text("copy") == account.text("script-1")
 
 
-@pytest.mark.parametrize("way", ["submission", "setting", "job"])
-def test_the_message_names_the_way_back_to_a_setup_that_goes_on(account, monkeypatch, way):
-    profile = {"modules": ["old"], "setup": ["module load old 2>/dev/null", ". ~/.bashrc", "cd nowhere && true"]}
-    account.submit(**profile)
-    assert account.run(HPCTRAIN_COMPAT="0.4") == 1
-    assert "HPCTRAIN_COMPAT=0.3" in account.text("log")
-
-    monkeypatch.setenv("HPCTRAIN_COMPAT", "0.3" if way == "submission" else "")
-    account.submit(*(["run.compat=0.2"] if way == "setting" else []), **profile)
-    account.start(2, HPCTRAIN_COMPAT="0.3" if way == "job" else "").wait(60)
-    assert account.seen
-    assert account.text("log").count("goes on after a failure") == 4
-
-
 def test_conda_activates_where_it_is_only_a_program(account):
     account.program("conda", "[ \"$1\" = shell.bash ] && echo 'conda() { export ACTIVE=$2; }'")
     account.submit(setup=["conda activate train"])

@@ -97,7 +97,8 @@ def test_settings_hold_before_the_first_checkpoint_unless_the_start_has_failed()
 def test_a_private_run_keeps_evaluating_its_held_out_records_if_its_release_did() -> None:
     recorded("privacy.noise=1 data.normalize=none")
     assert not continued().privacy.public_holdout
-    Path("run/job.json").write_text(Path("run/job.json").read_text().replace('"public_holdout": false, ', ""))
+    older = Path("run/job.json").read_text().replace('"format": 2', '"format": 1')
+    Path("run/job.json").write_text(older.replace('"public_holdout": false, ', ""))
     assert continued().privacy.public_holdout
 
 
@@ -156,8 +157,8 @@ def test_credentials_must_be_given_again() -> None:
 
 def test_a_newer_or_damaged_record_is_refused_by_name() -> None:
     recorded("")
-    Path("run/job.json").write_text('{"format": 2}')
-    with pytest.raises(SettingsError, match=r"job\.json has format 2, but this version of hpctrain reads format 1"):
+    Path("run/job.json").write_text('{"format": 3}')
+    with pytest.raises(SettingsError, match=r"job\.json has format 3, but this version of hpctrain reads format 2"):
         continued()
     for text in ("{", "[]", '{"data": 3}'):
         Path("run/job.json").write_text(text)

@@ -62,6 +62,6 @@ def test_a_changed_job_file_is_refused(project: Path) -> None:
 
 
 def test_a_run_of_a_newer_version_is_not_started_again(project: Path) -> None:
-    (project / "study/runs/strong-1-ranks-1/job.json").write_text(json.dumps({"format": 2}))
-    with pytest.raises(SettingsError, match="has format 2"):
+    (project / "study/runs/strong-1-ranks-1/job.json").write_text(json.dumps({"format": 3}))
+    with pytest.raises(SettingsError, match="has format 3"):
         missing_job(project / "study")

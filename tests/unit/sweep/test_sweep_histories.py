@@ -34,53 +34,21 @@ def test_a_removed_sweep_is_only_restored_for_the_same_settings(commands, rate, 
     assert (read_rows("s/results.csv") == [before]) == is_restored
 
 
-def begin_as_0_6(commands, *words):
-    """That release had these defaults, so its sweep.json does not name them."""
-    commands.sweep(*words, "run.kernels=torch", "data.legacy_partition=true")
-    content = json.loads(Path("s/sweep.json").read_text())
-    del content["defaults"]
+def begin_as_0_6(commands, *words, **settings):
+    """Its files have format 1, and its sweep.json has these further settings."""
+    commands.sweep(*words)
+    content = {**json.loads(Path("s/sweep.json").read_text()), "format": 1}
     for run in content["runs"]:
-        del run["settings"]["run.kernels"], run["settings"]["data.legacy_partition"]
+        run["settings"] |= settings
     Path("s/sweep.json").write_text(json.dumps(content))
 
 
-def kernels_and_partitions():
-    jobs = [json.loads(path.read_text()) for path in sorted(Path("s/runs").glob("*/job.json"))]
-    return [(job["run"]["kernels"], job["data"]["legacy_partition"]) for job in jobs]
-
-
-@pytest.mark.parametrize("given", [(), ("data.legacy_partition=true",), ("run.compat=0.4",)])
-def test_a_sweep_of_0_6_keeps_its_defaults_for_further_runs(commands, given):
-    begin_as_0_6(commands, *RATES)
+@pytest.mark.parametrize("settings", [{}, {"data.legacy_partition": "true", "run.compat": "0.4"}])
+def test_a_sweep_of_0_6_goes_on_without_the_settings_that_it_has_lost(commands, settings):
+    begin_as_0_6(commands, *RATES, **settings)
     for rates in "0.01,0.02", "0.01,0.02,0.03":
-        done = commands.sweep(*SWEEP, *given, f"--over=optimizer.lr={rates}")
+        done = commands.sweep(*SWEEP, f"--over=optimizer.lr={rates}")
         assert (done.code, len(done.visits)) == (0, 1)
-    assert kernels_and_partitions() == [("torch", True)] * 3
-
-
-def test_a_new_sweep_has_the_new_defaults_for_further_runs(commands):
-    commands.sweep(*RATES)
-    commands.sweep(*SWEEP, "--over=optimizer.lr=0.01,0.02")
-    assert kernels_and_partitions() == [("auto", False)] * 2
-
-
-def test_a_sweep_of_0_6_takes_the_new_partition_for_another_job(commands):
-    begin_as_0_6(commands, *RATES)
-    done = commands.sweep(*RATES, "data.legacy_partition=false")
-    assert done.code == 2
-    assert "data.legacy_partition was the default, and is false" in done.output
-    assert len(commands.sweep(*RATES, "--over=data.legacy_partition=true,false").visits) == 1
-    assert kernels_and_partitions() == [("torch", True), ("torch", False)]
-
-
-@pytest.mark.parametrize("removed", ["s", "s/runs"])
-def test_a_sweep_of_0_6_is_restored_from_its_backup(commands, removed):
-    words = *RATES, "checkpoint.backup=store"
-    begin_as_0_6(commands, *words)
-    shutil.rmtree(removed)
-    done = commands.sweep(*words)
-    assert (done.code, done.visits[0].first_step) == (0, 4)
-    assert kernels_and_partitions() == [("torch", True)]
 
 
 @pytest.mark.parametrize(("fate", "status", "steps"), [("end", "completed", "8"), ("kill", "unfinished", "")])

@@ -57,7 +57,7 @@ def test_a_stored_run_is_found_in_a_larger_grid(capsys):
     assert capsys.readouterr().out == "002-lr-0.02_seed-1  waiting\n001-lr-0.02  unfinished\n"
 
 
-@pytest.mark.parametrize(("text", "message"), [("{", "damaged"), ('{"format": 2}', "install a newer")])
+@pytest.mark.parametrize(("text", "message"), [("{", "damaged"), ('{"format": 3}', "install a newer")])
 def test_an_unreadable_record_is_refused(text, message, capsys):
     Path("old/sweep.json").write_text(text)
     assert main(["--over=run.seed=0", "--ranks=1", "--out=old"]) == 2

@@ -347,9 +347,9 @@ def test_format_1_is_restored_and_a_newer_one_refused(run: RunDir, monkeypatch: 
     assert f"choose one with --run: {folder}" in capsys.readouterr().err
     assert main(command) == 0
     assert reader.newest(run.storage, Solo())[0].read("model/w").tolist() == [7, 7]
-    monkeypatch.setattr(index, "FORMAT", 0)
+    monkeypatch.setattr(index, "READ_FORMATS", ())
     assert main(command) == 2
-    assert "has format 1, but this version of hpctrain reads 0" in capsys.readouterr().err
+    assert "has format 1, but this version of hpctrain reads 3" in capsys.readouterr().err
 
 
 def test_format_2_is_restored_with_the_id_of_its_run(run: RunDir) -> None:

@@ -160,8 +160,7 @@ hpctrain_python_at_login=$(command -v python); unset HPCTRAIN_CONDA
 hpctrain_report() { # EVENT STATUSES "$_", which thus keeps its value
     [ "$BASHPID" = $$ ] || return 0
     [[ $1 != failed || ${FUNCNAME[*]: 1} =~ ^(source.?)*(main)?$ ]] || set -- failed_in_function "$2" "$3"
-    printf '%s\0' "$1" "$2" "$PWD" "${BASH_SOURCE[1]#"${BASH_SOURCE[0]}"}" "${BASH_LINENO[0]}" "$BASH_COMMAND" "$3" \
-        "${HPCTRAIN_COMPAT:-}" >&240
+    printf '%s\0' "$1" "$2" "$PWD" "${BASH_SOURCE[1]#"${BASH_SOURCE[0]}"}" "${BASH_LINENO[0]}" "$BASH_COMMAND" "$3" >&240
     if [[ $BASH_COMMAND = 'conda activate'* ]] && ! declare -F conda >/dev/null; then # a module may only set PATH
         eval "$(conda shell.bash hook)"
     fi
@@ -191,8 +190,8 @@ exit "${hpctrain_answer:-1}"
 END_OF_SETUP
 # Returns 1 if the job must end, with its exit code in $code.
 run_setup() {
-    local event status folder file number command word compat reports answers
-    local first='' current='' line='the login files' last_command='' command_before='' remedy='' way_back=''
+    local event status folder file number command word reports answers
+    local first='' current='' line='the login files' last_command='' command_before='' remedy=''
     exec 242>&1
     coproc user_shell {
         trap : TERM USR1
@@ -200,12 +199,12 @@ run_setup() {
         # As one line, which bash reads before it runs any of it: a set-up that prints its script empties the pipe.
         printf -v line '%s\n' "${user_script[@]}"
         "$BASH" <(printf 'BASH_ARGV0=%q; eval %q\n' "$0" "$line") "$@" 240>&1 241<&0 >&242 </dev/null
-        printf '%s\0' ended $? '' '' '' '' '' ''
+        printf '%s\0' ended $? '' '' '' '' ''
         read -r # bash closes the pipes of a process that has ended
     }
     user_pid=$! reports=${user_shell[0]} answers=${user_shell[1]}
     exec 240<&"$reports" 241>&"$answers" {reports}<&- {answers}>&- 242>&-
-    while read_fields event status folder file number command word compat; do
+    while read_fields event status folder file number command word; do
         case $event in
         command) follow_command || break ;;
         failed) may_go_on || break ;;
@@ -222,7 +221,7 @@ run_setup() {
     done
     [[ -n $event && ($status != 0 || -n $first) ]] && code=$status || code=1
     echo "train.sbatch: the set-up has ended the job, with exit code $code, in: $(without_secrets "$line")" >&2
-    [ -z "$remedy" ] || echo "train.sbatch: $remedy. If that may fail, end the line of the set-up with || true$way_back" >&2
+    [ -z "$remedy" ] || echo "train.sbatch: $remedy. If that may fail, end the line of the set-up with || true" >&2
     return 1
 }
 read_fields() {
@@ -236,7 +235,7 @@ follow_command() {
     # The ERR trap does not see the first part of `source conda.sh && conda activate`.
     if [[ $status != 0 && $number != "$current" && $line = *'&&'* && ! $line =~ \|\||\$\?|(if|while|until)\  ]]; then
         remedy="this has failed: $(without_secrets "$last_command")"
-        loads_environment "$last_command" || misses_path "$last_command" && is_strict && return 1
+        loads_environment "$last_command" || misses_path "$last_command" && return 1
         [[ $last_command = @(''|[[\(]*|@(test|grep|command|which|type|source|.)' '*) ]] || name_failure "$status" "$line"
     elif [[ $status = 0 && $line = *'|'* && $number != "$current" && ${of_pipe//141} =~ [1-9][0-9]* ]]; then
         name_failure "${BASH_REMATCH[0]}" "$line" # before a |; 141 only means that the reader had enough
@@ -254,7 +253,7 @@ may_go_on() {
     [[ $line$failed$next_line = *'$?'* ]] && return 0
     [[ $failed = @('(('|'let '|'[ '|'[[ '|'test ')* && -z $file ]] && return 0 # their status is a result
     if loads_environment "$failed" || { [ -z "$file" ] && misses_path "$failed"; }; then
-        is_strict && return 1
+        return 1
     elif [ -n "$file" ]; then
         return 0
     fi
@@ -262,9 +261,6 @@ may_go_on() {
 }
 name_failure() {
     echo "train.sbatch: the set-up goes on after a failure, with exit code $1, in: $(without_secrets "$2")" >&2
-}
-is_strict() {
-    [[ $compat != 0.[0-3]?(.?) ]] && way_back='. To go on as version 0.3.0 did, submit with HPCTRAIN_COMPAT=0.3'
 }
 misses_path() {
     [[ $1 = @(cd|pushd)' '* ]] && return
