@@ -59,7 +59,7 @@ FEATURES = {
     "jobs": Feature(
         "unit/train/* parallel/train/* system/train/* */test_new.py parallel/run/*task* parallel/run/*_jobs.py "
         "parallel/run/test_mistakes.py "
-        "parallel/run/test_old_programs.py parallel/run/test_training_features.py parallel/run/test_weighted_losses.py",
+        "parallel/run/test_training_features.py parallel/run/test_weighted_losses.py",
         (
             EVERY_COMMAND,
             "train/test_model_jobs.py::test_the_job_reaches_what_it_says[digits_mlp]",

@@ -6,6 +6,7 @@ docs/architecture.md explains them. List a new subpackage in MAY_IMPORT and in h
 from __future__ import annotations
 
 import ast
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from graphlib import CycleError, TopologicalSorter
@@ -19,7 +20,7 @@ Rule = Callable[[Codebase], Iterator[str]]
 
 # All may import BASE. MAY_IMPORT lists what else each subpackage may import. Imports for type checkers do not count.
 # core_rules.py says which files of costs/, data/ and optim/ the core may use, and where it chooses a feature.
-BASE = {"errors", "deprecated", "version", "base", "security"}
+BASE = {"errors", "deprecated", "version", "base", "security", "migrations"}
 COMMUNICATION = {"layout", "arrays", "comm", "collectives"}
 REPLICAS = {*COMMUNICATION, "job", "torch_support", "parallel"}
 RUNS = {*REPLICAS, "data", "launch", "resilience", "checkpoint", "run_dir", "run"}
@@ -29,6 +30,7 @@ MAY_IMPORT = {
     # The core
     "base": set(),
     "security": set(),
+    "migrations": set(),
     "layout": set(),
     "job": {"layout"},
     "arrays": {"layout"},
@@ -146,6 +148,7 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     *(f"study.runs.{name}" for name in ("finished", "launch", "slurm_jobs", "study_plan", "target")),  # run several
     *("sweep.grid", "sweep.__main__"),  # check several
 }
+RELEASE = re.compile(r"(?<![\w.])(0\.0\.[12]|0\.[1-9]\.0|3835b1a|ef529ebf|161c021c)(?!\.?\w)")  # or its commit
 OF_ARRAYS = {"nn", "optim"}  # classes for NumPy and CuPy, which torch files may have too
 
 
@@ -322,7 +325,9 @@ def strategies_are_named_in_three_files(codebase: Codebase) -> Iterator[str]:
 def kinds_of_task_are_told_apart_in_the_table(codebase: Codebase) -> Iterator[str]:
     """Outside `job/` and the table, code asks `TaskKind` or `KindCommands`, so a new kind needs no branch."""
     for module in codebase.modules:
-        for node in module.nodes if module.subpackage != "job" and module.name != TABLE_OF_KINDS else ():
+        for node in (
+            module.nodes if module.subpackage not in ("job", "migrations") and module.name != TABLE_OF_KINDS else ()
+        ):
             match node:
                 case ast.Constant(value=str(name)) if name in KINDS:
                     yield f'{module.name}:{node.lineno}: what depends on "{name}" belongs in its task'
@@ -379,6 +384,15 @@ def components_take_their_own_settings(codebase: Codebase) -> Iterator[str]:
             match node:
                 case ast.alias(name="Job") | ast.Attribute(attr="Job"):
                     yield f"{module.name}:{node.lineno}: take sections of the settings or values, not the whole Job"
+
+
+def releases_are_known_only_to_migrations(codebase: Codebase) -> Iterator[str]:
+    """Code asks what the stored data have, and not who wrote them. So a new release changes only `migrations/`."""
+    for module in codebase.modules:
+        if module.subpackage not in ("migrations", "version"):
+            for number, line in enumerate(module.source.splitlines(), 1):
+                if release := RELEASE.search(line):
+                    yield f"{module.name}:{number}: what depends on release {release[0]} belongs in migrations/"
 
 
 def modules_say_what_they_are(codebase: Codebase) -> Iterator[str]:
