@@ -19,6 +19,7 @@ import hpctrain
 from hpctrain.__main__ import main
 from hpctrain.job.load import load_job
 from hpctrain.job.settings import Job
+from hpctrain.migrations.job import is_removed
 from hpctrain.new import KINDS
 
 ROOT = Path(__file__).parents[2]
@@ -76,7 +77,8 @@ def test_settings_are_settings(page: Path) -> None:
     for text in code(page):
         for section, key in named.findall(text):
             known = {*type(sections[section]).model_fields, *files, *of_objects.get(section, ())}
-            assert key in known, f"{page}: {section}.{key}"
+            is_of_stored_runs = page.name in ("formats.md", "CHANGELOG.md") and is_removed(f"{section}.{key}")
+            assert key in known or is_of_stored_runs, f"{page}: {section}.{key}"
 
 
 @each_page
