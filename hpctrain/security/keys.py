@@ -16,7 +16,6 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
-from hpctrain.base.text import decode
 from hpctrain.base.whole_file import write_json
 from hpctrain.errors import AuthenticationError, InputError
 from hpctrain.security.cipher import SecretKey, cobblestone
@@ -53,7 +52,9 @@ class KeySource:
             )
         text = (self._read() if self.file else self._run() if self.command else self.text).strip()
         if not _KEY.fullmatch(text):
-            raise InputError(f"{self} gives no key: expected 64 hexadecimal digits, as `hpctrain key new FILE` writes")
+            raise InputError(
+                f"{self} gives no key: expected 64 hexadecimal digits in UTF-8, as `hpctrain key new FILE` writes"
+            )
         if text in self.command:
             raise InputError("the key command contains the key, which other users see in `ps`: use a key file")
         return SecretKey(bytes.fromhex(text))
@@ -68,7 +69,7 @@ class KeySource:
             with open(self.file, "rb") as file:
                 if (mode := os.fstat(file.fileno()).st_mode) & 0o066:
                     raise InputError(f"others can read or write {self} ({stat.filemode(mode)}): chmod 600 it")
-                return decode(file.read(_MOST_BYTES), errors="replace")  # an error would show a byte of the key
+                return file.read(_MOST_BYTES).decode("utf-8-sig", "replace")  # an error would show a byte of it
         except OSError as error:
             if _KEY.search(self.file):
                 raise InputError("the name of a key file is expected, but this looks like a key itself") from None
@@ -83,7 +84,7 @@ class KeySource:
             raise InputError(f"{self} has not ended within {_COMMAND_SECONDS} s: it must ask no question") from None
         if done.returncode:
             raise InputError(f"{self} ended with code {done.returncode}: run it in a shell to see its messages")
-        return decode(done.stdout, errors="replace")
+        return done.stdout.decode("utf-8-sig", "replace")
 
 
 def write_wrapped(folder: Path, key: SecretKey, source: KeySource) -> None:

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.base.fresh_files import afresh
-from hpctrain.base.text import read_text
 from hpctrain.base.url import has_hidden_credentials
 from hpctrain.base.whole_file import read_json_object
 from hpctrain.checkpoint import best, manifest
@@ -166,7 +165,7 @@ def _newest_step(run_dir: RunDir) -> int:
 
 def _record(run_dir: RunDir, identity: RunIdentity | None) -> str:
     if run_dir.job.exists():
-        return read_text(run_dir.job, "replace") or "\n"  # an empty file is damaged, not missing
+        return run_dir.job.read_text("utf-8-sig", "replace") or "\n"  # an empty file is damaged, not missing
     copies = newest_copies(run_dir)
     writer = RunIdentity.of(copies.get("identity"))
     if not (identity and writer and copies.get("record")):

@@ -9,7 +9,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from hpctrain.base.printable import say
-from hpctrain.base.text import read_text
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.best import kept_names
 from hpctrain.checkpoint.folder import Folder
@@ -69,7 +68,7 @@ def replace_wrapped_key(place: str, run_dir: RunDir) -> None:
         if found and (identity := BackupIdentity.read(run_dir)) and found.folder != identity.folder:
             found = None  # that of the run that this one was restored from, which may still be training
         if found:
-            key, job = (read_text(path) for path in (run_dir.checkpoints / WRAPPED_KEY, run_dir.job))
+            key, job = (path.read_text("utf-8-sig") for path in (run_dir.checkpoints / WRAPPED_KEY, run_dir.job))
             write_index(found.store, found.folder, replace(found.index, wrapped_key=key, job=job))
     except (OSError, HpctrainError) as error:
         raise CheckpointError(f"the backup still needs the old key, until you repeat this command: {error}") from None

@@ -16,7 +16,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from hpctrain.base.notes import warning
-from hpctrain.base.text import read_text
 from hpctrain.base.whole_file import link_or_copy
 from hpctrain.checkpoint import best, manifest
 from hpctrain.checkpoint.folder import Folder
@@ -210,6 +209,6 @@ class Uploader:
 
 def _text(path: Path) -> str:
     try:
-        return read_text(path)
+        return path.read_text("utf-8-sig")
     except FileNotFoundError:
         return ""
